@@ -3,7 +3,8 @@
 Without it, numpy computes the same bits, since neither reorders or fuses operations. Loading and
 compiling takes a second or two, so it is done only for large buffers. Where numpy is fast enough
 meanwhile, it happens in the background, so that training does not wait for a compiler after ranks
-were lost. ``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements.
+were lost. ``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements. Each
+process compiles again, because numba would store the loops as pickles.
 """
 
 from __future__ import annotations

@@ -7,14 +7,17 @@ Regularization (arXiv 1711.05101), Algorithm 2; the order of operations is that 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import lru_cache
 from math import sqrt
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
+from localsgd.comm.compiled import Later, compiled
+from localsgd.comm.contract import Array
 from localsgd.optim.optimizer import Block, Optimizer
 from localsgd.optim.param_groups import Group, ParamsLike
-from localsgd.optim.step_loops import adam_loop
 
 
 class Adam(Optimizer):
@@ -79,7 +82,7 @@ class Adam(Optimizer):
 
     def update_long(self, group: Group, block: Block) -> bool:
         adds_decay = bool(group["weight_decay"]) and not self.decoupled
-        loop = None if group["amsgrad"] else adam_loop(block.params.dtype, adds_decay)
+        loop = None if group["amsgrad"] else adam_loop(block.params.dtype, adds_decay).loop()
         if loop is None:
             return False
         (beta1, beta2), decay = group["betas"], group["weight_decay"]
@@ -119,3 +122,41 @@ class AdamW(Adam):
         maximize: bool = False,
     ) -> None:
         Optimizer.__init__(self, params, locals())
+
+
+@lru_cache
+def adam_loop(dtype: np.dtype[Any], l2: bool) -> Later[Callable[..., None]]:
+    """``Adam.update`` in one pass over memory, with the same bits; it also zeroes the gradient.
+
+    With ``l2``, ``decay`` times the parameters is added to the gradient; otherwise the parameters
+    are multiplied by it, as in AdamW. ``kept1`` and ``kept2`` are 1 - beta, ``root`` divides the
+    root of ``square``, and ``length`` is the step size. Arrays and numbers have this dtype.
+    """
+
+    def loop(
+        params: Array,
+        grad: Array,
+        mean: Array,
+        square: Array,
+        decay: Any,
+        kept1: Any,
+        beta2: Any,
+        kept2: Any,
+        root: Any,
+        eps: Any,
+        length: Any,
+    ) -> None:
+        for i in range(params.size):
+            slope, param = grad[i], params[i]
+            if l2:
+                slope += param * decay
+            else:
+                param *= decay
+            first = mean[i] + (slope - mean[i]) * kept1
+            second = square[i] * beta2 + slope * slope * kept2
+            mean[i], square[i] = first, second
+            params[i] = param - first / (sqrt(second) / root + eps) * length
+            grad[i] = 0
+
+    none, one = np.empty(0, dtype), dtype.type(1)
+    return Later(lambda: compiled(loop), *[none] * 4, *[one] * 7)

@@ -14,7 +14,7 @@ import localsgd
 from localsgd import Arena, Communicator, optim, run_threads, solo
 from localsgd.comm.compiled import LARGE_BYTES, Later, compiled, settle
 from localsgd.comm.reduction import mean_loop
-from localsgd.optim import step_loops
+from localsgd.optim import adam
 from oracle import same_bits, shifted_mean, some_values
 from watchdog import WAIT_S
 
@@ -32,7 +32,7 @@ def go_on(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
 
     monkeypatch.delenv("LOCALSGD_COMPILE", raising=False)
     monkeypatch.setattr(localsgd.comm.compiled, "_WANTED_S", 0.0)
-    for module, loops in ((mean_loop, "_in_place"), (step_loops, "_adam")):
+    for module, loops in ((mean_loop, "_in_place"), (adam, "adam_loop")):
         getattr(module, loops).cache_clear()
         monkeypatch.setattr(module, "compiled", slowly)
     yield event
@@ -67,10 +67,10 @@ def test_steps_do_not_wait_for_a_loop(go_on: threading.Event) -> None:
         return arena.flat
 
     def is_there() -> None:
-        assert step_loops.adam_loop(np.dtype(np.float32), False) is None
+        assert adam.adam_loop(np.dtype(np.float32), False).loop() is None
         go_on.set()
         settle()
-        assert step_loops.adam_loop(np.dtype(np.float32), False) is not None
+        assert adam.adam_loop(np.dtype(np.float32), False).loop() is not None
 
     found = train(is_there)
     assert same_bits(found, train(lambda: None))
