@@ -1,8 +1,9 @@
 """Outer optimizers, which use the workers' mean to update the parameters of the last round."""
 
 from localsgd.outer.fedopt import Adagrad, Adam, Yogi
-from localsgd.outer.momentum import HasGroups, HeLoCo, SlowMo
+from localsgd.outer.heloco import HeLoCo
 from localsgd.outer.outer_optimizer import BMUF, SGD, Block, OuterOptimizer
+from localsgd.outer.slowmo import HasGroups, SlowMo
 from localsgd.outer.using import using
 
 __all__ = [

@@ -44,7 +44,7 @@ class Block:
         delta: ``anchor - mean``; may be overwritten.
         scratch: memory for intermediate values.
         state: the optimizer's state by key, initially zeros; ``update`` changes it in place.
-        round: the number of this round, from 1.
+        round: the number of this outer step of these parameters, from 1.
     """
 
     mean: Array
