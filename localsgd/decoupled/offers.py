@@ -117,7 +117,9 @@ class Offer:
         self._record.open()
         self._copy.take(arenas)
         self._record.close([self.taken, step, -1 if samples is None else samples, *counters])
-        self.offered, self.offered_at, self.tokens = self.taken, step, samples or 0
+        # No merge takes a copy from a flush before the first step, so do not wait for one.
+        self.offered = self.taken if step else -1
+        self.offered_at, self.tokens = step, samples or 0
 
     def take(
         self, arenas: Sequence[Arena], read: Read, step: int, how: Taken, mixing: float | None
