@@ -31,6 +31,7 @@ SCRIPTS = (
     "overlap",
     "int8_wire",
     "extra_memory",
+    "engine",
     "idle_step",
     "inner",
     "torch_step",

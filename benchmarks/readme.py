@@ -22,6 +22,7 @@ _TITLES = {
     "decoupled_goodput": "Failing workers",
     "decoupled_quality": "Loss",
     "decoupled_replay": "Replay",
+    "engine": "Memory by method",
     "extra_memory": "Memory",
     "goodput": "Failing workers with Survival",
     "gpt_loss": "Loss of a GPT",
