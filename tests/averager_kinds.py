@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 
 import numpy as np
@@ -112,6 +113,18 @@ KINDS: dict[str, Kind] = {
     "streaming": Kind(
         lambda comm: StreamingAverager(
             4, 2, comm, outer=nesterov(), delay=3, mixing=0.5, compress=codecs.E3M0(8)
+        ),
+        equal=False,
+    ),
+    "streaming sparse": Kind(
+        lambda comm: StreamingAverager(
+            4, 2, comm, delay=3, merge=partial(SparseAverager, codec=codecs.RandomK(0.5))
+        ),
+        equal=False,
+    ),
+    "hierarchical low rank": Kind(
+        lambda comm: HierarchicalModelAverager(
+            {2: "host", 4: "world"}, 1, comm, merge=partial(LowRankAverager, rank=1)
         ),
         equal=False,
     ),

@@ -1,177 +1,120 @@
-"""The table of what works together, on the page about methods: every combination is tried."""
+"""The table of combinations on the page about methods.
+
+A cell must give the values of the combination written out by hand, on 3 workers of two
+hosts. If it says "no", the attempt must raise an error before the first step.
+"""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 
-from localsgd import (
-    EASGD,
-    SCAFFOLD,
-    Arena,
-    Communicator,
-    DecoupledDiLoCo,
-    DiLoCo,
-    DirectionalAverager,
-    GradientStage,
-    HierarchicalModelAverager,
-    LocalSGD,
-    LowRankAverager,
-    OverlappedSGD,
-    PostLocalSGDOptimizer,
-    SlowMo,
-    SparseAverager,
-    StreamingDiLoCo,
-    codecs,
-    every,
-    gossip,
-    optim,
-    run_threads,
-)
+import by_hand as hand
+import localsgd
+from array_program import ArrayProgram
+from by_hand import LEVELS, LOSSLESS, METHODS, NESTEROV, PERIOD, averager
+from localsgd import gossip, outer, run_threads
+from situations import check_cell, check_lost_worker, uneven_epochs
 
-PAGE = Path(__file__).parents[1] / "docs/methods.md"
-HIERARCHY = {2: "host", 4: "world"}
-
-
-def of_averager(make: Callable[..., Any]) -> Callable[..., PostLocalSGDOptimizer]:
-    """A training by an averager, which takes the options of its own."""
-
-    def training(optimizer: Any, comm: Communicator, **options: Any) -> PostLocalSGDOptimizer:
-        own = {name: options.pop(name) for name in ("compress",) if name in options}
-        steps = options.pop("synchronous_steps", 0)
-        return PostLocalSGDOptimizer(optimizer, make(comm, steps, **own), **options)
-
-    return training
-
-
-METHODS: dict[str, Callable[..., PostLocalSGDOptimizer]] = {
-    "`LocalSGD`": lambda o, comm, **given: LocalSGD(o, 4, comm=comm, **given),
-    "`DiLoCo`": lambda o, comm, **given: DiLoCo(o, 4, comm=comm, **given),
-    "`SlowMo`": lambda o, comm, **given: SlowMo(o, 4, comm=comm, **given),
-    "`StreamingDiLoCo`": lambda o, comm, **given: StreamingDiLoCo(o, 4, 2, comm=comm, **given),
-    "`OverlappedSGD`": lambda o, comm, **given: OverlappedSGD(o, 4, comm=comm, **given),
-    "`EASGD`": lambda o, comm, **given: EASGD(o, 4, comm=comm, **given),
-    "`SCAFFOLD`": lambda o, comm, **given: SCAFFOLD(o, 4, comm=comm, **given),
-    "hierarchical": of_averager(
-        lambda comm, steps, **own: HierarchicalModelAverager(HIERARCHY, steps, comm, **own)
+# For each row: the options that select the method in any averager, and those of its reference.
+ROWS = {
+    "local SGD": ({}, {}),
+    "DiLoCo": ({"outer": NESTEROV}, {"outer": hand.nesterov}),
+    "SlowMo": ({"outer": outer.SlowMo(lambda: 0.05, beta=0.6)}, {"outer": hand.heavy_ball}),
+    "momentum restarts": ({"outer": hand.RESTARTS}, {"outer": hand.restarting}),
+    "HeLoCo": ({"outer": outer.HeLoCo()}, {"outer": hand.heloco}),
+    "sparse": ({"merge": hand.SPARSE}, {"merge": hand.of_senders}),
+    "low rank": ({"merge": partial(localsgd.LowRankAverager, rank=4)}, {}),
+    "directional": ({"merge": localsgd.DirectionalAverager}, {"merge": hand.by_direction}),
+}
+# Methods with rounds of their own: their name in METHODS, and their class.
+SEPARATE = {
+    "EASGD": ("EASGD", localsgd.ElasticAverager),
+    "SCAFFOLD": ("SCAFFOLD", partial(localsgd.SCAFFOLD, period=PERIOD)),
+    "gossip": ("D-PSGD", partial(gossip.GossipAverager, graph=gossip.ring())),
+}
+ADDED = {"outer optimizer": {"outer": NESTEROV}, "codec": {"compress": LOSSLESS}}
+ROUNDS = {
+    "streaming": (hand.streaming, hand.Streaming),
+    "hierarchy": (
+        partial(averager, localsgd.HierarchicalModelAverager, LEVELS),
+        partial(hand.Hierarchy, first=1),
     ),
-    "`SparseAverager`": of_averager(
-        lambda comm, steps, **own: SparseAverager(
-            every(4, warmup_steps=steps), codecs.TopK(4, 8), comm, **own
-        )
-    ),
-    "`LowRankAverager`": of_averager(
-        lambda comm, steps, **own: LowRankAverager(every(4, warmup_steps=steps), 1, comm, **own)
-    ),
-    "`DirectionalAverager`": of_averager(
-        lambda comm, steps, **own: DirectionalAverager(every(4, warmup_steps=steps), comm, **own)
-    ),
-    "gossip": of_averager(
-        lambda comm, steps, **own: gossip.GossipAverager(
-            every(4, warmup_steps=steps), gossip.ring(), comm, **own
-        )
-    ),
-    "`DecoupledDiLoCo`": lambda o, comm, **given: DecoupledDiLoCo(o, 4, 2, comm=comm, **given),
+    "asynchronous": (partial(averager, hand.decoupled), hand.OnTime),
+}
+# Cells that are written in another way.
+SPECIAL = {
+    ("sparse", "codec"): {"merge": hand.SPARSE},
+    ("directional", "codec"): {"merge": partial(localsgd.DirectionalAverager, compress=LOSSLESS)},
+    ("directional", "asynchronous"): {"merging": localsgd.Merging("directions")},
 }
 
 
-def arena(comm: Communicator, name: str) -> Arena:
-    return Arena({name: np.ones((3, 4)), f"{name}, too": np.ones(5)}, comm)
+def table():
+    text = (Path(__file__).parents[1] / "docs/methods.md").read_text()
+    lines = text[text.index("| | outer optimizer") :].partition("\n\n")[0].splitlines()
+    columns, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
+    assert [row[0] for row in rows] == [*ROWS, *SEPARATE]
+    return [(row[0], *cell) for row in rows for cell in zip(columns[1:], row[1:], strict=True)]
 
 
-def train(training: PostLocalSGDOptimizer, steps: int, samples: int | None = None) -> None:
-    for step in range(steps):
-        for params in training.optim.arenas:
-            params.grad.flat[:] += params.flat - np.cos(step + training.averager.comm.rank)
-        if samples is not None:
-            training.averager.record_samples(samples)
-        training.step()
+def method_of(row, column):
+    make, reference = ROUNDS.get(column, (hand.periodic, hand.Periodic))
+    added = ADDED.get(column, {})
+    if row in SEPARATE:
+        name, kind = SEPARATE[row]
+        if column in ROUNDS:
+            return make(merge=kind), None
+        if row == "gossip" and added:
+            return "CHOCO" if column == "codec" else "NoLoCo"
+        return partial(METHODS[name][0], **added), METHODS[name][1]
+    options, formulas = ROWS[row]
+    if "outer" in added:
+        formulas = {"outer": hand.nesterov, **formulas}
+    return make(**SPECIAL.get((row, column), added | options)), partial(reference, **formulas)
 
 
-def plain(make: Callable[..., Any], comm: Communicator, **options: Any) -> PostLocalSGDOptimizer:
-    return make(optim.SGD(arena(comm, "a"), lr=0.1), comm, **options)
+def training(program):
+    program.start()
+    return program.finish(15)
 
 
-def compressed(make: Callable[..., Any], comm: Communicator) -> PostLocalSGDOptimizer:
-    training = plain(make, comm, compress=codecs.Int8())
-    train(training, 9)
-    return training
+@pytest.mark.parametrize(("row", "column", "cell"), table())
+def test_a_cell_is_right_or_refused(row, column, cell, tmp_path):
+    method = method_of(row, column)
+    if column == "lost workers":
+        assert cell == "yes"
+        check_lost_worker(ArrayProgram, method, tmp_path)
+        return
+    situation = uneven_epochs if column == "uneven data" else training
+    refusal = r"merge|optim must|compress|'outer'|uneven\(\)" if cell == "no" else None
+    check_cell(ArrayProgram, (situation, method, refusal), "2+1", tmp_path)
 
 
-def with_gradients(make: Callable[..., Any], comm: Communicator) -> PostLocalSGDOptimizer:
-    stage = GradientStage("none", comm)
-    training = plain(make, comm, synchronous_steps=3, gradients=stage)
-    train(training, 9)
-    return training
+@pytest.mark.parametrize("row", ["DiLoCo", "sparse", "directional"])
+def test_a_round_in_the_background_is_undone_if_a_worker_is_lost(row, tmp_path):
+    check_lost_worker(ArrayProgram, method_of(row, "streaming"), tmp_path)
 
 
-def by_samples(make: Callable[..., Any], comm: Communicator) -> PostLocalSGDOptimizer:
-    training = plain(make, comm)
-    train(training, 9, samples=1 + comm.rank)
-    return training
+def test_asynchronous_workers_unfreeze_a_layer_after_different_numbers_of_steps():
+    """Each step adds 1; the weights of a merge depend on timing."""
 
+    def work(comm):
+        head, body = (localsgd.Arena({name: np.zeros(3)}, comm) for name in ("head", "body"))
+        inner = localsgd.optim.SGD(head, lr=1.0)
+        made = localsgd.DecoupledDiLoCo(inner, 4, outer_lr=1.0, outer_momentum=0.0)
+        with made.uneven():
+            for step in range(10 + 2 * comm.rank):
+                if step == 5 + comm.rank:
+                    made.add_param_group({"params": body})
+                for arena in inner.arenas:
+                    arena.grad.flat[:] = -1
+                made.step()
+        return head.flat[0], body.flat[0], made.averager.merged_samples
 
-def uneven(make: Callable[..., Any], comm: Communicator) -> PostLocalSGDOptimizer:
-    training = plain(make, comm)
-    with training.uneven():
-        train(training, 5 + 3 * comm.rank)
-    return training
-
-
-def state_averaged(make: Callable[..., Any], comm: Communicator) -> PostLocalSGDOptimizer:
-    training = make(optim.SGD(arena(comm, "a"), lr=0.1, momentum=0.5), comm, state="mean")
-    train(training, 9)
-    return training
-
-
-def more_parameters(make: Callable[..., Any], comm: Communicator) -> PostLocalSGDOptimizer:
-    training = plain(make, comm)
-    train(training, 5)
-    training.add_param_group({"params": arena(comm, "b")})
-    train(training, 6)
-    return training
-
-
-COLUMNS: dict[str, Callable[[Callable[..., Any], Communicator], PostLocalSGDOptimizer]] = {
-    "compressed rounds": compressed,
-    "gradients averaged at first": with_gradients,
-    "weights by samples": by_samples,
-    "`uneven()`": uneven,
-    '`state="mean"`': state_averaged,
-    "parameters added later": more_parameters,
-}
-
-
-def works(method: str, column: str) -> bool:
-    """Whether workers train and end equal; if not, an error must say so at once."""
-
-    def work(comm: Communicator) -> None:
-        training = COLUMNS[column](METHODS[method], comm)
-        training.flush()
-        for params in training.optim.arenas:
-            assert np.isfinite(params.flat).all()
-            assert all(np.array_equal(each, params.flat) for each in comm.gather(params.flat))
-
-    try:
-        run_threads(2, work, hosts="1+1", deadline_s=10)
-    except (TypeError, ValueError) as error:
-        if not any(
-            words in str(error) for words in (" got ", " does not work with ", " has no option ")
-        ):
-            raise
-        return False
-    return True
-
-
-@pytest.mark.parametrize("method", METHODS)
-def test_exactly_the_exceptions_of_the_page_are_refused(method: str) -> None:
-    rows = dict(re.findall(r"^\| (.+?) \| (.+) \|$", PAGE.read_text(), re.MULTILINE))
-    exceptions = {column: re.split("[,;] ", rows[column]) for column in COLUMNS}
-    assert {c: not works(method, c) for c in COLUMNS} == {
-        c: method in exceptions[c] for c in COLUMNS
-    }
+    first, second = run_threads(2, work, hosts="1+1")
+    assert first == second
+    assert 10 <= first[0] <= 14 and 5 <= first[1] <= 7 and first[2] == 22

@@ -93,23 +93,25 @@ def strided(
 
 
 def checked_plan(params: Arenas, plan: int | Plan) -> list[list[str]]:
-    """A plan that contains every parameter once; a number means that many balanced fragments."""
-    fragments_of(plan)
+    """A plan that contains every parameter once; a number means that many balanced fragments.
+
+    Layers may be frozen for a while, so other names are ignored, and fragments may be empty.
+    """
+    count, sizes = fragments_of(plan), _sizes(params)
     if isinstance(plan, int):
-        return balanced(params, plan)
-    sizes, found = _sizes(params), [list(names) for names in plan]
-    given = [name for names in found for name in names]
-    _check_names(given, sizes)
-    if any(not names for names in found):
-        raise ValueError(f"every fragment must have a parameter, got {found}")
-    counts = Counter(given)
-    if len(counts) < max(len(sizes), len(given)):
-        missing = [name for name in sizes if name not in counts]
-        twice = sorted(name for name, count in counts.items() if count > 1)
+        return balanced(params, min(count, len(sizes))) + [[] for _ in range(len(sizes), count)]
+    if any(not names for names in plan):
+        raise ValueError(f"every fragment must have a parameter, got {plan}")
+    counts = Counter(name for names in plan for name in names)
+    missing = [name for name in sizes if name not in counts]
+    twice = sorted(name for name, times in counts.items() if times > 1)
+    if missing or twice:
+        unknown = [name for name in counts if name not in sizes]
         raise ValueError(
             f"every parameter must be in one fragment, got {missing} in none, {twice} in several"
+            + f", and the unknown names {unknown}" * bool(unknown)
         )
-    return found
+    return [[name for name in names if name in sizes] for names in plan]
 
 
 def fragments_of(plan: int | Plan) -> int:

@@ -4,6 +4,7 @@ from localsgd.averagers.averager import ModelAverager, agreed_schedule
 from localsgd.averagers.direction import DirectionalAverager
 from localsgd.averagers.dynamic import DynamicAverager
 from localsgd.averagers.elastic import Ahead, ElasticAverager
+from localsgd.averagers.fragment import Fragment
 from localsgd.averagers.guard import RAISING, Guard
 from localsgd.averagers.hooks import (
     WATCHERS,
@@ -32,7 +33,6 @@ from localsgd.averagers.participation import Participation
 from localsgd.averagers.proportional import ProportionalAverager
 from localsgd.averagers.rounds import Due, Ledger
 from localsgd.averagers.sparse_rounds import SparseAverager
-from localsgd.averagers.stream import Fragment
 from localsgd.averagers.streaming import OverlappedAverager, StreamingAverager
 
 __all__ = [

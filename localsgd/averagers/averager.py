@@ -7,14 +7,15 @@ subclass. Such a rule gets the mean of this rank's shard in small blocks, before
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, TypedDict, TypeVar
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, TypedDict, TypeVar
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
 from localsgd.averagers.compressed_rounds import CompressedRounds
 from localsgd.averagers.guard import RAISING, Guard, Watch
 from localsgd.averagers.hooks import WATCHERS, Companion
-from localsgd.averagers.outer_steps import OuterSteps
+from localsgd.averagers.merges import Merges
+from localsgd.averagers.outer_steps import Counts, OuterSteps
 from localsgd.averagers.participation import Participation, checked_participation
 from localsgd.averagers.rounds import Ledger, Rounds
 from localsgd.averagers.state import Hyperparameters
@@ -22,10 +23,15 @@ from localsgd.checks import agreed_among, agreed_at_once, words_of, workers_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Array, Communicator, Traffic
 from localsgd.outer import OuterOptimizer
-from localsgd.schedules import DecidingSchedule, Schedule
-from localsgd.store import Kept, Parameters
+from localsgd.schedules import DecidingSchedule, Schedule, every
+from localsgd.store import Kept, Parameter, Parameters
+
+if TYPE_CHECKING:
+    from localsgd.averagers.moves import MovesAverager
 
 S = TypeVar("S", bound=Schedule)
+# Makes a method, as ``merge(schedule, comm=comm)``.
+Merge: TypeAlias = "Callable[..., MovesAverager]"
 
 
 def agreed_schedule(comm: Communicator, prepare: Callable[[], S]) -> S:
@@ -40,6 +46,7 @@ class Options(TypedDict, total=False):
     compress: Codec | None
     error_feedback: bool
     guard: Guard | None
+    merge: Merge | None
 
 
 class ModelAverager(Rounds):
@@ -51,6 +58,8 @@ class ModelAverager(Rounds):
     """
 
     meets: ClassVar[bool] = True
+    # Whether rounds can average buffers and the state of optimizers, too.
+    _has_companions: ClassVar[bool] = True
     # Whether a round computes the workers' mean, which ``update_of`` and outer steps can change.
     _has_mean: ClassVar[bool] = True
     _follows_any_schedule: ClassVar[bool] = True
@@ -67,6 +76,7 @@ class ModelAverager(Rounds):
         error_feedback: bool = True,
         participation: Participation | None = None,
         guard: Guard | None = RAISING,
+        merge: Merge | None = None,
     ) -> None:
         """Collective: schedule, outer optimizer, codec and guard must be equal on all ranks.
 
@@ -81,6 +91,8 @@ class ModelAverager(Rounds):
             participation: which workers contribute to a round of all; None: all of them. It does
                 not apply to ``mean_of`` and flushes.
             guard: what a round does about NaN and infinity; None ignores them.
+            merge: a subclass of ``MovesAverager`` whose ``merge`` replaces the mean in rounds of
+                all workers, with its arguments, as in ``partial(LowRankAverager, rank=2)``.
 
         Raises:
             TypeError: if ``schedule`` has no ``due``, ``outer`` is no outer optimizer, ``compress``
@@ -88,7 +100,8 @@ class ModelAverager(Rounds):
             ValueError: for an outer optimizer with a codec that sends few of the values.
             MismatchError: on every rank, if they differ.
         """
-        if not self._has_mean and type(self).update_of is not ModelAverager.update_of:
+        has_mean = self._has_mean and merge is None
+        if not has_mean and type(self).update_of is not ModelAverager.update_of:
             raise TypeError(
                 f"{type(self).__name__} must not define update_of, which only works in averagers "
                 "whose rounds take the mean"
@@ -112,6 +125,20 @@ class ModelAverager(Rounds):
                 raise TypeError(f"outer must be an optimizer of localsgd.outer, got {outer!r}")
             return outer
 
+        def checked_method() -> MovesAverager | None:
+            method = merge(every(1), comm=comm) if callable(merge) else None
+            if merge is not None and not hasattr(method, "merge"):
+                raise TypeError(
+                    "merge must be a subclass of MovesAverager, or one with its arguments as in "
+                    f"partial(LowRankAverager, rank=2), got {merge!r}"
+                )
+            if method is not None and (compress is not None or method.outer is not None):
+                raise ValueError(
+                    f"with merge={type(method).__name__}, pass a codec to that class and outer= to "
+                    f"{type(self).__name__}, got one of them at the other place"
+                )
+            return method
+
         def lines(made: object) -> list[str]:
             return [repr(made)]
 
@@ -124,17 +151,25 @@ class ModelAverager(Rounds):
             self._optimizer = agreed_among(comm, "outer optimizers", checked_outer, lines)
             self._compressed = CompressedRounds(compress, comm, error_feedback=error_feedback)
             self._compressed.agree(outer)
+            self._method = agreed_among(comm, "merges", checked_method, lines)
         self._initial_steps = max(
             int(getattr(schedule, name, 0)) for name in ("synchronous_steps", "warmup_steps")
         )
         self.step = self.rounds = 0
         self.traffic, self.observers = Traffic(), []
         self._levels, self._ledger = [comm], Ledger(1)
-        self._outer = OuterSteps(outer if self._has_mean else None, comm)
+        self._counts, self._frozen, self._order = Counts(), [], []
+        self._outer = OuterSteps(outer if has_mean else None, comm, self._counts)
         self._kept, self._entries, self._joining = Kept(comm), {}, {}
         self._hyperparameters = {} if outer is None else {"outer": Hyperparameters(outer)}
+        if self._method is not None and self._has_mean:
+            self._merge_by(self._method)
         for watch in WATCHERS:
             watch(self)
+
+    def _merge_by(self, method: MovesAverager) -> None:
+        self._method, self._merges = method, Merges(method, self.outer, self._counts)
+        self._declare(method.key, self._merges.kept)
 
     @property
     def outer(self) -> OuterOptimizer | None:
@@ -179,12 +214,14 @@ class ModelAverager(Rounds):
 
     @property
     def takes_the_mean(self) -> bool:
-        """Whether it has neither an outer optimizer nor a codec."""
-        return self.outer is None and not self._compressed.wanted
+        """Whether it has no outer optimizer, no codec and no ``merge``."""
+        return self.outer is None and self._method is None and not self._compressed.wanted
 
     @property
     def begun(self) -> bool:
         """Whether ``begin`` was called, if there is an outer optimizer or a codec."""
+        if self._merges is not None and not self._merges.kept.begun:
+            return False
         return self._outer.kept.begun and self._compressed.kept.begun and self._kept.begun
 
     def begin(self, params: Arenas) -> None:
@@ -195,44 +232,81 @@ class ModelAverager(Rounds):
         """
         if self.comm is not NON_MEMBER:
             arenas = as_arenas(params)
+            if self._method is not None and self._parameters is None:
+                self._method.check_parameters(arenas)
+            if self.begun:
+                self._counts.missed, self._order = {}, []
+            parameters = Parameters(arenas)
+            order = parameters.checked_order(self._order)
             self._begin(arenas)
-            self._parameters = Parameters(arenas)
+            self._parameters, self._order = parameters, order
 
     def _begin(self, arenas: Sequence[Arena]) -> None:
         """Creates the initial arrays for every parameter. Collective."""
         self._outer.kept.begin(arenas)
         self._compressed.begin(arenas)
         self._kept.begin(arenas)
+        if self._merges is not None:
+            self._merges.kept.begin(arenas)
 
-    def continue_with(self, params: Arenas) -> None:
+    def reset(self) -> None:
+        """Discards anchor, outer momentum and running rounds; ``begin`` must follow.
+
+        Not collective. The step count stays.
+        """
+        self._counts.missed, self._order = {}, []
+        if not self.keeps_arrays:
+            self._parameters = None
+        for kept in self._all_kept():
+            kept.clear()
+
+    def continue_with(
+        self, params: Arenas, *, frozen: Collection[str] = (), by_name: bool = True
+    ) -> None:
         """Continues with other parameters, for example after a layer was unfrozen. Collective.
 
         Call it before the first local step with them. Parameters that were there before keep their
-        outer state. New ones start with their current values, which must be equal on all workers.
-        Removed ones are set to their mean. If training has not begun, this begins it.
+        outer state, new ones start without any, and removed ones are set to their mean. If training
+        has not begun, this begins it.
+
+        Args:
+            frozen: parameters in these arenas that are not trained. When one is first named, it is
+                set to its mean and loses its outer momentum, which would keep moving it.
+            by_name: whether a parameter in other memory is the same if name and shape are.
         """
         if self.comm is NON_MEMBER:
             return
         arenas, before = as_arenas(params), self._parameters
-        if before is None or not self.begun:
+        if before is None or not self.begun or not (before.arenas or self.keeps_arrays):
             self.begin(arenas)
-            return
-        if before.arenas == arenas:
-            return
-        origins = before.origins(arenas)
-        with self.comm.as_one():
-            for removed in before.others(set(origins.values())):
-                mean = removed.reshape(-1).copy()
-                self.comm.allreduce(mean, "mean", label="removed parameters")
-                removed[...] = mean.reshape(removed.shape)
+        before = self._parameters
+        assert before is not None
+        if before.arenas != arenas and before.are_in(arenas):
+            before.arenas = arenas
+        stopped = set(frozen).difference(self._frozen)
+        if before.arenas != arenas or (stopped and self.step and self.keeps_arrays):
+            found = before.origins(arenas, by_name=by_name).items()
+            self._change(before, arenas, {new: old for new, old in found if new[1] not in stopped})
+        self._frozen = sorted(frozen)
+
+    def _change(
+        self, before: Parameters, arenas: Sequence[Arena], origins: Mapping[Parameter, Parameter]
+    ) -> None:
+        """Moves the state of the parameters that have an origin to their new places. Collective."""
+        ModelAverager._mean(self, before.others(set(origins.values())))
+        missed, counted = self._counts.missed, self._outer_steps()
+        taken = {new: counted[old] - missed.get(old[1], 0) for new, old in origins.items()}
         left: dict[str, dict[Any, Any]] = {}
         for group in self._groups(before.arenas):
             for name, kept in group.kept.items():
                 kept.leave(group.places, left.setdefault(name, {}))
+        self._order = []
         self.begin(arenas)
         for group in self._groups(arenas):
             for name, kept in group.kept.items():
                 kept.carry(group.places, origins, left[name])
+        ahead = {key[1]: steps - taken.get(key, 0) for key, steps in self._outer_steps().items()}
+        self._counts.missed = {name: steps for name, steps in ahead.items() if steps}
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; if a round is due, sets all workers to their mean.
@@ -356,6 +430,15 @@ class ModelAverager(Rounds):
     def _ends_synchrony(self, step: int) -> bool:
         """Whether a round must follow this step, so that later ones start from equal parameters."""
         return not self.takes_the_mean and step == self._initial_steps > 0
+
+    def check_companions(self, along: Sequence[Companion]) -> None:
+        """Raises ValueError if rounds cannot average these with the parameters."""
+        if along and not self._has_companions:
+            raise ValueError(
+                f"{type(self).__name__} can only average parameters, got "
+                f"{', '.join(entry.words for entry in along)}: leave out state= and buffers=, or "
+                "use a method with rounds of all workers, such as LocalSGD"
+            )
 
     def set_off(self) -> None:
         """Starts work in the background after a round that is complete on all workers."""

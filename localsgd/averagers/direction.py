@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from localsgd.arrays import Arena
+from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.guard import RAISING, Guard
 from localsgd.averagers.moves import (
     Merged,
@@ -80,7 +80,7 @@ class DirectionalAverager(MovesAverager):
         self.codec = compress
         super().__init__(schedule, comm, "directions", outer=outer, guard=guard)
 
-    def _check(self, arenas: Sequence[Arena]) -> None:
+    def check_parameters(self, arenas: Sequence[Arena]) -> None:
         unknown = set(self.plain).difference(*(arena.names for arena in arenas))
         if unknown:
             raise ValueError(f"plain must name parameters, got unknown names {sorted(unknown)}")
@@ -92,7 +92,7 @@ class DirectionalAverager(MovesAverager):
     def merge(
         self,
         index: int,
-        arena: Arena,
+        arena: FlatArrays,
         kept: Mapping[str, Array],
         group: Communicator,
         weight: float | None,
@@ -101,7 +101,7 @@ class DirectionalAverager(MovesAverager):
         moved = kept["anchor"] - arena.flat
         if self.codec is not None:
             moved += kept["unsent"]
-            place = (group.rank, self._ledger.settled[0], index)
+            place = (group.rank, self.last_round, index)
             messages = Messages(self.codec, moved, group, weight, label, place)
             room = np.empty_like(moved)
             moved -= messages.own(room)
@@ -124,7 +124,7 @@ class DirectionalAverager(MovesAverager):
         return moved, {}
 
     def _merged_messages(
-        self, arena: Arena, messages: Messages, room: Array, group: Communicator
+        self, arena: FlatArrays, messages: Messages, room: Array, group: Communicator
     ) -> Array:
         """``room`` has this worker's decoded message, and is overwritten."""
         # Use the norms from the workers that sent them: sums depend on a machine's vector
@@ -150,14 +150,14 @@ class DirectionalAverager(MovesAverager):
         self._lengthen(arena, merged, norms / total, mean, group)
         return merged
 
-    def _tensors(self, arena: Arena, flat: Array) -> dict[str, Array]:
+    def _tensors(self, arena: FlatArrays, flat: Array) -> dict[str, Array]:
         """The tensors of a buffer that are not in ``plain``, by name."""
         views = arena.layout.views(flat)
         return {n: view.reshape(-1) for n, view in views.items() if n not in self.plain}
 
     def _lengthen(
         self,
-        arena: Arena,
+        arena: FlatArrays,
         merged: Array,
         norms: Array,
         mean: Callable[[], Array],

@@ -32,17 +32,15 @@ class ElasticAverager(ModelAverager):
         parameters = parameters - alpha (parameters - center)
         center     = center + beta (mean of the parameters - center)
 
-    Both use the values from before the round. Evaluate the center: ``mean_of`` returns it, and
-    ``flush`` moves it once more and copies it to all workers. It starts as the initial parameters,
-    and is sharded over the ranks.
+    Both use the values from before the round. Evaluate the center: ``mean_of`` returns it. It
+    starts as the initial parameters, and is sharded over the ranks. ``flush`` gives all workers
+    their mean, and does not move the center.
 
     Attributes:
         alpha, beta: the moving rates of the workers and of the center.
     """
 
     _equal = _leaves_out = False
-    # A flush moves the center, too.
-    _steps_in_flush = True
 
     def __init__(
         self,
@@ -103,12 +101,11 @@ class ElasticAverager(ModelAverager):
             raise
 
     def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        # After a flush all workers have the center, and compute the next gradient there.
-        if due.kind == "round" and self._looks_ahead(due):
+        if self._looks_ahead(due):
             self._shift(arenas, 1)
 
     def _looks_ahead(self, due: Due) -> bool:
-        return self._ahead is not None and (due.kind == "flush" or not due.initial)
+        return self._ahead is not None and not due.takes_the_mean
 
     def _shift(self, arenas: Sequence[Arena], sign: int) -> None:
         """Adds how far the parameters are ahead, or subtracts it."""

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from localsgd.arrays import Arena
+from localsgd.arrays import FlatArrays
 from localsgd.averagers.guard import RAISING, Guard
 from localsgd.averagers.moves import Merged, MovesAverager, room_of
 from localsgd.averagers.outer_steps import blocks
@@ -71,7 +71,7 @@ class LowRankAverager(MovesAverager):
     def keeps(self) -> dict[str, Keep]:
         return {"residual": Keep(copied=False), "right": Keep(self._first_right)}
 
-    def _first_right(self, arena: Arena) -> Array:
+    def _first_right(self, arena: FlatArrays) -> Array:
         """The first Q of every matrix, one after the other."""
         random = np.random.Generator(np.random.Philox([self._seed, arena.flat.size]))
         width = sum(matrix.shape[1] for matrix in self._matrices(arena, arena.flat))
@@ -83,7 +83,7 @@ class LowRankAverager(MovesAverager):
     def merge(
         self,
         index: int,
-        arena: Arena,
+        arena: FlatArrays,
         kept: Mapping[str, Array],
         group: Communicator,
         weight: float | None,
@@ -133,7 +133,9 @@ class LowRankAverager(MovesAverager):
 
         return combine, {"right": right}
 
-    def _multiply(self, arena: Arena, merged: Array, lefts: Sequence[Array], right: Array) -> None:
+    def _multiply(
+        self, arena: FlatArrays, merged: Array, lefts: Sequence[Array], right: Array
+    ) -> None:
         """Sets every matrix of a buffer to P Qᵀ."""
         for (matrix, q), p in zip(self._sides(arena, merged, right), lefts, strict=True):
             matrix[...] = 0
@@ -154,12 +156,12 @@ class LowRankAverager(MovesAverager):
         rows = view.shape[0]
         return bool(self.rank * (rows + view.size // rows) < view.size)
 
-    def _matrices(self, arena: Arena, flat: Array) -> list[Array]:
+    def _matrices(self, arena: FlatArrays, flat: Array) -> list[Array]:
         """The arrays of a buffer that are sent as thin matrices."""
         views = arena.layout.views(flat).values()
         return [view.reshape(view.shape[0], -1) for view in views if self._goes_thin(view)]
 
-    def _sides(self, arena: Arena, flat: Array, right: Array) -> Iterator[tuple[Array, Array]]:
+    def _sides(self, arena: FlatArrays, flat: Array, right: Array) -> Iterator[tuple[Array, Array]]:
         """Every matrix of a buffer with its Q."""
         place = 0
         for matrix in self._matrices(arena, flat):
@@ -167,7 +169,7 @@ class LowRankAverager(MovesAverager):
             yield matrix, right[place : place + size].reshape(-1, self.rank)
             place += size
 
-    def _plain(self, arena: Arena, flat: Array) -> list[Array]:
+    def _plain(self, arena: FlatArrays, flat: Array) -> list[Array]:
         """The arrays of a buffer that are sent unchanged."""
         views = arena.layout.views(flat).values()
         return [view.reshape(-1) for view in views if not self._goes_thin(view)]

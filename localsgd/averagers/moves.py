@@ -1,8 +1,4 @@
-"""The base class of averagers that combine the workers' changes in their own way, and messages.
-
-After a round, every rank has the whole result. So each rank keeps the whole anchor and takes the
-outer step for the whole model: this costs memory, but sends nothing more.
-"""
+"""The base class of methods that combine the workers' changes in their own way, and messages."""
 
 from __future__ import annotations
 
@@ -12,11 +8,9 @@ from typing import TypeAlias
 
 import numpy as np
 
-from localsgd.arrays import Arena
+from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.averager import ModelAverager
 from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.outer_steps import step_whole
-from localsgd.averagers.rounds import Due
 from localsgd.checks import agreed_among
 from localsgd.comm import Codec, NoWeight
 from localsgd.comm.codecs import check, keyed_at
@@ -39,7 +33,12 @@ class MovesAverager(ModelAverager):
     While workers train synchronously at the start, rounds use the mean, which becomes the anchor.
     A flush sets the parameters to their mean, too, but does not change the anchor.
 
-    Subclasses define ``merge``, and ``keeps`` if they have arrays besides the anchor.
+    Subclasses define ``merge``, and ``keeps`` if they have arrays besides the anchor. Passed as
+    ``merge=`` to another averager, a subclass also works in its rounds, for example in streaming.
+
+    Attributes:
+        key: the name of the method's arrays in a state.
+        last_round: in ``merge``, the step after which these parameters had their last round.
     """
 
     _has_mean = False
@@ -65,50 +64,21 @@ class MovesAverager(ModelAverager):
                 an array with a place.
         """
         super().__init__(schedule, comm, outer=outer, guard=guard)
-        self._outer_keys = () if outer is None else outer.kept
-        self._keep(key, self._all_keeps)
+        self.key, self.last_round = key, 0
+        self._merge_by(self)
 
-    def _begin(self, arenas: Sequence[Arena]) -> None:
-        """Uses the parameters, which are equal on all workers, or loaded values as anchor.
-
-        Collective.
-
-        Raises:
-            TypeError, ValueError, MismatchError: if the averager does not work with them.
-        """
-        self._check(arenas)
-        super()._begin(arenas)
-
-    def _check(self, arenas: Sequence[Arena]) -> None:
+    def check_parameters(self, arenas: Sequence[Arena]) -> None:
         """Raises on every rank if a round does not work with these parameters. Collective."""
 
     def keeps(self) -> dict[str, Keep]:
         """The method's own arrays, by name, without ``place``; the anchor need not be declared."""
         return {}
 
-    def _all_keeps(self) -> dict[str, Keep]:
-        found = {"anchor": Keep("values")}
-        if self.outer is not None:
-            found["outer steps"] = Keep(lambda _: np.zeros((), np.int64))
-            found.update(dict.fromkeys([*self._outer_keys, *self.outer.kept], Keep()))
-        own = self.keeps()
-        if taken := sorted(found.keys() & own.keys()):
-            raise ValueError(
-                f"keeps of {type(self).__name__} must not use the names {sorted(found)}, which are "
-                f"those of the anchor and the outer optimizer, got {taken}: rename them"
-            )
-        if parted := sorted(name for name, keep in own.items() if keep.place is not None):
-            raise ValueError(
-                f"keeps of {type(self).__name__} must declare arrays without place, which every "
-                f"rank stores whole, as the anchor, got {parted} with one"
-            )
-        return {**found, **own}
-
     @abstractmethod
     def merge(
         self,
         index: int,
-        arena: Arena,
+        arena: FlatArrays,
         kept: Mapping[str, Array],
         group: Communicator,
         weight: float | None,
@@ -138,67 +108,8 @@ class MovesAverager(ModelAverager):
                 raise it.
         """
 
-    def _require_fitting(self, kept: Mapping[str, Array], merged: Merged) -> None:
-        """Raises for results of ``merge`` that numpy would broadcast, or that nothing declares."""
-        must = f"merge of {type(self).__name__} must return"
-        if not isinstance(merged, tuple) or len(merged) != 2:
-            raise TypeError(f"{must} the change and a dict of new arrays, got {merged!r}")
-        moved, later = merged
-        if unknown := sorted(later.keys() - kept.keys()):
-            raise ValueError(f"{must} only arrays that are kept, {sorted(kept)}, got {unknown}")
-        moves = [] if callable(moved) else [("anchor", moved)]
-        for name, values in (*moves, *later.items()):
-            if np.shape(values) != kept[name].shape:
-                what = "a change" if values is moved else repr(name)
-                raise ValueError(
-                    f"{must} {what} of shape {kept[name].shape}, got {np.shape(values)}"
-                )
 
-    def _ends_synchrony(self, step: int) -> bool:
-        return step == self._initial_steps > 0
-
-    def _combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
-        self._kept.require_begun()
-        if due.takes_the_mean:
-            return super()._combine(arenas, due, weight)
-        group, merged = due.group, list[Merged]()
-        label = due.label("" if self.outer is None else self.outer.begin_round())
-        with group.as_one():
-            weight = self._watch.look(group, arenas, weight, label)
-            due.ready(weight)
-            for index, (arena, kept) in enumerate(zip(arenas, self._kept.arrays, strict=True)):
-                merged.append(self.merge(index, arena, kept, group, weight, label))
-                self._require_fitting(kept, merged[-1])
-        for arena, kept in zip(arenas, self._kept.arrays, strict=True):
-            self._move(arena, kept, *merged.pop(0))
-        return weight
-
-    def _move(
-        self,
-        arena: Arena,
-        kept: Mapping[str, Array],
-        moved: Array | Callable[[], Array],
-        later: Mapping[str, Array],
-    ) -> None:
-        """Moves the anchor and the parameters, and saves the new arrays."""
-        if callable(moved):
-            moved = moved()
-        for name, values in later.items():
-            kept[name][...] = values
-        if self.outer is None:
-            kept["anchor"] -= moved
-        else:
-            kept["outer steps"] += 1
-            number, places = int(kept["outer steps"]), arena.layout.parts.values()
-            step_whole(self.outer, kept, moved, number, places)
-        arena.flat[...] = kept["anchor"]
-
-    def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        if due.initial:
-            self._kept.set("anchor", arenas)
-
-
-def room_of(arena: Arena, like: Array) -> Array:
+def room_of(arena: FlatArrays, like: Array) -> Array:
     """Memory for a result of ``merge``: that of the parameters, which the result will replace."""
     return arena.flat if arena.flat.dtype == like.dtype else np.empty_like(like)
 

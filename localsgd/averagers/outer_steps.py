@@ -15,6 +15,8 @@ anchor, and takes the whole step when it has the mean.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import TypeAlias
 
 import numpy as np
 
@@ -31,6 +33,31 @@ _FORM = Form(
 )
 
 
+# The number of an outer step, from 1: for consecutive parts of a buffer, or one for all of it.
+Numbers: TypeAlias = "int | Sequence[tuple[slice, int]]"
+
+
+class Counts:
+    """Numbers the outer steps of each parameter from 1, as Adam's bias correction needs it.
+
+    Attributes:
+        missed: for parameters that were added later, how many steps their buffer is ahead.
+    """
+
+    def __init__(self) -> None:
+        self.missed: dict[str, int] = {}
+
+    def of(self, buffer: Flat, number: int) -> Numbers:
+        """The parameters' numbers for the outer step of a buffer with this number."""
+        if not self.missed:
+            return number
+        found = []
+        for missed, names in groupby(buffer.names, lambda name: self.missed.get(name, 0)):
+            places = [buffer.slice_of(name) for name in names]
+            found.append((slice(places[0].start, places[-1].stop), number - missed))
+        return found
+
+
 class OuterSteps:
     """The outer steps in some buffers; without an outer optimizer it does nothing.
 
@@ -39,8 +66,8 @@ class OuterSteps:
         kept: the anchor and the state of ``outer``, usually this rank's shards of them.
     """
 
-    def __init__(self, outer: OuterOptimizer | None, comm: Communicator) -> None:
-        self.outer, self._comm = outer, comm
+    def __init__(self, outer: OuterOptimizer | None, comm: Communicator, counts: Counts) -> None:
+        self.outer, self._comm, self._counts = outer, comm, counts
         # Numbers may be set to 0 during training, and back, so the state stays complete.
         self._keys = () if outer is None else outer.kept
         self.kept = Kept(comm, self._keeps, _FORM)
@@ -58,23 +85,16 @@ class OuterSteps:
         is_whole = self.outer is not None and self.outer.by_parameter
         return {"outer": self.kept} if is_whole else {}
 
-    def check(self, buffers: Sequence[Flat]) -> None:
-        """Raises ValueError if training has not begun, or began with other parameters."""
-        self.kept.require_begun()
-        if self.outer is not None and not self.kept.fits(buffers):
-            raise ValueError(
-                "params must be those with which training began, got others: to continue from "
-                "these, call begin(params)"
-            )
-
     def updates(self, buffers: Sequence[Flat], outer: OuterOptimizer | None) -> list[Update | None]:
         """The update of every buffer's mean, with an optimizer as it was when the round began."""
         if outer is None or outer.by_parameter:
             return [None] * len(buffers)
-        shards = [self._comm.shard(buffer.flat.size) for buffer in buffers]
+        number = self.kept.rounds + 1
         return [
-            _Step(outer, shard, arrays, self.kept.rounds + 1)
-            for shard, arrays in zip(shards, self.kept.next_arrays, strict=True)
+            _Step(
+                outer, self._comm.shard(buffer.flat.size), arrays, self._counts.of(buffer, number)
+            )
+            for buffer, arrays in zip(buffers, self.kept.next_arrays, strict=True)
         ]
 
     def settle(
@@ -101,7 +121,8 @@ class OuterSteps:
         if outer.by_parameter:
             for buffer, arrays in zip(buffers, self.kept.arrays, strict=True):
                 places = map(buffer.slice_of, buffer.names)
-                step_to_mean(outer, arrays, buffer.flat, self.kept.rounds, places)
+                numbers = self._counts.of(buffer, self.kept.rounds)
+                step_to_mean(outer, arrays, buffer.flat, numbers, places)
 
     def anchor(self, index: int, part: slice, count: int) -> Array:
         """The anchor for some elements of buffer number ``index``, all in this rank's shard."""
@@ -113,7 +134,7 @@ def step_whole(
     outer: OuterOptimizer,
     arrays: Mapping[str, Array],
     moved: Array,
-    number: int,
+    number: Numbers,
     parameters: Iterable[slice],
 ) -> None:
     """Takes an outer step with a whole anchor, in place, if all ranks have the same.
@@ -121,7 +142,6 @@ def step_whole(
     Args:
         arrays: the anchor under "anchor", and the state of ``outer``, all of shape ``(n,)``.
         moved: the delta.
-        number: of this step, from 1.
         parameters: the place of each parameter in these arrays.
     """
     anchor = arrays[_ANCHOR]
@@ -140,7 +160,7 @@ def step_to_mean(
     outer: OuterOptimizer,
     arrays: Mapping[str, Array],
     mean: Array,
-    number: int,
+    number: Numbers,
     parameters: Iterable[slice],
 ) -> None:
     """Like ``step_whole`` for a mean, which is set to the new anchor as well."""
@@ -166,7 +186,7 @@ class _Step:
     """One outer step of a shard."""
 
     def __init__(
-        self, outer: OuterOptimizer, shard: slice, arrays: Mapping[str, Array], number: int
+        self, outer: OuterOptimizer, shard: slice, arrays: Mapping[str, Array], number: Numbers
     ) -> None:
         if missing := [key for key in outer.kept if key not in arrays]:
             raise ValueError(
@@ -174,7 +194,8 @@ class _Step:
                 f"needs {', '.join(missing)}: create it with a number above 0, which you can set "
                 "to 0 and back"
             )
-        self._outer, self._shard, self._arrays, self._number = outer, shard, arrays, number
+        self._outer, self._shard, self._arrays = outer, shard, arrays
+        self._numbers = [(shard, number)] if isinstance(number, int) else number
         self._room = np.empty((2, 0))
 
     @property
@@ -187,11 +208,17 @@ class _Step:
         return ScalarRule(scalar[0], kept, scalar[1]) if scalar is not None and same else None
 
     def __call__(self, part: slice, mean: Array) -> None:
-        begin = part.start - self._shard.start
-        for block in [slice(0, mean.size)] if self._outer.by_parameter else blocks(mean.size):
-            self._step(slice(begin + block.start, begin + block.stop), mean[block])
+        for place, number in self._numbers:
+            start, stop = max(place.start, part.start), min(place.stop, part.stop)
+            if start >= stop:
+                continue
+            values, begin = mean[start - part.start : stop - part.start], start - self._shard.start
+            for block in (
+                [slice(0, values.size)] if self._outer.by_parameter else blocks(values.size)
+            ):
+                self._step(slice(begin + block.start, begin + block.stop), values[block], number)
 
-    def _step(self, here: slice, values: Array) -> None:
+    def _step(self, here: slice, values: Array, number: int) -> None:
         wide, anchor = work_dtype(values.dtype), self._arrays[_ANCHOR][here]
         mean, old = values.astype(wide, copy=False), anchor.astype(wide, copy=False)
         if self._room.shape[1] < values.size:
@@ -199,7 +226,7 @@ class _Step:
         delta, scratch = self._room[:, : values.size]
         np.subtract(old, mean, out=delta)
         state = {key: self._arrays[key][here] for key in self._outer.kept}
-        self._outer.update(Block(mean, old, delta, scratch, state, self._number))
+        self._outer.update(Block(mean, old, delta, scratch, state, number))
         if mean is not values:
             values[...] = mean
         anchor[...] = values

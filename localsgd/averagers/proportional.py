@@ -111,6 +111,10 @@ class ProportionalAverager(ModelAverager):
     def _steps_so_far(self, steps: int) -> None:
         self._taken, self._since = steps, self._clock()
 
+    def start_period(self) -> None:
+        super().start_period()
+        self._steps_so_far = 0
+
     def allow_uneven(self, allowed: bool) -> None:
         """
         Raises:
@@ -122,12 +126,15 @@ class ProportionalAverager(ModelAverager):
                 "ProportionalAverager"
             )
 
-    def _updates(self, arenas: Sequence[Arena], due: Due) -> tuple[Sequence[Update | None], str]:
+    def _begin_round(self, due: Due) -> str:
         if isinstance(self.outer, SlowMo):
             # Workers take different steps, but the outer step needs one mean rate.
             rates = due.group.collect([float(number) for number in self.outer.rates])
             steps, totals, least, most = zip(*rates, strict=True)
             self.outer.rates = int(sum(steps)), sum(totals), min(least), max(most)
+        return super()._begin_round(due)
+
+    def _updates(self, arenas: Sequence[Arena], due: Due) -> tuple[Sequence[Update | None], str]:
         updates, words = super()._updates(arenas, due)
         weighed = "weighted by steps" if self._by_steps else ""
         return updates, ", ".join(word for word in (words, weighed) if word)

@@ -5,7 +5,7 @@ combine the parameters; averages other arrays with them; and tells observers. A 
 only what differs:
 
 - ``_needs_round``: whether there is a round at all
-- ``_combine``: what workers send, and what happens to the parameters; here they become the mean
+- ``_combine``: what workers send, and what happens to the parameters
 - ``_follow_round``: what it keeps until the next round
 
 A worker's weight is the number of samples since the last round that the program has recorded. In a
@@ -175,11 +175,9 @@ class Rounds(AveragerState):
     _levels: Sequence[Communicator]
     # The number of first steps in which rounds use the mean.
     _initial_steps: int
-    # Whether workers are equal after a round, whether a round can leave a worker out, and whether a
-    # flush takes an outer step, too.
+    # Whether workers are equal after a round, and whether a round can leave a worker out.
     _equal: ClassVar[bool] = True
     _leaves_out: ClassVar[bool] = True
-    _steps_in_flush: ClassVar[bool] = False
 
     @property
     def mix(self) -> float:
@@ -214,6 +212,13 @@ class Rounds(AveragerState):
     def forget_samples(self) -> None:
         """Resets all counts, as after a round of all workers at the end of the current step."""
         self._ledger.settle(0, self.step + 1)
+
+    def start_period(self) -> None:
+        """Discards what was counted since the last round, after ``step`` was set."""
+        for level in range(len(self._ledger.settled)):
+            self._ledger.settle(level, self.step)
+        if self._optimizer is not None:
+            self._optimizer.begin_round()
 
     def has_samples(self, group: Communicator) -> bool:
         """Whether samples were recorded since the last round of this group, or of a larger one."""
@@ -307,7 +312,7 @@ class Rounds(AveragerState):
         return True
 
     def _combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
-        """Combines the workers' parameters, here to their mean. Collective.
+        """Combines the workers' parameters, by a method's ``merge`` or to their mean. Collective.
 
         Returns:
             This worker's weight from now on.
@@ -315,7 +320,17 @@ class Rounds(AveragerState):
         Raises:
             NoWeight: on every rank, if all weights are 0; nothing has changed then.
         """
-        group, takes_steps = due.group, due.kind == "round" or self._steps_in_flush
+        group, takes_steps = due.group, due.kind == "round"
+        merges = self._merges if group is self.comm else None
+        if merges is not None:
+            merges.kept.require_same(arenas)
+        if merges is not None and not due.takes_the_mean:
+            label = due.label(self._begin_round(due))
+            with group.as_one():
+                weight = self._watch.look(group, arenas, weight, label)
+                due.ready(weight)
+                merges.run(arenas, due, weight, label, self._optimizer)
+            return weight
         # What writes its arrays in a round of all.
         writing = [part for part in (self._outer, self._compressed) if part.kept.is_needed]
         if group is not self.comm or not takes_steps:
@@ -339,7 +354,13 @@ class Rounds(AveragerState):
             part.settle(arenas, initial=due.initial)
             part.kept.close()
             part.kept.turn()
+        if merges is not None and due.initial:
+            merges.kept.set("anchor", arenas)
         return weight
+
+    def _begin_round(self, due: Due) -> str:
+        """Prepares the outer optimizer for a step; returns text to compare between ranks."""
+        return "" if self._optimizer is None else self._optimizer.begin_round()
 
     def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
         """Updates what a method keeps to the parameters after a round. Not collective."""
@@ -350,10 +371,10 @@ class Rounds(AveragerState):
         outer = self._outer.outer
         if outer is None or due.group is not self.comm:
             return updates, ""
-        self._outer.check(arenas)
+        self._outer.kept.require_same(arenas)
         if due.initial:
             return updates, ""
-        words = outer.begin_round()
+        words = self._begin_round(due)
         return list(map(in_turn, updates, self._outer.updates(arenas, outer))), words
 
     def _average(

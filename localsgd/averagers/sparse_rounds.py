@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from localsgd.arrays import Arena
+from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.guard import RAISING, Guard
 from localsgd.averagers.moves import (
     Merged,
@@ -85,7 +85,7 @@ class SparseAverager(MovesAverager):
         super().__init__(schedule, comm, "sparse", outer=outer, guard=guard)
         self._keep_numbers("lr", "decay")
 
-    def _check(self, arenas: Sequence[Arena]) -> None:
+    def check_parameters(self, arenas: Sequence[Arena]) -> None:
         require_carried(self.comm, self.codec, arenas)
 
     def keeps(self) -> dict[str, Keep]:
@@ -94,7 +94,7 @@ class SparseAverager(MovesAverager):
     def merge(
         self,
         index: int,
-        arena: Arena,
+        arena: FlatArrays,
         kept: Mapping[str, Array],
         group: Communicator,
         weight: float | None,
@@ -105,7 +105,7 @@ class SparseAverager(MovesAverager):
         for part in blocks(wanted.size):
             wanted[part] += anchor[part] - arena.flat[part]
         label += f", lr {self.lr}"
-        place = (group.rank, self._ledger.settled[0], index)
+        place = (group.rank, self.last_round, index)
         messages = Messages(self.codec, wanted, group, weight, label, place)
 
         def combine() -> Array:

@@ -12,7 +12,8 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.averagers.compressed_rounds import CompressedRounds
-from localsgd.averagers.outer_steps import OuterSteps
+from localsgd.averagers.merges import Merges
+from localsgd.averagers.outer_steps import Counts, OuterSteps
 from localsgd.checks import caller_level, checked_flag, words_of
 from localsgd.comm import NON_MEMBER, Topology
 from localsgd.comm.changes import Change
@@ -25,6 +26,7 @@ from localsgd.store import (
     Group,
     Keep,
     Kept,
+    Parameter,
     Parameters,
     Value,
     count,
@@ -62,6 +64,8 @@ class AveragerState:
     _optimizer: OuterOptimizer | None
     _outer: OuterSteps
     _compressed: CompressedRounds
+    _merges: Merges | None = None
+    _counts: Counts
     # Arrays that a subclass keeps for every parameter, whole on every rank.
     _kept: Kept
     # Other declared entries, by their key in the state; and additional ones for joining workers.
@@ -69,12 +73,33 @@ class AveragerState:
     _joining: dict[str, Entries]
     _hyperparameters: dict[str, Hyperparameters]
     _parameters: Parameters | None = None
+    # The names of the parameters in its arenas that are not trained, sorted.
+    _frozen: list[str]
+    # The names of the parameters to which its arrays belong, in the order of the arenas.
+    _order: list[str]
 
     def _groups(self, arenas: Sequence[Arena]) -> Sequence[Group]:
         """The kept arrays, and the buffers that they belong to."""
         places = [] if self._parameters is None else self._parameters.places
         kept = {"outer": self._outer.kept, "compression": self._compressed.kept, "own": self._kept}
+        if self._merges is not None:
+            kept["merges"] = self._merges.kept
         return [Group(arenas, places, kept)]
+
+    @property
+    def keeps_arrays(self) -> bool:
+        """Whether it has arrays for the parameters between rounds, such as an anchor."""
+        return any(kept.is_needed for kept in self._all_kept())
+
+    def _outer_steps(self) -> dict[Parameter, int]:
+        """For every parameter, the number of outer steps in its buffer."""
+        found: dict[Parameter, int] = {}
+        for group in self._groups(()):
+            for index, places in enumerate(group.places):
+                merged = group.kept["merges"].arrays[index] if "merges" in group.kept else {}
+                steps = merged.get("outer steps", group.kept["outer"].rounds)
+                found.update(dict.fromkeys(places, int(steps)))
+        return found
 
     def _all_kept(self) -> Iterator[Kept]:
         for group in self._groups(()):
@@ -145,7 +170,8 @@ class AveragerState:
         Not collective.
         """
         self._load(state, "joining")
-        self._kept.clear_own()
+        for kept in self._all_kept():
+            kept.clear_own()
 
     def state_dict(self) -> dict[str, Any]:
         """Everything that this rank needs to resume: JSON values, and arrays of outer steps.
@@ -211,12 +237,21 @@ class AveragerState:
             ),
             "hyperparameters": {owner: Value(n, "pairs", missing={}) for owner, n in numbers},
         }
+        if self.keeps_arrays:
+            found["frozen"] = Value(self, "_frozen", missing=[])
+            found["order"] = Value(self, "_order", self._checked_order, missing=[])
+            found["missed"] = Value(self._counts, "missed", missing={})
         if use == "joining":
             return {**found, **self._joining, **self._outer.for_joining}
         for name, kept in ("outer", self._outer.kept), ("compression", self._compressed.kept):
             if kept.is_needed:
                 found[name] = Value(kept, "point") if use == "running" else kept
         return found
+
+    def _checked_order(self, name: str, saved: list[str]) -> list[str]:
+        if self._parameters is not None and any(kept.arrays for kept in self._all_kept()):
+            return self._parameters.checked_order(saved)
+        return saved
 
     def _state(self, use: Use) -> dict[str, Any]:
         decided = {}
@@ -250,16 +285,17 @@ class AveragerState:
                 deciding.restart()
 
     def _keep(self, key: str, keeps: Callable[[], Mapping[str, Keep]]) -> None:
-        """Declares arrays that are kept for every parameter, under a key of the state.
+        """Declares arrays that are kept for every parameter, under a key of the state."""
+        self._kept = Kept(self.comm, keeps)
+        self._declare(key, self._kept)
 
-        Raises:
-            ValueError: if the state has another entry with this key.
-        """
+    def _declare(self, key: str, kept: Kept) -> None:
+        """Adds arrays to the state; raises ValueError if it has another entry with this key."""
         taken = {"schedule", "decided", "outer", "compression", _SAVED_BY}
         taken |= self._all_entries("saved").keys()
         if key in taken:
             raise ValueError(f"key must be none of {', '.join(sorted(taken))}, got {key!r}")
-        self._kept = self._entries[key] = Kept(self.comm, keeps)
+        self._entries[key] = kept
 
     def _keep_numbers(self, *names: str) -> None:
         """Saves attributes that are numbers and that a program may change."""

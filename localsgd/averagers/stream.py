@@ -1,4 +1,4 @@
-"""A fragment of a model, and ``Stream``: its rounds, which run in the background.
+"""``Stream``: the rounds of one fragment, which run in the background.
 
 A round in the background averages the fragment's buffers while local steps change the parameters.
 If workers may be lost, it writes its results to a second copy of the arrays. They become valid only
@@ -8,138 +8,26 @@ when the fragment arrives, so the round can be canceled until then.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import deepcopy
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.compressed_rounds import CompressedRounds
+from localsgd.averagers.fragment import Fragment
 from localsgd.averagers.guard import Watch
+from localsgd.averagers.merges import Merges
 from localsgd.averagers.outer_steps import OuterSteps
+from localsgd.averagers.rounds import Due
 from localsgd.comm import NotFiniteError, NoWeight
 from localsgd.comm.changes import Change
-from localsgd.comm.contract import Array, Communicator, Request, Traffic
+from localsgd.comm.contract import Communicator, Request, Traffic
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
-from localsgd.store import Entries, Group, Places, Value
-
-
-class FragmentPart:
-    """The parameters of a fragment that are in one arena.
-
-    Attributes:
-        index: the number of the arena.
-        names, dtype: of the parameters.
-        flat: their buffer, shape ``(n,)``.
-    """
-
-    def __init__(
-        self,
-        index: int,
-        arena: FlatArrays,
-        names: Sequence[str],
-        allocate: Callable[[int, np.dtype[Any]], Array],
-    ) -> None:
-        self.index, self.names, self.dtype = index, tuple(names), arena.dtype
-        self._slices, size = dict[str, slice](), 0
-        for name in names:
-            begin, size = size, size + arena[name].size
-            self._slices[name] = slice(begin, size)
-        self.flat = allocate(size, arena.dtype)
-
-    def slice_of(self, name: str) -> slice:
-        """The slice of ``flat`` with this parameter."""
-        return self._slices[name]
-
-    def pairs(self, arenas: Sequence[FlatArrays], flat: Array) -> Iterator[tuple[Array, Array]]:
-        """Views of every parameter in its arena, and in an array like the buffer."""
-        arena = arenas[self.index]
-        for name, place in self._slices.items():
-            yield arena.flat[arena.slice_of(name)], flat[place]
-
-
-class Fragment:
-    """A fragment with buffers for its parameters, which may be in several arenas."""
-
-    def __init__(
-        self,
-        names: Sequence[str],
-        arenas: Sequence[FlatArrays],
-        allocate: Callable[[int, np.dtype[Any]], Array] = np.empty,
-    ) -> None:
-        """``allocate`` returns memory for the buffers, whose ``lengths`` are known before."""
-        found = [
-            sorted((name for name in names if name in arena), key=arena.layout.numbers.__getitem__)
-            for arena in arenas
-        ]
-        self.parts = [
-            FragmentPart(index, arena, mine, allocate)
-            for index, (arena, mine) in enumerate(zip(arenas, found, strict=True))
-            if mine
-        ]
-        self._before: list[Array] | None = None
-
-    @staticmethod
-    def lengths(names: Sequence[str], arenas: Sequence[Arena]) -> list[tuple[int, np.dtype[Any]]]:
-        """The number of elements and the dtype of the buffer for each arena that has some."""
-        parts = [(arena, [name for name in names if name in arena]) for arena in arenas]
-        return [(sum(arena[n].size for n in mine), arena.dtype) for arena, mine in parts if mine]
-
-    def places(self) -> Places:
-        """For every part, the arena's number, and the name and place of each parameter."""
-        return [
-            {(part.index, name): part.slice_of(name) for name in part.names} for part in self.parts
-        ]
-
-    def take(self, arenas: Sequence[FlatArrays], *, keep_progress: bool = False) -> None:
-        """Copies the parameters to the buffers.
-
-        Args:
-            keep_progress: whether to save them, so that ``give`` keeps the local steps since then.
-        """
-        for part in self.parts:
-            for values, mine in part.pairs(arenas, part.flat):
-                mine[...] = values
-        self._before = [part.flat.copy() for part in self.parts] if keep_progress else None
-
-    def give(self, arenas: Sequence[FlatArrays], mixing: float = 0.0) -> None:
-        """Copies the buffers to the parameters: ``buffer + mixing (parameters - buffer)``."""
-        if self._before is not None:
-            befores, self._before = self._before, None
-            self.shift(arenas, befores)
-            return
-        for part in self.parts:
-            for values, result in part.pairs(arenas, part.flat):
-                if mixing:
-                    values -= result
-                    values *= values.dtype.type(mixing)
-                    values += result
-                else:
-                    values[...] = result
-
-    def shift(self, arenas: Sequence[FlatArrays], befores: Sequence[Array]) -> None:
-        """Adds the buffers minus ``befores`` to the parameters; overwrites ``befores``.
-
-        This keeps the local steps since then.
-        """
-        for part, before in zip(self.parts, befores, strict=True):
-            np.subtract(part.flat, before, out=before)
-            for values, moved in part.pairs(arenas, before):
-                values += moved
-
-    @property
-    def content(self) -> dict[str, Any]:
-        """Copies of the buffers, which can be restored."""
-        before = None if self._before is None else [array.copy() for array in self._before]
-        return {"flats": [part.flat.copy() for part in self.parts], "before": before}
-
-    @content.setter
-    def content(self, saved: Any) -> None:
-        for array, part in zip(saved["flats"], self.parts, strict=True):
-            part.flat[...] = array
-        self._before = None if saved["before"] is None else [np.array(a) for a in saved["before"]]
+from localsgd.store import Entries, Group, Value
 
 
 class Stream:
@@ -156,22 +44,26 @@ class Stream:
     def __init__(
         self,
         comm: Communicator,
-        outer: OuterOptimizer | None,
+        outer: OuterSteps,
         compressed: CompressedRounds,
+        merges: Merges | None,
         watch: Watch,
     ) -> None:
         """
         Args:
-            outer: the outer optimizer; None takes the workers' mean.
+            outer: takes the outer steps after a mean, if there is an outer optimizer.
             compressed: compresses rounds, if there is a codec.
+            merges: replaces both, if a method has its own merge.
             watch: raises an error for NaN and infinity.
         """
         self._comm, self._compressed, self._watch = comm, compressed, watch
-        self._outer = OuterSteps(outer, comm)
+        self._outer, self._merges = outer, merges
         # The outer optimizer as it was when the current round started.
         self._outer_at_start: OuterOptimizer | None = None
-        self._kept = (self._outer.kept, compressed.kept)
-        self.fragment = Fragment((), ())
+        self._kept = {"outer": outer.kept, "compression": compressed.kept}
+        if merges is not None:
+            self._kept["merges"], merges.kept.in_background = merges.kept, True
+        self.fragment, self._has_fragment = Fragment((), ()), False
         # Whether the current round can still be canceled; and the result loaded before ``begin``.
         self._can_cancel, self._loaded = False, None
         self._waiting: Callable[[Communicator], None] | None = None
@@ -181,39 +73,50 @@ class Stream:
 
     def begin(self, fragment: Fragment, arenas: Sequence[Arena]) -> None:
         """Uses the current parameters, or loaded values, as anchor. Collective."""
-        self.fragment = fragment
+        self.fragment, self._has_fragment = fragment, True
         fragment.take(arenas)
         self._outer.kept.begin(fragment.parts)
         self._compressed.begin(fragment.parts)
+        if self._merges is not None:
+            self._merges.kept.begin(fragment.parts)
         if self.away and self._loaded is not None:
             fragment.content = self._checked("away", self._loaded)
         self._loaded = None
 
+    def reset(self) -> None:
+        """Discards the fragment and the result of its current round, for which it waits."""
+        with suppress(NotFiniteError):
+            self.wait()
+        self.on_its_way = None
+        self.fragment, self._has_fragment = Fragment((), ()), False
+
     @property
     def begun(self) -> bool:
-        """Whether the fragment has parameters and arrays."""
-        return bool(self.fragment.parts) and all(kept.begun for kept in self._kept)
+        """Whether the fragment and its arrays exist."""
+        return self._has_fragment and all(kept.begun for kept in self._kept.values())
 
     @property
     def group(self) -> Group:
         """The arrays that are kept for the fragment."""
-        kept = {"outer": self._kept[0], "compression": self._kept[1]}
-        return Group(self.fragment.parts, self.fragment.places(), kept)
+        return Group(self.fragment.parts, self.fragment.places(), self._kept)
 
     def set_anchor(self, arenas: Sequence[Arena]) -> None:
         """Sets the anchor to the parameters, which are equal on all ranks."""
         self.fragment.take(arenas)
-        for kept in self._kept:
+        for kept in self._kept.values():
             kept.open()
         self._outer.settle(self.fragment.parts, initial=True)
         self._compressed.settle(self.fragment.parts, initial=True)
-        for kept in self._kept:
+        if self._merges is not None:
+            self._merges.kept.set("anchor", self.fragment.parts)
+        for kept in self._kept.values():
             kept.close()
             kept.turn()
 
     def leave(
         self,
         arenas: Sequence[Arena],
+        due: Due,
         outer: OuterOptimizer | None,
         weight: float | None,
         label: str,
@@ -233,17 +136,22 @@ class Stream:
         self.fragment.take(arenas, keep_progress=keep_progress)
         parts, self._can_cancel = self.fragment.parts, in_background and self._outer.kept.may_fail
         codecs = self._compressed.codecs(parts)
-        updates, self._outer_at_start = self._outer.updates(parts, outer), outer
+        self._outer_at_start = outer if self._merges is None else None
+        updates = self._outer.updates(parts, self._outer_at_start)
 
         def work(group: Communicator) -> None:
             before = group.traffic
-            for kept in self._kept:
+            for kept in self._kept.values():
                 kept.open()
             with group.as_one():
-                self._watch.average(
-                    group, parts, weight, codecs=codecs, updates=updates, label=label
-                )
-            for kept in self._kept:
+                if self._merges is None:
+                    self._watch.average(
+                        group, parts, weight, codecs=codecs, updates=updates, label=label
+                    )
+                else:
+                    self._watch.look(group, parts, weight, label)
+                    self._merges.run(parts, replace(due, group=group), weight, label, outer)
+            for kept in self._kept.values():
                 kept.close()
             self.traffic = group.traffic - before
 
@@ -300,7 +208,7 @@ class Stream:
         if self.held:
             self._outer.settle(self.fragment.parts, self._outer_at_start)
             self.fragment.give(arenas, mixing)
-            for kept in self._kept:
+            for kept in self._kept.values():
                 kept.turn()
             self._compressed.settle(self.fragment.parts)
         return self.held
@@ -328,16 +236,16 @@ class Stream:
     def entries(self, use: str) -> dict[str, Entries]:
         """The entries of the state, for ``AveragerState``."""
         way = Value(self, "on_its_way", self._checked, resized=_resized_way)
+        kept = {} if self._merges is None else {"merges": self._merges.kept}
         if use == "joining":
-            return {"away": way, **self._outer.for_joining}
+            return {"away": way, **self._outer.for_joining, **kept}
         found: dict[str, Entries] = {"away": way, "held": Value(self, "held")}
-        found["anchor"], coded = self._kept
-        if self._compressed.acts:
-            found["compression"] = coded
         if use == "running":
-            points = {"anchor": Value(self._kept[0], "point"), "compression": Value(coded, "point")}
+            points = {name: Value(each, "point") for name, each in self._kept.items()}
             return {**found, **points, "samples": Value(self, "samples")}
-        return found
+        if self._compressed.acts:
+            kept["compression"] = self._compressed.kept
+        return {**found, "anchor": self._outer.kept, **kept}
 
     @property
     def on_its_way(self) -> Any:
@@ -349,14 +257,14 @@ class Stream:
             return None
         if self._can_cancel:
             return True
-        return self.fragment.content if self.fragment.parts else self._loaded
+        return self.fragment.content if self._has_fragment else self._loaded
 
     @on_its_way.setter
     def on_its_way(self, saved: Any) -> None:
         self._request = self._waiting = None
         self.away, self._can_cancel = saved is not None, saved is True
         if self.away and not self._can_cancel:
-            if self.fragment.parts:
+            if self._has_fragment:
                 self.fragment.content = saved
             else:
                 self._loaded = saved
@@ -366,7 +274,7 @@ class Stream:
         """Waits for the current round and returns the state after it."""
         self.wait()
         can_cancel, self._can_cancel = self._can_cancel, False
-        turned = self._kept if can_cancel and self.away and self.held else ()
+        turned = self._kept.values() if can_cancel and self.away and self.held else ()
         points = [kept.point for kept in turned]
         for kept in turned:
             kept.turn()
@@ -378,7 +286,7 @@ class Stream:
                 kept.point = point
 
     def _checked(self, name: str, saved: Any) -> Any:
-        if isinstance(saved, Mapping) and self.fragment.parts:
+        if isinstance(saved, Mapping) and self._has_fragment:
             shapes = [part.flat.shape for part in self.fragment.parts]
             found = [np.shape(array) for array in saved["flats"]]
             if found != shapes:

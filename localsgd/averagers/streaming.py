@@ -12,25 +12,28 @@ added to the result.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, as_arenas, checked_plan, fragments_of
-from localsgd.averagers.averager import ModelAverager, Options
+from localsgd.averagers.averager import Merge, ModelAverager, Options
 from localsgd.averagers.compressed_rounds import CompressedRounds
+from localsgd.averagers.fragment import Fragment
 from localsgd.averagers.guard import RAISING, Guard
 from localsgd.averagers.hooks import Companion
+from localsgd.averagers.merges import Merges
+from localsgd.averagers.outer_steps import OuterSteps
 from localsgd.averagers.rounds import Due, Ledger
 from localsgd.averagers.state import Use
-from localsgd.averagers.stream import Fragment, Stream
+from localsgd.averagers.stream import Stream
 from localsgd.checks import agreed_among, checked_flag, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Streaming
-from localsgd.store import Entries, Group, Pool
+from localsgd.store import Entries, Group, Parameter, Parameters, Pool
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -61,6 +64,7 @@ class StreamingAverager(ModelAverager):
         synchronous_steps: int = 0,
         warmup_steps: int = 0,
         guard: Guard | None = RAISING,
+        merge: Merge | None = None,
     ) -> None:
         """Collective, with errors as in ``ModelAverager``; everything must be equal on all ranks.
 
@@ -68,7 +72,7 @@ class StreamingAverager(ModelAverager):
             period: steps from one round of a fragment to its next.
             fragments: names of parameters for every fragment, as ``localsgd.arrays`` makes them; or
                 the number of fragments, which then have similar sizes.
-            comm, outer, compress, error_feedback: as in ``ModelAverager``.
+            comm, outer, compress, error_feedback, merge: as in ``ModelAverager``.
             delay: the number of steps during which a round runs, at most ``period``.
             mixing: how much of its own value a worker keeps when a result arrives, in [0, 1]: 0
                 discards the steps of the delay, 1 ignores the results.
@@ -102,18 +106,29 @@ class StreamingAverager(ModelAverager):
             compress=compress,
             error_feedback=error_feedback,
             guard=guard,
+            merge=merge,
         )
         self._keep_numbers("mixing")
         self._ledger = Ledger(self.streaming.fragments, nested=False)
-        compressions = (
-            CompressedRounds(compress, comm, error_feedback=error_feedback)
+        method = self._method
+        self._streams = [
+            Stream(
+                comm,
+                OuterSteps(outer if method is None else None, comm, self._counts),
+                CompressedRounds(compress, comm, error_feedback=error_feedback),
+                None if method is None else Merges(method, outer, self._counts),
+                self._watch,
+            )
             for _ in range(self.streaming.fragments)
-        )
-        self._streams = [Stream(comm, outer, each, self._watch) for each in compressions]
+        ]
+
+    @property
+    def keeps_arrays(self) -> bool:
+        return True
 
     @property
     def begun(self) -> bool:
-        """Whether the fragments have parameters."""
+        """Whether the model is divided into fragments."""
         return all(stream.begun for stream in self._streams)
 
     def _begin(self, arenas: Sequence[Arena]) -> None:
@@ -138,17 +153,17 @@ class StreamingAverager(ModelAverager):
     def _groups(self, arenas: Sequence[Arena]) -> Sequence[Group]:
         return [stream.group for stream in self._streams]
 
-    def continue_with(self, params: Arenas) -> None:
-        before, arenas = self._parameters, as_arenas(params)
-        if self.begun and before is not None and before.arenas != arenas:
-            # Running rounds belong to the former parameters.
-            holders = before.arenas or before.as_before(arenas)
-            for stream in self._streams:
-                stream.arrive(holders, self.mixing)
-            if not before.arenas:
-                for (number, name), (i, name_before) in before.origins(arenas).items():
-                    arenas[number][name] = holders[i][name_before]
-        super().continue_with(params)
+    def _change(
+        self, before: Parameters, arenas: Sequence[Arena], origins: Mapping[Parameter, Parameter]
+    ) -> None:
+        # Running rounds belong to the former parameters.
+        self.land(before.arenas)
+        super()._change(before, arenas, origins)
+
+    def reset(self) -> None:
+        for stream in self._streams:
+            stream.reset()
+        super().reset()
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; applies results that are due, and starts rounds that are due.
@@ -276,6 +291,7 @@ class StreamingAverager(ModelAverager):
         in_background = self.streaming.delay > 0
         stream.leave(
             arenas,
+            due,
             outer,
             weight,
             label,

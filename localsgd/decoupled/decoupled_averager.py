@@ -13,11 +13,11 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
-from io import BytesIO
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import safetensors.numpy
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, as_arenas, checked_plan, fragments_of
 from localsgd.averagers import Companion, Guard, Kind, Ledger, ModelAverager, Noting
@@ -33,7 +33,7 @@ from localsgd.folder_lock import folder_at
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Streaming
-from localsgd.store import flattened, restored
+from localsgd.store import Parameter, Parameters, flattened, restored
 
 
 class DecoupledAverager(ModelAverager):
@@ -46,7 +46,7 @@ class DecoupledAverager(ModelAverager):
         settings: the arguments.
     """
 
-    _equal = meets = _has_mean = _follows_any_schedule = False
+    _equal = meets = _has_mean = _has_companions = _follows_any_schedule = False
 
     def __init__(
         self,
@@ -211,19 +211,41 @@ class DecoupledAverager(ModelAverager):
             raise ValueError("begin(params) must be called before the first local step, got none")
         return self._part
 
-    def continue_with(self, params: Arenas) -> None:
-        """
+    @property
+    def keeps_arrays(self) -> bool:
+        return True
+
+    def _change(
+        self, before: Parameters, arenas: Sequence[Arena], origins: Mapping[Parameter, Parameter]
+    ) -> None:
+        """Flushes, and begins again without outer momentum. Collective, at any steps.
+
         Raises:
-            ValueError: for other parameters than those with which training began.
+            ValueError: if the run is recorded, or workers may join it.
         """
-        if self.begun and self._parameters is not None:
-            if self._parameters.arenas != as_arenas(params):
-                raise ValueError(
-                    "asynchronous training must keep the parameters with which it began, got "
-                    "others: call flush(), and create another one for them"
-                )
-            return
-        super().continue_with(params)
+        if self._log or self._replay or self.comes or self.comm.growable or DOOR in os.environ:
+            raise ValueError(
+                "asynchronous training that is recorded, or that workers may join, must keep the "
+                "parameters with which it began, got others: call flush(), and create another one"
+            )
+        self.flush(before.arenas)
+        self._mean(arenas)
+        # Until all workers have begun again, none must take another for lost.
+        former = self.part
+        self.begin(arenas)
+        state = self.part.state_dict()
+        state["seen"] = [offer.seen for offer in former.offers]
+        for index, fragment in state["owned"].items():
+            fragment["tokens"] = state["seen"][int(index)]
+        self.part.load(state, self.step)
+
+    def reset(self) -> None:
+        """Raises ValueError once training has begun."""
+        if self.begun:
+            raise ValueError(
+                "asynchronous training cannot go back to other values after its first step, since "
+                "workers merge in the background: call flush(), and create another one"
+            )
 
     def _begin(self, arenas: Sequence[Arena]) -> None:
         """Splits the model into fragments, starting with the current parameters. Collective.
@@ -236,7 +258,7 @@ class DecoupledAverager(ModelAverager):
         def prepare() -> list[list[str]]:
             plan = checked_plan(arenas, self._plan)
             unknown = set(self.settings.merging.plain).difference(*plan)
-            if unknown:
+            if unknown and not self.begun:
                 raise ValueError(f"plain must name parameters, got unknown names {sorted(unknown)}")
             return plan
 
@@ -283,7 +305,7 @@ class DecoupledAverager(ModelAverager):
         Warns:
             UserWarning: once for each fragment whose last merge is too long ago.
         """
-        _require_alone(along)
+        self.check_companions(along)
         now = Now(as_arenas(params), self.step + 1, self._ledger)
         self._watch.left_out = False
         if self.comm is not NON_MEMBER:
@@ -314,7 +336,7 @@ class DecoupledAverager(ModelAverager):
         Raises:
             RankFailure: if workers are lost and the job is not fault-tolerant.
         """
-        _require_alone(along)
+        self.check_companions(along)
         if self.comm is NON_MEMBER:
             return False
         arenas = as_arenas(params)
@@ -333,10 +355,11 @@ class DecoupledAverager(ModelAverager):
         return None
 
     def allow_uneven(self, allowed: bool) -> None:
-        raise ValueError(
-            "uneven() does not work with a DecoupledAverager: its workers take steps at their own "
-            "speed and end with flush()"
-        )
+        if allowed and self.settings.on_time:
+            raise ValueError(
+                "uneven() does not work with on_time=True, with which workers wait for each "
+                "other's steps: leave it out, or use StreamingDiLoCo"
+            )
 
     def be_held(self) -> None:
         raise ValueError(
@@ -367,11 +390,12 @@ class DecoupledAverager(ModelAverager):
         for _, state in saved.mine():
             owned.update(state["decoupled"]["owned"] if own else {})
         # Only when training begins is it known which fragments this rank will own.
-        (value, arrays), file = flattened(owned), BytesIO()
-        np.savez(file, value=np.array(json.dumps(value)), **arrays)  # type: ignore[arg-type]  # Its type has another option.
-        for theirs in saved.comm.gather(np.frombuffer(file.getvalue(), np.uint8)):
-            with np.load(BytesIO(theirs.tobytes())) as found:
-                owned.update(restored(json.loads(str(found["value"])), found))
+        value, arrays = flattened(owned)
+        files = saved.comm.gather(np.frombuffer(safetensors.numpy.save(arrays), np.uint8))
+        texts = saved.comm.gather(np.frombuffer(json.dumps(value).encode(), np.uint8))
+        for text, file in zip(texts, files, strict=True):
+            found = safetensors.numpy.load(file.tobytes())
+            owned.update(restored(json.loads(text.tobytes()), found))
         return {**super().resized_state(saved), "decoupled": own and {**own, "owned": owned}}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -382,8 +406,7 @@ class DecoupledAverager(ModelAverager):
         saved, count = state_dict["decoupled"], self.settings.streaming.fragments
         if saved is not None and len(saved["numbers"]) != count:
             raise ValueError(f"saved fragments must be {count}, got {len(saved['numbers'])}")
-        if self.begun:
-            raise ValueError("a DecoupledAverager must load before its first step, got one later")
+        self.reset()
         super().load_state_dict(state_dict)
         self._loaded = saved
 
@@ -404,11 +427,3 @@ class DecoupledAverager(ModelAverager):
         if now.taken:
             moved = Traffic(calls=now.taken, host_read=now.nbytes)
             self._count_round(now.arenas, self.comm, kind, now.step, moved)
-
-
-def _require_alone(along: Sequence[Companion]) -> None:
-    if along:
-        raise ValueError(
-            "a DecoupledAverager can only average parameters, got "
-            f"{[companion.words for companion in along]}"
-        )

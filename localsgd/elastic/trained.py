@@ -8,6 +8,7 @@ from typing import Any
 from localsgd.arrays import Arena
 from localsgd.averagers import ModelAverager
 from localsgd.comm.contract import Array
+from localsgd.methods import Controlled
 from localsgd.training import Holder, Stateful
 
 
@@ -57,9 +58,11 @@ class Trained:
         self._training.survival = holder
 
     def regroup(self) -> None:
-        """Creates the groups of workers again after the workers changed. Collective."""
+        """Adapts gradients and their corrections to the current workers. Collective."""
         if self._training.gradients is not None:
             self._training.gradients.regroup()
+        if isinstance(self._training.optim, Controlled) and self.begun:
+            self._training.optim.center(self.averager.comm)
 
     def check_growing(self, parts: Sequence[object]) -> None:
         """Raises ValueError if workers cannot join, who would take over ``parts``."""

@@ -45,7 +45,7 @@ class Gossip(ModelAverager):
 
     # Whether the rows of the matrix must sum to 1, too.
     _doubly = True
-    _equal = _leaves_out = _has_mean = False
+    _equal = _leaves_out = _has_mean = _has_companions = False
 
     def __init__(self, schedule: Schedule, graph: Graph, comm: Communicator | None = None) -> None:
         """Collective: schedule and graph must be equal on all ranks.
@@ -76,6 +76,13 @@ class Gossip(ModelAverager):
         self.mixed = 0
         self._entries["mixed"] = Value(self, "mixed", count)
 
+    def allow_uneven(self, allowed: bool) -> None:
+        if allowed:
+            raise ValueError(
+                "uneven() does not work with gossip, which takes all weights from its graph: let "
+                "all workers take equally many steps, as with a ShardSampler"
+            )
+
     def words(self) -> list[str]:
         return [*super().words(), f"graph {self.graph!r}"]
 
@@ -99,15 +106,10 @@ class Gossip(ModelAverager):
     def _combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
         if due.takes_the_mean:
             return super()._combine(arenas, due, weight)
-        if due.along:
-            raise ValueError(
-                "gossip can only average parameters, got "
-                f"{', '.join(entry.words for entry in due.along)}"
-            )
+        self.check_companions(due.along)
         if weight is not None:
             raise ValueError(
-                "gossip takes all weights from its graph, got others from record_samples() or "
-                "uneven()"
+                "gossip takes all weights from its graph, got others from record_samples()"
             )
         group = due.group
         neighbours = Neighbours(group, self.graph.matrix(group.size, self.mixed))
@@ -180,7 +182,15 @@ class PushSumAverager(Gossip):
         self._entries["weight"] = Value(
             self, "weight", partial(checked_number, above=0), resized=lambda _: 1.0
         )
-        self._keep("numerators", lambda: {"numerator": Keep("values")})
+        self._keep("numerators", self._keeps)
+
+    def _keeps(self) -> dict[str, Keep]:
+        return {"numerator": Keep(self._first_numerator)}
+
+    def _first_numerator(self, arena: Arena) -> Array:
+        """Parameters that are added later share the weight of the others."""
+        numerator: Array = arena.flat.astype(work_dtype(arena.dtype)) * self.weight
+        return numerator
 
     def mean_of(self, params: Arenas) -> dict[str, Array]:
         """The mean of the numerators, including changes by local steps; collective."""
@@ -241,8 +251,8 @@ class NoLoCoAverager(Gossip):
         m_i   = mu m_i + nu mean(theta_j - phi_j) + gamma (mean(phi_j) - phi_i)
         phi_i = phi_i + m_i        theta_i = phi_i
 
-    with the means over the pair. ``flush`` sets theta and phi of all workers to the mean of theta,
-    and does not change m.
+    with the means over the pair. ``flush`` sets theta of all workers to its mean, and changes
+    neither phi nor m.
 
     Attributes:
         lr, momentum, pull: nu, mu and gamma.
@@ -284,7 +294,7 @@ class NoLoCoAverager(Gossip):
         self._keep("slow weights", lambda: {"slow": Keep("values"), "momentum": Keep()})
 
     def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        if due.takes_the_mean:
+        if due.initial:
             if not self.begun:
                 self.begin(arenas)
             self._kept.set("slow", arenas)

@@ -78,7 +78,7 @@ class Controlled(ABC):
         self._optim.zero_grad(**options)
 
     def add_param_group(self, param_group: Mapping[str, Any]) -> None:
-        raise ValueError("SCAFFOLD's parameters must be those that it began with, got more")
+        self._optim.add_param_group(param_group)
 
     def __repr__(self) -> str:
         return repr(self._optim)
@@ -90,6 +90,18 @@ class Controlled(ABC):
         """
         if averager.step >= warmup_of(averager):
             self.sum_of_rates += float(self.param_groups[0]["lr"])
+
+    def center(self, comm: Communicator) -> None:
+        """Makes the mean of the control variates 0 again after the workers changed. Collective.
+
+        Rounds keep this mean, so any other would be added to every gradient from now on.
+        """
+        centered = []
+        for control in self.controls():
+            mean = control.copy()
+            comm.allreduce(mean.reshape(-1), "mean", label="control variates")
+            centered.append(np.subtract(control, mean, out=mean))
+        self.replace_controls(centered)
 
     @property
     def words(self) -> str:

@@ -38,7 +38,6 @@ class DecoupledOptions(TypedDict, total=False):
     lost_after_s: float
     log: str | Path | None
     replay: str | Path | None
-    # Not in localsgd.torch.
     comm: Communicator | None
     rate: Rate | None
     # Only in localsgd.torch.
@@ -153,7 +152,7 @@ class DecoupledDiLoCo(FrontDoor):
             fragments: as in ``StreamingDiLoCo``.
             outer_lr, outer_momentum: learning rate and Nesterov momentum of the outer step. With 1
                 and 0 the merged parameters are used as they are.
-            options: ``comm`` and ``rate`` or ``process_group`` as in ``LocalSGD``, the others as in
+            options: ``comm``, ``rate`` and ``process_group`` as in ``LocalSGD``, the others as in
                 ``DecoupledAverager``.
 
         Raises:

@@ -30,17 +30,17 @@ from localsgd.schedules import every
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-# Name, group and momentum buffer of every parameter that has one, in the order of the arena.
-Momenta: TypeAlias = Callable[[], Iterable[tuple[str, Mapping[str, Any], Array]]]
+# Name, group and momentum buffer of every parameter of an optimizer that has one, as in its arena.
+Momenta: TypeAlias = Callable[[Any], Iterable[tuple[str, Mapping[str, Any], Array]]]
 
 
-def _look_ahead(momenta: Momenta, arenas: Sequence[Arena]) -> list[Array]:
+def _look_ahead(momenta: Momenta, optim: Any, arenas: Sequence[Arena]) -> list[Array]:
     """How far the momentum of SGD has moved the parameters ahead: ``-lr · momentum · buffer``."""
     found = [np.zeros_like(arena.flat) for arena in arenas]
     views: dict[str, Array] = {}
     for arena, flat in zip(arenas, found, strict=True):
         views.update(arena.layout.views(flat))
-    for name, group, buffer in momenta():
+    for name, group, buffer in momenta(optim):
         if name in views and group["nesterov"]:
             view = views[name]
             factor = -float(group["lr"]) * float(group["momentum"])
@@ -100,7 +100,7 @@ class EASGD(FrontDoor):
                         "look_ahead must have SGD with nesterov=True in every group, got momentum "
                         f"{group['momentum']} without it"
                     )
-            return partial(_look_ahead, momenta)
+            return partial(_look_ahead, momenta, optim)
 
         super().__init__(optim, make, **options)
 
@@ -109,7 +109,7 @@ class EASGD(FrontDoor):
         """Returns the momenta of an optimizer; raises TypeError unless it is SGD."""
         if not isinstance(optim, SGD):
             raise TypeError(f"look_ahead must have an optim.SGD, got a {type(optim).__name__}")
-        return lambda: (
+        return lambda optim: (
             (name, group, optim.state[name]["momentum_buffer"])
             for group in optim.param_groups
             for name in group["params"]

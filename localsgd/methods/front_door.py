@@ -34,9 +34,8 @@ class Options(TypedDict, total=False):
     compress: Codec | None
     error_feedback: bool
     guard: Guard | None
-    # Not in localsgd.torch.
     comm: Communicator | None
-    gradients: GradientStage | None
+    gradients: Any
     rate: Rate | None
     # Only in localsgd.torch.
     process_group: Any

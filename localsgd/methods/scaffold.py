@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 import numpy as np
 
@@ -45,6 +45,11 @@ class ControlledArrays(Controlled):
         arenas: Sequence[Arena] = self._optim.arenas
         return arenas
 
+    def add_param_group(self, param_group: Mapping[str, Any]) -> None:
+        super().add_param_group(param_group)
+        added = self.arenas[len(self._controls) :]
+        self._controls = [*self._controls, *(np.zeros_like(arena.flat) for arena in added)]
+
     def checked_groups(self) -> object:
         if not isinstance(self._optim, SGD):
             raise TypeError(f"SCAFFOLD must have an optim.SGD, got {self._optim!r}")
@@ -78,6 +83,9 @@ class ControlledArrays(Controlled):
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         saved = current_entry(state_dict, _CONTROL).get(_CONTROL)
+        if saved is None and "averager" not in state_dict:
+            # The state dict of a plain optimizer.
+            saved = {"values": [*map(np.zeros_like, self._controls)], "sum_of_rates": 0.0}
         if not isinstance(saved, Mapping) or not {"values", "sum_of_rates"} <= saved.keys():
             raise ValueError(
                 f"SCAFFOLD's state dict must have {_CONTROL!r} with values and sum_of_rates, got "
@@ -133,7 +141,7 @@ class SCAFFOLD(FrontDoor):
         Raises:
             TypeError, ValueError, MismatchError: as ``LocalSGD``; also for other optimizers.
         """
-        self._controlled = controlled = self._controlled_by(optim)
+        controlled = self._controlled_by(optim)
 
         def make(comm: Communicator, steps: Keywords, rounds: Keywords) -> ModelAverager:
             agreed_among(comm, "optimizers", lambda: check(rounds["guard"]), lambda _: [])
@@ -153,6 +161,14 @@ class SCAFFOLD(FrontDoor):
         super().__init__(controlled, make, **options)
         self._along = [*self._along, controlled]
 
+    def uneven(self) -> NoReturn:
+        """Raises ValueError, since the control variates need equal weights."""
+        raise ValueError(
+            "uneven() does not work with SCAFFOLD, whose workers must have equal weights: let all "
+            "take equally many steps, as with a ShardSampler"
+        )
+
     def _count(self) -> None:
-        self._controlled.count(self._core_for("SCAFFOLD"))
+        assert isinstance(self.optim, Controlled)
+        self.optim.count(self._core_for("SCAFFOLD"))
         super()._count()

@@ -143,6 +143,13 @@ class Optimizer(ABC):
         """The arenas of all parameters, including frozen ones, in the given order."""
         return tuple(dict.fromkeys(memory.arena for memory in self._memory.values()))
 
+    @property
+    def frozen(self) -> list[str]:
+        """The parameters that no group lists any more, unless another optimizer trains them now."""
+        given = (group.get("params", ()) for group in self.param_groups)
+        rest = set(self._memory).difference(*(getattr(names, "names", names) for names in given))
+        return [name for name in rest if self._memory[name].arena.trainers[name]() is self]
+
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
         """Takes one step with ``arena.grad``, then sets those gradients to zero.
 
@@ -340,15 +347,9 @@ class Optimizer(ABC):
         self._memory.update(dict.fromkeys(names, StateMemory(arena, names)))
 
     def _drop_frozen(self) -> None:
-        """Discards gradients of parameters that no group lists any more.
-
-        A backward pass may add to them. Another optimizer may train them now.
-        """
-        listed = {name for group in self.param_groups for name in group["params"]}
-        for name in self._memory.keys() - listed:
-            arena = self._memory[name].arena
-            if arena.trainers[name]() is self:
-                arena.grad[name][...] = 0
+        """Discards gradients of frozen parameters, to which a backward pass may add."""
+        for name in self.frozen:
+            self._memory[name].arena.grad[name][...] = 0
 
     def _update(
         self,

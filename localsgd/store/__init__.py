@@ -11,7 +11,7 @@ from localsgd.store.entries import (
 )
 from localsgd.store.kept import ANEW, Form, Group, Kept
 from localsgd.store.migrations import current_entry, current_state
-from localsgd.store.parameters import Parameters, Places
+from localsgd.store.parameters import Parameter, Parameters, Places
 from localsgd.store.places import OF_HOST, OF_OWNER, SAME_ON_HOSTS, SHARD
 from localsgd.store.tree import flattened, restored
 
@@ -27,6 +27,7 @@ __all__ = [
     "Group",
     "Keep",
     "Kept",
+    "Parameter",
     "Parameters",
     "Places",
     "Pool",

@@ -97,13 +97,12 @@ class Arrays:
         """Creates the initial arrays.
 
         Args:
-            of_mean: whether workers may differ, so that arrays that are stored in parts start from
-                their mean. Collective then.
+            of_mean: whether workers may differ, so that arrays start from their mean. Collective
+                then.
         """
         made = Arrays()
-        spread = any(keep.place is not None for keep in keeps.values())
         for buffer in buffers:
-            values, arrays = mean_of(buffer, comm) if of_mean and spread else buffer.flat, {}
+            values, arrays = mean_of(buffer, comm) if of_mean else buffer.flat, {}
             for name, keep in keeps.items():
                 first = keep.first(buffer, values)
                 if keep.place is not None and keep.start == "zeros":
@@ -118,7 +117,7 @@ class Arrays:
 
     def shared(self, comm: Communicator) -> Arrays:
         """Copies the arrays to memory that the ranks of this host can read. Collective."""
-        sizes = np.array([array.size for arrays in self.of for array in arrays.values()])
+        sizes = np.array([array.size for arrays in self.of for array in arrays.values()], int)
         # Parts differ by a few elements, but all ranks must allocate the same size.
         comm.allreduce(sizes, "max")
         kinds = [array.dtype for arrays in self.of for array in arrays.values()]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -50,9 +51,11 @@ class Kept:
         rounds: the number of rounds that have changed them, equal on all ranks.
         may_fail: whether workers may be lost, so that a round must not overwrite the current
             arrays.
+        in_background: whether rounds write them while training continues.
     """
 
     missing = Required
+    in_background = False
 
     def __init__(
         self,
@@ -127,9 +130,14 @@ class Kept:
         self._now, self._next, self._loaded, self.rounds = made, None, None, rounds
         self.make_room()
 
-    def fits(self, buffers: Sequence[Flat]) -> bool:
-        """Whether training began with these parameters."""
-        return self._layouts == _layouts(buffers)
+    def require_same(self, buffers: Sequence[Flat]) -> None:
+        """Raises ValueError if training has not begun, or began with other parameters."""
+        self.require_begun()
+        if self._declared and self._layouts != _layouts(buffers):
+            raise ValueError(
+                "params must be those with which training began, got others: call "
+                "continue_with(params) before the first local step with them"
+            )
 
     def set(self, name: str, buffers: Sequence[Flat]) -> None:
         """Sets an array to the parameters, in the copy to which a round writes."""
@@ -170,6 +178,10 @@ class Kept:
                         left[name] = whole
                     elif whole.size == self._layouts[index][1]:
                         left.update({(name, key): whole[p] for key, p in places[index].items()})
+        self.clear()
+
+    def clear(self) -> None:
+        """Removes the arrays; the next ``begin`` creates them from the mean of the workers."""
         self._now = self._next = None
         self._loaded = ANEW if self._declared else None
 
@@ -245,14 +257,17 @@ class Kept:
     # Rounds that may fail or be canceled
 
     def make_room(self) -> None:
-        """Allocates a second copy of arrays that lie in parts, if rounds may fail. Collective.
+        """Allocates a second copy of the arrays, if rounds may fail. Collective.
 
-        A round writes to it, so the current arrays do not change until ``turn``.
+        A round writes to it, so the current arrays do not change until ``turn``. Whole arrays need
+        it only for rounds in the background; otherwise ``point`` copies them.
         """
-        whole = any(keep.place is None for keep in self._declared.values())
-        if whole or not self.may_fail or self._now is None or self._next is not None:
+        if not self.may_fail or self._now is None or self._next is not None:
             return
-        self._now, self._next = self._now.shared(self._comm), self._now.shared(self._comm)
+        if all(keep.place is not None for keep in self._declared.values()):
+            self._now, self._next = self._now.shared(self._comm), self._now.shared(self._comm)
+        elif self.in_background:
+            self._next = deepcopy(self._now)
         self._now.mark[0] = self._version + 1
 
     @property

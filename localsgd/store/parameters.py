@@ -1,7 +1,7 @@
 """Finds parameters again when training continues with more, fewer or other ones.
 
-A parameter is the same if it is in the same memory. If no parameter is, as in a copy of a model,
-the name, shape and dtype must be the same.
+A parameter is the same if it is in the same memory. In numpy, where programs choose the names, it
+is also the same if it has the same name, shape and dtype.
 """
 
 from __future__ import annotations
@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
-import numpy as np
-
-from localsgd.arrays import Arena, FlatArrays
+from localsgd.arrays import Arena
+from localsgd.checks import difference
 from localsgd.comm.contract import Array, address_of
 
 # The number of an arena, and a name in it.
@@ -46,32 +45,52 @@ class Parameters:
             for number, layout in enumerate(self._layouts)
         ]
 
-    def origins(self, arenas: Sequence[Arena]) -> dict[Parameter, Parameter]:
+    def checked_order(self, saved: Sequence[str]) -> list[str]:
+        """The names; raises ValueError if a state was saved with them in another order."""
+        names = [name for layout in self._layouts for name in layout.names]
+        if names != list(saved) and sorted(names) == sorted(saved):
+            raise ValueError(
+                "parameters must have the order with which the state was saved, got "
+                f"{difference(saved, names)}: create the arenas as before"
+            )
+        return names
+
+    def are_in(self, arenas: Sequence[Arena]) -> bool:
+        """Whether these arenas have exactly these parameters, at the same places.
+
+        Raises:
+            ValueError: in a copy of the averager, for other layouts.
+        """
+        same = self._layouts == [arena.layout for arena in arenas]
+        if not same and not self.arenas:
+            raise ValueError(
+                f"a copy of an averager must first get a copy of its parameters, got {list(arenas)}"
+            )
+        pairs = zip(self.arenas, arenas, strict=False)
+        return same and all(address_of(old.flat) == address_of(new.flat) for old, new in pairs)
+
+    def origins(self, arenas: Sequence[Arena], *, by_name: bool) -> dict[Parameter, Parameter]:
         """The parameters of these arenas that existed before, with their former places."""
         at = {address_of(view): key for key, view in _views(self.arenas) if view.size}
         now = dict(_views(arenas))
         found = {key: at[address_of(view)] for key, view in now.items() if address_of(view) in at}
-        taken, by_name = set(found.values()), dict[Any, Parameter]()
+        if not by_name:
+            return found
+        taken, named = set(found.values()), dict[Any, Parameter]()
         for number, layout in enumerate(self._layouts):
             for name, shape in zip(layout.names, layout.shapes, strict=True):
                 if (number, name) not in taken:
-                    by_name[name, shape, layout.dtype] = number, name
+                    named[name, shape, layout.dtype] = number, name
         for (number, name), view in now.items():
-            before = by_name.get((name, view.shape, arenas[number].dtype))
+            before = named.get((name, view.shape, arenas[number].dtype))
             if before is not None:
                 found.setdefault((number, name), before)
         return found
 
-    def others(self, known: Collection[Parameter]) -> list[Array]:
-        """All parameters except the known ones."""
-        return [view for key, view in _views(self.arenas) if key not in known]
-
-    def as_before(self, arenas: Sequence[Arena]) -> list[FlatArrays]:
-        """The values of parameters in these arenas, in buffers with the former layout."""
-        found = [FlatArrays(each, np.zeros(each.count, each.dtype)) for each in self._layouts]
-        for (number, name), (before, name_before) in self.origins(arenas).items():
-            found[before][name_before] = arenas[number][name]
-        return found
+    def others(self, known: Collection[Parameter]) -> list[Arena]:
+        """All parameters except the known ones, each as a section of its arena."""
+        rest = (key for key, _ in _views(self.arenas) if key not in known)
+        return [self.arenas[number].section([name]) for number, name in rest]
 
 
 def _views(arenas: Sequence[Arena]) -> Iterator[tuple[Parameter, Array]]:

@@ -141,6 +141,11 @@ def load_together(
             previous = part.state_dict()
             part.load_state_dict(state_dict[key] if key else state_dict)
             undo.append(partial(part.load_state_dict, previous))
+        if isinstance(averager, Stateful) and "averager" not in state_dict and averager.step:
+            # Its anchor does not belong to the model that is loaded with this state.
+            previous = averager.state_dict()
+            getattr(averager, "reset", lambda: None)()
+            undo.append(partial(averager.load_state_dict, previous))
         undo.append(partial(setattr, averager, "step", averager.step))
         averager.step = step
         return step
@@ -152,7 +157,7 @@ def load_together(
             put_back()
         raise
     if "averager" not in state_dict:
-        getattr(averager, "forget_samples", lambda: None)()
+        getattr(averager, "start_period", lambda: None)()
     if "step" not in state_dict:
         warnings.warn(
             "Loaded state dict does not contain a step counter for an averager. "

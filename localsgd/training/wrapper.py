@@ -100,6 +100,7 @@ class PostLocalSGDOptimizer:
         if has_options or state != "local" or self._core is not None:
             core = self._core_for("options")
             self._along = companions(core, optim, state, gradients, buffers, rate)
+            core.check_companions(self._along)
             if rate is not None:
                 begin_rate(optim.param_groups)
             if core.comes:
@@ -197,6 +198,11 @@ class PostLocalSGDOptimizer:
             yield
             return
         self._begin()
+        if not core.meets:
+            core.allow_uneven(True)
+            yield
+            self.flush()
+            return
         self._ends = UnevenEnds(core, self._take_part)
         try:
             with self._ends.until_all_are_done():
@@ -215,13 +221,30 @@ class PostLocalSGDOptimizer:
         self._tell("flush")
         self._follow(self._held(lambda: self._average(self.averager.flush)))
 
+    def restart(self) -> None:
+        """Continues from parameters that the program has replaced, as by its best ones. Collective.
+
+        Without this call, an outer optimizer would count the difference as progress. Outer momentum
+        and running rounds are discarded; the step count and the inner optimizer's state stay.
+
+        Raises:
+            ValueError: in asynchronous training.
+        """
+        self._core_for("restart()").reset()
+        self._begin()
+
     def zero_grad(self) -> None:
         """Discards the gradients by setting them to zero; ``step`` does that itself."""
         self.optim.zero_grad()
 
     def add_param_group(self, param_group: Mapping[str, Any]) -> None:
         """Adds parameters to train and average. Collective, as in the inner optimizer."""
+        if self.averager.step:
+            # A loaded state belongs to the former parameters.
+            self._begin()
         self.optim.add_param_group(param_group)
+        if self.averager.step:
+            self._begin()
 
     def state_dict(self) -> dict[str, Any]:
         """The inner optimizer's state dict with the entries ``"step"``, ``"averager"`` and
@@ -313,7 +336,8 @@ class PostLocalSGDOptimizer:
         """Shows the averager the parameters before a local step changes them."""
         if self._core is not None:
             start, arenas = self._core.continue_with, self.optim.arenas
-            self._held(lambda: start(arenas), due=not self._core.begun)
+            frozen = getattr(self.optim, "frozen", ())
+            self._held(lambda: start(arenas, frozen=frozen), due=not self._core.begun)
 
     def _tell(self, kind: Kind, *, by_gradient: bool = False) -> None:
         """Within ``uneven()``, announces an operation that needs the workers without data."""
@@ -330,12 +354,13 @@ class PostLocalSGDOptimizer:
         if kind == "mean":
             self.averager.mean_of(self._params)
             return
+        if kind != "flush":
+            self._set_rate()
         if kind == "step":
             self._take_step_of_others()
         self._average(self.averager.flush if kind == "flush" else self.averager.sit_out)
 
     def _take_step_of_others(self) -> None:
-        self._set_rate()
         if self.gradients is not None:
             self._step_averaged(skip=True)
 

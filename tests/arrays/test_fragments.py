@@ -112,9 +112,8 @@ def test_several_arenas_are_one_model() -> None:
     ("plan", "error", "message"),
     [
         (0, ValueError, "fragments must be at least 1, got 0"),
-        (10, ValueError, "fragments must be at most the 9 parameters, got 10"),
         ([["emb"], []], ValueError, "every fragment must have a parameter"),
-        ([["emb", "w"]], ValueError, r"got \['w'\]"),
+        ([["emb", "w"]], ValueError, r"unknown names \['w'\]"),
         ([["emb"]], ValueError, r"in one fragment, got \['b0.w', "),
         ([list(MODEL.names), ["emb"]], ValueError, r"got \[\] in none, \['emb'\] in several"),
         ("emb", TypeError, "fragments must be a number or lists of names, got 'emb'"),
@@ -134,3 +133,9 @@ def test_more_fragments_than_layers_are_refused() -> None:
     for make in (balanced, strided):
         with pytest.raises(ValueError, match=r"got \['head'\]"):
             make(MODEL, 2, apart=["head"])
+
+
+def test_fragments_are_empty_while_their_parameters_are_frozen() -> None:
+    head = arena(w=3, b=1)
+    assert checked_plan(head, 3) == [["w"], ["b"], []]
+    assert checked_plan(head, [["body"], ["w", "norm", "b"]]) == [[], ["w", "b"]]

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import pairwise
 
 import numpy as np
 import pytest
 
-from averager_kinds import nesterov
+from averager_kinds import KINDS, arenas, nesterov, train
 from localsgd import (
     Arena,
     Communicator,
+    DirectionalAverager,
     LocalSGD,
     LowRankAverager,
     ModelAverager,
@@ -159,3 +161,35 @@ def test_a_rule_for_the_mean_is_refused_where_no_round_takes_one() -> None:
 
     with pytest.raises(TypeError, match="Shifted must not define update_of"):
         Shifted(4, 2, solo())
+
+
+@pytest.mark.parametrize(
+    "merge",
+    [
+        partial(SparseAverager, codec=codecs.RandomK(0.3)),
+        partial(LowRankAverager, rank=1),
+        partial(DirectionalAverager, plain=["b"], compress=codecs.TopK(2, 8)),
+    ],
+)
+def test_a_lossy_merge_has_the_same_bits_in_the_rounds_of_other_averagers(merge) -> None:
+    def work(comm: Communicator) -> None:
+        schedule, found = every(3, synchronous_steps=2), set()
+        for averager in (
+            merge(schedule, comm=comm, outer=nesterov()),
+            ModelAverager(schedule, comm, outer=nesterov(), merge=merge),
+            StreamingAverager(3, 1, comm, synchronous_steps=2, outer=nesterov(), merge=merge),
+        ):
+            averager.begin(params := arenas(comm))
+            train(KINDS["every"], averager, params, range(1, 13))
+            found.add(b"".join(arena.flat.tobytes() for arena in params))
+        assert len(found) == 1
+
+    run_threads(3, work, hosts="2+1")
+
+
+def test_a_merge_must_be_a_class_and_gets_its_codec_itself() -> None:
+    comm = solo()
+    with pytest.raises(TypeError, match="merge must be a subclass of MovesAverager"):
+        StreamingAverager(4, 2, comm, merge=DirectionalAverager(every(4), comm))
+    with pytest.raises(ValueError, match="pass a codec to that class"):
+        StreamingAverager(4, 2, comm, merge=DirectionalAverager, compress=codecs.Int8())

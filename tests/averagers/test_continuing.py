@@ -17,6 +17,7 @@ from localsgd import (
     codecs,
     every,
     run_threads,
+    solo,
 )
 
 EXACT: dict[str, Callable[[Communicator], ModelAverager]] = {
@@ -121,3 +122,17 @@ def test_a_copy_of_a_model_continues_as_the_model_itself() -> None:
         assert found(copied=True) == found(copied=False)
 
     run_threads(2, work, hosts="1+1")
+
+
+@pytest.mark.parametrize("name", EXACT)
+def test_a_state_is_refused_for_the_same_parameters_in_another_order(name: str) -> None:
+    comm = solo()
+    a, b = arena(comm, "a"), arena(comm, "b")
+    saving, begun, fresh = (EXACT[name](comm) for _ in range(3))
+    saving.begin([a, b])
+    begun.begin([b, a])
+    with pytest.raises(ValueError, match="order with which the state was saved, got b, not a"):
+        begun.load_state_dict(saving.state_dict())
+    fresh.load_state_dict(saving.state_dict())
+    with pytest.raises(ValueError, match="order with which the state was saved"):
+        fresh.begin([b, a])

@@ -18,8 +18,8 @@ def bits(params: list[Arena]) -> list[str]:
 
 
 @pytest.mark.parametrize("hosts", ["2", *long("2+1")])
-# Workers of elastic averaging take their centre, those of push-sum the mean of numerators.
-@pytest.mark.parametrize("name", sorted({*KINDS} - {"elastic", "push-sum"}))
+# Workers of push-sum get the mean of their numerators.
+@pytest.mark.parametrize("name", sorted({*KINDS} - {"push-sum"}))
 def test_all_workers_get_the_mean_and_a_second_flush_changes_nothing(name: str, hosts: str) -> None:
     kind = replace(KINDS[name], samples=False)
 

@@ -200,7 +200,7 @@ def test_different_plans_are_an_error_on_every_rank() -> None:
 
     for found in outcomes(2, unknown):
         assert isinstance(found, ValueError)
-        assert "got ['w']" in str(found)
+        assert "unknown names ['w']" in str(found)
 
 
 def test_a_worker_outside_of_the_group_only_counts() -> None:

@@ -43,8 +43,8 @@ def test_training_is_the_written_out_algorithm_after_every_step(
             np.testing.assert_allclose(arena.flat, x[comm.rank], rtol=1e-12, atol=1e-14)
             np.testing.assert_allclose(averager.mean_of(arena)["x"], centre, rtol=1e-12, atol=1e-14)
         averager.flush(arena)
-        centre = centre + 0.8 * (sum(x) / comm.size - centre)
-        np.testing.assert_allclose(arena.flat, centre, rtol=1e-12, atol=1e-14)
+        np.testing.assert_allclose(averager.mean_of(arena)["x"], centre, rtol=1e-12, atol=1e-14)
+        np.testing.assert_allclose(arena.flat, sum(x) / comm.size, rtol=1e-12, atol=1e-14)
         assert len({values.tobytes() for values in comm.gather(arena.flat)}) == 1
 
     workers.run(body)

@@ -540,8 +540,6 @@ def test_what_cannot_be_combined_is_refused() -> None:
     alone = solo()
     arena = Arena({"w": np.zeros(2)}, alone)
     training = DecoupledDiLoCo(optim.SGD(arena, lr=0.1), 2, 1)
-    with pytest.raises(ValueError, match=r"uneven\(\) does not work"), training.uneven():
-        pass
     with pytest.raises(ValueError, match="a Survival does not work with a Decoupled"):
         Survival(training)
     with pytest.raises(ValueError, match="schedule of DecoupledAverager cannot be replaced"):

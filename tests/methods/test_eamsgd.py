@@ -42,9 +42,7 @@ def written_out(size: int, together: int = 0) -> list[tuple[list[np.ndarray], np
             x = [at - alpha * (at - centre) for at in x]
             centre = centre + BETA * (mean - centre)
         found.append(([a + MOMENTUM * b for a, b in zip(x, v, strict=True)], centre))
-    mean = sum(x) / size
-    centre = centre + BETA * (mean - centre)
-    return [*found, ([centre] * size, centre)]
+    return found
 
 
 def made(comm: Communicator, **options: Any) -> tuple[EASGD, Arena]:
@@ -77,7 +75,7 @@ def test_training_is_the_papers_after_every_step(size: int, hosts: str, together
             mean = np.concatenate(list(training.mean().values()))
             np.testing.assert_allclose(mean, centre, rtol=1e-12, atol=1e-13)
         training.flush()
-        np.testing.assert_allclose(arena.flat, expected[-1][1], rtol=1e-12, atol=1e-13)
+        np.testing.assert_allclose(arena.flat, sum(points) / size, rtol=1e-12, atol=1e-13)
         assert len({values.tobytes() for values in comm.gather(arena.flat)}) == 1
 
     run_threads(size, work, hosts=hosts)

@@ -2,6 +2,13 @@
 
 from localsgd.torch.arrays.adoption import adopt, buffer_rules
 from localsgd.torch.arrays.allocation import pin
+from localsgd.torch.arrays.arrangement import (
+    Arrangement,
+    are_same,
+    arranged,
+    loaded_arrangement,
+    saved_arrangement,
+)
 from localsgd.torch.arrays.buffers import ModuleBuffers
 from localsgd.torch.arrays.forms import (
     Form,
@@ -30,12 +37,15 @@ from localsgd.torch.arrays.starting import warn_of_other_rates, warn_of_other_va
 from localsgd.torch.arrays.workers import check_workers, workers, workers_of
 
 __all__ = [
+    "Arrangement",
     "Form",
     "Home",
     "ModuleBuffers",
     "Place",
     "Placed",
     "adopt",
+    "are_same",
+    "arranged",
     "bring",
     "buffer_rules",
     "check_optimizer",
@@ -43,12 +53,14 @@ __all__ = [
     "check_workers",
     "holds",
     "is_sharded",
+    "loaded_arrangement",
     "local_of",
     "memory_of",
     "pin",
     "pipelines_of",
     "place_of",
     "placed",
+    "saved_arrangement",
     "sharded_like",
     "take",
     "wait_for_devices",

@@ -44,6 +44,7 @@ class Placed:
     Attributes:
         names: the names of the tensors, for each arena.
         arenas: the arenas, or sections of them, in the same order on all ranks.
+        arrangement: the tensors in each of ``arenas``, by name.
         lines: a description of each tensor, equal on all ranks.
         positions: a description of their positions in arenas.
     """
@@ -58,7 +59,10 @@ class Placed:
         self.names: dict[Arena, set[str]] = {}
         for _, place in self._pairs:
             self.names.setdefault(place.arena, set()).add(place.name)
-        self.arenas = _sections(self.names)
+        sections = _sections(self.names)
+        self.arenas = tuple(section for _, section in sections)
+        at = {(place.arena, place.name): tensor for tensor, place in self._pairs}
+        self.arrangement = [{name: at[arena, name] for name in part} for arena, part in sections]
         self.lines, self.positions = _lines(tensors), _positions(tensors)
         self._elsewhere = [tensor for tensor, _ in self._pairs if tensor.device.type != "cpu"]
         self._sharded = [tensor for tensor, _ in self._pairs if is_sharded(tensor)]
@@ -157,7 +161,7 @@ def placed(
         find_managed(tensors.values())
         for name, tensor in tensors.items():
             check_tensor(name, tensor)
-        tied = _tied(tensors)
+        tied = tied_tensors(tensors)
         if not tied:
             raise ValueError("params must hold at least one parameter to average, got none")
         first = {name: same[0] for name, same in tied.items()}
@@ -181,7 +185,7 @@ def placed(
     )
     if alike and choice.known is not None:
         return choice.known
-    _give_places(choice.tied, comm, move_all=not alike)
+    give_places(choice.tied, comm, move_all=not alike)
     return Placed({name: same[0] for name, same in choice.tied.items()})
 
 
@@ -193,7 +197,7 @@ class _Choice:
     known: Placed | None
 
 
-def _tied(tensors: Mapping[str, Tensor]) -> dict[str, list[Tensor]]:
+def tied_tensors(tensors: Mapping[str, Tensor]) -> dict[str, list[Tensor]]:
     """The tensors by their first names; tied tensors, which share memory, are in one list."""
     names: dict[object, str] = {}
     tied: dict[str, list[Tensor]] = {}
@@ -233,38 +237,46 @@ def _positions(tensors: Mapping[str, Tensor]) -> list[str]:
     return found
 
 
-def _give_places(
+def give_places(
     tied: Mapping[str, Sequence[Tensor]], comm: Communicator, *, move_all: bool
 ) -> None:
+    """Moves the tensors that are in no arena, or all, to a new one for each dtype. Collective."""
     by_dtype: dict[Any, dict[str, Form]] = {}
+    places = {name: None if move_all else place_of(tensors[0]) for name, tensors in tied.items()}
+    taken, moved = {place.name for place in places.values() if place}, {}
     for name, tensors in tied.items():
-        if move_all or place_of(tensors[0]) is None:
+        if places[name] is None:
+            # Names are often positions in groups, which other tensors may have had before.
+            while name in taken:
+                name += " again"
+            taken.add(name)
+            moved[name] = tensors
             form = Form.of(memory_of(tensors[0]))
             by_dtype.setdefault(form.array_dtype, {})[name] = form
             if tensors[0].device.type == "cpu":
                 keep_freed_memory()
     for forms in by_dtype.values():
-        values = {name: form.array(memory_of(tied[name][0]).cpu()) for name, form in forms.items()}
+        values = {name: form.array(memory_of(moved[name][0]).cpu()) for name, form in forms.items()}
         arena = Arena(values, comm, start="keep", grad=False)
-        if any(tied[name][0].device.type != "cpu" for name in forms):
+        if any(moved[name][0].device.type != "cpu" for name in forms):
             pin(arena.flat)
         for name, form in forms.items():
             place = Place(arena, name, form, Home(form, arena[name]))
-            for tensor in tied[name]:
+            for tensor in moved[name]:
                 remember(tensor, place)
                 if tensor.device.type == "cpu":
                     move(tensor, place.home.tensor)
 
 
-def _sections(wanted: Mapping[Arena, set[str]]) -> tuple[Arena, ...]:
-    """The arenas of which all names are wanted, and sections of the others."""
-    arenas: list[Arena] = []
+def _sections(wanted: Mapping[Arena, set[str]]) -> list[tuple[Arena, Arena]]:
+    """Each arena with itself if all its names are wanted, or else with each wanted section."""
+    arenas: list[tuple[Arena, Arena]] = []
     for arena, names in wanted.items():
         if len(names) == len(arena):
-            arenas.append(arena)
+            arenas.append((arena, arena))
         else:
-            arenas.extend(arena.section(run) for run in _runs(arena.names, names))
-    return tuple(arenas)
+            arenas.extend((arena, arena.section(run)) for run in _runs(arena.names, names))
+    return arenas
 
 
 def _runs(order: Sequence[str], names: set[str]) -> list[list[str]]:

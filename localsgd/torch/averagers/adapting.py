@@ -22,9 +22,14 @@ from localsgd.comm.contract import address_of
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import (
+    Arrangement,
     Placed,
+    are_same,
+    arranged,
+    loaded_arrangement,
     place_of,
     placed,
+    saved_arrangement,
     sharded_like,
     warn_of_other_rates,
     warn_of_other_values,
@@ -78,6 +83,9 @@ class CoreAverager(ModelAverager):
     # The averager's parameters: their tensors, compared by identity, and their places.
     _trained: Sequence[int] = ()
     _known: Placed | None = None
+    # The optimizer with these parameters, and the arrangement of a loaded or copied state.
+    _optim: Any = None
+    _wanted: Arrangement | None = None
 
     def __init__(self, averager: core.ModelAverager) -> None:
         """``averager`` is an averager of ``localsgd``; not collective."""
@@ -163,6 +171,20 @@ class CoreAverager(ModelAverager):
         """Whether the parameters are in shared memory, and outer steps have an anchor."""
         return self._home is not None and self.averager.begun
 
+    @property
+    def arrangement(self) -> Arrangement | None:
+        """The tensors of the last step, to which the averager's state belongs; None before it."""
+        return self._wanted if self._known is None else self._known.arrangement
+
+    def attach(self, optim: Any, arrangement: Arrangement | None = None) -> None:
+        """Sets the optimizer that has the parameters; for a copy, also their arrangement."""
+        if optim is not self._optim and self._known is not None and not self.averager.keeps_arrays:
+            # As in torch, optimizers may share it; the other one's parameters are still trained.
+            self.reset()
+        self._optim = optim
+        if self._known is None:
+            self._wanted = arrangement or self._wanted
+
     def arenas(self) -> Sequence[Arena]:
         """The arenas with the current values of the parameters; empty before the first step."""
         if self._home is None:
@@ -188,16 +210,35 @@ class CoreAverager(ModelAverager):
         continues with the new ones as described in ``localsgd.ModelAverager.continue_with``.
         """
         self.place(params)
+        if self._wanted is not None and self._home is not None:
+            self._arrange(self._wanted, params)
         before, home, self._trained = self._known, self._home, _identities(params)
         if home is None or (home is before and self.averager.begun):
             return
         with outside_modes():
             for each in {id(each): each for each in (before, home) if each is not None}.values():
                 each.bring()
-            self.averager.continue_with(home.arenas)
+            self.averager.continue_with(home.arenas, by_name=False)
             if before is not None:
                 before.take()
+                home.take()
             self._known = home
+
+    @outside_modes()
+    def _arrange(self, wanted: Arrangement, params: Params) -> None:
+        """Begins with the parameters to which a loaded or copied state belongs. Collective."""
+        known = arranged(wanted, params_in(params), self.comm)
+        known.bring()
+        self.averager.continue_with(known.arenas)
+        self._known, self._wanted, home = known, None, self._place(params)
+        if known.names == home.names:
+            # The same arenas in another order would count as other parameters.
+            home.arenas, home.arrangement = known.arenas, known.arrangement
+
+    def reset(self) -> None:
+        """Discards the averager's arrays, so that the next step begins again. Not collective."""
+        self.averager.reset()
+        self._known, self._wanted, self._trained = None, None, ()
 
     def leave(self) -> None:
         """Forgets the parameters, so that training can begin again. Not collective."""
@@ -264,11 +305,17 @@ class CoreAverager(ModelAverager):
         """Discards the samples recorded since the last round."""
         self.averager.forget_samples()
 
+    def start_period(self) -> None:
+        """Discards what was counted since the last round, after ``step`` was set."""
+        self.averager.start_period()
+
     def state_dict(self) -> dict[str, Any]:
         """Returns everything that this rank needs to resume."""
         if self._averager is None:
             return dict(self._saved)
         state: dict[str, Any] = with_tensors(self._averager.state_dict())
+        if self._optim is not None and self.arrangement is not None:
+            state["arrangement"] = saved_arrangement(self.arrangement, self._listed())
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -280,13 +327,35 @@ class CoreAverager(ModelAverager):
         Raises:
             TypeError, ValueError: if it does not fit; nothing has changed.
         """
-        self.averager.load_state_dict(with_arrays(state_dict))
+        state = with_arrays(state_dict)
+        saved = state.get("arrangement") if isinstance(state, Mapping) and self._optim else None
+        try:
+            wanted = None if saved is None else loaded_arrangement(saved, self._listed())
+        except ValueError:
+            if self.averager.keeps_arrays:
+                raise
+            wanted = None
+        if wanted is None or are_same(wanted, self.arrangement or ()):
+            self.averager.load_state_dict(state)
+            return
+        before, arrangement = self.averager.state_dict(), self.arrangement
+        self.reset()
+        try:
+            self.averager.load_state_dict(state)
+            self._wanted = wanted
+        except BaseException:
+            self.averager.load_state_dict(before)
+            self._wanted = arrangement
+            raise
+
+    def _listed(self) -> list[Tensor]:
+        return [param for group in self._optim.param_groups for param in group["params"]]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> CoreAverager:
         """A copy with its own step counter, for the same workers; not collective."""
         copied = type(self).__new__(type(self))
         memo[id(self)] = copied
-        vars(copied).update(vars(self), _home=None, _known=None)
+        vars(copied).update(vars(self), _home=None, _known=None, _optim=None, _wanted=None)
         copied._averager = deepcopy(self._averager, memo)
         return copied
 

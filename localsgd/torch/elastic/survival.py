@@ -71,6 +71,7 @@ class TrainedTensors(Trained):
         if self._training.gradients is not None:
             raise ValueError("a GradientStage cannot be used in a job with --respawn")
         has_scheduler = any("initial_lr" in group for group in self._training.param_groups)
+        has_scheduler &= self._training.rate is None
         if has_scheduler and not any(isinstance(part, LRScheduler) for part in parts):
             warnings.warn(
                 "a worker that joins starts with the first learning rate: pass the scheduler, as "

@@ -11,8 +11,7 @@ from torch.optim import SGD, Optimizer
 from localsgd import methods
 from localsgd.comm.contract import Array
 from localsgd.methods import Momenta, Options, periodic
-from localsgd.torch.arrays import Form, memory_of, with_padding
-from localsgd.torch.averagers import names_in
+from localsgd.torch.arrays import place_of, with_padding
 from localsgd.torch.methods.front_door import FrontDoor
 
 if TYPE_CHECKING:
@@ -31,8 +30,10 @@ class LocalSGD(FrontDoor):
             synchronous_steps: the number of steps at the start that average parameters each time.
             warmup_steps: the number of steps at the start that do not average parameters, because a
                 ``GradientStage`` or DDP's hook averages gradients instead.
-            process_group: the workers; None means all.
-            state, buffers: as in ``PostLocalSGDOptimizer``.
+            gradients: the model, to average its gradients instead of parameters in these first
+                steps; the ``GradientStage`` for it becomes the attribute ``gradients``.
+            process_group, comm: two names for the workers; None means all.
+            state, buffers, rate: as in ``PostLocalSGDOptimizer``.
             compress, error_feedback, guard: as in ``localsgd.ModelAverager``.
 
         Raises:
@@ -77,22 +78,18 @@ class OverlappedSGD(methods.OverlappedSGD, FrontDoor):
 
 
 class EASGD(methods.EASGD, FrontDoor):
-    """Elastic averaging, which pulls workers toward a common center; like ``localsgd.EASGD``.
-
-    ``flush`` gives all workers the center.
-    """
+    """Elastic averaging, which pulls workers toward a common center; like ``localsgd.EASGD``."""
 
     @staticmethod
     def _momenta_of(optim: Any) -> Momenta:
         if not isinstance(optim, SGD):
             raise TypeError(f"look_ahead must have a torch.optim.SGD, got a {type(optim).__name__}")
 
-        def momenta() -> Iterator[tuple[str, Mapping[str, Any], Array]]:
-            for index, group in enumerate(optim.param_groups):
-                for name, param in zip(names_in(index, group), group["params"], strict=True):
+        def momenta(optim: Optimizer) -> Iterator[tuple[str, Mapping[str, Any], Array]]:
+            for group in optim.param_groups:
+                for param in group["params"]:
                     buffer = optim.state.get(param, {}).get("momentum_buffer")
-                    if isinstance(buffer, Tensor):
-                        own = with_padding(buffer, param)
-                        yield name, group, Form.of(memory_of(param)).array(own.cpu())
+                    if isinstance(buffer, Tensor) and (place := place_of(param)) is not None:
+                        yield place.name, group, place.form.array(with_padding(buffer, param).cpu())
 
         return momenta

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
+from torch.nn import Module
 from torch.optim import Optimizer
 
 from localsgd import methods
 from localsgd.averagers import RAISING, Guard
 from localsgd.checks import agreed_at_once, refuse_options
 from localsgd.comm import Codec
+from localsgd.lr import Rate
 from localsgd.methods import Recipe
 from localsgd.torch.arrays import ModuleBuffers, workers_of
 from localsgd.torch.averagers import CoreAverager, params_in
 from localsgd.torch.comm import ProcessGroup, communicator
+from localsgd.torch.gradients import GradientStage
 from localsgd.torch.training import PostLocalSGDOptimizer
 from localsgd.training import State
-
-# Options that have another name in the classes for numpy.
-_INSTEAD = {
-    "comm": "process_group=",
-    "rate": "a scheduler of torch.optim.lr_scheduler",
-    "gradients": "optimizer.gradients = GradientStage(model, optimizer.averager)",
-}
 
 
 class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
@@ -37,6 +33,9 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
         synchronous_steps: int = 0,
         warmup_steps: int = 0,
         process_group: ProcessGroup = None,
+        comm: ProcessGroup = None,
+        gradients: Module | None = None,
+        rate: Rate | None = None,
         state: State = "local",
         buffers: ModuleBuffers | None = None,
         compress: Codec | None = None,
@@ -45,13 +44,24 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
         **unknown: object,
     ) -> None:
         """Collective. Arguments and errors are as in ``LocalSGD``."""
-        for name in unknown.keys() & _INSTEAD.keys():
-            raise TypeError(f"{type(self).__name__} has no option {name!r}; use {_INSTEAD[name]}")
         refuse_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
+        if comm is not None and process_group is not None:
+            raise TypeError("comm and process_group are two names for the workers, got both")
+        if gradients is not None:
+            if not isinstance(gradients, Module):
+                raise TypeError(
+                    f"gradients must be the model, a torch.nn.Module, got {gradients!r}"
+                )
+            if not warmup_steps:
+                synchronous_steps, warmup_steps = 0, synchronous_steps
         params = params_in(getattr(optim, "param_groups", ()))
-        comm = workers_of(params, communicator(process_group))
+        comm = workers_of(params, communicator(process_group if comm is None else comm))
         steps = {"synchronous_steps": synchronous_steps, "warmup_steps": warmup_steps}
         rounds = {"compress": compress, "error_feedback": error_feedback, "guard": guard}
         with agreed_at_once(comm):
             averager = CoreAverager(recipe(comm, steps, rounds))
-        PostLocalSGDOptimizer.__init__(self, optim, averager, state=state, buffers=buffers)
+        PostLocalSGDOptimizer.__init__(
+            self, optim, averager, state=state, buffers=buffers, rate=rate
+        )
+        if gradients is not None:
+            self.gradients = GradientStage(gradients, averager)

@@ -78,11 +78,12 @@ class ControlledTensors(Controlled):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         groups = [dict(group) for group in state_dict["param_groups"]]
-        if not groups or _SUM not in groups[0]:
+        # That of a plain optimizer has neither.
+        if not groups or (_SUM not in groups[0] and "averager" in state_dict):
             raise ValueError(
                 f"SCAFFOLD's state dict must have {_SUM!r} in its first group, got {groups[:1]}"
             )
-        sum_of_rates = checked_number(f"a saved {_SUM}", groups[0].pop(_SUM))
+        sum_of_rates = checked_number(f"a saved {_SUM}", groups[0].pop(_SUM, 0.0))
         self._check_shapes(state_dict)
         self._optim.load_state_dict({**state_dict, "param_groups": groups})
         self.sum_of_rates = sum_of_rates

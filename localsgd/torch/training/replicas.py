@@ -45,8 +45,8 @@ def warn_of_gradients(
             return
     if warmup and not modules:
         warnings.warn(
-            f"gradients are not averaged in the warm-up, which ends at step {warmup}: set "
-            "optimizer.gradients = GradientStage(model, optimizer.averager), or pass "
+            f"gradients are not averaged in the warm-up, which ends at step {warmup}: pass "
+            "gradients=model to the method, use a GradientStage, or pass "
             "synchronous_steps instead of warmup_steps",
             stacklevel=caller_level(),
         )

@@ -100,7 +100,7 @@ class ParamState:
         name: str,
         param: Tensor,
         key: str,
-        memory: dict[tuple[int, str], Array],
+        memory: dict[tuple[Tensor, str], Array],
     ) -> None:
         """
         Args:
@@ -108,7 +108,7 @@ class ParamState:
                 Missing ones are added, in private memory.
         """
         self._optim, self._group, self._param, self._key = optim, group, param, key
-        self.form, self.place = Form.of(local_of(param)), (id(param), key)
+        self.form, self.place = Form.of(local_of(param)), (param, key)
         self.name = f"{type(optim).__name__} ({key}) of parameter {name!r}"
         self._memory = memory
 
@@ -180,7 +180,7 @@ class TorchState(MeanState):
         """
         super().__init__(self._parts_now)
         self._optim, self._key = optim, key
-        self._memory: dict[tuple[int, str], Array] = {}
+        self._memory: dict[tuple[Tensor, str], Array] = {}
         # One allocation per dtype, since each is shared with all workers of a host.
         by_dtype: dict[np.dtype[Any], list[ParamState]] = {}
         for part in self._parts_now():
@@ -198,9 +198,12 @@ class TorchState(MeanState):
 
     def join(self, group: Communicator, weight: float | None) -> None:
         super().join(group, weight)
-        for part in self._parts_now():
+        parts = self._parts_now()
+        for part in parts:
             if part.exists:
                 part.take()
+        for removed in self._memory.keys() - {part.place for part in parts}:
+            del self._memory[removed]
 
     def _parts_now(self) -> list[ParamState]:
         return [

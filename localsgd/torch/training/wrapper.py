@@ -18,8 +18,10 @@ from torch.optim import Optimizer
 
 from localsgd import training
 from localsgd.averagers import ModelAverager
+from localsgd.checks import checked_count, later_uses
 from localsgd.comm import NON_MEMBER
 from localsgd.gradients import warmup_of
+from localsgd.lr import Rate, begin_rate
 from localsgd.torch.arrays import ModuleBuffers, check_optimizer, check_workers
 from localsgd.torch.averagers import CoreAverager, params_in
 from localsgd.torch.gradients import GradientStage
@@ -53,6 +55,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         gradients: GradientStage | None = None,
         state: State = "local",
         buffers: ModuleBuffers | None = None,
+        rate: Rate | None = None,
     ) -> None:
         """Collective with ``state`` or ``buffers``.
 
@@ -64,6 +67,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             state: what rounds do with the inner optimizer's state: "local", "mean", "reset", or
                 schedules for some keys, as in ``localsgd.PostLocalSGDOptimizer``.
             buffers: ``adopt(model).buffers``, to average the model's buffers, too.
+            rate: sets the learning rate of every step instead of a scheduler; see ``localsgd.lr``.
 
         Raises:
             TypeError: for an averager without these methods; for sharded parameters, or an
@@ -81,12 +85,17 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             )
         # The constructor of ``Optimizer`` needs parameters; this only makes its tables of hooks.
         self.__setstate__({"optim": optim, "averager": averager})
-        self.gradients = gradients
+        self.gradients, self.rate = gradients, rate
+        if rate is not None:
+            if not isinstance(rate, Rate):
+                raise TypeError(f"rate must be one of localsgd.lr, as cosine(900), got {rate!r}")
+            begin_rate(optim.param_groups)
         if self._core is not None:
             check_workers(params_in(optim.param_groups).values(), self._core.comm)
         if state != "local" or buffers is not None or is_schedule_free(optim):
             core = self._core_for("state and buffers")
             self._along = companions(optim, core, state, buffers)
+            core.check_companions(self._along)
         if self._core is not None and self._core.comes:
             # A worker that joins gets the state and the step of the others before its first step.
             self._begin()
@@ -113,7 +122,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
     # A compiled step would trace what the workers tell each other. type: torch does not type it
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+    def step(self, closure: Callable[[], Any] | None = None, *, micro_batches: int = 1) -> Any:
         """Takes a local step, then averages if a round is due.
 
         Collective if a round is due. If a ``GradScaler`` found infinite gradients on this rank, the
@@ -121,6 +130,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
         Args:
             closure: computes the loss and the gradients; the optimizer may call it several times.
+            micro_batches: how many gradients were added up; the step uses their mean.
 
         Returns:
             The result of the inner optimizer's step, which is the closure's loss.
@@ -139,11 +149,24 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         if self.gradients is not None and closure is None:
             self.gradients.check_step()
         counts = not makes_state(self.param_groups)
-        # The closure may initialize lazy parameters.
-        begins_first = closure is None or (self._core is not None and not self._core.begun)
-        if counts and begins_first:
+
+        def prepared() -> Any:
+            """Follows the closure, which may initialize, freeze or unfreeze parameters."""
+            loss = None if closure is None else closure()
+            if counts:
+                self._begin()
+            if micro_batches != 1:
+                self._divide_gradients(micro_batches)
+            return loss
+
+        if counts:
+            self._set_rate()
+        if closure is None:
+            prepared()
+        elif counts and self._core is not None and not self._core.begun:
+            # Optimizers such as SAM move the parameters before they call the closure.
             self._begin()
-        loss = self._local_step(() if closure is None else (closure,))
+        loss = self._local_step(() if closure is None else (prepared,))
         if counts:
             self._count()
         for post_hook in self._optimizer_step_post_hooks.values():
@@ -165,6 +188,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         self.optim.zero_grad()
         takes_step = self.gradients is not None and self.gradients.average(skip=True)
         self._begin()
+        self._set_rate()
         if takes_step:
             self.optim.step()
         if self._core is not None:
@@ -192,6 +216,10 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             finally:
                 if stage is not None:
                     stage.on_begin = None
+
+    def add_param_group(self, param_group: Any) -> None:
+        """Adds parameters to train and average; call it on all workers after the same step."""
+        self.optim.add_param_group(param_group)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Removes the gradients, or sets them to zero."""
@@ -240,13 +268,20 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             post_hook(self)
 
     def __getstate__(self) -> dict[str, Any]:
-        """The inner optimizer and the averager; other attributes belong to one model."""
-        if self.gradients is not None or self._along:
+        """Everything but hooks, as in torch."""
+        if self.gradients is not None or any(isinstance(it, ModuleBuffers) for it in self._along):
             raise TypeError(
-                "an optimizer with gradients, state or buffers cannot be copied or pickled: make a "
-                "new one and load the state_dict()"
+                "an optimizer with gradients or buffers cannot be copied or pickled: make a new "
+                "one and load the state_dict()"
             )
-        return {"optim": self.optim, "averager": self.averager}
+        state = {name: getattr(self, name) for name in ("optim", "averager", "rate", "_along")}
+        return {**state, "arrangement": getattr(self.averager, "arrangement", None)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        arrangement = state.pop("arrangement", None)
+        super().__setstate__(state)
+        if isinstance(self.averager, CoreAverager):
+            self.averager.attach(self.optim, arrangement)
 
     def __repr__(self) -> str:
         return repr(self.optim)
@@ -268,11 +303,22 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         averager, groups, core = self.averager, self.param_groups, self._core
         if core is None or averager.has_begun_with(groups):
             return
+        if core.keeps_arrays and any(later_uses(core, self, True)):
+            raise ValueError(
+                f"each optimizer must have its own averager, got one for two of them: {core!r}"
+            )
+        averager.attach(self.optim)
         if core.comm is not NON_MEMBER:
             warmup = warmup_of(core)
             is_alone = self.gradients is None and core.step < warmup
             warn_of_gradients(groups, core.comm, warmup=warmup if is_alone else 0)
         self._held(lambda: averager.begin(groups), due=not averager.begun)
+
+    def _divide_gradients(self, count: int) -> None:
+        checked_count("micro_batches", count, at_least=1)
+        for param in set(params_in(self.param_groups).values()):
+            if param.grad is not None:
+                param.grad.div_(count)
 
     def _local_step(self, closure: tuple[Callable[[], Any], ...]) -> Any:
         """Takes a local step, unless a ``GradScaler`` has found infinite gradients.

@@ -36,6 +36,8 @@ def test_torch_is_as_numpy(foreach: bool) -> None:
         mine = optim.SGD([{**g, "params": arena.subset(g["params"])} for g in groups], **NESTEROV)
         for group in groups:
             group["params"] = [(name, params[name]) for name in group["params"]]
+        # Gives the parameters other names than the optimizer has.
+        ours.adopt(torch.nn.ParameterList(params.values()), comm)
         its = torch.optim.SGD(groups, foreach=foreach, **NESTEROV)
         numpys = localsgd.EASGD(mine, 3, look_ahead=True, synchronous_steps=2)
         torchs = ours.EASGD(its, 3, look_ahead=True, synchronous_steps=2, process_group=comm)

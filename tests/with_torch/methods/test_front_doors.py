@@ -200,5 +200,19 @@ def test_the_mean_of_parameters_leaves_them_as_they_are() -> None:
                 assert torch.equal(optimizer.mean()[param], form)
 
     run_threads(3, work)
-    with pytest.raises(TypeError, match="no option 'rate'; use a scheduler of torch"):
-        ours.LocalSGD(torch.optim.SGD([Parameter(form)], lr=1.0), 9, rate=None)  # type: ignore[call-arg]
+
+
+@pytest.mark.parametrize("option", ["synchronous_steps", "warmup_steps"])
+def test_a_model_as_gradients_averages_them_in_the_first_steps(option: str) -> None:
+    def work(comm: Communicator) -> list[float]:
+        model, found = torch.nn.Linear(1, 1, bias=False), []
+        inner = torch.optim.SGD(model.parameters(), lr=1.0)
+        optimizer = ours.DiLoCo(inner, 4, comm=comm, gradients=model, **{option: 2})
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(torch.tensor([1.0 + 2 * comm.rank])).backward()
+            found.append(model.weight.grad.item())
+            optimizer.step()
+        return found
+
+    assert run_threads(2, work) == [[2, 2, 1], [2, 2, 3]]

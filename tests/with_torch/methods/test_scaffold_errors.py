@@ -26,9 +26,9 @@ def test_a_state_dict_that_does_not_fit_changes_nothing() -> None:
     wrong["state"][0]["control"] = torch.ones(4)
     with pytest.raises(ValueError, match=r"variate must have shape \(3, 2\), got \(4,\)"):
         training.load_state_dict(wrong)
-    plain = torch.optim.SGD(params, lr=0.5).state_dict()
+    other = ours.LocalSGD(torch.optim.SGD(params, lr=0.5), 4, comm=solo()).state_dict()
     with pytest.raises(ValueError, match="must have 'sum_of_rates' in its first group"):
-        training.load_state_dict(plain)
+        training.load_state_dict(other)
     with pytest.raises(ValueError, match="must have 'sum_of_rates' in its first group, got \\[\\]"):
         training.load_state_dict({**before, "param_groups": []})
     for bad, error in ((float("nan"), ValueError), ("much", TypeError)):
@@ -97,8 +97,6 @@ def test_what_changes_later_is_an_error_before_a_step() -> None:
     training.param_groups[0]["momentum"] = 0.9
     with pytest.raises(ValueError, match="without momentum"):
         training.step()
-    with pytest.raises(ValueError, match="must be those that it began with, got more"):
-        training.add_param_group({"params": [Parameter(torch.ones(1))]})
     assert param.tolist() == [1.0, 1.0] and training.averager.step == 0
 
     def rounds(comm: Communicator, samples: int | None, lr: float) -> None:

@@ -50,7 +50,8 @@ def test_options_need_an_averager_of_ours() -> None:
     inner = torch.optim.SGD([Parameter(torch.zeros(1))], lr=0.1)
     with pytest.raises(TypeError, match="must have an averager of localsgd"):
         ours.PostLocalSGDOptimizer(inner, Counter(), state="mean")
-    optimizer = ours.PostLocalSGDOptimizer(inner, averager_of(solo()), state="reset")
+    buffers = ours.adopt(torch.nn.BatchNorm1d(2), solo()).buffers
+    optimizer = ours.PostLocalSGDOptimizer(inner, averager_of(solo()), buffers=buffers)
     with pytest.raises(TypeError, match="make a new one and load"):
         copy.deepcopy(optimizer)
 

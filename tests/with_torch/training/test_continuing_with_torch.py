@@ -1,4 +1,4 @@
-"""Layers are unfrozen, frozen and replaced, and models copied, while training goes on."""
+"""Corner cases of changing parameters; ``test_situations.py`` has the everyday ones."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import localsgd.torch as ours
-from localsgd import Communicator, MismatchError, run_threads
+from localsgd import Communicator, MismatchError, run_threads, solo
 from torch_models import METHODS
 
 
@@ -32,42 +32,6 @@ def train(model: nn.Module, optimizer: Any, steps: int, comm: Communicator) -> N
         optimizer.step()
 
 
-def values(*modules: nn.Module) -> list[list[float]]:
-    return [param.detach().flatten().tolist() for each in modules for param in each.parameters()]
-
-
-@pytest.mark.parametrize("name", METHODS)
-def test_a_layer_is_unfrozen_and_one_replaced(name: str) -> None:
-    first = network()
-
-    def work(comm: Communicator) -> None:
-        model = deepcopy(first)
-        model[0].requires_grad_(False)
-        optimizer = wrapped(name, model, comm)
-        train(model, optimizer, 6, comm)
-        model[0].requires_grad_(True)
-        still, rates = deepcopy(model[0]), optimizer.param_groups
-        rates[0]["lr"] = 0.0
-        optimizer.flush()
-        train(model, optimizer, 10, comm)
-        optimizer.flush()
-        # Without a learning rate a layer stays where it is, whatever the others do.
-        assert torch.allclose(model[0].weight, still.weight, atol=1e-6)
-        rates[0]["lr"] = 0.1
-        train(model, optimizer, 3, comm)
-        optimizer.add_param_group({"params": list((head := nn.Linear(2, 2)).parameters())})
-        for param in head.parameters():
-            nn.init.constant_(param, 0.5)
-        model.append(head)
-        model[0].requires_grad_(False)
-        train(model, optimizer, 9, comm)
-        optimizer.flush()
-        found = values(model)
-        assert comm.collect(found) == [found] * comm.size
-
-    run_threads(2, work)
-
-
 def test_a_layer_that_is_frozen_on_one_rank_is_named_as_the_reason() -> None:
     def work(comm: Communicator) -> None:
         model = network()
@@ -80,18 +44,39 @@ def test_a_layer_that_is_frozen_on_one_rank_is_named_as_the_reason() -> None:
     run_threads(2, work)
 
 
-@pytest.mark.parametrize("name", METHODS)
-def test_a_copy_of_model_and_optimizer_trains_as_the_original(name: str) -> None:
+def test_a_state_that_is_saved_right_after_a_group_was_removed_continues_alike() -> None:
     first = network()
 
     def work(comm: Communicator) -> None:
         model = deepcopy(first)
-        optimizer = wrapped(name, model, comm)
-        # Nothing is on its way after a round and the step behind it.
+        optimizer = wrapped("DiLoCo", model[0], comm)
+        optimizer.add_param_group({"params": list(model[2].parameters())})
+        train(model, optimizer, 8, comm)
+        del optimizer.param_groups[0]
+        copied = deepcopy(model)
+        resumed = wrapped("DiLoCo", copied[2], comm)
+        resumed.load_state_dict(optimizer.state_dict())
         train(model, optimizer, 5, comm)
-        copied, optimizer_of_copy = deepcopy((model, optimizer))
-        train(model, optimizer, 9, comm)
-        train(copied, optimizer_of_copy, 9, comm)
-        assert values(copied) == values(model)
+        train(copied, resumed, 5, comm)
+        assert all(map(torch.equal, model.parameters(), copied.parameters()))
 
     run_threads(2, work)
+
+
+def test_the_state_of_other_parameters_is_refused_when_it_is_loaded() -> None:
+    model, comm = network(), solo()
+    optimizer = wrapped("DiLoCo", model[0], comm)
+    train(model, optimizer, 1, comm)
+    with pytest.raises(ValueError, match=r"parameter 0 of the optimizer .* \[4, 3\], got \[2, 4\]"):
+        wrapped("DiLoCo", model[2], comm).load_state_dict(optimizer.state_dict())
+
+
+def test_two_optimizers_cannot_share_an_anchor() -> None:
+    model, comm = network(), solo()
+    first = wrapped("DiLoCo", model[0], comm)
+    inner = torch.optim.SGD(model[2].parameters(), lr=0.1)
+    second = ours.PostLocalSGDOptimizer(inner, first.averager)
+    first.step()
+    second.step()
+    with pytest.raises(ValueError, match="each optimizer must have its own averager"):
+        first.step()

@@ -1,291 +1,282 @@
-"""What users do every day, with every method and on 1, 2 and 3 workers.
-
-A situation trains models and returns them. After a flush they must be equal on all workers and
-finite. Where a lone worker averages with nobody, they must be what the optimizer gives without
-localsgd. What a method does not support is refused when the optimizer is made.
-"""
+"""The table of ``situations.py`` with PyTorch, and the situations that only exist there."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeAlias
+from copy import deepcopy
+from io import BytesIO
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import localsgd.torch as ours
-from localsgd import Communicator, run_threads, solo
-from torch_models import METHODS
+from by_hand import ASYNCHRONOUS, METHODS, mean
+from situations import (
+    AVERAGED_STATE,
+    SHAPES,
+    SITUATIONS,
+    Program,
+    Reference,
+    cells,
+    check_cell,
+    check_lost_worker,
+    first_values,
+)
 from with_torch.schedule_free import ScheduleFreeSGD
 
-# Wraps an optimizer with one of the methods, or returns it as it is.
-Wrap: TypeAlias = Callable[..., Any]
-Situation: TypeAlias = Callable[[Communicator, Wrap], Sequence[nn.Module]]
 
-# These leave a lone worker's parameters as they are.
-MEANS = ("LocalSGD", "OverlappedSGD")
+class TensorReference(Reference):
+    def params(self):
+        return [param for group in self.param_groups for param in group["params"]]
 
+    def arrays(self):
+        return {param: param.detach().numpy() for param in self.params()}
 
-def network(inputs: int = 3, outputs: int = 2) -> nn.Sequential:
-    """A model with fixed values."""
-    model = nn.Sequential(nn.Linear(inputs, 4), nn.Tanh(), nn.Linear(4, outputs))
-    with torch.no_grad():
-        for param in model.parameters():
-            param.copy_(torch.arange(param.numel()).sin().view_as(param) / 2)
-    return model
+    def gradients(self):
+        return [param.grad for param in self.params() if param.grad is not None]
+
+    def follow(self):
+        self.averager.follow({p: values for p, values in self.arrays().items() if p.requires_grad})
 
 
-def batches(comm: Communicator, count: int = 10) -> list[Tensor]:
-    """Different data for every worker."""
-    random = torch.Generator().manual_seed(comm.rank)
-    return list(torch.randn(count, 5, 3, generator=random))
+def layer_of(layer, seed=0):
+    return nn.ParameterList(map(torch.from_numpy, first_values(layer, seed)))
 
 
-def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
-    return (model(batch) - batch.sum(1, keepdim=True)).square().mean()
+class TensorProgram(Program):
+    package, reference = ours, TensorReference
+
+    def make_model(self):
+        self.model = nn.ModuleDict({layer: layer_of(layer) for layer in SHAPES})
+
+    def arrays(self, layer):
+        return [param.detach().numpy() for param in self.model[layer]]
+
+    def parts(self):
+        return {"model": self.model, "training": self.training}
+
+    def stored(self, state):
+        if self.by_hand:
+            return deepcopy(state)
+        torch.save(state, file := BytesIO())
+        return torch.load(BytesIO(file.getvalue()), weights_only=True)
+
+    def optimizer(self, kind, layers, **numbers):
+        params = [param for layer in layers for param in self.model[layer]]
+        return getattr(torch.optim, kind)(params, **numbers)
+
+    def freeze(self, *layers):
+        for layer in layers:
+            self.model[layer].requires_grad_(False)
+
+    def unfreeze(self, layer):
+        self.model[layer].requires_grad_(True)
+
+    def add(self, layer, **numbers):
+        self.training.add_param_group({"params": list(self.model[layer]), **numbers})
+
+    def replace(self, layer, seed):
+        self.model[layer] = layer_of(layer, seed)
+        self.training.param_groups[0]["params"] = list(self.model.parameters())
+
+    def loss(self, batch, adapters="ab"):
+        def forward(layer, inputs):
+            return inputs @ self.model[layer][0] + self.model[layer][1]
+
+        x = torch.from_numpy(batch)
+        extra = sum(forward(layer, x).tanh().mean(1, keepdim=True) for layer in adapters)
+        return (forward("head", forward("body", x).tanh()) + extra - x[:, :2]).square().mean()
+
+    def backward(self, batch, adapters="ab"):
+        self.loss(batch, adapters).backward()
+
+    def adopt(self):
+        if not self.by_hand:
+            ours.adopt(self.model, self.comm)
+
+    def copy(self, make):
+        """The program with a deep copy of model and optimizer; ``make`` starts the reference."""
+        copied = self.another()
+        if self.by_hand:
+            make(copied)
+            copied.load(self.save())
+        else:
+            copied.model, copied.training = deepcopy((self.model, self.training))
+        return copied
 
 
-def train(model: nn.Module, optimizer: Any, data: Iterable[Tensor]) -> None:
-    for batch in data:
-        optimizer.zero_grad()
-        loss_of(model, batch).backward()
-        optimizer.step()
+def a_deep_copy(program):
+    """After a layer was unfrozen, and while a round runs in the background."""
+    program.freeze("body")
+    program.adopt()
+    program.start()
+    program.train(5)
+    program.unfreeze("body")
+    program.train(7)
+    copied = program.copy(Program.start)
+    return program.finish(6) + copied.finish(10)
 
 
-def flush(*optimizers: Any) -> None:
-    for optimizer in optimizers:
-        if isinstance(optimizer, ours.PostLocalSGDOptimizer):
-            optimizer.flush()
+def with_averaged_state(program):
+    return program.wrap(program.optimizer("AdamW", SHAPES, lr=0.01), state="mean")
 
 
-def two_networks_against_each_other(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    maker, judge = network(3, 3), network(3, 1)
-    of_maker = wrap(torch.optim.Adam(maker.parameters(), lr=0.01))
-    of_judge = wrap(torch.optim.Adam(judge.parameters(), lr=0.02))
-    for batch in batches(comm):
-        of_judge.zero_grad()
-        (judge(maker(batch).detach()).mean() - judge(batch).mean()).backward()
-        of_judge.step()
-        of_maker.zero_grad()
-        (-judge(maker(batch)).mean()).backward()
-        of_maker.step()
-    flush(of_maker, of_judge)
-    return maker, judge
+def a_deep_copy_with_averaged_state(program):
+    with_averaged_state(program)
+    program.train(6)
+    copied = program.copy(with_averaged_state)
+    return program.finish(6) + copied.finish(10)
 
 
-def groups_that_are_edited(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    model, data = network(), batches(comm)
-    optimizer = wrap(torch.optim.SGD(model[0].parameters(), lr=0.1, momentum=0.5))
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3)
-    for batch in data[:3]:
-        train(model, optimizer, [batch])
-        scheduler.step()
-    rate = optimizer.param_groups[0]["lr"]
-    optimizer.add_param_group({"params": list(model[2].parameters()), "lr": rate})
-    train(model, optimizer, data[3:7])
-    optimizer.param_groups[0]["lr"] = 0.2
-    del optimizer.param_groups[1]
-    train(model, optimizer, data[7:])
-    flush(optimizer)
-    return [model[0]]
+def resuming_after_unfreezing(program):
+    program.freeze("body", "b")
+    program.adopt()
+    program.start()
+    program.train(5)
+    program.unfreeze("body")
+    program.train(7)
+    resumed = program.another()
+    resumed.adopt()
+    resumed.start()
+    resumed.load(program.save())
+    return resumed.finish(10)
 
 
-def closures(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    model = network()
-    optimizer = wrap(torch.optim.LBFGS(model.parameters(), lr=0.1, max_iter=3))
-    for batch in batches(comm):
+def resuming_with_another_order_in_memory(program):
+    """``adopt`` uses the order of the model, and the first step that of the optimizer."""
+    program.start(*reversed(SHAPES))
+    program.train(10)
+    resumed = program.another()
+    resumed.adopt()
+    resumed.start(*reversed(SHAPES))
+    resumed.load(program.save())
+    return resumed.finish(10)
 
-        def closure(batch: Tensor = batch) -> Tensor:
+
+def lbfgs(program):
+    optimizer = program.wrap(program.optimizer("LBFGS", SHAPES, lr=0.02, max_iter=2))
+    for _ in range(9):
+        # Curvature from other batches would amplify rounding errors.
+        optimizer.optim.state.clear()
+
+        def closure(batch=program.batch()):  # noqa: B008
             optimizer.zero_grad()
-            loss = loss_of(model, batch)
+            loss = program.loss(batch) + sum(p.square().sum() for p in program.model.parameters())
             loss.backward()
             return loss
 
         optimizer.step(closure)
-    flush(optimizer)
-    return [model]
+    return program.finish()
 
 
-def sparse_gradients(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    table = nn.Embedding(6, 2, sparse=True, _weight=torch.ones(6, 2))
-    optimizer = wrap(torch.optim.SparseAdam(table.parameters(), lr=0.1))
+def sparse_gradients(program):
+    optimizer = program.start()
     for step in range(10):
         optimizer.zero_grad()
-        table(torch.tensor([step % 6, comm.rank])).square().sum().backward()
+        rows = torch.tensor([step % 5, program.comm.rank])
+        nn.functional.embedding(rows, program.model["head"][0], sparse=True).exp().sum().backward()
         optimizer.step()
-    flush(optimizer)
-    return [table]
+    return program.finish()
 
 
-def layers_that_some_do_not_use(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    model, other = network(), network()
-    optimizer = wrap(torch.optim.AdamW([*model.parameters(), *other.parameters()], lr=0.01))
-    for step, batch in enumerate(batches(comm)):
-        train(other if (step + comm.rank) % 3 == 0 else model, optimizer, [batch])
-    flush(optimizer)
-    return model, other
-
-
-def averages_of_weights(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    model = network()
-    optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.1))
-    decaying = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
-    equal = AveragedModel(model)
-    for batch in batches(comm):
-        train(model, optimizer, [batch])
-        decaying.update_parameters(model)
-        equal.update_parameters(model)
-    flush(optimizer)
-    for each in (decaying, equal):
-        ours.average_parameters(each.parameters(), comm)
-    return model, decaying, equal
-
-
-def stopping_early_on_one_worker(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    model = network()
-    optimizer = wrap(torch.optim.AdamW(model.parameters(), lr=0.01))
-    data = batches(comm)[: 3 if comm.rank == 0 else 10]
-    if isinstance(optimizer, ours.PostLocalSGDOptimizer):
-        with optimizer.uneven():
-            train(model, optimizer, data)
-    else:
-        train(model, optimizer, data)
-    return [model]
-
-
-def an_exception_on_one_worker(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    """The others get an error with its reason, and all train on."""
-    model, data = network(), batches(comm)
-    optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.1))
-
-    def read() -> Iterator[Tensor]:
-        yield from data[:3]
-        if comm.rank == comm.size - 1:
-            raise ValueError("unreadable")
-        yield from data[3:]
-
-    if isinstance(optimizer, ours.PostLocalSGDOptimizer):
-        with pytest.raises(ValueError, match="unreadable"), optimizer.uneven():
-            train(model, optimizer, read())
-        assert optimizer.averager.step == 3
-    else:
-        train(model, optimizer, data[:3])
-    train(model, optimizer, data)
-    flush(optimizer)
-    return [model]
-
-
-def a_plain_state_dict(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    model, data = network(), batches(comm)
-    plain = torch.optim.AdamW(model.parameters(), lr=0.01)
-    train(model, plain, batches(solo(), 3))
-    optimizer = wrap(torch.optim.AdamW(model.parameters(), lr=0.5))
-    optimizer.load_state_dict(plain.state_dict())
-    train(model, optimizer, data[:5])
-    plain.load_state_dict(optimizer.state_dict())
-    assert plain.param_groups[0]["lr"] == 0.01
-    train(model, optimizer, data[5:])
-    flush(optimizer)
-    return [model]
-
-
-def gradients_that_overflow(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    """On one worker, and where state is averaged."""
-    model = network()
-    options = {} if wrap is plainly else {"state": "mean"}
-    optimizer = wrap(torch.optim.AdamW(model.parameters(), lr=0.01), **options)
-    scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
-    for step, batch in enumerate(batches(comm)):
+def scaled_steps(program, optimizer):
+    """With clipping; the gradients of one worker overflow once."""
+    scaler = torch.amp.GradScaler("cpu", init_scale=8.0, enabled=not program.by_hand)
+    for step in range(10):
         optimizer.zero_grad()
-        overflow = torch.inf if (step, comm.rank) == (2, 0) else 1.0
-        scaler.scale(loss_of(model, batch) * overflow).backward()
+        overflows = (step, program.comm.rank) == (2, 0)
+        scaler.scale(program.loss(program.batch()) * (torch.inf if overflows else 1)).backward()
         scaler.unscale_(optimizer)
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        scaler.step(optimizer)
+        nn.utils.clip_grad_norm_(program.model.parameters(), 1.0)
+        if overflows and program.by_hand:
+            optimizer.skip_step()
+        else:
+            scaler.step(optimizer)
         scaler.update()
-    flush(optimizer)
-    return [model]
+    return program.finish()
 
 
-def schedule_free(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    model = network()
-    optimizer = wrap(ScheduleFreeSGD(model.parameters(), lr=0.1))
+def a_grad_scaler(program):
+    return scaled_steps(program, program.start())
+
+
+def a_grad_scaler_with_averaged_state(program):
+    return scaled_steps(program, with_averaged_state(program))
+
+
+def swa_and_ema(program):
+    program.start()
+    rules = (None, get_ema_multi_avg_fn(0.9))
+    averages = nn.ModuleList(AveragedModel(program.model, multi_avg_fn=rule) for rule in rules)
+    for _ in range(10):
+        program.train(1)
+        for average in averages:
+            average.update_parameters(program.model)
+    found, params = program.finish(), list(averages.parameters())
+    if program.by_hand:
+        of_all = program.training.averager.of_all
+        return found + [mean(of_all(param.detach().numpy()), None) for param in params]
+    ours.average_parameters(params, program.comm)
+    return found + [param.detach().numpy().copy() for param in params]
+
+
+def a_scheduler_and_step_hooks(program):
+    optimizer, calls = program.start(), []
+    hooked = optimizer.optim if program.by_hand else optimizer
+    hooked.register_step_pre_hook(lambda optimizer, args, kwargs: calls.append(args[0]))
+    hooked.register_step_post_hook(lambda optimizer, args, kwargs: calls.append(optimizer))
+    scheduler = torch.optim.lr_scheduler.StepLR(hooked, 3, 0.7)
+    for _ in range(10):
+        program.train(1)
+        scheduler.step()
+    assert calls == [hooked] * 20
+    return program.finish()
+
+
+def schedule_free(program):
+    inner = ScheduleFreeSGD(program.model.parameters(), lr=0.05)
+    optimizer = program.wrap(inner)
+    if program.by_hand:
+        optimizer.averaged, optimizer = ("z",), inner
     optimizer.train()
-    train(model, optimizer, batches(comm))
-    flush(optimizer)
+    program.finish(10)
     optimizer.eval()
-    return [model]
+    return program.values()
 
 
-def a_compiled_step(comm: Communicator, wrap: Wrap) -> Sequence[nn.Module]:
-    model = network()
-    optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.1))
-    # torch's own use what torch itself deprecates.
-    step = optimizer.step if wrap is plainly else torch.compile(optimizer.step, backend="eager")
-    for batch in batches(comm):
-        optimizer.zero_grad()
-        loss_of(model, batch).backward()
-        step()
-    flush(optimizer)
-    return [model]
+def a_compiled_step(program):
+    optimizer = program.start()
+    if not program.by_hand:
+        optimizer.step = torch.compile(optimizer.step, backend="eager")
+    return program.finish(10)
 
 
-SITUATIONS: tuple[Situation, ...] = (
-    two_networks_against_each_other,
-    groups_that_are_edited,
-    closures,
-    sparse_gradients,
-    layers_that_some_do_not_use,
-    averages_of_weights,
-    stopping_early_on_one_worker,
-    an_exception_on_one_worker,
-    a_plain_state_dict,
-    gradients_that_overflow,
-    schedule_free,
-    a_compiled_step,
-)
-# What is refused when the optimizer is made, and why.
-REFUSED = {
-    (schedule_free, method): "must have rounds that take the mean"
-    for method in ("DiLoCo", "SlowMo", "EASGD", "StreamingDiLoCo")
+MEANS = {"LocalSGD", "OverlappedSGD", "post-local", "dynamic", "proportional"}
+OF_TORCH = {
+    a_deep_copy: dict.fromkeys(ASYNCHRONOUS, "asynchronous training cannot be copied"),
+    a_deep_copy_with_averaged_state: AVERAGED_STATE,
+    resuming_after_unfreezing: {},
+    resuming_with_another_order_in_memory: {},
+    lbfgs: {"SCAFFOLD": "must have a torch.optim.SGD"},
+    sparse_gradients: {},
+    a_grad_scaler: {},
+    a_grad_scaler_with_averaged_state: AVERAGED_STATE,
+    swa_and_ema: {},
+    a_scheduler_and_step_hooks: {},
+    schedule_free: dict.fromkeys(
+        METHODS.keys() - MEANS - {"sparse", "hierarchical sparse"},
+        "rounds that take the mean|can only average parameters|must have a torch.optim.SGD",
+    ),
+    a_compiled_step: {},
 }
 
 
-def plainly(inner: torch.optim.Optimizer) -> torch.optim.Optimizer:
-    return inner
+@pytest.mark.parametrize("hosts", ["2+1", "1+1", "1"])
+@cells({**SITUATIONS, **OF_TORCH})
+def test_every_method_is_as_written_out_by_hand_or_refuses(cell, hosts, tmp_path):
+    check_cell(TensorProgram, cell, hosts, tmp_path)
 
 
-@pytest.mark.filterwarnings("ignore:Loaded state dict does not contain a step counter")
-@pytest.mark.parametrize(
-    ("situation", "method"),
-    [
-        pytest.param(situation, method, id=f"{situation.__name__}-{method}")
-        for situation in SITUATIONS
-        for method in METHODS
-    ],
-)
-def test_every_method_does_it_right_or_refuses_it(situation: Situation, method: str) -> None:
-    def work(comm: Communicator) -> list[Tensor]:
-        def wrap(inner: torch.optim.Optimizer, **options: Any) -> Any:
-            made = getattr(ours, method)
-            return made(inner, 4, process_group=comm, **METHODS[method], **options)
-
-        return values(situation(comm, wrap))
-
-    if (situation, method) in REFUSED:
-        with pytest.raises(ValueError, match=REFUSED[situation, method]):
-            work(solo())
-        return
-    for size in (1, 2, 3):
-        found = run_threads(size, work)
-        for own in found:
-            assert all(map(torch.equal, own, found[0]))
-            assert all(tensor.isfinite().all() for tensor in own)
-        if size == 1 and method in MEANS:
-            assert all(map(torch.equal, found[0], values(situation(solo(), plainly))))
-
-
-def values(models: Sequence[nn.Module]) -> list[Tensor]:
-    return [param.detach().clone() for model in models for param in model.parameters()]
+def test_scaffold_corrects_for_the_workers_that_remain(tmp_path):
+    check_lost_worker(TensorProgram, "SCAFFOLD", tmp_path)

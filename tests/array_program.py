@@ -1,0 +1,94 @@
+"""The program of ``situations.py`` with numpy arrays."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import numpy as np
+
+import localsgd
+from by_hand import WITHOUT_ANCHOR
+from situations import SHAPES, Program, Reference, first_values
+
+
+class ArrayReference(Reference):
+    def arrays(self):
+        return {name: values for arena in self.optim.arenas for name, values in arena.items()}
+
+    def gradients(self):
+        return [arena.grad.flat for arena in self.optim.arenas]
+
+    def step(self, closure=None, micro_batches=1):
+        self.follow()
+        super().step(closure, micro_batches)
+
+    def add_param_group(self, group):
+        super().add_param_group(group)
+        if self.averager.step:
+            self.follow()
+
+    def follow(self):
+        listed = {name for group in self.param_groups for name in group["params"]}
+        self.averager.idle = frozen = self.arrays().keys() - listed
+        # Frozen parameters stay in their arena, so the next round averages them anyway.
+        self.averager.follow(self.arrays(), () if self.method in WITHOUT_ANCHOR else frozen)
+
+
+class ArrayProgram(Program):
+    package, reference, stored = localsgd, ArrayReference, staticmethod(deepcopy)
+
+    def make_model(self):
+        self.layers = {layer: self.layer(layer, 0) for layer in SHAPES}
+        self.frozen, self.inner = set(), None
+
+    def layer(self, layer, seed, prefix=""):
+        values = dict(zip("wb", first_values(layer, seed), strict=True))
+        named = {f"{prefix}{layer}.{name}": array for name, array in values.items()}
+        return localsgd.Arena(named, self.comm, start="keep")
+
+    def arrays(self, layer):
+        return list(self.layers[layer].values())
+
+    def parts(self):
+        return {**self.layers, "training": self.training}
+
+    def optimizer(self, kind, layers, **numbers):
+        self.inner = getattr(localsgd.optim, kind)([self.layers[n] for n in layers], **numbers)
+        self.freeze()
+        return self.inner
+
+    def freeze(self, *layers):
+        self.frozen.update(name for layer in layers for name in self.layers[layer])
+        for group in self.inner.param_groups if self.inner else ():
+            group["params"] = [name for name in group["params"] if name not in self.frozen]
+
+    def unfreeze(self, layer):
+        self.frozen.difference_update(self.layers[layer])
+        self.inner.param_groups[0]["params"].extend(self.layers[layer])
+
+    def add(self, layer, **numbers):
+        self.training.add_param_group({"params": self.layers[layer], **numbers})
+
+    def replace(self, layer, seed):
+        self.freeze(layer)
+        self.layers[layer] = self.layer(layer, seed, "new ")
+        self.add(layer)
+
+    def backward(self, x, adapters="ab"):
+        def forward(layer, inputs):
+            weight, bias = self.arrays(layer)
+            return inputs @ weight + bias
+
+        def back(layer, inputs, slope):
+            weight, bias = self.layers[layer].grad.values()
+            weight += inputs.T @ slope
+            bias += slope.sum(0)
+
+        hidden = {layer: np.tanh(forward(layer, x)) for layer in ("body", *adapters)}
+        extra = sum(hidden[layer].mean(1, keepdims=True) for layer in adapters)
+        error = (forward("head", hidden["body"]) + extra - x[:, :2]) / len(x)
+        back("head", hidden["body"], error)
+        back("body", x, error @ self.arrays("head")[0].T * (1 - hidden["body"] ** 2))
+        for layer in adapters:
+            slope = error.sum(1, keepdims=True) / hidden[layer].shape[1]
+            back(layer, x, slope * (1 - hidden[layer] ** 2))
