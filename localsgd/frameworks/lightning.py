@@ -112,11 +112,6 @@ class LocalSGDStrategy(ParallelStrategy):
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         return {"num_replicas": self.comm.size, "rank": self.comm.rank}
 
-    @property
-    def restore_checkpoint_after_setup(self) -> bool:
-        """True, so that a checkpoint replaces the values copied from rank 0."""
-        return True
-
     def setup(self, trainer: Any) -> None:
         """Wraps the optimizers, and copies the parameters of rank 0. Collective.
 
@@ -157,6 +152,12 @@ class LocalSGDStrategy(ParallelStrategy):
         self.model.to(self.root_device)
         if any(param.requires_grad for param in self.model.parameters()):
             adopt(self.model)
+
+    def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
+        """Copies the model of rank 0 first, so that ``setup`` keeps each worker's loaded values."""
+        self.precision_plugin.convert_module(self.model)
+        self.model_to_device()
+        super().load_model_state_dict(checkpoint, strict)
 
     def setup_optimizers(self, trainer: Any) -> None:
         super().setup_optimizers(trainer)

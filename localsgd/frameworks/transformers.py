@@ -150,6 +150,11 @@ class LocalSGDTrainer(Trainer):
         self.flush()
         return super()._evaluate(*of_trainer, **by_name)
 
+    def _load_best_model(self) -> None:
+        # Otherwise a round that is still running would change the model that is kept.
+        self.flush()
+        super()._load_best_model()
+
     def _get_output_dir(self, trial: Any) -> str:
         return str(self._own_folder(Path(super()._get_output_dir(trial))))
 

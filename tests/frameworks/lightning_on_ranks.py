@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import BaseFinetuning, Callback, EarlyStopping, ModelCheckpoint
 from lightning.pytorch.plugins import MixedPrecision
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
@@ -35,7 +35,7 @@ from frameworks.small import (
 from localsgd import Communicator, MismatchError
 from localsgd.frameworks import private_world
 from localsgd.frameworks.lightning import LocalSGDStrategy
-from localsgd.torch import LocalSGD, adopt
+from localsgd.torch import DiLoCo, LocalSGD, StreamingDiLoCo, adopt
 
 # Lightning gives advice on the machine, and uses what this torch deprecates.
 pytestmark = pytest.mark.filterwarnings("default")
@@ -231,6 +231,38 @@ def test_early_stops_and_best_checkpoints_are_the_same_on_all(comm: Communicator
     assert len(list(folder.iterdir())) == comm.size
     made.validate(module, loader(shuffle=False), ckpt_path="best", weights_only=False)
     assert alike(comm, module)
+
+
+@pytest.mark.parametrize("method", [DiLoCo, StreamingDiLoCo])
+def test_fine_tuning_resumes_to_the_bit_and_keeps_the_validated_model(
+    comm: Communicator, method: Any
+) -> None:
+    class HeadFirst(Module):
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.model.layers[3].parameters(), lr=LR)
+
+    class Unfreeze(BaseFinetuning):
+        def freeze_before_training(self, module):
+            self.freeze(module.model.layers[0])
+
+        def finetune_function(self, module, epoch, optimizer):
+            if epoch == 1:
+                self.unfreeze_and_add_param_group(module.model.layers[0], optimizer)
+            if epoch > 1:
+                # Lightning freezes it again when it resumes.
+                self.make_trainable(module.model.layers[0])
+
+    def fit(epochs, checkpoint=None):
+        module, strategy = HeadFirst(comm), LocalSGDStrategy(partial(method, period=4))
+        options = {"max_steps": -1, "max_epochs": epochs, "limit_val_batches": 1}
+        made = trainer(comm, folder, strategy=strategy, callbacks=[Unfreeze()], **options)
+        made.fit(module, loader(shuffle=False), loader(shuffle=False), ckpt_path=checkpoint)
+        made.save_checkpoint(folder / f"{epochs}.ckpt")
+        assert module.validated[-1] == digest(module.model.state_dict()) and alike(comm, module)
+        return module.validated[-1]
+
+    folder = shared_folder(comm)
+    assert fit(2) != fit(3) == fit(3, folder / "2.ckpt")
 
 
 def test_a_checkpoint_of_one_process_is_loaded_by_all(comm: Communicator) -> None:

@@ -40,7 +40,7 @@ from frameworks.small import (
 from localsgd import Communicator, MismatchError
 from localsgd.frameworks import private_world
 from localsgd.frameworks.transformers import LocalSGDTrainer
-from localsgd.torch import LocalSGD, adopt
+from localsgd.torch import EASGD, DiLoCo, LocalSGD, StreamingDiLoCo, adopt
 from with_torch.schedule_free import ScheduleFreeSGD
 
 averaging = partial(LocalSGD, period=PERIOD)
@@ -252,6 +252,30 @@ def test_best_models_and_early_stops_are_the_same_on_all(comm: Communicator) -> 
     assert made.state.global_step < 40
     assert comm.collect(made.state.global_step) == [made.state.global_step] * comm.size
     assert alike(comm, made.model)
+    assert made.evaluate()["eval_loss"] == made.state.best_metric
+
+
+@pytest.mark.parametrize("method", [DiLoCo, StreamingDiLoCo, EASGD])
+def test_the_best_model_is_kept_as_it_was_evaluated(comm: Communicator, method: Any) -> None:
+    """Training ends two steps after the last evaluation, while a round of streaming runs."""
+
+    class Stop(TrainerCallback):
+        def on_step_end(self, args, state, control, **others):
+            control.should_training_stop = state.global_step == 8
+
+    made = trainer(
+        comm,
+        shared_folder(comm),
+        averaging=partial(method, period=4),
+        callbacks=[Stop()],
+        max_steps=20,
+        eval_strategy="steps",
+        save_strategy="steps",
+        eval_steps=3,
+        save_steps=3,
+        load_best_model_at_end=True,
+    )
+    made.train()
     assert made.evaluate()["eval_loss"] == made.state.best_metric
 
 
