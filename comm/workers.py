@@ -131,10 +131,13 @@ class Workers(Group):
         # Separate groups, since the program may send messages while this class communicates in the
         # background.
         self._all, self._own = cast(Group, ranks.split(0)), ranks.split(worker)
+        # The group of ``same_part``, once there is one. If it stayed open after a loss, the
+        # remaining ranks would fail when they end.
+        self._alike: list[Communicator] = []
 
     @property
     def _others(self) -> Sequence[Group]:
-        return [cast(Group, group) for group in (self._own, self._all, self.inside)]
+        return [cast(Group, group) for group in (self._own, self._all, self.inside, *self._alike)]
 
     @property
     def part(self) -> int:
@@ -322,7 +325,10 @@ def same_part(comm: Communicator) -> Communicator:
 
     Its ranks pass their own JSON values, and fail on their own.
     """
-    return comm.ranks.split(comm.part) if isinstance(comm, Workers) else comm
+    if not isinstance(comm, Workers):
+        return comm
+    comm._alike = comm._alike or [comm.ranks.split(comm.part)]
+    return comm._alike[0]
 
 
 def _group(ranks: Communicator | None) -> Group:
