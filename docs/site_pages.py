@@ -23,8 +23,6 @@ from mkdocs.structure.pages import Page
 ROOT = Path(__file__).resolve().parents[1]
 LINK = re.compile(r"\]\((?!\w+:)([^)#\s]+)")
 FIRST, CUT = "localsgd", ("localsgd", "localsgd.torch")
-# By a shorter path the reference would find the module of the same name, not the function.
-SOLO = "localsgd.comm.transports.solo.solo"
 # Names that other packages of localsgd use, but programs do not: left out of the reference.
 INTERNAL = re.findall(
     r"\w+",
@@ -36,9 +34,10 @@ INTERNAL = re.findall(
     is_distributed is_due joining keyed keyed_at Loaded make_state map_again matched_rules mean_of
     note now on_train_start Part prepare_data_loader prepare_model prepare_optimizer put_back
     ready regroup require_equal reserve_state reset_state resized_buffers resized_state
-    restore_checkpoint_after_setup restored root_device scalar_step set_off settle_regrouping
+    restored root_device scalar_step set_off settle_regrouping
     setup simulated sit_out snapshot started_as state_for_new summon summoned take_over
     takes_the_mean until update_long Way weight_of_finite welcome withdraw words
+    arrangement attach check_companions keeps_arrays load_model_state_dict start_period
     """,
 )
 FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
@@ -137,7 +136,7 @@ def reference_page(module: str, described: Collection[str]) -> str:
         places |= dict.fromkeys(names, package) if package in described else {}
         listed = [name for name in listed if f"{module}.{name}" not in described]
     if elsewhere := [name for name in listed if name in places]:
-        links = (f"[`{n}`]({places[n]}.md#{identifier(places[n], n)})" for n in elsewhere)
+        links = (f"[`{n}`]({places[n]}.md#{places[n]}.{n})" for n in elsewhere)
         page.append(f"Also in this module, but described elsewhere: {', '.join(links)}.")
     rest = [name for name in listed if name not in places]
     page += shown(module, rest, level=2) if listed else [f"::: {module}"]
@@ -155,12 +154,7 @@ def shown(module: str, names: Iterable[str], level: int) -> list[str]:
     options = (
         f"    options: {{heading_level: {level}, show_root_heading: true, filters: ['{hidden}']}}"
     )
-    return [f"::: {identifier(module, name)}\n{options}" for name in names]
-
-
-def identifier(module: str, name: str) -> str:
-    """The name by which the reference finds a member of a module."""
-    return SOLO if name == "solo" else f"{module}.{name}"
+    return [f"::: {module}.{name}\n{options}" for name in names]
 
 
 def source_of(module: str) -> ast.Module:
