@@ -43,6 +43,8 @@ PART_BY_PART = {
     "low rank",
     "sparse",
     "sparse, 2 bits",
+    "streaming sparse",
+    "hierarchical low rank",
     "choco",
     "heloco",
     "streaming heloco",

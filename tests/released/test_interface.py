@@ -15,7 +15,11 @@ from released.interface import options, stubs
 HERE = Path(__file__).parent
 
 # Differences that break no program: as a failing test prints them, or a pattern, with the reason.
-ALLOWED: dict[str, str] = {}
+ALLOWED: dict[str, str] = {
+    "*.LocalSGDStrategy.restore_checkpoint_after_setup: Public object was removed": (
+        "It is inherited from Lightning's strategy, and only Lightning reads it."
+    ),
+}
 
 
 def require_none(differences: Iterator[str]) -> None:
