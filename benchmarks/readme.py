@@ -55,6 +55,7 @@ _TITLES = {
 # Printed where a target is missed.
 _REASONS = {
     "codec_speed": "Not known. Speeds varied by up to 1.5 times during the run.",
+    "extra_memory": "Between hosts, up to 32 MiB are in transit, which keeps distant links busy.",
     "guard_cost": "Not known.",
     "host_scale": "With 16 ranks the buffers no longer fit into the processor's cache.",
     "host_small": "MPI's call is compiled, and four ranks that run Python share two cores here.",

@@ -7,6 +7,7 @@ same bits as the other workers.
 
 from __future__ import annotations
 
+import threading
 from contextlib import closing, contextmanager
 from functools import partial
 
@@ -498,6 +499,8 @@ def compare(found, wanted):
 
 def check_lost_worker(kind, method, folder):
     """Worker 1 raises after step 8; worker 0 can read its part of the state."""
+    # In a barrier of localsgd, which Survival does not repeat, the others could fail, too.
+    all_here = threading.Barrier(3, timeout=20)
 
     def work(comm, by_hand):
         program, is_lost = kind(comm, method, folder, by_hand=by_hand), comm.rank == 1
@@ -505,6 +508,9 @@ def check_lost_worker(kind, method, folder):
         if not by_hand:
             kind.package.Survival(made)
         program.train(8)
+        # Waits until a round in the background has written its results.
+        made.state_dict()
+        all_here.wait()
         if by_hand:
             made.averager.lose(comm.split(int(is_lost)))
         elif is_lost:
