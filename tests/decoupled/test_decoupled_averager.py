@@ -232,6 +232,8 @@ def test_a_merge_that_is_done_again_waits_for_a_slow_worker_that_had_the_last(
 
 def test_a_replay_that_waits_for_a_missing_merge_ends_with_an_error(tmp_path: Path) -> None:
     """Both workers had merge 2 after step 5, but the owner's file ends after merge 1."""
+    # If the owner ended first, the other worker would take over its fragment and name itself.
+    both_failed = threading.Barrier(2, timeout=20)
 
     def body(comm: Communicator) -> None:
         averager = DecoupledAverager(2, 1, comm, replay=tmp_path / "run")
@@ -244,6 +246,7 @@ def test_a_replay_that_waits_for_a_missing_merge_ends_with_an_error(tmp_path: Pa
             averager.average_parameters(arena)
         with pytest.raises(RankSilent, match=r"in a step for rank 0: rank 0 is at step 5"):
             averager.average_parameters(arena)
+        both_failed.wait()
 
     run_threads(2, body, deadline_s=1.0)
 
