@@ -9,6 +9,7 @@ body is a closure and cannot be sent to them: every rank runs the test itself, a
 from __future__ import annotations
 
 import faulthandler
+import gc
 import importlib.util
 import multiprocessing
 import os
@@ -28,6 +29,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
 
 with warnings.catch_warnings():
     # torch's own package uses what torch deprecates.
@@ -38,6 +40,8 @@ __all__ = ["TorchOptimizer", "run_ranks"]
 
 # Far more than any body takes: eight ranks import torch one after the other on a busy machine.
 LIMIT_S = 240.0
+# A rank runs hundreds of tests, and each group that stayed open would add three threads.
+MOST_THREADS = 30
 
 
 @dataclass
@@ -166,10 +170,25 @@ def _serve(pipe: Connection) -> None:
 def _on_rank(rank: int, size: int, body: Callable[..., Any], args: Sequence[object]) -> Any:
     store = dist.FileStore(f"{_HERE.folder}/store", size)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
+    _check_threads()
     value = body(rank, *args)
     dist.barrier()
     dist.destroy_process_group()
     return value
+
+
+def _check_threads() -> None:
+    """Fails if the groups of earlier tests have stayed open."""
+    if _threads() >= MOST_THREADS:
+        # torch's own caches keep device meshes, and these keep their groups.
+        for mesh in [each for each in gc.get_objects() if type(each) is DeviceMesh]:
+            getattr(mesh, "_pg_registry", {}).clear()
+        gc.collect()
+    assert _threads() < MOST_THREADS, f"earlier tests have left this rank {_threads()} threads"
+
+
+def _threads() -> int:
+    return len(os.listdir("/proc/self/task"))
 
 
 @lru_cache

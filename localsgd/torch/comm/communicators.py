@@ -24,7 +24,9 @@ from localsgd.comm.waiting import end_copy_early, launcher, mark_copy, take_rank
 
 ProcessGroup: TypeAlias = "Communicator | dist.ProcessGroup | int | None"
 
-_CONNECTED: WeakKeyDictionary[dist.ProcessGroup, Group] = WeakKeyDictionary()
+# A destroyed group stays here until the next one connects, so that rounds and checkpoints in the
+# background can finish after ``destroy_process_group``.
+_CONNECTED: dict[dist.ProcessGroup, Group] = {}
 # Groups inherited from the process that forked this one; their connections cannot be used here.
 _INHERITED: WeakSet[dist.ProcessGroup] = WeakSet()
 # The backends for each type of device; tensors on other devices are averaged on the host.
@@ -145,6 +147,8 @@ def _connected(process_group: dist.ProcessGroup | None) -> Group:
         )
     known = _CONNECTED.get(process_group)
     if known is None or known.closed:
+        for destroyed in _CONNECTED.keys() - dist.distributed_c10d._world.pg_map.keys():
+            del _CONNECTED[destroyed]
         # LOCALSGD_HOSTS describes all ranks; the hosts of a smaller group are detected.
         hosts = os.environ.get("LOCALSGD_HOSTS") if process_group is dist.group.WORLD else None
         if launcher() == "torchrun":

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
+from weakref import WeakKeyDictionary, ref
 
 import numpy as np
 import torch
@@ -30,8 +31,13 @@ _TAGS_PER_GROUP, _LENGTHS = 16, 8
 _NEWS, _NEVER = 5, 6
 # Added to each length, so that it is never 0, and memory shows that it has arrived.
 _HERE = 1
-# Transfers that are not waited for: announcements, and those of a failed rank.
-_GIVEN_UP: list[tuple[dist.Work, torch.Tensor]] = []
+# The unfinished transfers of each group, with their memory. The other rank may still complete one
+# that is never waited for, so it is kept as long as its group.
+_TRANSFERS: WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.Work, torch.Tensor]]] = (
+    WeakKeyDictionary()
+)
+# The gloo groups that were made for groups without gloo.
+_FOR_CPU: WeakKeyDictionary[dist.ProcessGroup, dist.ProcessGroup] = WeakKeyDictionary()
 
 Result = TypeVar("Result")
 
@@ -39,9 +45,10 @@ Result = TypeVar("Result")
 class GlooTransport(Transport):
     """Sends messages between the ranks of a gloo group.
 
+    It does not keep the group alive, whose threads and sockets end when the group is freed.
+
     Attributes:
         ranks: the members, as ranks of ``given``.
-        given: the program's process group, which may also connect devices.
     """
 
     def __init__(
@@ -58,7 +65,7 @@ class GlooTransport(Transport):
             number: distinguishes the messages of this group from those of others.
             given: the program's group with the same ranks.
         """
-        self._group, self.given = process_group, given
+        self._group, self._given = ref(process_group), ref(given)
         self.ranks = tuple(ranks)
         self.rank, self.size = self.ranks.index(process_group.rank()), len(self.ranks)
         self._first_tag = _FIRST_TAG + _TAGS_PER_GROUP * number
@@ -70,6 +77,11 @@ class GlooTransport(Transport):
         """A transport for a whole process group. Collective if it cannot send CPU tensors."""
         group = _with_gloo(process_group)
         return cls(group, range(group.size()), 0, process_group)
+
+    @property
+    def given(self) -> dist.ProcessGroup:
+        """The program's process group, which may also connect devices."""
+        return _alive(self._given)
 
     def send(self, data: Array, dest: int, tag: int) -> Pending:
         if not data.flags.writeable:
@@ -85,9 +97,8 @@ class GlooTransport(Transport):
 
     def split(self, members: Sequence[int], number: int) -> GlooTransport:
         GlooTransport.next_number = number + 1
-        return GlooTransport(
-            self._group, [self.ranks[rank] for rank in members], number, self.given
-        )
+        ranks = [self.ranks[rank] for rank in members]
+        return GlooTransport(_alive(self._group), ranks, number, self.given)
 
     def announce(self, record: bytes, dest: int) -> None:
         # A rank that has ended, or has destroyed the process group, does not need to know.
@@ -99,7 +110,7 @@ class GlooTransport(Transport):
         found: list[bytes] = []
         if self._record is None and self.size > 1:
             self._record = self._next_record()
-        while self._record is not None and self._record[0].any():
+        while self._record is not None and self._record[0].any() and self._group() is not None:
             record, work = self._record
             work.wait()
             found.append(record.tobytes())
@@ -125,39 +136,43 @@ class GlooTransport(Transport):
     @outside_modes()
     def _send(self, data: Array, dest: int, tag: int) -> _Work:
         tensor, peer, number = torch.from_numpy(data), self.ranks[dest], self._first_tag + tag
-        return _Work(lambda: self._group.send([tensor], peer, number), tensor, dest)
+        return _Work(self._group, lambda group: group.send([tensor], peer, number), tensor, dest)
 
     @outside_modes()
     def _receive(self, into: Array, source: int | None, tag: int) -> _Work:
         """Starts receiving from a rank, or from any rank."""
         tensor, number = torch.from_numpy(into), self._first_tag + tag
         if source is None:
-            return _Work(lambda: self._group.recv_anysource([tensor], number), tensor, self.rank)
+            return _Work(
+                self._group, lambda group: group.recv_anysource([tensor], number), tensor, self.rank
+            )
         peer = self.ranks[source]
-        return _Work(lambda: self._group.recv([tensor], peer, number), tensor, source)
+        return _Work(self._group, lambda group: group.recv([tensor], peer, number), tensor, source)
 
 
 class _Work:
     """A transfer of torch, which can only be waited for, since gloo does not report its end."""
 
-    def __init__(self, start: Callable[[], dist.Work], tensor: torch.Tensor, peer: int) -> None:
-        self._tensor, self._peer = tensor, peer
-        self._work: dist.Work | None = None
-        self._work = self._checked(start)
+    def __init__(
+        self,
+        group: ref[dist.ProcessGroup],
+        start: Callable[[dist.ProcessGroup], dist.Work],
+        tensor: torch.Tensor,
+        peer: int,
+    ) -> None:
+        self._group, self._peer = group, peer
+        work = self._checked(partial(start, _alive(group)))
+        _TRANSFERS.setdefault(_alive(group), {})[self] = work, tensor
 
     def wait(self) -> None:
-        if self._work is not None:
-            self._checked(self._work.wait)
-            self._work = None
+        transfer = _TRANSFERS[_alive(self._group)].get(self)
+        if transfer is not None:
+            self._checked(transfer[0].wait)
+            self.drop()
 
     def drop(self) -> None:
         """Gives up a transfer that will not complete."""
-        self._work = None
-
-    def __del__(self) -> None:
-        # Keep it: the other rank may still complete the transfer and use this memory.
-        if self._work is not None:
-            _GIVEN_UP.append((self._work, self._tensor))
+        del _TRANSFERS[_alive(self._group)][self]
 
     def _checked(self, call: Callable[[], Result]) -> Result:
         try:
@@ -219,8 +234,18 @@ def _with_gloo(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
         process_group._get_backend(torch.device("cpu"))
     except RuntimeError:
         ranks = dist.get_process_group_ranks(process_group)
-        made: dist.ProcessGroup = dist.new_group(
+        _FOR_CPU[process_group] = dist.new_group(
             ranks, backend="gloo", use_local_synchronization=True
         )
-        return made
-    return process_group
+    return _FOR_CPU.get(process_group, process_group)
+
+
+def _alive(group: ref[dist.ProcessGroup]) -> dist.ProcessGroup:
+    found = group()
+    if found is None:
+        raise RankFailure(
+            "the process group of these workers was destroyed: make a new optimizer or averager "
+            "for the new group",
+            [],
+        )
+    return found

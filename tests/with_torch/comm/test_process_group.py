@@ -19,6 +19,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, RankFailure
+from localsgd.torch.comm import communicator
 from marked import long
 from torch_ranks import run_ranks
 from watchdog import JOB_S
@@ -238,3 +239,37 @@ def test_a_rank_that_ends_is_named_at_once(tmp_path: Path, hosts: str, end: str,
     ]
     heard = [rank.communicate(timeout=JOB_S)[0] for rank in ranks]
     assert heard[0].startswith(f"ranks (1,): {said}")
+
+
+def test_destroyed_groups_give_their_threads_back() -> None:
+    """As in a sweep with a group for each trial, whose trainings are all kept."""
+
+    def body(rank: int) -> list[int]:
+        threads, kept = [], []
+        for _ in range(4):
+            group = dist.new_group([0, 1])
+            inner = torch.optim.SGD([Parameter(torch.ones(3))], lr=0.1)
+            kept.append(ours.LocalSGD(inner, 1, process_group=group))
+            kept[-1].step()
+            dist.destroy_process_group(group)
+            threads.append(len(os.listdir("/proc/self/task")))
+        return threads
+
+    for threads in run_ranks(2, body):
+        # A thread that was joined may stay in the list for a moment; a group has three.
+        assert threads[-1] < threads[0] + 6
+
+
+def test_a_destroyed_group_works_until_another_connects_and_then_says_why_not() -> None:
+    def body(rank: int) -> Any:
+        group = dist.new_group([0, 1])
+        comm = communicator(group)
+        dist.destroy_process_group(group)
+        del group
+        found = comm.gather(np.full(1, float(rank)))
+        ours.world()
+        with pytest.raises(RankFailure, match="process group of these workers was destroyed"):
+            comm.gather(np.ones(1))
+        return [array.item() for array in found]
+
+    assert run_ranks(2, body) == [[0, 1]] * 2
