@@ -170,6 +170,24 @@ def test_tensor_parallel_ranks_average_what_they_hold() -> None:
     assert run_ranks(4, body) == [3.5 * 3.5 * 2 * 4] * 4
 
 
+def test_a_frozen_tensor_parallel_backbone_defines_the_workers() -> None:
+    """Although the optimizer has only the head. A group of the user's stays as it is."""
+
+    def body(rank: int) -> list[int]:
+        from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+
+        model = nn.Sequential(nn.Linear(2, 4).requires_grad_(False), nn.Linear(4, 1))
+        parallelize_module(model, mesh_of(2), {"0": ColwiseParallel()})
+        workers = ours.LocalSGD(SGD(model[1].parameters(), lr=1.0), 1).averager.comm
+        assert workers is ours.adopt(model).comm
+        same_part = ours.world().split(rank % 2)
+        own = ours.LocalSGD(SGD(model[1].parameters(), lr=1.0), 1, process_group=same_part)
+        assert own.averager.comm is same_part
+        return [workers.rank, workers.size]
+
+    assert run_ranks(4, body) == [[0, 2], [0, 2], [1, 2], [1, 2]]
+
+
 def test_after_an_evaluation_the_mean_has_the_models_parameters() -> None:
     def body(rank: int) -> list[float]:
         model = sharded(nn.Linear(1, 3, bias=False), 2)

@@ -34,7 +34,7 @@ from localsgd.torch.arrays.shards import (
     with_padding,
 )
 from localsgd.torch.arrays.starting import warn_of_other_rates, warn_of_other_values
-from localsgd.torch.arrays.workers import check_workers, workers, workers_of
+from localsgd.torch.arrays.workers import check_workers, workers, workers_of, workers_training
 
 __all__ = [
     "Arrangement",
@@ -72,4 +72,5 @@ __all__ = [
     "with_tensors",
     "workers",
     "workers_of",
+    "workers_training",
 ]

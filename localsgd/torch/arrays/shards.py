@@ -246,6 +246,23 @@ def pipelines_of(tensors: Iterable[Tensor]) -> dict[tuple[int, ...], int]:
     return found
 
 
+def frozen_shards_beside(tensors: Iterable[Tensor]) -> dict[str, Tensor]:
+    """The frozen sharded parameters of the largest module that has any of these, by name."""
+    if "torch.distributed.tensor" not in sys.modules or not dist.is_initialized():
+        return {}
+    wanted, kinds = {id(tensor) for tensor in tensors}, _kinds_of(nn.Module)
+    # Parameters do not refer to their module, and the constructor of one may have failed.
+    modules = [it for it in gc.get_objects() if type(it) in kinds and "_modules" in vars(it)]
+    found = [
+        {name: p for name, p in module.named_parameters() if is_sharded(p) and not p.requires_grad}
+        for module in modules
+        if any(id(param) in wanted for param in module.parameters())
+    ]
+    largest: dict[str, Any] = max(found, key=len, default={})
+    find_managed(largest.values())
+    return largest
+
+
 def _kinds_of(base: type) -> set[type]:
     """A class and all that derive from it."""
     return {base}.union(*map(_kinds_of, base.__subclasses__()))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -19,6 +18,7 @@ from localsgd.comm.errors import MismatchError, name_ranks
 from localsgd.torch.arrays.shards import (
     dimensions_around,
     find_managed,
+    frozen_shards_beside,
     gathered_by_fsdp,
     is_fully_sharded,
     is_sharded,
@@ -33,7 +33,6 @@ _EXAMPLE = (
     'give fully_shard the mesh of one worker, as in init_device_mesh("cpu", (2, 2), '
     'mesh_dim_names=("worker", "shard"))["shard"], and a PipelineStage the group of one'
 )
-_MADE: WeakKeyDictionary[Communicator, dict[Any, Communicator]] = WeakKeyDictionary()
 
 
 def workers(model: nn.Module, process_group: ProcessGroup = None) -> Communicator:
@@ -75,7 +74,8 @@ def workers_of(params: Mapping[str, Tensor], ranks: Communicator) -> Communicato
         found.check(ranks)
         return ranks
     members = found.arranged()
-    made = _MADE.setdefault(ranks, {})
+    # Workers refer to their ranks, so a table with weak keys would keep both forever.
+    made: dict[Any, Communicator] = vars(ranks).setdefault("_workers_by_layout", {})
     layout = tuple(map(tuple, members))
     if len(members[0]) == 1:
         made[layout] = ranks
@@ -87,6 +87,18 @@ def workers_of(params: Mapping[str, Tensor], ranks: Communicator) -> Communicato
         made[layout] = Workers(ranks, worker=number, part=part, samples="each" if each else "same")
     agreed(made[layout], "parameters", lambda: params, _lines)
     return made[layout]
+
+
+def workers_training(params: Mapping[str, Tensor], ranks: Communicator) -> Communicator:
+    """``workers_of`` an optimizer's parameters, and of a frozen backbone that it does not have.
+
+    The ranks of a tensor-parallel backbone must see the same samples, so they are one worker.
+    """
+    frozen = {} if any(map(is_sharded, params.values())) else frozen_shards_beside(params.values())
+    # A smaller group may be one for each part. With FSDP2, each rank can be a worker.
+    if not frozen or ranks is not world() or all(map(is_fully_sharded, frozen.values())):
+        return workers_of(params, ranks)
+    return workers_of({**params, **frozen}, ranks)
 
 
 def check_workers(tensors: Collection[Tensor], comm: Communicator) -> None:

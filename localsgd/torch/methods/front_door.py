@@ -11,7 +11,7 @@ from localsgd.checks import agreed_at_once, refuse_options
 from localsgd.comm import Codec
 from localsgd.lr import Rate
 from localsgd.methods import Recipe
-from localsgd.torch.arrays import ModuleBuffers, workers_of
+from localsgd.torch.arrays import ModuleBuffers, workers_training
 from localsgd.torch.averagers import CoreAverager, params_in
 from localsgd.torch.comm import ProcessGroup, communicator
 from localsgd.torch.gradients import GradientStage
@@ -55,7 +55,7 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
             if not warmup_steps:
                 synchronous_steps, warmup_steps = 0, synchronous_steps
         params = params_in(getattr(optim, "param_groups", ()))
-        comm = workers_of(params, communicator(process_group if comm is None else comm))
+        comm = workers_training(params, communicator(process_group if comm is None else comm))
         steps = {"synchronous_steps": synchronous_steps, "warmup_steps": warmup_steps}
         rounds = {"compress": compress, "error_feedback": error_feedback, "guard": guard}
         with agreed_at_once(comm):
