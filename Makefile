@@ -14,7 +14,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-single-long test-threads test-torch test-torch-long test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-single-long test-threads test-torch test-torch-long test-devices test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -52,6 +52,9 @@ $(SIZES:%=test-%-mpich): test-%-mpich: .venv-mpich/ready
 
 test-torch: .venv-bench/ready ## The adapter, with torch's own classes as the oracle, in an environment that has it
 	.venv-bench/bin/pytest -q $(ALSO) tests/with_torch
+
+test-devices: .venv-bench/ready ## The adapter on a simulated accelerator (needs g++), or on real ones with DEVICE=cuda
+	LOCALSGD_TEST_DEVICE=$(or $(DEVICE),sim) .venv-bench/bin/pytest -q -m "not faults" $(ALSO) tests/devices
 
 test-frameworks: .venv-frameworks/ready ## transformers, Lightning, accelerate and JAX, on 1 to 4 ranks and under torchrun
 	.venv-frameworks/bin/pytest -q tests/frameworks
