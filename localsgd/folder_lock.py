@@ -1,9 +1,10 @@
 """A lock file, so that only one job at a time writes to a folder.
 
 The system's lock (``flock``) shows immediately that a folder is free, even after a job was killed.
-But some file systems do not support it, on NFS it can outlive a lost host, and forked processes
-inherit it. So the job that has the lock also renews the time of the file; if it is not renewed, the
-lock is stale.
+But some file systems do not support it, others do not show it to other hosts (NFS with ``nolock``,
+Lustre with ``localflock``), on NFS it can outlive a lost host, and forked processes inherit it. So
+the job that has the lock also renews the time of the file; if it is not renewed, the lock is stale.
+Only a job on the same host and mount can rely on ``flock`` and need not wait for that.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from localsgd.comm.contract import Communicator
 _RENEWED_S = 3.0
 # A lock that was not renewed for this long is stale.
 _STALE_S = 15.0
+_MOST_BYTES = 1024
 
 
 def folder_at(path: str | os.PathLike[str]) -> Path:
@@ -53,12 +55,10 @@ class FolderLock:
             self._taken = former._taken
         if self._taken is not None:
             self._taken()
-        if not self.is_free() and self._is_renewed():
-            raise ValueError(
-                f"another job writes to {self._path.parent}: {self._holder()}. If that "
-                f"job has ended, remove {self._path}"
-            )
-        self._file, released = self._made(), threading.Event()
+        is_left = self._path.exists()
+        if is_left and not self.is_free() and self._is_renewed():
+            raise self._refusal()
+        self._file, released = self._made(replace=is_left), threading.Event()
         _HELD[self._path] = self
         threading.Thread(
             target=_renew, args=(self._file, released), name="localsgd-lock", daemon=True
@@ -85,6 +85,11 @@ class FolderLock:
             return False
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            holder, _, mount = os.read(file, _MOST_BYTES).decode(errors="replace").partition("\n")
+            if mount:
+                return mount == _mount_of(file)
+            # Earlier releases wrote only the host, or nothing.
+            return not holder or holder.endswith(f" on {socket.gethostname()}")
         except BlockingIOError:
             return False
         except OSError:
@@ -92,23 +97,42 @@ class FolderLock:
             return os.fstat(file).st_size == 0
         finally:
             os.close(file)
-        return True
 
-    def _made(self) -> int:
-        """Replaces the lock file by a new one, open and locked."""
+    def _made(self, *, replace: bool) -> int:
+        """Makes a new lock file, open and locked; ``replace`` allows replacing a stale one."""
         new = self._path.with_name(f"{self._path.name}-{uuid4().hex[:8]}")
         file = os.open(new, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
         try:
             # Without flock, renewing the file is enough.
             with suppress(OSError):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.write(file, f"process {os.getpid()} on {socket.gethostname()}".encode())
-            new.rename(self._path)
-        except OSError:
+            holder = f"process {os.getpid()} on {socket.gethostname()}\n{_mount_of(file)}"
+            os.write(file, holder.encode())
+            # Other hosts see only what the server has.
+            os.fsync(file)
+            if replace or not self._linked(new):
+                new.rename(self._path)
+        except (OSError, ValueError):
             os.close(file)
-            new.unlink(missing_ok=True)
             raise
+        finally:
+            new.unlink(missing_ok=True)
         return file
+
+    def _linked(self, new: Path) -> bool:
+        """Gives a file the lock's name, so that of jobs that start together only one succeeds.
+
+        Returns False on a file system without links.
+        """
+        try:
+            os.link(new, self._path)
+        except OSError:
+            if not self._path.exists():
+                return False
+            # NFS may report an error although it has made the link.
+            if not self._path.samefile(new):
+                raise self._refusal() from None
+        return True
 
     def _is_renewed(self) -> bool:
         """Waits until the lock is renewed or stale."""
@@ -130,10 +154,25 @@ class FolderLock:
             os.close(os.open(self._path, os.O_RDONLY))
         return self._path.stat()
 
-    def _holder(self) -> str:
-        with suppress(OSError):
-            return self._path.read_text(errors="replace") or "an unknown process"
-        return "an unknown process"
+    def _refusal(self) -> ValueError:
+        holder = ""
+        with suppress(OSError), self._path.open(errors="replace") as file:
+            holder = file.readline(_MOST_BYTES).strip()
+        return ValueError(
+            f"another job writes to {self._path.parent}: {holder or 'an unknown process'}. If that "
+            f"job has ended, remove {self._path}"
+        )
+
+
+def _mount_of(file: int) -> str:
+    """A text that is equal only for processes that see each other's ``flock`` on this file.
+
+    The host's name would not do: containers of different hosts may have the same.
+    """
+    kernel = socket.gethostname()
+    with suppress(OSError):
+        kernel = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"{kernel} {os.fstat(file).st_dev}"
 
 
 def hold_folder(folder: Path, comm: Communicator) -> FolderLock:

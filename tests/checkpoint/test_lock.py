@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import os
+import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -143,3 +147,66 @@ def test_what_nobody_refers_to_any_more_holds_no_folder(tmp_path: Path) -> None:
     saving = Saving(tmp_path)
     saving.save(2)
     saving.saves.close()
+
+
+@pytest.fixture
+def local_locks(monkeypatch):
+    """As NFS with ``nolock``: ``flock`` succeeds whatever other hosts do. Sets the current host."""
+    monkeypatch.setattr(fcntl, "flock", lambda file, operation: None)
+
+    def move_to(host):
+        monkeypatch.setattr(lock, "_mount_of", lambda file: host)
+        lock._HELD.clear()
+
+    return move_to
+
+
+def test_a_job_on_another_host_is_refused_where_flock_is_local(tmp_path, local_locks, monkeypatch):
+    monkeypatch.setattr(lock, "_STALE_S", 60.0)
+    local_locks("first")
+    first = Saving(tmp_path)
+    first.save(1)
+    local_locks("second")
+    second = Saving(tmp_path)
+    with pytest.raises(CheckpointError, match=f"{TAKEN}{os.getpid()} on {socket.gethostname()}. "):
+        second.save(2)
+    first.save(3)
+    first.saves.close()
+    second.saves.close()
+    assert names(tmp_path) == ["1", "3"]
+
+
+@pytest.mark.parametrize("left", ["process 1 on node7\nfirst", "process 1 on node7"])
+def test_the_lock_of_another_host_is_taken_once_it_is_stale(tmp_path, local_locks, left):
+    """The second is of an earlier release."""
+    (tmp_path / ".lock").write_text(left)
+    local_locks("second")
+    assert not lock.FolderLock(tmp_path / ".lock").is_free()
+    saved(tmp_path, 1)
+    assert names(tmp_path) == ["1"]
+
+
+def test_a_job_that_was_killed_on_this_host_leaves_the_folder_free_at_once(tmp_path):
+    program = (
+        "import os, pathlib, sys; from localsgd.folder_lock import FolderLock\n"
+        "held = FolderLock(pathlib.Path(sys.argv[1])); held.take(); os._exit(0)"
+    )
+    path = tmp_path / ".lock"
+    subprocess.run([sys.executable, "-c", program, path], check=True)
+    assert path.exists() and lock.FolderLock(path).is_free()
+
+
+def test_of_two_jobs_that_find_no_lock_only_one_gets_it(tmp_path, monkeypatch):
+    path = tmp_path / ".lock"
+    first, second, mount_of = lock.FolderLock(path), lock.FolderLock(path), lock._mount_of
+
+    def overtaken(file):
+        monkeypatch.setattr(lock, "_mount_of", mount_of)
+        second.take()
+        return mount_of(file)
+
+    monkeypatch.setattr(lock, "_mount_of", overtaken)
+    with pytest.raises(ValueError, match=TAKEN):
+        first.take()
+    assert not second.take() and list(tmp_path.iterdir()) == [path]
+    second.release()
