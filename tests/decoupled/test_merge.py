@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import permutations
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -13,6 +16,8 @@ from localsgd import outer
 from localsgd.decoupled import Merging, Quorum
 from localsgd.decoupled.merge import Copy, Gathering, Merged, directional
 from localsgd.decoupled.merge_log import MergeLog
+from localsgd.decoupled.owned_fragment import OwnedFragment
+from localsgd.decoupled.shared_fragments import STEP, STEPS, TOKENS
 
 WHOLE = [slice(0, 4)]
 
@@ -131,14 +136,23 @@ def test_tensors_keep_their_own_norms_and_plain_ones_take_the_mean() -> None:
 
 
 def test_the_order_of_ranks_and_not_of_arrival_makes_the_bits() -> None:
+    """Copies of other hosts are stored in the order in which they first arrive."""
     values = np.random.default_rng(0).normal(size=(3, 50))
-    found = []
-    for order in ([0, 1, 2], [2, 0, 1]):
+    words = defaultdict(int, {STEP: 1, STEPS: 1, TOKENS: 1})
+    roster = SimpleNamespace(now=None, lost=(), host_of=lambda rank: 0)
+
+    def bits(given: Sequence[Copy]) -> bytes:
         state = merged([0.0] * 50, Merging())
-        mixed = [Copy(r, 1, r + 1, 1, [values[r]]) for r in order]
-        state.take(sorted(mixed, key=lambda copy: copy.rank))
-        found.append(state.anchor[0].tobytes())
-    assert found[0] == found[1]
+        state.take(given)
+        return state.anchor[0].tobytes()
+
+    in_order = copies(*values)
+    assert bits(in_order[::-1]) != bits(in_order)
+    for order in permutations(range(3)):
+        arrived = {r: SimpleNamespace(words=lambda: words, arrays=[values[r]]) for r in order}
+        shared = SimpleNamespace(merged=[None], published=[arrived])
+        owned = OwnedFragment(0, SimpleNamespace(shared=shared, roster=roster), None, None, None)
+        assert bits(owned._copies(owned.ready())) == bits(in_order)
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
