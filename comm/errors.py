@@ -30,6 +30,9 @@ class NotFiniteError(ValueError):
         self.found = tuple((count, first) for count, first in found)
         self.ranks = tuple(rank for rank, (count, _) in enumerate(self.found) if count)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (str(self), self.found), vars(self)
+
 
 class RankFailure(RuntimeError):
     """Another rank died, failed, closed the group, or did not respond before the deadline.
@@ -41,6 +44,9 @@ class RankFailure(RuntimeError):
     def __init__(self, message: str, ranks: Sequence[int]) -> None:
         super().__init__(message)
         self.ranks = tuple(ranks)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (str(self), self.ranks), vars(self)
 
 
 class RankSilent(RankFailure):

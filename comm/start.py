@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import Literal
 
 from .bootstrap import connect, shown
@@ -10,7 +11,7 @@ from .contract import Transport
 from .group import Group
 from .topology import HostsLike
 from .transports import alone, current_group
-from .waiting import OnLate, Patience, launcher, started_by_rank, take_rank
+from .waiting import OnLate, Patience, is_in_pool, launcher, started_by_rank, take_rank, unconnected
 
 _WORLDS: dict[tuple[object, ...], Group] = {}
 
@@ -25,10 +26,11 @@ def world(
     """Returns the group of all workers of this job.
 
     Under ``localsgd run`` or ``mpirun`` these are the MPI processes; the first call starts MPI. In
-    ``run_threads`` they are its threads. Any other process, including those that a rank starts, is
-    a group of one. So is a replacement of a lost worker (``--respawn``) until it has joined, but it
-    has the ``rank`` and ``size`` of the job's last rank, so that it does not run code for rank 0.
-    Calls with the same arguments return the same group.
+    ``run_threads`` they are its threads. Any other process, including those that a rank starts and
+    those in a pool of ``mpi4py.futures``, is a group of one. So is a replacement of a lost worker
+    (``--respawn``) until it has joined, but it has the ``rank`` and ``size`` of the job's last
+    rank, so that it does not run code for rank 0. Calls with the same arguments return the same
+    group. A process that was started with others but is not connected to them prints a warning.
 
     Args:
         hosts: which ranks share a host: ``"2+1"`` or ``[2, 1]`` (ranks per host), ``"0,2/1,3"`` or
@@ -52,9 +54,10 @@ def world(
     group = current_group()
     if group is not None:
         return group
-    if hosts is None and not started_by_rank():
+    in_pool = is_in_pool()
+    if hosts is None and not (started_by_rank() or in_pool):
         hosts = os.environ.get("LOCALSGD_HOSTS") or None
-    key = (str(hosts), deadline_s, on_late)
+    key = (str(hosts), deadline_s, on_late, in_pool)
     if key not in _WORLDS or _WORLDS[key].closed:
         transport: Transport
         if launcher() == "MPI":
@@ -64,6 +67,13 @@ def world(
             transport = MpiTransport.world(Patience.of(deadline_s, on_late))
         else:
             transport = alone()
+        if in_pool:
+            # So that processes that a task starts do not take themselves for this MPI process.
+            take_rank()
+        elif transport.size == 1 and hosts is None and not _WORLDS:
+            is_joining = transport.joins or transport.called is not None
+            if not is_joining and (warning := unconnected()):
+                print(f"localsgd: {warning}", file=sys.stderr)
         group = connect(
             transport,
             # A worker that joins a job gets its host from the others.

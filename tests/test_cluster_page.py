@@ -97,10 +97,11 @@ def test_the_page_lists_everything_that_the_launcher_sets() -> None:
         launcher.MPICH,
     ]
     expected = {f"{name}={value}" for group in settings for name, value in group.items()}
-    expected.add("PYTHONPATH")
+    links = "OMPI_MCA_btl_tcp_links=4"
+    expected |= {"PYTHONPATH", links}
     assert set(re.findall(r"`([^`]+)`", " ".join(rows))) == expected
     starred = {f"{name}={value}" for name, value in launcher.OPEN_MPI.items()}
-    assert {row.split("`")[1] for row in rows if row.endswith("*")} == starred
+    assert {row.split("`")[1] for row in rows if row.endswith("*")} == {*starred, links}
 
 
 def test_the_page_lists_every_variable_of_the_code_and_no_other() -> None:

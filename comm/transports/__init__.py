@@ -8,6 +8,7 @@ from .office import Key, Office
 from .parent import SUCCEEDED, with_parent
 from .settings import (
     DEFAULT_HOSTS,
+    LINKS,
     NETWORKS,
     NOT_NETWORKS,
     OPEN_MPI,
@@ -27,6 +28,7 @@ from .threads import (
 
 __all__ = [
     "DEFAULT_HOSTS",
+    "LINKS",
     "NETWORKS",
     "NOT_NETWORKS",
     "OPEN_MPI",

@@ -1,16 +1,21 @@
-"""How MPI processes end: all together, without lost ones, or all because one raises."""
+"""How MPI processes end: all together, without lost ones, or all because one fails."""
 
 from __future__ import annotations
 
 import atexit
+import builtins
+import math
 import os
 import signal
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
+from functools import wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from ..errors import RankFailure
 from ..waiting import check_all, fail_all, leave_all
@@ -22,6 +27,11 @@ if TYPE_CHECKING:
     from .mpi import MpiTransport
 
 _NAP_S = 1e-3
+# How long a rank that exits with an error lets the others end by themselves, or report it. They may
+# be in an MPI call of the program, which never learns of it.
+_GRACE_S = 5.0
+# The exit code after a checkpoint on preemption, which is no error.
+_SAVED = 75
 
 
 def end_together(everyone: Callable[[], MpiTransport]) -> None:
@@ -58,7 +68,10 @@ def end_together(everyone: Callable[[], MpiTransport]) -> None:
 
     def wait_for_all() -> None:
         all_here: MPI.Request | None = None
+        end_s = math.inf if Ending.code in (0, _SAVED) else time.monotonic() + _GRACE_S
         while all_here is None or not all_here.Test():
+            if time.monotonic() > end_s:
+                _fail(Ending.code)
             everyone().sort_news()
             if FAULT_TOLERANT:
                 check_all()
@@ -87,11 +100,13 @@ class Ending:
     Attributes:
         has_lost: whether it has continued without lost processes.
         cannot_continue: whether it tried to, and failed.
+        code: its exit code, once the program has ended. ``localsgd run`` sets it, too.
         process: its number, which forked copies do not have.
         hook: the previous exception hook, for these copies.
     """
 
     has_lost = cannot_continue = False
+    code = 0
     process, hook = os.getpid(), sys.__excepthook__
 
 
@@ -107,12 +122,44 @@ def vanish() -> NoReturn:
 
 
 def end_the_job_on_errors() -> None:
-    """Makes an uncaught error on one rank end all ranks."""
+    """Makes an uncaught error or an exit code on one rank end all ranks."""
     is_alone = MPI.COMM_WORLD.Get_size() == 1 and not RESPAWN
     if is_alone or sys.excepthook is _report_and_abort:
         return
     Ending.process, Ending.hook = os.getpid(), sys.excepthook
     sys.excepthook = _report_and_abort
+    for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
+        if hasattr(module, name):
+            setattr(module, name, _noting(getattr(module, name)))
+
+
+def _noting(leave: Callable[..., object]) -> Callable[..., None]:
+    """``sys.exit`` that notes the exit code, which Python does not tell exit functions."""
+
+    @wraps(leave)
+    def noting(*args: Any, **kwargs: Any) -> None:
+        try:
+            leave(*args, **kwargs)
+        except SystemExit as leaving:
+            vars(leaving)["_localsgd"] = _Status(leaving.code)
+            raise
+
+    return noting
+
+
+class _Status:
+    """Is deleted with its ``SystemExit``; if no Python code runs then, that ends the program."""
+
+    def __init__(self, status: object) -> None:
+        self._code = status & 0xFF if isinstance(status, int) else int(status is not None)
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing() and sys._getframe().f_back is None and _is_main_thread():
+            Ending.code = self._code
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
 
 
 def _report_and_abort(
@@ -132,7 +179,14 @@ def _report_and_abort(
     fail_all(error)
     for waiting in WAITING:
         waiting.end()
+    _fail(1)
+
+
+def _fail(code: int) -> None:
+    """Ends the job, or only this process if the others can continue without it."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(AttributeError, OSError, ValueError):
+            stream.flush()
     if FAULT_TOLERANT and not Ending.cannot_continue:
         vanish()
-    else:
-        MPI.COMM_WORLD.Abort(1)
+    MPI.COMM_WORLD.Abort(code)

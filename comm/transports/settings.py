@@ -17,9 +17,11 @@ from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
+# With a single TCP connection, a pair of ranks can only send in one direction at a time. But with
+# several, Open MPI 5.0 hangs in MPI_Comm_disconnect, and so does a pool of mpi4py when it closes.
+# So a program that starts MPI itself keeps one.
+LINKS = "OMPI_MCA_btl_tcp_links"
 OPEN_MPI = {
-    # With a single TCP connection, a pair of ranks can only send in one direction at a time.
-    "OMPI_MCA_btl_tcp_links": "4",
     # Longer messages take three latencies instead of one. localsgd sends pieces of up to 128 KiB.
     "OMPI_MCA_btl_tcp_eager_limit": "262144",
     "OMPI_MCA_btl_tcp_max_send_size": "262144",
@@ -95,6 +97,8 @@ def set_defaults() -> None:
     """Makes the settings that the user has not made, for this process, before it starts MPI."""
     set_folders()
     usual = dict(OPEN_MPI)
+    if "mpi4py.MPI" not in sys.modules:
+        usual[LINKS] = "4"
     if inner := _inner_networks():
         usual[NOT_NETWORKS] = ",".join([_NEVER_NETWORKS, *inner])
     missing = usual.keys() - os.environ.keys()

@@ -1,7 +1,7 @@
 """How a rank waits for others, and what it can find out about them."""
 
 from .background import Background, Beside
-from .launched import launcher, mark_copy, started_by_rank, take_rank
+from .launched import is_in_pool, launcher, mark_copy, started_by_rank, take_rank, unconnected
 from .leaving import check_all, end_copy_early, fail_all, leave_all, leave_at_exit
 from .mail import CONTROL, DIRECT, GATHERED, MEAN, RESULT, Mail
 from .patience import OnLate, Patience
@@ -29,10 +29,12 @@ __all__ = [
     "check_all",
     "end_copy_early",
     "fail_all",
+    "is_in_pool",
     "launcher",
     "leave_all",
     "leave_at_exit",
     "mark_copy",
     "started_by_rank",
     "take_rank",
+    "unconnected",
 ]

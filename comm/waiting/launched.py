@@ -14,6 +14,8 @@ import os
 import socket
 import struct
 import sys
+import threading
+import traceback
 from typing import Literal
 
 MARK = "LOCALSGD_RANK"
@@ -25,6 +27,20 @@ _TORCHRUN = (
     "RANK",
 )
 _PMI = ("PMI_RANK", "PMI_JOBID", "PMI_PORT")
+# The modules that run the tasks of mpi4py's pools, and the program that hands them out.
+_POOLS = {f"mpi4py.futures.{name}" for name in ("_core", "server", "__main__")}
+# The variables in which launchers say how many processes they have started, the nearest launcher
+# first, and how to connect these. Only ``srun`` sets Slurm's; a batch script does not have it.
+_SAME_MPI = "use the launcher of the MPI library that `localsgd info` shows"
+_TOGETHER = {
+    "OMPI_COMM_WORLD_SIZE": _SAME_MPI,
+    "PMI_SIZE": f"{_SAME_MPI}, or srun --mpi=pmix with Open MPI",
+    "WORLD_SIZE": "use localsgd.torch.world(), without torchrun after init_process_group",
+    "SLURM_STEP_NUM_TASKS": (
+        "use srun --mpi=pmix with Open MPI or --mpi=pmi2 with MPICH (in submitit: slurm_srun_args)"
+    ),
+    "SUBMITIT_LOCAL_NTASKS": "start them with localsgd run, since submitit's local executor cannot",
+}
 # Stands for a descriptor that is not a connection to a launcher.
 _NONE = "none"
 # Sockets that a rank holds as long as it lives.
@@ -37,7 +53,7 @@ def launcher() -> Literal["torchrun", "MPI"] | None:
     ``SLURM_PROCID`` does not tell, since it is also set in batch scripts. Processes of ``torchrun``
     have the variables of the launcher that has started ``torchrun``, but are not MPI processes.
     """
-    name = _own_job()[0]
+    name = "" if is_in_pool() else _own_job()[0]
     if name == "torchrun":
         return "torchrun"
     return "MPI" if name else None
@@ -46,6 +62,36 @@ def launcher() -> Literal["torchrun", "MPI"] | None:
 def started_by_rank() -> bool:
     """Whether a rank has started this process, without a launcher in between."""
     return bool(_inherited()) and launcher() is None
+
+
+def is_in_pool() -> bool:
+    """Whether this process belongs to a pool of ``mpi4py.futures`` at the moment.
+
+    MPI connects such processes, but each runs other tasks. Neither MPI nor the environment tells
+    them from the workers of one training, so this looks at what the main thread runs.
+    """
+    if "mpi4py.futures" not in sys.modules:
+        return False
+    main = sys._current_frames().get(threading.main_thread().ident or 0)
+    specs = (frame.f_globals.get("__spec__") for frame, _ in traceback.walk_stack(main))
+    return any(spec is not None and spec.name in _POOLS for spec in specs)
+
+
+def unconnected() -> str:
+    """A warning for a group of one, if a launcher has started other processes with this one."""
+    children = sys.modules.get("multiprocessing")
+    if started_by_rank() or (children is not None and children.parent_process() is not None):
+        return ""
+    names = ["WORLD_SIZE"] if launcher() == "torchrun" else _TOGETHER
+    name = next((name for name in names if name in os.environ), "")
+    count = os.environ.get(name, "")
+    if not count.isdecimal() or int(count) < 2:
+        return ""
+    return (
+        f"this process trains alone: it is one of {count} that were started together ({name}), but "
+        f"they are not connected. To train one model, {_TOGETHER[name]}. If each is meant to train "
+        "its own, set LOCALSGD_HOSTS=1"
+    )
 
 
 def take_rank() -> None:

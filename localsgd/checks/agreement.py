@@ -30,7 +30,10 @@ def workers_of(comm: Communicator | None) -> Communicator:
     if isinstance(comm, Replacement):
         return comm.group
     if comm is not NON_MEMBER and not hasattr(comm, "collect"):
-        raise TypeError(f"comm must be a communicator of localsgd, such as world(), got {comm!r}")
+        hint = "; for some of the ranks, use world().split(color)" * hasattr(comm, "Split")
+        raise TypeError(
+            f"comm must be a communicator of localsgd, such as world(), got {comm!r}{hint}"
+        )
     return comm
 
 

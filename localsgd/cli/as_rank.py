@@ -71,12 +71,13 @@ def main() -> None:
 
 
 def _abort_mpi_at_exit(code: int) -> None:
-    """Makes this process end the job if the program uses MPI without localsgd.
+    """Makes this process end the job if the program uses MPI and has failed.
 
     Otherwise MPI would wait for the other ranks, and they for this one.
     """
-    is_own = "mpi4py" in sys.modules and "localsgd.comm.transports.mpi" not in sys.modules
-    if is_own and "LOCALSGD_FAULT_TOLERANT" not in os.environ:
+    if ending := sys.modules.get("localsgd.comm.transports.mpi_ending"):
+        ending.Ending.code = code
+    elif "mpi4py" in sys.modules and "LOCALSGD_FAULT_TOLERANT" not in os.environ:
         from mpi4py.run import set_abort_status
 
         set_abort_status(code)

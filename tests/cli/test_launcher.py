@@ -128,7 +128,8 @@ def test_settings_in_files_stand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("HOME", str(tmp_path))
     mpirun = Mpirun(tmp_path / "bin" / "mpirun", "Open MPI", 5)
     before = mpirun.job(["true"], 2).environment
-    assert (before["OMPI_MCA_btl"], before["OMPI_MCA_btl_tcp_links"]) == ("^ofi", "4")
+    assert (before["OMPI_MCA_btl"], before["OMPI_MCA_btl_tcp_links"]) == ("^ofi", "1")
+    assert "OMPI_MCA_btl_tcp_links" not in mpirun.job(["true"], 2, hosts="a,b").environment
     for name, line in (
         ("etc/openmpi-mca-params.conf", "btl = self,sm,tcp\n"),
         (".openmpi/mca-params.conf", "# mine\nbtl_tcp_links = 2\n"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 
 from localsgd.cli.launcher import find_mpirun
 from localsgd.comm import solo, world
-from localsgd.comm.transports.settings import OPEN_MPI, settings_in_files
+from localsgd.comm.transports.settings import OPEN_MPI, set_defaults, settings_in_files
 from watchdog import JOB_S, run_program
 
 PROGRAM = """
@@ -25,7 +26,7 @@ if world.rank == 0:
 def test_plain_mpirun_gets_them_too_but_for_a_variable_of_the_user(tmp_path: Path) -> None:
     job = find_mpirun().job([sys.executable, "-c", PROGRAM % list(OPEN_MPI)], 2)
     environment = {k: v for k, v in job.environment.items() if k not in OPEN_MPI}
-    own = {"OMPI_MCA_btl_tcp_links": "3"}
+    own = {"OMPI_MCA_btl_tcp_eager_limit": "65536"}
     ended = run_program(job.command, env={**environment, "HOME": str(tmp_path), **own})
     assert ended.returncode == 0, ended.stderr
     assert json.loads(ended.stdout) == {**OPEN_MPI, **own}
@@ -67,4 +68,12 @@ def test_a_file_of_the_user_stands(tmp_path: Path) -> None:
     )
     found: dict[str, str] = json.loads(ended.stdout)
     assert "OMPI_MCA_btl" not in found
-    assert found["OMPI_MCA_btl_tcp_links"] == OPEN_MPI["OMPI_MCA_btl_tcp_links"]
+    assert found["OMPI_MCA_btl_tcp_links"] == "4"
+
+
+def test_a_program_that_has_started_mpi_keeps_one_tcp_connection(monkeypatch, tmp_path):
+    """Processes that it spawns would inherit more, and could not disconnect."""
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path)})
+    monkeypatch.setitem(sys.modules, "mpi4py.MPI", object())
+    set_defaults()
+    assert "OMPI_MCA_osc" in os.environ and "OMPI_MCA_btl_tcp_links" not in os.environ
