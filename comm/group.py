@@ -100,11 +100,11 @@ class Group(Messages):
         return Beside(turn) if pace is None else pace.beside(turn)
 
     def shard(self, count: int) -> slice:
-        whole_number("count", count, at_least=0)
+        count = whole_number("count", count, at_least=0)
         return self.topology.shard(count, self.rank)
 
     def held(self, count: int) -> Sequence[slice]:
-        whole_number("count", count, at_least=0)
+        count = whole_number("count", count, at_least=0)
         return self.topology.held(count, self.rank)
 
     def allreduce(

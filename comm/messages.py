@@ -20,6 +20,7 @@ from .errors import require_equal, require_length
 from .meeting import Header, digest, most_offered
 from .members import Members
 from .memory import CannotMap, share, share_again
+from .plain import as_plain
 from .waiting import DIRECT, GATHERED, Missing, Monitor
 
 
@@ -129,14 +130,14 @@ class Messages(Members):
     def _collect(self, call: Header, value: Json) -> list[Json]:
         """Enters a collective, and returns every rank's JSON value."""
         try:
-            text = json.dumps(value)
+            text = json.dumps(value, default=_plain)
         except (TypeError, ValueError) as error:
             raise TypeError(f"the value must be JSON, got {value!r}: {error}") from None
         self._board.show_text(text, self._handshake.sequence + 1)
         self._handshake.enter(call, self._texts_of_host, is_payload=False)
         hosts = [self._texts_of_host()] if self._one_host else self._handshake.offers
         if not all(texts.size for texts in hosts):
-            return self._mail.collect(value)
+            return self._mail.collect(json.loads(text))
         return self.topology.by_rank([json.loads(texts.tobytes()) for texts in hosts])
 
     def _texts_of_host(self) -> Array:
@@ -151,3 +152,11 @@ class Messages(Members):
     def _require_rank(self, name: str, value: int) -> None:
         if whole_number(name, value, at_least=0) >= self.size:
             raise ValueError(f"{name} must be a rank below {self.size}, got {value}")
+
+
+def _plain(value: object) -> object:
+    """Converts a value that ``json`` does not know."""
+    found = as_plain(value)
+    if found is value:
+        raise TypeError(f"it has a {type(value).__name__}")
+    return found

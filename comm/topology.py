@@ -6,13 +6,19 @@ same topology compute the same bits wherever their ranks run.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import pairwise
-from typing import NamedTuple, TypeAlias, TypeVar
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+from .dtypes import require_integer
 
 T = TypeVar("T")
+
+# Far more than any job has; a mistyped number is refused before it fills the memory.
+MOST_RANKS = 1_000_000
 
 HostsLike: TypeAlias = "str | Sequence[int] | Sequence[Sequence[int]]"
 
@@ -30,7 +36,7 @@ class Topology:
     @classmethod
     def of(cls, hosts: Iterable[Sequence[int]]) -> Topology:
         """Makes a topology from the ranks of each host, in any order."""
-        ordered = sorted(tuple(sorted(ranks)) for ranks in hosts if ranks)
+        ordered = sorted(tuple(sorted(map(operator.index, ranks))) for ranks in hosts if len(ranks))
         topology = cls(tuple(ordered))
         if sorted(rank for ranks in ordered for rank in ranks) != list(range(topology.size)):
             raise ValueError(
@@ -59,10 +65,13 @@ class Topology:
                 f"hosts must look like '2+1' (ranks per host) or '0,2/1,3' (their ranks), "
                 f"got {hosts!r}"
             ) from None
-        topology = cls.of(listed)
-        if topology.size != size:
-            raise ValueError(f"hosts must hold {size} ranks, got {hosts!r} with {topology.size}")
-        return topology
+        # Before any range is expanded.
+        count = sum(
+            ranks.stop - ranks.start if isinstance(ranks, range) else len(ranks) for ranks in listed
+        )
+        if count != size:
+            raise ValueError(f"hosts must hold {size} ranks, got {hosts!r} with {count}")
+        return cls.of(listed)
 
     @classmethod
     def single_host(cls, size: int) -> Topology:
@@ -178,18 +187,18 @@ def atoms(count: int, topology: Topology) -> tuple[Atom, ...]:
     return tuple(found)
 
 
-def _read(hosts: HostsLike) -> list[list[int]]:
+def _read(hosts: HostsLike) -> Sequence[Sequence[int]]:
     if isinstance(hosts, str):
         if "/" in hosts or "," in hosts:
             return [[int(rank) for rank in host.split(",")] for host in hosts.split("/")]
         return _consecutive([int(count) for count in hosts.split("+")])
-    if all(isinstance(entry, int) for entry in hosts):
-        return _consecutive([entry for entry in hosts if isinstance(entry, int)])
-    return [list(entry) for entry in hosts if not isinstance(entry, int)]
+    entries: list[Any] = list(hosts)
+    if any(isinstance(entry, Iterable) for entry in entries):
+        return [[require_integer("a rank", rank) for rank in entry] for entry in entries]
+    return _consecutive([require_integer("a count", entry) for entry in entries])
 
 
-def _consecutive(counts: Sequence[int]) -> list[list[int]]:
+def _consecutive(counts: Sequence[int]) -> list[range]:
     if min(counts, default=0) < 1:
         raise ValueError(counts)
-    ends = [sum(counts[: index + 1]) for index in range(len(counts))]
-    return [list(range(end - count, end)) for end, count in zip(ends, counts, strict=True)]
+    return [range(*ends) for ends in pairwise(accumulate(counts, initial=0))]

@@ -113,7 +113,7 @@ class Int8(Scaled):
 
     def __init__(self, block: int = _BLOCK, *, stochastic: bool = False, seed: int = 0) -> None:
         super().__init__(block)
-        self._stochastic, self._seed, self._key = stochastic, seed, 0
+        self._stochastic, self._seed, self._key = stochastic, require_integer("seed", seed), 0
         if stochastic:
             self.name = f"int8({block}, stochastic, seed {seed})"
 

@@ -16,6 +16,7 @@ import numpy as np
 
 from ..bootstrap import connect, shown
 from ..contract import Array, Arrival, Call, Json, Transport
+from ..dtypes import require_integer
 from ..errors import MismatchError, RankFailure, name_ranks
 from ..group import Group
 from ..topology import HostsLike
@@ -58,6 +59,7 @@ def run_threads(
         Exception: the first error of a worker, once all have ended. In a fault-tolerant run only if
             no worker is left.
     """
+    size = require_integer("size", size)
     if size < 1:
         raise ValueError(f"size must be at least 1 worker, got {size}")
     if size > _MOST_WORKERS:
@@ -94,8 +96,13 @@ def run_workers(
     size, fault_tolerant = office.size, office.fault_tolerant
     results: dict[int, Result] = {}
     threads: dict[int, threading.Thread] = {}
+    # Workers begin only if all have a thread, since they would wait for the others.
+    decided, all_started = threading.Event(), False
 
     def body(worker: int) -> None:
+        decided.wait()
+        if not all_started:
+            return
         _CURRENT.group = None
         office.enter(worker)
         try:
@@ -121,8 +128,17 @@ def run_workers(
 
     office.start = start
     try:
-        for rank in range(size):
-            start(rank)
+        try:
+            for rank in range(size):
+                start(rank)
+            all_started = True
+        except RuntimeError as error:
+            raise OSError(
+                f"only {rank} of {size} workers got a thread; use fewer, or raise the limits of "
+                "memory and processes (ulimit -v, ulimit -u)"
+            ) from error
+        finally:
+            decided.set()
         # Other workers may be started meanwhile.
         while waited := [thread for thread in list(threads.values()) if thread.is_alive()]:
             for thread in waited:

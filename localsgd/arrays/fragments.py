@@ -12,7 +12,7 @@ from math import prod
 from typing import Protocol, TypeAlias
 
 from localsgd.arrays.arena import Arenas, as_arenas
-from localsgd.checks import checked_count
+from localsgd.checks import as_plain, checked_count
 
 Plan: TypeAlias = "Sequence[Sequence[str]]"
 
@@ -97,6 +97,7 @@ def checked_plan(params: Arenas, plan: int | Plan) -> list[list[str]]:
 
     Layers may be frozen for a while, so other names are ignored, and fragments may be empty.
     """
+    plan = as_plain(plan)
     count, sizes = fragments_of(plan), _sizes(params)
     if isinstance(plan, int):
         return balanced(params, min(count, len(sizes))) + [[] for _ in range(len(sizes), count)]
@@ -116,6 +117,7 @@ def checked_plan(params: Arenas, plan: int | Plan) -> list[list[str]]:
 
 def fragments_of(plan: int | Plan) -> int:
     """The number of fragments in a plan."""
+    plan = as_plain(plan)
     if isinstance(plan, int):
         return checked_count("fragments", plan, at_least=1)
     if not isinstance(plan, Sequence) or any(isinstance(names, str) for names in plan):

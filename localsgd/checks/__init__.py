@@ -11,6 +11,7 @@ from localsgd.checks.agreement import (
     lines_of_values,
     workers_of,
 )
+from localsgd.checks.files import MOST_LEVELS, parse_json, read_json_lines, read_text
 from localsgd.checks.values import (
     caller_level,
     check_turns,
@@ -18,16 +19,20 @@ from localsgd.checks.values import (
     checked_flag,
     checked_number,
     later_uses,
+    make_fields_plain,
     name_of,
     refuse_options,
     words_of,
 )
+from localsgd.comm.plain import as_plain
 
 __all__ = [
+    "MOST_LEVELS",
     "agreed",
     "agreed_among",
     "agreed_at_once",
     "agreed_beside",
+    "as_plain",
     "caller_level",
     "check_turns",
     "checked_count",
@@ -38,7 +43,11 @@ __all__ = [
     "digest_of",
     "later_uses",
     "lines_of_values",
+    "make_fields_plain",
     "name_of",
+    "parse_json",
+    "read_json_lines",
+    "read_text",
     "refuse_options",
     "words_of",
     "workers_of",

@@ -18,15 +18,21 @@ from numbers import Integral, Real
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
+import numpy as np
+
+from localsgd.comm.plain import as_plain
+
 T = TypeVar("T")
 
 
-def checked_count(name: str, value: object, *, at_least: int) -> int:
+def checked_count(name: str, value: object, *, at_least: int, at_most: float = inf) -> int:
     """Returns an integer argument, such as a number of steps, after checking it."""
     if not isinstance(value, Integral) or isinstance(value, bool):
         raise TypeError(f"{name} must be an integer, got {value!r}")
     if value < at_least:
         raise ValueError(f"{name} must be at least {at_least}, got {value}")
+    if int(value) > at_most:
+        raise ValueError(f"{name} must be at most {at_most:,}, got {int(value):,}")
     return int(value)
 
 
@@ -58,9 +64,18 @@ def checked_number(
 
 def checked_flag(name: str, value: object) -> bool:
     """Returns a flag after checking it."""
-    if not isinstance(value, bool):
+    if not isinstance(value, bool | np.bool_):
         raise TypeError(f"{name} must be True or False, got {value!r}")
-    return value
+    return bool(value)
+
+
+def make_fields_plain(settings: object) -> None:
+    """Applies ``as_plain`` to the fields of a dataclass, even a frozen one.
+
+    Numbers of numpy overflow, and have another ``repr``, which ranks compare.
+    """
+    for name, value in list(vars(settings).items()):
+        object.__setattr__(settings, name, as_plain(value))
 
 
 def caller_level() -> int:

@@ -19,10 +19,12 @@ from localsgd.cli.options import (
     PLACEMENT,
     PROGRAM,
     SECONDS,
+    Commands,
     FirstWord,
     OneLine,
     ScriptLast,
 )
+from localsgd.comm.topology import MOST_RANKS
 from localsgd.comm.waiting import launcher
 from localsgd.simulate import Faults, Model, Stragglers, Troubles, Workload
 from localsgd.simulate import simulate as simulated
@@ -40,7 +42,9 @@ DTYPES = {
 }
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.group(
+    cls=Commands, context_settings={"help_option_names": ["-h", "--help"], "show_default": True}
+)
 @click.version_option(package_name="localsgd")
 def localsgd() -> None:
     """Train with local SGD on many workers.
@@ -155,15 +159,21 @@ def info() -> None:
     show()
 
 
-@localsgd.command()
+@localsgd.command(cls=OneLine)
 @click.option(
-    "-n", "--ranks", type=click.IntRange(2), help="Number of workers. Default: one per core."
+    "-n",
+    "--ranks",
+    type=click.IntRange(2, MOST_RANKS),
+    help="Number of workers. Default: one per core.",
 )
 @click.option("--hosts", help="Hosts and workers on each, e.g. a:2,b:2. Default: this host.")
 @click.option("--layout", help="Pretend that workers are on several hosts, e.g. 2+1.")
 @click.option("--out", type=FILE, help="Write the result, for localsgd plan --machine.")
 @click.option(
-    "--largest-mib", type=click.IntRange(1), default=64, help="Largest all-reduce to time, in MiB."
+    "--largest-mib",
+    type=click.IntRange(1, 65_536),
+    default=64,
+    help="Largest all-reduce to time, in MiB.",
 )
 def bench(
     ranks: int | None, hosts: str | None, layout: str | None, out: Path | None, largest_mib: int
@@ -266,6 +276,8 @@ def report(runs: tuple[Path, ...], out: Path) -> None:
         found = [run for folder in runs for run in read_runs(folder, MOST_STEPS)]
         for path in write_page(found, out):
             click.echo(path)
+    except OverflowError:
+        raise click.ClickException("the telemetry must have numbers below 1e308") from None
     except (OSError, ValueError) as error:
         raise click.ClickException(str(error)) from None
 

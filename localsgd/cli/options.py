@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,7 +12,20 @@ from typing import Any
 import click
 
 from localsgd.cli.messages import Misused
+from localsgd.comm.topology import MOST_RANKS
 from localsgd.simulate.amounts import count, seconds
+
+
+class Commands(click.Group):
+    """Commands that report a path that is too long in one line, wherever they first use it."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except OSError as error:
+            if error.errno != errno.ENAMETOOLONG:
+                raise
+            raise Misused(f"{str(error.filename)[:80]}…: {error.strerror}") from None
 
 
 class OneLine(click.Command):
@@ -94,7 +108,7 @@ FOLDER = _HomePath(file_okay=False, path_type=Path)
 PLACEMENT = [
     click.Option(
         ["-n", "-np", "--ranks"],
-        type=click.IntRange(1),
+        type=click.IntRange(1, MOST_RANKS),
         help="Number of workers. Default: those of --hosts.",
     ),
     click.Option(["--hosts"], help="Hosts and workers on each, e.g. a:2,b:2. Default: this host."),

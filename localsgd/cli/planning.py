@@ -46,6 +46,7 @@ COLORS = {
 STYLES = ("-", "--", "-.", ":")
 POINTS = 160
 _MOST_ROUNDS = 10
+_LONGEST_SCRIPT = 16_000_000
 
 
 def _print(table: Table) -> None:
@@ -259,7 +260,15 @@ def function_of(script: Path, arguments: Sequence[str]) -> Callable[[Communicato
 
     ``sys.argv`` and ``sys.path`` are set as the script expects them.
     """
-    code = compile(script.read_bytes(), str(script), "exec")
+    with script.open("rb") as file:
+        source = file.read(_LONGEST_SCRIPT + 1)
+    if len(source) > _LONGEST_SCRIPT:
+        raise ValueError(f"{script} must have at most {_LONGEST_SCRIPT:,} bytes, got more")
+    try:
+        code = compile(source, str(script), "exec")
+    except (MemoryError, RecursionError, SyntaxError) as error:
+        reason = str(error) or "it is nested too deeply"
+        raise ValueError(f"{script} must be a Python program: {reason}") from None
     sys.argv = [str(script), *arguments]
     sys.path.insert(0, str(script.resolve().parent))
 

@@ -12,10 +12,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from localsgd.checks import checked_count
 from localsgd.cli.attempt import JobOptions
 from localsgd.cli.launching import launched
 from localsgd.cli.messages import LaunchError, say
 from localsgd.cli.monitoring import environment
+from localsgd.comm.topology import MOST_RANKS
 from localsgd.decoupled import NOTES, REPLAY, Replayed, noted_in, records_in
 
 # A network for simulations whose times do not matter.
@@ -39,6 +41,8 @@ class Verdict:
         self.run, self.noted = None if run is None else run.resolve(), list[Replayed]()
         self._records = {} if self.run is None else records_in(self.run)
         self.size = max(self._records.values(), default=None)
+        if self.size is not None:
+            checked_count(f"the workers of {run}", self.size, at_least=1, at_most=MOST_RANKS)
 
     def check_size(self, option: str, ranks: int | None) -> int | None:
         """The number of workers, which is that of the run.

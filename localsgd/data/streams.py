@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Literal, TypeAlias
 from numpy import random
 from numpy.random import Generator, SeedSequence
 
-from localsgd.checks import agreed, checked_count, workers_of
+from localsgd.checks import agreed, as_plain, checked_count, workers_of
 from localsgd.comm.contract import Communicator
 from localsgd.dependents import register
 from localsgd.resizing import SavedStates
@@ -157,6 +157,7 @@ if hasattr(os, "register_at_fork"):
 
 def checked_seed(seed: object) -> list[int]:
     """Checks a seed that a user gave, and returns its integers."""
+    seed = as_plain(seed)
     entries = seed if isinstance(seed, list | tuple) else [seed]
     if not entries:
         raise ValueError("seed must be one or more integers, got none")

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias, get_args
 
-from localsgd.checks import checked_count, checked_flag, checked_number
+from localsgd.checks import checked_count, checked_flag, checked_number, make_fields_plain
 from localsgd.schedules import Streaming
 
 How: TypeAlias = Literal["directions", "mean"]
@@ -38,6 +38,7 @@ class Merging:
         Raises:
             TypeError, ValueError: for an invalid value.
         """
+        make_fields_plain(self)
         if self.how not in get_args(How):
             raise ValueError(f"merging must be one of {', '.join(get_args(How))}, got {self.how!r}")
         if isinstance(self.plain, str) or not all(isinstance(name, str) for name in self.plain):
@@ -71,6 +72,7 @@ class Quorum:
         Raises:
             TypeError, ValueError: for a number out of its range.
         """
+        make_fields_plain(self)
         if self.needed is not None:
             checked_count("quorum", self.needed, at_least=1)
         checked_number("margin", self.margin, below=1.0)
@@ -111,6 +113,7 @@ class Settings:
         Raises:
             TypeError, ValueError: for an argument out of its range.
         """
+        make_fields_plain(self)
         for name, kind in (("quorum", Quorum), ("merging", Merging)):
             if not isinstance(getattr(self, name), kind):
                 raise TypeError(f"{name} must be a {kind.__name__}, got {getattr(self, name)!r}")

@@ -183,7 +183,7 @@ def spectral_gap(graph: Graph, size: int, round: int = 0) -> float:
     of 1, all workers have the mean after one round. For graphs that change, it says little about
     one round.
     """
-    magnitudes = np.sort(np.abs(np.linalg.eigvals(graph.matrix(size, round))))
+    magnitudes = np.sort(np.abs(np.linalg.eigvals(graph.matrix(int(size), int(round)))))
     return 1.0 if size == 1 else float(1 - magnitudes[-2])
 
 

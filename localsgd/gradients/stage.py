@@ -25,7 +25,7 @@ import numpy as np
 
 from localsgd.arrays import Arena, Subset
 from localsgd.averagers import ModelAverager
-from localsgd.checks import agreed_among, checked_number, workers_of
+from localsgd.checks import agreed_among, as_plain, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, NoWeight
 from localsgd.comm.contract import Array, Communicator
 
@@ -68,6 +68,7 @@ class GradientStage:
             MismatchError: on every rank, if options differ or another rank's are invalid.
         """
         self.comm = workers_of(comm)
+        max_own_norm, max_norm = as_plain((max_own_norm, max_norm))
 
         def prepare() -> list[str]:
             if after not in ("host", "none"):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from localsgd.arrays import Plan
 from localsgd.averagers import StreamingAverager
-from localsgd.checks import refuse_options
+from localsgd.checks import as_plain, refuse_options
 from localsgd.comm.contract import Communicator
 from localsgd.decoupled import DecoupledAverager, Merging, Quorum
 from localsgd.lr import Rate
@@ -177,6 +177,7 @@ class DecoupledDiLoCo(FrontDoor):
 
 def _fitting(fragments: int | Plan, optim: Any) -> int | Plan:
     """The fragments, but no larger number than that of the parameters."""
+    fragments = as_plain(fragments)
     groups = [group["params"] for group in optim.param_groups]
     count = sum(map(len, getattr(optim, "arenas", groups)))
     return min(fragments, count) if isinstance(fragments, int) and count else fragments

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.checks import checked_count, checked_number
+from localsgd.checks import as_plain, checked_count, checked_number
 from localsgd.comm.contract import Array
 from localsgd.optim.optimizer import Block, Optimizer
 from localsgd.optim.param_groups import Group, ParamsLike
@@ -56,7 +56,7 @@ class Muon(Optimizer):
         super().__init__(params, locals())
 
     def checked(self, group: Mapping[str, Any]) -> dict[str, Any]:
-        coefficients = group["ns_coefficients"]
+        coefficients = as_plain(group["ns_coefficients"])
         if not isinstance(coefficients, tuple | list) or len(coefficients) != 3:
             raise TypeError(f"ns_coefficients must be three numbers, got {coefficients!r}")
         if group["adjust_lr_fn"] not in ADJUSTMENTS:

@@ -9,7 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from localsgd.arrays import Arena, Subset
-from localsgd.checks import checked_flag, checked_number
+from localsgd.checks import as_plain, checked_flag, checked_number
 from localsgd.comm.contract import Communicator
 
 if TYPE_CHECKING:
@@ -117,6 +117,7 @@ def lines_of(groups: Sequence[Group]) -> list[str]:
 
 def checked_betas(name: str, betas: object) -> tuple[float, ...]:
     """Checks the two decay rates, each in [0, 1)."""
+    betas = as_plain(betas)
     if not isinstance(betas, tuple | list) or len(betas) != 2:
         raise TypeError(f"{name} must be two numbers, got {betas!r}")
     return tuple(

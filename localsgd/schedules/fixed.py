@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from threading import Lock
 from typing import Protocol, runtime_checkable
 
-from localsgd.checks import checked_count, checked_number, name_of
+from localsgd.checks import checked_count, checked_number, make_fields_plain, name_of
 
 # A period that never ends, for a learning rate of 0.
 _NEVER = 1 << 62
@@ -263,6 +263,7 @@ class Streaming:
     warmup_steps: int = 0
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         checked_count("period", self.period, at_least=1)
         checked_count("fragments", self.fragments, at_least=1)
         checked_count("delay", self.delay, at_least=0)

@@ -18,11 +18,13 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import DTypeLike
 
-from localsgd.checks import checked_count, checked_number
+from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm import Codec
+from localsgd.comm.topology import MOST_RANKS
 from localsgd.simulate.amounts import bits_a_second, seconds
 
 _LEVEL = re.compile(r"(?:([A-Za-z][\w-]*)\s*=\s*)?([^,]+?)\s*(?:,\s*([^,]+?))?")
+_LONGEST = 500
 EXAMPLE = "host=50GB/s,1us; wan=100Mbit/s,50ms"
 
 
@@ -44,6 +46,7 @@ class Link:
     latency_s: float
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         checked_number(f"the bandwidth of {self.name} in bit/s", self.bandwidth_bit_s, above=0)
         checked_number(f"the latency of {self.name} in seconds", self.latency_s)
 
@@ -83,6 +86,8 @@ def parse_network(text: str) -> tuple[Link, ...]:
         ValueError: for a text of another form, a level that is given twice, or a number out of
             range.
     """
+    if len(text) > _LONGEST:
+        raise ValueError(f"network must have at most {_LONGEST:,} characters, got {len(text):,}")
     levels = [level.strip() for level in text.strip().rstrip(";").split(";")]
     found = [_parsed(level, text, may_be_unnamed=len(levels) == 1) for level in levels]
     names = [link.name for link in found]
@@ -161,6 +166,7 @@ class Cluster:
     between: Link | None
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         checked_count("hosts", self.hosts, at_least=1)
         checked_count("workers of a host", self.workers, at_least=1)
         if self.workers > 1 and self.host is None:
@@ -235,4 +241,6 @@ def counts_of(hosts: str) -> tuple[int, int]:
     parts = re.fullmatch(r"([1-9]\d*)x([1-9]\d*)", hosts.strip())
     if parts is None:
         raise ValueError(f"hosts must look like 4x8 (hosts, workers of each host), got {hosts!r}")
-    return int(parts[1]), int(parts[2])
+    count, workers = int(parts[1]), int(parts[2])
+    checked_count("the number of workers", count * workers, at_least=1, at_most=MOST_RANKS)
+    return count, workers

@@ -9,16 +9,19 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from localsgd.checks import checked_count
+from localsgd.checks import checked_count, parse_json, read_text
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.memory import available_bytes
+from localsgd.simulate.amounts import bits_a_second
+from localsgd.simulate.amounts import seconds as read_seconds
 from localsgd.simulate.cluster import Cluster, Link, counts_of
 from localsgd.simulate.models import positive
 
@@ -140,13 +143,13 @@ class Machine:
 
     @classmethod
     def load(cls, path: str | Path) -> Machine:
-        """Reads a file that ``save`` has written.
+        """Reads a file that ``save`` has written; links may have units, as in ``"1Gbit/s"``.
 
         Raises:
             ValueError: for a file with other contents.
         """
         try:
-            read = json.loads(Path(path).expanduser().read_text("utf-8"))
+            read = parse_json(read_text(Path(path).expanduser()))
             levels = tuple(_level(level) for level in read["levels"])
             return cls(
                 tuple(checked_count("workers", one, at_least=1) for one in read["workers"]),
@@ -155,7 +158,7 @@ class Machine:
                 positive("seconds", read["seconds"]),
                 checked_count("free_bytes", read["free_bytes"], at_least=0),
             )
-        except (KeyError, TypeError, ValueError) as error:
+        except (KeyError, OverflowError, TypeError, ValueError) as error:
             raise ValueError(
                 f"{path} must be written by localsgd bench, got {type(error).__name__}: {error}"
             ) from None
@@ -169,8 +172,18 @@ def _level(read: dict[str, Any]) -> Level:
     seconds = tuple(positive("seconds", one) for one in read["seconds"])
     if not sizes or len(sizes) != len(seconds):
         raise ValueError(f"{name} must have seconds for each payload, got {len(seconds)}")
-    link = Link(name, float(read["bandwidth_bit_s"]), float(read["latency_s"]))
+    link = Link(
+        name,
+        _amount(read, "bandwidth_bit_s", bits_a_second),
+        _amount(read, "latency_s", read_seconds),
+    )
     return Level(name, checked_count("ends", read["ends"], at_least=2), sizes, seconds, link)
+
+
+def _amount(read: dict[str, Any], key: str, with_unit: Callable[[str, str], float]) -> float:
+    with suppress(ValueError):
+        return float(read[key])
+    return with_unit(read[key], key)
 
 
 def measure(

@@ -20,7 +20,7 @@ from typing import Literal, TypeAlias, get_args
 import numpy as np
 from numpy.typing import DTypeLike
 
-from localsgd.checks import checked_count, checked_number
+from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm.dtypes import FLOATS
 from localsgd.simulate.candidates import Candidate, catalogue
 from localsgd.simulate.cluster import Cluster, Round
@@ -32,6 +32,8 @@ Model: TypeAlias = Literal["wall-clock", "per-layer"]
 # With fewer rounds, workers train apart for so long that their average is poor.
 _LEAST_ROUNDS = 10
 _MOST_LAYERS = 10_000
+# Of parameters, steps and seconds; products of much larger numbers overflow.
+_MOST = 10**15
 
 
 @dataclass(frozen=True)
@@ -58,11 +60,11 @@ class Workload:
     layers: int = 24
 
     def __post_init__(self) -> None:
-        checked_count("parameters", self.parameters, at_least=1)
-        checked_number("step_time_s", self.step_time_s, above=0)
-        checked_count("steps", self.steps, at_least=1)
-        if checked_count("layers", self.layers, at_least=1) > _MOST_LAYERS:
-            raise ValueError(f"layers must be at most {_MOST_LAYERS:,}, got {self.layers:,}")
+        make_fields_plain(self)
+        checked_count("parameters", self.parameters, at_least=1, at_most=_MOST)
+        checked_number("step_time_s", self.step_time_s, above=0, at_most=_MOST)
+        checked_count("steps", self.steps, at_least=1, at_most=_MOST)
+        checked_count("layers", self.layers, at_least=1, at_most=_MOST_LAYERS)
         try:
             is_known = np.dtype(self.dtype) in FLOATS
         except TypeError:

@@ -14,7 +14,7 @@ from typing import Generic, TypeAlias, TypeVar
 
 import numpy as np
 
-from localsgd.checks import checked_count, checked_number
+from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm import Communicator, Topology, connect
 from localsgd.comm.group import Group
 from localsgd.comm.transports import ThreadTransport, run_workers
@@ -25,6 +25,8 @@ from localsgd.simulate.worker import Held, Worker
 
 Result = TypeVar("Result")
 
+# Each is a thread.
+_MOST_WORKERS = 16_384
 # In each collective, every worker sends a message to every other host.
 _MOST_MESSAGES = 1 << 18
 # So that random delays and losses differ.
@@ -47,6 +49,7 @@ class Stragglers:
     delay_s: float
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         checked_number("chance", self.chance, at_most=1)
         checked_number("delay_s", self.delay_s)
 
@@ -70,6 +73,7 @@ class Faults:
     mean_s: float
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         checked_number("mean_s", self.mean_s, above=0)
 
     def of_worker(self, seed: int, rank: int) -> float:
@@ -128,8 +132,8 @@ def simulate(
     such as numpy's global random numbers. Time passes in the local steps that averagers count.
 
     Args:
-        workers: the number of workers. Multiplied by the number of other hosts it can be at most
-            262,144, as with 512 workers on 512 hosts, or 1,024 on 256 hosts.
+        workers: the number of workers, at most 16,384. Multiplied by the number of other hosts it
+            can be at most 262,144, as with 512 workers on 512 hosts, or 1,024 on 256 hosts.
         network: the links within and between hosts, as text (see ``parse_network``) or objects. One
             level is enough if the other is not used.
         hosts: hosts times workers per host, as in ``"32x8"``, or the workers of each host, as in
@@ -146,7 +150,7 @@ def simulate(
         TypeError, ValueError: for an argument that is out of range, or does not fit the workers.
         Exception: the first that a worker raised; with ``faults``, only if no worker is left.
     """
-    checked_count("workers", workers, at_least=1)
+    workers = checked_count("workers", workers, at_least=1, at_most=_MOST_WORKERS)
     topology = topology_of(workers, hosts)
     messages = workers * (len(topology.hosts) - 1)
     if messages > _MOST_MESSAGES:
@@ -221,6 +225,8 @@ def topology_of(workers: int, hosts: str | None) -> Topology:
         return Topology.of([[rank] for rank in range(workers)])
     if "x" in hosts:
         count, each = counts_of(hosts)
+        if count * each != workers:
+            raise ValueError(f"hosts must hold {workers} ranks, got {hosts!r} with {count * each}")
         hosts = "+".join([str(each)] * count)
     return Topology.parse(hosts, workers)
 

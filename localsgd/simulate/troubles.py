@@ -21,7 +21,7 @@ import math
 import re
 from dataclasses import dataclass
 
-from localsgd.checks import checked_number
+from localsgd.checks import checked_number, make_fields_plain
 
 _UNITS = {"second": 1.0, "minute": 60.0, "hour": 3600.0, "day": 86400.0, "week": 604800.0}
 _RATE = re.compile(r"(\d+\.?\d*|\.\d+)\s*/\s*(second|minute|hour|day|week)")
@@ -48,6 +48,7 @@ class Troubles:
     slowdown: float = 1.0
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         checked_number("failures_a_second", self.failures_a_second)
         checked_number("recovery_s", self.recovery_s)
         checked_number("slow_share", self.slow_share, at_most=1)

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from localsgd.checks import read_json_lines
+
 
 @dataclass(frozen=True, slots=True)
 class RoundLine:
@@ -228,30 +230,25 @@ class _Reader:
     def _read(self, path: Path) -> None:
         run, part = self.run, None
         steps: list[StepLine] = []
-        with path.open(encoding="utf-8-sig") as file:
-            for number, line in enumerate(file, 1):
-                # A job that was killed may leave an incomplete line.
-                if not line.endswith("\n"):
-                    break
-                try:
-                    entry = json.loads(line)
-                    if entry["kind"] == "run":
-                        part = self._begin(entry, part)
-                    elif part is None:
-                        raise ValueError("there is no line of kind 'run' before it")
-                    elif entry["kind"] == "step":
-                        steps.append(part.step(entry))
-                        if self._most_steps is not None and len(steps) > 2 * self._most_steps:
-                            self._every *= 2
-                            steps = [one for one in steps if self._is_kept(one)]
-                    else:
-                        part.add(entry)
-                except (KeyError, TypeError, ValueError) as error:
-                    lacks = f"it lacks {error}" if isinstance(error, KeyError) else error
-                    raise ValueError(
-                        f"{path}, line {number}, must be a line of telemetry, but {lacks}; got "
-                        f"{line[:80]!r}"
-                    ) from error
+        for number, entry in read_json_lines(path):
+            try:
+                if entry["kind"] == "run":
+                    part = self._begin(entry, part)
+                elif part is None:
+                    raise ValueError("there is no line of kind 'run' before it")
+                elif entry["kind"] == "step":
+                    steps.append(part.step(entry))
+                    if self._most_steps is not None and len(steps) > 2 * self._most_steps:
+                        self._every *= 2
+                        steps = [one for one in steps if self._is_kept(one)]
+                else:
+                    part.add(entry)
+            except (KeyError, OverflowError, TypeError, ValueError) as error:
+                lacks = f"it lacks {error}" if isinstance(error, KeyError) else error
+                raise ValueError(
+                    f"{path}, line {number}, must be a line of telemetry, but {lacks}; got "
+                    f"{json.dumps(entry)[:80]!r}"
+                ) from error
         if part is not None:
             part.end()
         run.steps += steps

@@ -7,11 +7,11 @@ import os
 import time
 import warnings
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from localsgd.checks import caller_level
+from localsgd.checks import as_plain, caller_level
 
 _KEPT_S = 0.5
 
@@ -45,8 +45,9 @@ class Recorder:
         """Adds a line. NaN and infinity become null, since JSON has no such numbers."""
         try:
             line = _encode(entry)
-        except ValueError:
-            with_constants = json.dumps(entry, default=plain)
+        except (TypeError, ValueError):
+            # Also for keys that are numbers of numpy.
+            with_constants = json.dumps(as_plain(entry), default=plain)
             line = _encode(json.loads(with_constants, parse_constant=lambda _: None))
         self._lines.append(line)
         if time.monotonic() - self._written_at > _KEPT_S:
@@ -80,7 +81,9 @@ _OPEN = weakref.WeakValueDictionary[Path, Recorder]()
 
 
 def plain(value: Any) -> Any:
-    """Converts numbers and arrays of numpy or torch to those of Python."""
+    """Converts numbers and arrays of numpy or torch to those of Python, and containers too."""
+    if isinstance(value, Mapping | Sequence) and not isinstance(value, bytes | bytearray):
+        return as_plain(value)
     if hasattr(value, "tolist"):
         found = value.tolist()
         # A loss may have shape (1,).

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -53,3 +54,40 @@ def test_a_file_without_hosts_is_refused(tmp_path: Path) -> None:
         hosts_of(None, file)
     with pytest.raises(LaunchError, match="must not be given together"):
         hosts_of("a", file)
+
+
+@pytest.mark.parametrize(
+    ("text", "hosts"),
+    [
+        ("a 4\nb\t2", "a:4,b:2"),
+        ("a 4 all.q@a UNDEFINED", "a:4"),
+        ("a cpu=4\nb count=2", "a:4,b:2"),
+        ("a max_slots=4\nb max-slots=8 slots=2", "a:4,b:2"),
+        ("a : 4 // the new one", "a:4"),
+        ("a\na\nme@b.lan, 10.0.0.2", "a,a,me@b.lan,10.0.0.2"),
+        ("n[1-2, 5] slots=2", "n1:2,n2:2,n5:2"),
+    ],
+)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_line_is_read_as_its_tool_means_it(tmp_path, text, hosts, encoding):
+    (tmp_path / "hosts").write_text(text, encoding)
+    assert ",".join(hosts_of(None, tmp_path / "hosts")) == hosts
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("a slot=4", "a b", "a:2 b:2", "a:2 slots=4", "a slots=2 slots=4", "a 4 8", "a,4", "a;b"),
+        *("n[3-1]", "n[1-3", "^a", "-a", "[workers]", "a port=2222", "rank 0=a slot=1", "a:0"),
+    ],
+)
+def test_any_other_line_is_refused_with_its_number(tmp_path, line):
+    (tmp_path / "hosts").write_text(f"first\n\n{line}\n")
+    with pytest.raises(LaunchError, match=f"line 3 of .*hosts: {re.escape(repr(line))}"):
+        hosts_of(None, tmp_path / "hosts")
+
+
+@pytest.mark.parametrize("text", ["a b", "a 4", "n[3-1],b", ",a", "a,,b"])
+def test_a_list_is_not_glued_together_or_shortened(text):
+    with pytest.raises(LaunchError, match="--hosts must look like"):
+        hosts_of(text)

@@ -96,7 +96,7 @@ def test_a_cluster_that_was_not_measured_says_so() -> None:
         (1, "seconds", [0.1, float("nan"), 0.1], "seconds must be finite, got nan"),
         (1, "payload_bytes", [-1, 2, 3], "payload_bytes must be at least 1, got -1"),
         (1, "seconds", [0.1], "between must have seconds for each payload, got 1"),
-        (1, "bandwidth_bit_s", "fast", "could not convert string to float: 'fast'"),
+        (1, "bandwidth_bit_s", "fast", "must look like 100Mbit.*, got 'fast'"),
         (0, "latency_s", -1.0, "the latency of host in seconds must be at least 0, got -1"),
         (None, "seconds", -1.0, "seconds must be at least 0, got -1"),
     ],
@@ -139,3 +139,15 @@ def test_another_file_says_so(tmp_path: Path, text: str, message: str) -> None:
     path.write_text(text)
     with pytest.raises(ValueError, match=message):
         Machine.load(path)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_an_edited_file_may_have_units_and_a_byte_order_mark(tmp_path, encoding):
+    path = tmp_path / "machine.json"
+    MACHINE.save(path)
+    written = json.loads(path.read_text())
+    written["levels"][0].update(bandwidth_bit_s="4e10", latency_s="0")
+    written["levels"][1].update(bandwidth_bit_s="2Gbit/s", latency_s="500 ms")
+    path.write_text(json.dumps(written), encoding)
+    links = [(link.bandwidth_bit_s, link.latency_s) for link in Machine.load(path).network]
+    assert links == [(4e10, 0.0), (2e9, 0.5)]

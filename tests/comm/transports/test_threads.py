@@ -379,3 +379,20 @@ def test_a_part_of_the_workers_names_ranks_as_all_do(late: str) -> None:
     assert list(told) == [2]
     assert "rank 3" in str(told[2]) and "rank 1" not in str(told[2])
     assert list(told[2].ranks) == [1]
+
+
+def test_no_worker_begins_if_the_system_has_too_few_threads(monkeypatch):
+    start, started, begun = threading.Thread.start, [], []
+
+    def limited(thread):
+        if len(started) == 2:
+            raise RuntimeError("can't start new thread")
+        started.append(thread)
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", limited)
+    with pytest.raises(OSError, match="only 2 of 3 workers got a thread"):
+        run_threads(3, begun.append)
+    for thread in started:
+        thread.join()
+    assert not begun
