@@ -45,8 +45,8 @@ def released_examples() -> list[Path]:
 
 
 def is_long(path: Path) -> list[pytest.MarkDecorator]:
-    """The mark of programs that only ``make test-long`` runs: those of earlier releases."""
-    return [pytest.mark.long] if "released" in path.parts else []
+    """The mark of programs that only ``make test-long`` runs: old ones, and slow imports."""
+    return [pytest.mark.long] if "released" in path.parts or path.stem == "libraries" else []
 
 
 def name_of(path: Path) -> str:
