@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from localsgd.arrays import Arena
+from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.checkpoint.files import Manifest, as_json, in_words
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all, say
 from localsgd.checkpoint.newest import Found, newest
@@ -42,6 +43,8 @@ class Checkpoints:
             step += 1
             saves.after(step)
         saves.close()
+
+    With asynchronous training among the parts, workers are flushed and saved at their own steps.
 
     Attributes:
         when: after which steps ``after`` saves.
@@ -114,12 +117,15 @@ class Checkpoints:
         self._reached: int | None = None
         self._is_free = self._prepare_folder()
         # A separate group, so that training rounds do not wait for the disk.
-        self._writers = self._comm.split(0)
+        self._writers, self._members = self._comm.split(0), tuple(self._comm.started_as)
         self._writing: Request | None = None
         # Failures that no call has raised, for example because the program ends without ``close``.
         self._failures: list[str] = []
         weakref.finalize(self, _tell, self._failures)
         self._notice = None if preemption is None else Notice()
+        self._asynchronous, workers = None, self._workers or self._comm
+        if any(averager_of(part, workers) for part in parts.values()):
+            self._asynchronous = AsynchronousSaver(self, parts, workers, self._notice)
 
     def __repr__(self) -> str:
         parts = ", ".join(self._parts)
@@ -143,7 +149,8 @@ class Checkpoints:
 
         Returns:
             The step after which the checkpoint was saved. None if there is none, or if this worker
-            is going to join a running job, from which it gets its state.
+            is going to join a running job, from which it gets its state. In asynchronous training
+            it is this worker's own step; on a worker that has joined, the step at which it did.
 
         Raises:
             CheckpointError: on every rank, if there are checkpoints but none is complete, if there
@@ -151,7 +158,7 @@ class Checkpoints:
             TypeError, ValueError, MismatchError: if a saved part does not fit; nothing has changed.
         """
         if self._comm.joining:
-            return None
+            return None if self._saver is None else self._saver.averager.step
         self.wait()
 
         def prepare() -> tuple[int | None, list[str]]:
@@ -177,10 +184,19 @@ class Checkpoints:
         if self._comm.rank == 0:
             for text in self._warnings(found):
                 warnings.warn(text, stacklevel=caller_level())
-        return None if found is None else found.manifest.step
+        if found is None:
+            return None
+        if self._asynchronous is None:
+            return found.manifest.step
+        steps = found.manifest.steps or (found.manifest.step,)
+        own = steps[(self._workers or self._comm).rank % len(steps)]
+        self._asynchronous.resume(own, found.manifest.step, is_uneven=len(steps) > 1)
+        return own
 
     def after(self, step: int) -> bool:
         """Saves a checkpoint if one is due after this step. Collective when due.
+
+        In asynchronous training, it also takes part in a checkpoint that is due on another worker.
 
         Returns:
             Whether a checkpoint was started.
@@ -193,6 +209,10 @@ class Checkpoints:
         """
         if self._comm.called is None:
             self._claim()
+        if self._saver is not None:
+            return self._saver.after(step)
+        if self._asynchronous is not None and step <= self._asynchronous.saved_step:
+            return False
         told = False
         if self._notice is not None and self.preemption is not None and self.preemption.due(step):
             told = self._notice.told_any(self._comm)
@@ -207,8 +227,9 @@ class Checkpoints:
     def save(self, step: int) -> None:
         """Copies the current state and starts writing it in the background. Collective.
 
-        Waits first if the previous checkpoint is still being written. A worker that has joined an
-        asynchronous job saves nothing; the original workers do.
+        Waits first if the previous checkpoint is still being written. Asynchronous training is
+        flushed first, and its workers may pass different steps; the largest names the checkpoint.
+        A worker that has joined such a job saves only if no original worker is left.
 
         Raises:
             TypeError: for a state that cannot be saved.
@@ -217,20 +238,39 @@ class Checkpoints:
             MismatchError: on every rank, if the steps differ, or another rank could not copy its
                 state.
         """
-        if self._comm.called is not None:
-            return
+        if self._asynchronous is not None:
+            self._asynchronous.save(step)
+        elif self._comm.called is None:
+            self._write(step)
+
+    def _write(
+        self, step: int, *, own_steps: bool = False, states: Mapping[str, Any] | None = None
+    ) -> int:
+        """Starts a checkpoint, and returns its step. Collective.
+
+        Args:
+            own_steps: whether the steps of the workers may differ.
+            states: states to save instead of the current ones, by the name of their part.
+        """
         self._claim()
         self.wait()
+        if self._members != tuple(self._comm.started_as):
+            self.regroup()
 
-        def prepare() -> tuple[Any, Arrays]:
-            checked_count("step", step, at_least=0)
-            value, arrays = flattened({name: part.state() for name, part in self._parts.items()})
-            return value, self._copied(arrays)
+        def prepare() -> tuple[int, Any, Arrays]:
+            own = checked_count("step", step, at_least=0)
+            current = {name: part.state() for name, part in self._parts.items()}
+            value, arrays = flattened({**current, **(states or {})})
+            return own, value, self._copied(arrays)
 
-        value, arrays = agreed(self._comm, "checkpoints", prepare, lambda _: [f"step {step}"])
+        step, value, arrays = agreed(
+            self._comm, "checkpoints", prepare, lambda _: [] if own_steps else [f"step {step}"]
+        )
+        steps = (self._workers or self._comm).collect(step) if own_steps else [step]
+        step, differing = max(steps), tuple(steps) if len(set(steps)) > 1 else ()
         workers = str(self._workers.parts) if self._workers else ""
         hosts, parts = str(self._comm.topology), tuple(self._parts)
-        manifest = Manifest(step, hosts, parts, self._configuration, (), workers)
+        manifest = Manifest(step, hosts, parts, self._configuration, (), workers, differing)
 
         def write(comm: Communicator) -> None:
             try:
@@ -242,6 +282,7 @@ class Checkpoints:
             self._reached = step
 
         self._writing = self._writers.start(write)
+        return step
 
     def wait(self) -> None:
         """Waits until the checkpoint that is being written is complete. Collective.
@@ -249,6 +290,14 @@ class Checkpoints:
         Raises:
             CheckpointError: on every rank, if it could not be written; earlier ones are unaffected.
         """
+        try:
+            self._wait_for_writers()
+        except RankFailure as failure:
+            if self._saver is None:
+                raise
+            self._saver.report_loss(failure)
+
+    def _wait_for_writers(self) -> None:
         if self._writing is not None:
             writing, self._writing = self._writing, None
             try:
@@ -262,19 +311,29 @@ class Checkpoints:
         A checkpoint that was being written is given up, unless all had finished it.
         """
         with suppress(RankFailure, CheckpointError):
-            self.wait()
+            self._wait_for_writers()
         self._writers.close()
-        self._writers = self._comm.split(0)
+        self._writers, self._members = self._comm.split(0), tuple(self._comm.started_as)
 
     def close(self) -> None:
         """Waits for the last checkpoint, and lets other jobs write to the folder. Collective."""
-        if self._notice is not None:
-            self._notice.forget()
         try:
+            try:
+                if self._asynchronous is not None:
+                    self._asynchronous.close()
+            finally:
+                if self._notice is not None:
+                    self._notice.forget()
             self.wait()
         finally:
             self._folder.release()
             self._writers.close()
+
+    @property
+    def _saver(self) -> AsynchronousSaver | None:
+        """What decides when to save, once asynchronous training has begun."""
+        saver = self._asynchronous
+        return saver if saver is not None and saver.averager.begun else None
 
     def _prepare_folder(self) -> bool:
         """Makes the folder; returns whether it is certain that no other job has it. Collective."""

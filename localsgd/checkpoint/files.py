@@ -125,6 +125,7 @@ class Manifest:
         files: the files of all ranks, in rank order.
         workers: the ranks of each worker, in the order of their parts, as ``0,1/2,3``; empty if
             every rank is a worker.
+        steps: the step of each worker, if they differ; ``step`` is then the largest.
     """
 
     step: int
@@ -133,6 +134,7 @@ class Manifest:
     configuration: Json
     files: tuple[RankFile, ...]
     workers: str = ""
+    steps: tuple[int, ...] = ()
 
     def text(self) -> str:
         """The manifest as JSON."""
@@ -145,6 +147,7 @@ class Manifest:
             "files": [{"bytes": file.nbytes, "sha256": file.digest} for file in self.files],
             "release": _release(),
             **({"workers": self.workers} if self.workers else {}),
+            **({"steps": list(self.steps)} if self.steps else {}),
         }
         return json.dumps({**content, "sha256": digest_of(content)}, indent=1)
 
@@ -181,6 +184,7 @@ class Manifest:
                 content["configuration"],
                 tuple(RankFile(file["bytes"], file["sha256"]) for file in content["files"]),
                 content.get("workers", ""),
+                tuple(content.get("steps", ())),
             )
         except Broken:
             raise

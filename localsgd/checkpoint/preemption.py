@@ -55,10 +55,15 @@ class Preempted(SystemExit):
 
 
 class Notice:
-    """Records ``SIGTERM`` and ``SIGUSR1`` until ``forget``; not in child processes."""
+    """Records ``SIGTERM`` and ``SIGUSR1`` until ``forget``; not in child processes.
+
+    Attributes:
+        name: the name of the first signal; empty if there was none.
+        ends: whether the program is about to end because of a signal.
+    """
 
     def __init__(self) -> None:
-        self._name, self._ends = "", False
+        self.name, self.ends = "", False
         self._before = {number: signal.signal(number, self._take) for number in SIGNALS}
         protect_children()
         # Forked children get the default action; Python drops signals that come before that.
@@ -68,14 +73,15 @@ class Notice:
             after_in_child=self._reset,
         )
 
-    def told_any(self, comm: Communicator) -> bool:
-        """Whether any rank was asked to stop. Collective."""
-        told = {rank: name for rank, name in enumerate(comm.collect(self._name)) if name}
-        if told and comm.rank == 0:
-            words = ", ".join(f"rank {rank} by {name}" for rank, name in told.items())
+    def told_any(self, comm: Communicator, *, is_asked: bool = False) -> bool:
+        """Whether any rank got a signal, or ``is_asked`` to stop by a joined worker. Collective."""
+        found = comm.collect([self.name, is_asked])
+        self.ends = any(name or asked for name, asked in found)
+        if self.ends and comm.rank == 0:
+            told = [f"rank {rank} by {name}" for rank, (name, _) in enumerate(found) if name]
+            words = ", ".join(told) or "by a signal to another worker"
             print(f"localsgd: asked to stop ({words}): saving", file=sys.stderr, flush=True)
-        self._ends = bool(told)
-        return self._ends
+        return self.ends
 
     def forget(self) -> None:
         """Restores the former signal handlers, or ignores signals if the program is about to end.
@@ -84,10 +90,10 @@ class Notice:
         """
         for number, handler in self._before.items():
             if signal.getsignal(number) == self._take:
-                signal.signal(number, signal.SIG_IGN if self._ends else handler)
+                signal.signal(number, signal.SIG_IGN if self.ends else handler)
 
     def _take(self, number: int, _frame: FrameType | None) -> None:
-        self._name = self._name or signal.Signals(number).name
+        self.name = self.name or signal.Signals(number).name
 
     @staticmethod
     def _reset() -> None:

@@ -53,11 +53,15 @@ class Note:
 
 @dataclass(frozen=True)
 class Killed:
-    """A rank, if it is known, that a signal has ended on a host; ``how`` is the signal's name."""
+    """A rank, if it is known, that a signal has ended on a host; ``how`` is the signal's name.
+
+    ``is_explained`` says that another worker has killed it, and has printed why.
+    """
 
     rank: int | None
     host: str
     how: str
+    is_explained: bool = False
 
 
 def paths_in(folder: Path, suffix: str) -> list[Path]:
@@ -103,7 +107,11 @@ def digest(
         lines.append(f"a thread of {who} had raised, {words}")
     lines += _errors(own, size, full)
     if killed is not None and killed.rank not in {note.rank for note in own}:
-        hint = ", perhaps because memory ran out" if killed.how == "SIGKILL" else ""
+        hint = (
+            ", perhaps because memory ran out"
+            if killed.how == "SIGKILL" and not killed.is_explained
+            else ""
+        )
         who = f"a rank on {killed.host}" if killed.rank is None else f"rank {killed.rank}"
         lines.append(f"{who} was ended by {killed.how}{hint}")
     for code, who, _ in _grouped(exits, size, lambda note: str(note.code)):

@@ -190,10 +190,11 @@ class JobOutput:
     def killed(self) -> Killed | None:
         """The process that, according to mpirun, was ended by a signal; None if there is none."""
         text = self._text
+        is_explained = "is killed, since it gave no sign of life" in text
         if found := _KILLED.search(text):
-            return Killed(int(found[1]), found[2], _signal(int(found[3])))
+            return Killed(int(found[1]), found[2], _signal(int(found[3])), is_explained)
         if found := _KILLED_UNNAMED.search(text):
-            return Killed(None, found[1], _signal(int(found[2])))
+            return Killed(None, found[1], _signal(int(found[2])), is_explained)
         return None
 
     def lost_daemon(self) -> str:

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from localsgd.checks import agreed, checked_count, checked_flag, workers_of
 from localsgd.comm import solo
 from localsgd.comm.contract import Communicator
+from localsgd.data.asynchronous import catch_up, is_asynchronous
 from localsgd.data.streams import Seed, checked_seed, require_keys, stream
 from localsgd.dependents import register
 from localsgd.resizing import SavedStates
@@ -65,6 +66,9 @@ class ShardSampler:
         epoch: the number of the current epoch, from 0.
         position: how many samples of the epoch all workers together have received.
     """
+
+    # How far ahead in the order a worker reads that has joined in addition to those with a shard.
+    _offset = 0
 
     def __init__(
         self,
@@ -124,6 +128,7 @@ class ShardSampler:
         agreed(self._comm, "samplers", prepare, ShardSampler._lines)
         if not self._is_chosen:
             register(self._comm, self)
+            catch_up(self._comm, self)
 
     @property
     def steps_per_epoch(self) -> int:
@@ -164,6 +169,21 @@ class ShardSampler:
         self.batch_size = state_dict["batch_size"]
         self._dealt = tuple(state_dict.get(_READ_AHEAD, ()))
 
+    def _state_for_joining(self) -> dict[str, Any]:
+        return {**self.state_dict(), _READ_AHEAD: [], "size": self.size}
+
+    def _join(self, state: Mapping[str, Any], worker: int, shard: int | None) -> bool:
+        own = self.state_dict()
+        if any(state.get(key) != own[key] for key in ("samples", "seed", "shuffle")):
+            return False
+        self.take_over(state)
+        self.size = state["size"]
+        self.rank = (worker if shard is None else shard) % self.size
+        if shard is None:
+            # Multiples of the golden ratio are far from each other.
+            self._offset = int(worker * 0.618034 % 1 * self.samples)
+        return True
+
     def state_dict(self) -> dict[str, Any]:
         """Seed, epoch and position, as JSON values; equal on ranks that took equally many steps."""
         loop = self._loop()
@@ -180,8 +200,11 @@ class ShardSampler:
         }
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
-        """The position of the first rank; in earlier versions, others could be ahead of it."""
-        return dict(saved.of(0))
+        """The position of the first rank; in earlier versions, others could be ahead of it.
+
+        In asynchronous training, it is the position of the worker that this one continues.
+        """
+        return dict(saved.own if is_asynchronous(self._comm) else saved.of(0))
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continues at the position of the saved sampler. Collective, as the constructor.
@@ -195,16 +218,17 @@ class ShardSampler:
             TypeError, ValueError: if the state does not fit, was saved with other samples or
                 another seed, or by a version of numpy that shuffles differently. The sampler does
                 not change then.
-            MismatchError: on every rank, if the workers' positions differ, or the state of one
-                worker does not fit.
+            MismatchError: on every rank, if the state of one worker does not fit, or if the
+                workers' positions differ and they have no asynchronous training.
         """
         # In earlier versions, some ranks could be ahead of rank 0, which then did not load.
         is_old = isinstance(state_dict, Mapping) and "batch_size" not in state_dict
+        may_differ = is_old or is_asynchronous(self._comm)
         at = agreed(
             self._comm,
             "positions",
             lambda: self._checked_state(state_dict),
-            lambda at: [] if is_old else [f"epoch {at[0]}, sample {at[1]}"],
+            lambda at: [] if may_differ else [f"epoch {at[0]}, sample {at[1]}"],
         )
         self.epoch, self.position = self._comm.collect(at)[0] if is_old else at
 
@@ -234,7 +258,10 @@ class ShardSampler:
 
     def _batch(self, position: int, end: int) -> Indices:
         """This worker's part of a group."""
-        group = self._order_of(self.epoch)[position:end]
+        order = self._order_of(self.epoch)
+        group = order[position:end]
+        if self._offset:
+            group = order.take(np.arange(len(group)) + position + self._offset, mode="wrap")
         # If others have joined, and fewer samples than workers are left, some get the same
         # sample.
         return group[self.rank % len(group) :: self.size].copy()

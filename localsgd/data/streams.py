@@ -18,6 +18,7 @@ from numpy.random import Generator, SeedSequence
 
 from localsgd.checks import agreed, as_plain, checked_count, workers_of
 from localsgd.comm.contract import Communicator
+from localsgd.data.asynchronous import catch_up, is_asynchronous
 from localsgd.dependents import register
 from localsgd.resizing import SavedStates
 
@@ -60,6 +61,7 @@ class RandomStreams:
         # The number of streams that ranks have had.
         self._streams = self._comm.size
         register(self._comm, self)
+        catch_up(self._comm, self)
         # Programs may keep only the generators, so this object lives as long as the group.
         vars(self._comm).setdefault("random_streams", []).append(self)
         Forks.generators += [self.shared, self.own]
@@ -67,7 +69,8 @@ class RandomStreams:
     def state_dict(self) -> dict[str, Any]:
         """The state of both generators and the rank, as JSON values; every rank saves its own."""
         return {
-            "rank": self._comm.rank,
+            # A worker that has joined asynchronous training saves alone.
+            "rank": self._comm.rank if self._comm.called is None else 0,
             "shared": dict(self.shared.bit_generator.state),
             "own": dict(self.own.bit_generator.state),
             _STREAMS: self._streams,
@@ -92,6 +95,19 @@ class RandomStreams:
         own = stream(self._seed, "own", self._streams + self._comm.rank)
         self.own.bit_generator.state = own.bit_generator.state
 
+    def _state_for_joining(self) -> dict[str, Any]:
+        shared = dict(self.shared.bit_generator.state)
+        return {"seed": self._seed, "shared": shared, _STREAMS: self._streams}
+
+    def _join(self, state: Mapping[str, Any], worker: int, shard: int | None) -> bool:
+        if _STREAMS not in state or state["seed"] != self._seed:
+            return False
+        self._streams = state[_STREAMS]
+        self.shared.bit_generator.state = state["shared"]
+        own = stream(self._seed, "own", self._streams + worker)
+        self.own.bit_generator.state = own.bit_generator.state
+        return True
+
     def regroup(self) -> None:
         """Counts the streams of workers that have joined. Collective."""
         self._streams = max(self._comm.collect(self._streams)) + self._comm.size
@@ -106,8 +122,8 @@ class RandomStreams:
         Raises:
             TypeError, ValueError: if the state does not fit, or is that of another rank, so that
                 both would draw the same numbers. The generators do not change then.
-            MismatchError: on every rank, if the shared streams differ, or the state of another rank
-                does not fit.
+            MismatchError: on every rank, if the state of another rank does not fit, or if the
+                shared streams differ and the workers have no asynchronous training.
         """
 
         def prepare() -> list[tuple[Generator, PCG64]]:
@@ -121,9 +137,10 @@ class RandomStreams:
                 taken.append((self.own, _read_stream("own", state_dict["own"])))
             return taken
 
-        for generator, read in agreed(
-            self._comm, "random streams", prepare, lambda taken: [f"shared {taken[0][1].state}"]
-        ):
+        def lines(taken: list[tuple[Generator, PCG64]]) -> list[str]:
+            return [] if is_asynchronous(self._comm) else [f"shared {taken[0][1].state}"]
+
+        for generator, read in agreed(self._comm, "random streams", prepare, lines):
             generator.bit_generator.state = read.state
         self._streams = state_dict.get(_STREAMS, self._streams)
         Forks.count = max(Forks.count, state_dict.get(_FORKS, 0))

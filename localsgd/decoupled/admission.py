@@ -24,6 +24,7 @@ from localsgd.decoupled.handshake import Secret
 from localsgd.decoupled.history import Line
 from localsgd.decoupled.invitation import Invitation
 from localsgd.decoupled.mirror import Mirror
+from localsgd.decoupled.roster import SHARD
 from localsgd.decoupled.shared_fragments import NUMBER, round_of
 
 # The maximum number of joined workers at a time; and how many numbers a lost worker may have
@@ -43,9 +44,20 @@ class Admission:
     """
 
     def __init__(
-        self, mirror: Mirror, secret: Secret, lines: Sequence[str], capacity: int, steps: memoryview
+        self,
+        mirror: Mirror,
+        secret: Secret,
+        lines: Sequence[str],
+        capacity: int,
+        steps: memoryview,
+        positions: Callable[[], Json] = list,
     ) -> None:
-        """``lines`` are settings that must be equal on a worker that joins."""
+        """
+        Args:
+            lines: settings that must be equal on a worker that joins.
+            positions: returns the states of the samplers, which that worker continues.
+        """
+        self._positions, self._shards = positions, dict[int, int]()
         self._mirror, self._secret, self._lines = mirror, secret, [*lines]
         self.roster = mirror.roster
         self._capacity, self._steps = capacity, steps
@@ -108,7 +120,21 @@ class Admission:
             "endpoints": [[other, *endpoints[other]] for other in roster.crew],
             "capacity": self._capacity,
             "step": self._steps[0],
+            "data": {"states": self._positions(), "shard": self._free_shard(worker)},
         }
+
+    def _free_shard(self, replacement: int | None) -> int | None:
+        """Gives a replacement the shard of a lost worker, if there is one."""
+        if replacement is None:
+            return None
+        roster = self.roster
+        taken = {*roster.present, *(int(roster.pages[each][SHARD]) - 1 for each in roster.crew)}
+        # Their pages may not have arrived yet.
+        taken |= {shard for worker, shard in self._shards.items() if worker not in roster.lost}
+        shard = next((each for each in roster.founders if each not in taken), None)
+        if shard is not None:
+            self._shards[replacement] = shard
+        return shard
 
     def _refuse(self, why: str) -> dict[str, Any]:
         print(f"localsgd: a worker cannot join: {why}", file=sys.stderr, flush=True)

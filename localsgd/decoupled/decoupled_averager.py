@@ -10,30 +10,30 @@ Source: Decoupled DiLoCo (arXiv 2604.21428).
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
-
-import numpy as np
-import safetensors.numpy
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, as_arenas, checked_plan, fragments_of
 from localsgd.averagers import Companion, Guard, Kind, Ledger, ModelAverager, Noting
 from localsgd.checks import agreed_among, workers_of
 from localsgd.comm import NON_MEMBER, all_ranks
-from localsgd.comm.contract import Communicator, Traffic
+from localsgd.comm.contract import Array, Communicator, Traffic
+from localsgd.data import mark_asynchronous
+from localsgd.decoupled.buffers import FlushedBuffers, is_buffers
 from localsgd.decoupled.exchange import Now
 from localsgd.decoupled.history import chosen_folders
 from localsgd.decoupled.invitation import DOOR
 from localsgd.decoupled.participant import Participant
+from localsgd.decoupled.pauses import Pauses
 from localsgd.decoupled.settings import Merging, Quorum, Settings
 from localsgd.folder_lock import folder_at
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Streaming
-from localsgd.store import Parameter, Parameters, flattened, restored
+from localsgd.store import Parameter, Parameters
 
 
 class DecoupledAverager(ModelAverager):
@@ -44,9 +44,10 @@ class DecoupledAverager(ModelAverager):
 
     Attributes:
         settings: the arguments.
+        pauses: lets checkpoints interrupt the training.
     """
 
-    _equal = meets = _has_mean = _has_companions = _follows_any_schedule = False
+    _equal = meets = _has_mean = _follows_any_schedule = False
 
     def __init__(
         self,
@@ -136,7 +137,8 @@ class DecoupledAverager(ModelAverager):
         self._ledger = Ledger(self.settings.streaming.fragments, nested=False)
         self._part: Participant | None = None
         self._loaded: Mapping[str, Any] | None = None
-        self._rests = True
+        self._rests, self._buffers, self.pauses = True, FlushedBuffers(), Pauses()
+        mark_asynchronous(comm, self)
 
     def _check_several_ranks(self, everybody: Communicator, *, on_time: bool) -> None:
         """Refuses what does not work if workers are several ranks.
@@ -212,6 +214,21 @@ class DecoupledAverager(ModelAverager):
         return self._part
 
     @property
+    def arenas(self) -> Sequence[Arena]:
+        """The parameters with which it trains; empty before training has begun."""
+        return () if self._parameters is None else self._parameters.arenas
+
+    @property
+    def is_flushed(self) -> bool:
+        """Whether this worker has taken no step since the last flush."""
+        return self._rests
+
+    @property
+    def is_reproducible(self) -> bool:
+        """Whether the run is recorded or replayed, or does not depend on timing."""
+        return bool(self.settings.on_time or self._log or self._replay)
+
+    @property
     def keeps_arrays(self) -> bool:
         return True
 
@@ -228,23 +245,32 @@ class DecoupledAverager(ModelAverager):
                 "asynchronous training that is recorded, or that workers may join, must keep the "
                 "parameters with which it began, got others: call flush(), and create another one"
             )
-        self.flush(before.arenas)
+        self.pauses.pause(self.part, "a change of parameters")
+        with self.pauses.paused():
+            self.flush(before.arenas)
         self._mean(arenas)
         # Until all workers have begun again, none must take another for lost.
         former = self.part
+        self._loaded = _restarted([offer.seen for offer in former.offers])
         self.begin(arenas)
-        state = self.part.state_dict()
-        state["seen"] = [offer.seen for offer in former.offers]
-        for index, fragment in state["owned"].items():
-            fragment["tokens"] = state["seen"][int(index)]
-        self.part.load(state, self.step)
 
     def reset(self) -> None:
-        """Raises ValueError once training has begun."""
+        """Discards the loaded outer state; raises ValueError once training has begun."""
         if self.begun:
             raise ValueError(
                 "asynchronous training cannot go back to other values after its first step, since "
                 "workers merge in the background: call flush(), and create another one"
+            )
+        if self._loaded is not None:
+            self._loaded = _restarted(self._loaded["seen"])
+
+    def check_companions(self, along: Sequence[Companion]) -> None:
+        """Raises ValueError for anything but buffers, which are averaged in flushes."""
+        if others := [entry.words for entry in along if not is_buffers(entry)]:
+            raise ValueError(
+                f"asynchronous training can only average parameters and buffers, got "
+                f"{', '.join(others)}: leave out state=, or use a method with rounds of all "
+                "workers, such as LocalSGD"
             )
 
     def _begin(self, arenas: Sequence[Arena]) -> None:
@@ -299,7 +325,7 @@ class DecoupledAverager(ModelAverager):
             Whether a merge was applied.
 
         Raises:
-            ValueError: before ``begin``, or if something other than parameters should be averaged.
+            ValueError: before ``begin``, or if the state of an optimizer should be averaged.
             Exception: an error that has ended this worker's merging in the background.
 
         Warns:
@@ -319,6 +345,7 @@ class DecoupledAverager(ModelAverager):
             if samples != own:
                 # Those of this worker's other ranks count as well.
                 self._ledger.record(int(samples or 0) - (own or 0))
+            self._buffers.count_step(samples)
             part.step(now)
             self._tell("round", now)
         self.step = now.step
@@ -331,7 +358,7 @@ class DecoupledAverager(ModelAverager):
         It first applies merges that are due, and takes no outer step for the rest: called again it
         changes nothing, and the next outer step includes everything since the last one. Collective.
         Workers may call it after different numbers of steps. Lost workers are not
-        waited for, and leave the group afterwards.
+        waited for, and leave the group afterwards. Buffers in ``along`` are averaged, too.
 
         Raises:
             RankFailure: if workers are lost and the job is not fault-tolerant.
@@ -342,13 +369,24 @@ class DecoupledAverager(ModelAverager):
         arenas = as_arenas(params)
         if not self.begun:
             self.begin(arenas)
+        self.pauses.pause(self.part, "flush()")
         self._announce(arenas, self.comm, "flush", self.step)
         self._watch.left_out = False
         now = Now(arenas, self.step, self._ledger)
         self.part.flush(now)
+        if along and not self.comes:
+            self._buffers.average(along, self.part, left_out=now.left_out)
         self._tell("flush", now)
         self._rests = True
         return True
+
+    def mean_of(self, params: Arenas) -> dict[str, Array]:
+        """As in ``ModelAverager``, without weights. Lost workers are not waited for."""
+        mean_of = partial(super().mean_of, params)
+        if self._part is None or self.comes:
+            return mean_of()
+        self.pauses.pause(self._part, "mean()")
+        return self._part.meetings.together("mean()", mean_of)
 
     def group_due(self, step: int) -> Communicator | None:
         """Returns None, since no step is collective."""
@@ -382,21 +420,20 @@ class DecoupledAverager(ModelAverager):
                 "flush(params) must be called directly before state_dict(), got steps since then"
             )
         own = self._loaded if self._part is None else self._part.state_dict()
-        return {**super().state_dict(), "decoupled": own}
+        state = {**super().state_dict(), "decoupled": own}
+        if self.comes:
+            # It is a group of one, whatever rank the program sees.
+            state["saved by"] = {**state["saved by"], "rank": 0}
+        return state
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
         """This rank's state, from one that another number of workers has saved. Collective."""
-        own, owned = saved.own["decoupled"], dict[str, Any]()
-        for _, state in saved.mine():
-            owned.update(state["decoupled"]["owned"] if own else {})
-        # Only when training begins is it known which fragments this rank will own.
-        value, arrays = flattened(owned)
-        files = saved.comm.gather(np.frombuffer(safetensors.numpy.save(arrays), np.uint8))
-        texts = saved.comm.gather(np.frombuffer(json.dumps(value).encode(), np.uint8))
-        for text, file in zip(texts, files, strict=True):
-            found = safetensors.numpy.load(file.tobytes())
-            owned.update(restored(json.loads(text.tobytes()), found))
-        return {**super().resized_state(saved), "decoupled": own and {**own, "owned": owned}}
+        own = saved.own["decoupled"]
+        if own is not None and own["owned"] is not None:
+            # Only when training begins is it known which ranks need the fragments.
+            parts = (state["decoupled"]["owned"] for _, state in saved.mine())
+            own = {**own, "owned": {key: part[key] for part in parts for key in part}}
+        return {**super().resized_state(saved), "decoupled": own}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Loads a ``state_dict``, as ``ModelAverager`` does; only before training begins."""
@@ -406,7 +443,8 @@ class DecoupledAverager(ModelAverager):
         saved, count = state_dict["decoupled"], self.settings.streaming.fragments
         if saved is not None and len(saved["numbers"]) != count:
             raise ValueError(f"saved fragments must be {count}, got {len(saved['numbers'])}")
-        self.reset()
+        if self.begun:
+            self.reset()
         super().load_state_dict(state_dict)
         self._loaded = saved
 
@@ -427,3 +465,8 @@ class DecoupledAverager(ModelAverager):
         if now.taken:
             moved = Traffic(calls=now.taken, host_read=now.nbytes)
             self._count_round(now.arenas, self.comm, kind, now.step, moved)
+
+
+def _restarted(seen: Sequence[int]) -> dict[str, Any]:
+    """The state before any merge, for fragments that have seen these numbers of samples."""
+    return {"numbers": [0] * len(seen), "seen": [*seen], "owned": None}

@@ -13,6 +13,8 @@ from localsgd.averagers import Fragment, Ledger
 from localsgd.checks import caller_level
 from localsgd.comm import MismatchError, RankFailure, same_part
 from localsgd.comm.contract import Communicator
+from localsgd.data import arrive
+from localsgd.decoupled.meetings import Meetings
 from localsgd.decoupled.merge import Gathering, Merged
 from localsgd.decoupled.merge_log import MergeLog
 from localsgd.decoupled.offers import Offer, Read, Rhythm, Taken
@@ -20,7 +22,7 @@ from localsgd.decoupled.owned_fragment import OwnedFragment
 from localsgd.decoupled.owner import Owner
 from localsgd.decoupled.rendezvous import Membership
 from localsgd.decoupled.replay import Replay
-from localsgd.decoupled.roster import AT_STEP, WorkerMonitor
+from localsgd.decoupled.roster import AT_STEP, SHARD, WorkerMonitor
 from localsgd.decoupled.settings import Settings
 from localsgd.decoupled.shared_fragments import BASE, NUMBER, STEP, Mark, round_of
 from localsgd.folder_lock import hold_folder
@@ -65,6 +67,7 @@ class Exchange:
         offers: this worker's side of every fragment.
         owner: merges the fragments that this worker owns.
         log: records the run.
+        meetings: where the original workers wait for each other.
         joined: the step of the others when this worker joined; None for an original worker.
         step_s: the time of one of its steps.
     """
@@ -133,18 +136,25 @@ class Exchange:
 
         self.owner = Owner(membership, make, self._replay, merges=in_background)
         self._restarted_at, self.step_s = 0, 0.0
+        self.meetings = Meetings(self)
         rounds: Sequence[int] | None = None
+        data = membership.data
         if self._replay is not None:
             self._replay.show_merges(mirror)
             joined = self._replay.part.joined
             if joined is not None:
                 self.joined, rounds = joined["step"], joined["rounds"]
+                # In earlier releases, a joining worker began at the top of its data.
+                data = joined.get("data")
+        if data is not None:
+            arrive(comm, data["states"], roster.me, data["shard"])
+            roster.page[SHARD] = 0 if data["shard"] is None else data["shard"] + 1
         self._links.start()
         comm.barrier()
         self.owner.start(comm)
         if self.joined is not None:
             self._arrive(arenas, self.joined, rounds)
-            merge_log.joined(self.joined, self.rounds)
+            merge_log.joined(self.joined, self.rounds, data)
 
     def _arrive(self, arenas: Sequence[Arena], step: int, rounds: Sequence[int] | None) -> None:
         """Waits for the last merges, or for these ``rounds``, and starts with them."""
@@ -152,7 +162,7 @@ class Exchange:
         def has_come() -> bool:
             self.require_company()
             come = not self._shared.undone(0)
-            if not come and self.roster.crew == [self.roster.me]:
+            if not come and not self.roster.others:
                 raise RankFailure("the workers that this one was to join have died", [])
             return come
 
@@ -173,7 +183,9 @@ class Exchange:
 
     def require_company(self) -> None:
         """Raises RankFailure in a worker that joined later, if the others have ended."""
-        if self.roster.me not in self.roster.founders and self.roster.is_over:
+        roster = self.roster
+        # If they were asked to stop, this worker's checkpoints end it in the same way.
+        if roster.me not in roster.founders and roster.is_over and not roster.is_stopping:
             raise RankFailure("the workers that this one has joined have ended", [])
 
     def until(

@@ -84,6 +84,8 @@ class SimulatedLinks(Links):
     def stop(self) -> None:
         self.wake()
         self.look()
+        # The mirror and this object refer to each other.
+        self._mirror.wake = lambda: None
 
     def wake(self) -> None:
         self._wanting = {*self._mirror.peers}
@@ -139,9 +141,7 @@ class TcpLinks(Links):
         self._connected: dict[int, asyncio.Task[None]] = {}
         self._stopped = False
         mirror.wake, mirror.heard_of = self.wake, self._start_seeking
-        self._thread = threading.Thread(
-            target=lambda: asyncio.run(self._serve()), name="localsgd-links", daemon=True
-        )
+        self._thread = threading.Thread(target=self._run, name="localsgd-links", daemon=True)
 
     def start(self) -> None:
         """Serves the connections until ``stop``."""
@@ -169,6 +169,13 @@ class TcpLinks(Links):
     def _wake_all(self) -> None:
         for news in self._news.values():
             news.set()
+
+    def _run(self) -> None:
+        try:
+            asyncio.run(self._serve())
+        finally:
+            # The mirror and canceled tasks refer to this object, and must not keep the fragments.
+            del self._mirror, self._admission
 
     async def _serve(self) -> None:
         self._loop = asyncio.get_running_loop()

@@ -157,9 +157,9 @@ class MergeLog:
         known = {"copies": copies, "age": age, "since": since, "at_s": self._clock()}
         self.events.append({**line, **known})
 
-    def joined(self, step: int, rounds: Sequence[int]) -> None:
-        """Records that this worker has joined after that step of the others, with these merges."""
-        self._write("worker", {"kind": "come", "step": step, "rounds": [*rounds]})
+    def joined(self, step: int, rounds: Sequence[int], data: Mapping[str, Any] | None) -> None:
+        """Records after which step this worker has joined, with which merges and data position."""
+        self._write("worker", {"kind": "come", "step": step, "rounds": [*rounds], "data": data})
 
     def gives(self) -> None:
         """Records that this worker publishes its last progress, in its own flush."""

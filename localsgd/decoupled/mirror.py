@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import ref
 
 import numpy as np
 
@@ -64,7 +65,9 @@ class Mirror:
         self.shared, self.roster, self.endpoints = shared, roster, dict[int, Endpoint]()
         self.wake: Callable[[], object] = lambda: None
         self.heard_of: Callable[[int], object] = lambda worker: None
-        roster.tell = lambda: self.wake()
+        # Without a cycle of references, which would keep the fragments until Python collects it.
+        mirror = ref(self)
+        roster.tell = lambda: (own := mirror()) and own.wake()
         self.peers: dict[int, Peer] = {}
         # The number of this worker's last page; and the first page with the current lost workers
         # and replacements.

@@ -10,6 +10,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
+
+import numpy as np
 
 from localsgd.comm import MismatchError, RankFailure
 from localsgd.decoupled.merge import Copy, Gathering, Merged
@@ -80,6 +83,14 @@ class OwnedFragment:
                 file=sys.stderr,
                 flush=True,
             )
+
+    def last_state(self) -> dict[str, Any]:
+        """The ``state_dict`` of the last merge that this host has of another owner."""
+        arrays = [np.empty_like(array) for array in self._twin.newest.arrays]
+        words = self._twin.read(arrays)
+        self.state.use(arrays)
+        self.state.steps, self.state.tokens = words[OUTER_STEPS], words[SEEN]
+        return self.state.state_dict()
 
     def show(self, number: int) -> None:
         """Publishes the state, which was created or loaded, as merge ``number``."""

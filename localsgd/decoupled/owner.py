@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from typing import Any
 from weakref import ref
 
 from localsgd.comm import RankFailure
@@ -98,6 +99,20 @@ class Owner:
             replay.next_merge(index) is None and fragment.is_shown()
             for index, fragment in self.owned.items()
         )
+
+    def has_all(self) -> bool:
+        """Whether this worker has taken over all fragments that it has inherited."""
+        roster, count = self._roster, len(self._shared.merged)
+        return all(i in self.owned for i in range(count) if roster.owner(i) == roster.me)
+
+    def states(self, *, of_all: bool) -> dict[str, Any]:
+        """Copies of the owned fragments by number; with ``of_all`` also of the others."""
+        with self._lock:
+            found = {str(index): each.state.state_dict() for index, each in self.owned.items()}
+        for index in range(len(self._shared.merged)) if of_all else ():
+            if str(index) not in found:
+                found[str(index)] = self._make(index).last_state()
+        return found
 
     def start(self, comm: Communicator) -> None:
         """Starts the background work, which ends with the training thread or this object."""

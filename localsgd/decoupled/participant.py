@@ -1,10 +1,10 @@
 """``Participant``: what a worker does in asynchronous training, after each step and in a flush.
 
-In a flush, workers show their progress in their pages, and continue once all others have caught up.
-A worker that dies meanwhile is not waited for, and the new owner of its fragments completes its
-work. There are two stages. First, copies that are ready are merged if they are a quorum, and the
-merges are applied. Then all workers publish their current parameters, and apply the weighted mean.
-That is no outer step: the next one includes everything since the last one.
+In a flush, workers meet several times. A worker that dies meanwhile is not waited for, and the new
+owner of its fragments completes its work. There are two stages. First, copies that are ready are
+merged if they are a quorum, and the merges are applied. Then all workers publish their current
+parameters, and apply the weighted mean. That is no outer step: the next one includes everything
+since the last one.
 
 Workers that joined later are not waited for. In its own flush, such a worker waits until all its
 progress is merged, and applies the last merges.
@@ -15,16 +15,20 @@ The original workers end a replay once all workers that joined later have repeat
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
 
-from localsgd.comm import RankFailure
+import numpy as np
+import safetensors.numpy
+
+from localsgd.comm import RankFailure, same_part
+from localsgd.comm.contract import Communicator
 from localsgd.decoupled.exchange import Exchange, Now
 from localsgd.decoupled.replay import Replay
-from localsgd.decoupled.roster import AT_STEP, LOST, PHASE, REPEATED, RESTS
+from localsgd.decoupled.roster import AT_STEP, PHASE, REPEATED, RESTS
 from localsgd.decoupled.shared_fragments import NUMBER, round_of
+from localsgd.store import flattened, restored
 
-_PHASES = 8
 # The operations in which workers wait for others, as text.
 _FLUSH, _REPLAY = "a flush", "a replay"
 
@@ -32,8 +36,7 @@ _FLUSH, _REPLAY = "a flush", "a replay"
 class Participant(Exchange):
     """A worker's steps and flushes."""
 
-    # The number of flushes; and how many original workers were lost at the end of the last one.
-    _flushes = _lost = 0
+    _flushes = 0
     # When the last step ended; None after a flush.
     _left_at: float | None = None
 
@@ -121,40 +124,24 @@ class Participant(Exchange):
 
     def _flush_together(self, now: Now) -> None:
         """The flush of the original workers; merging stays paused afterwards."""
-        phase, roster = _PHASES * (self._flushes + 1), self.roster
+        meetings = self.meetings
         ready, last = 2 * self._flushes + 1, 2 * self._flushes + 2
         # Workers that arrive early continue to merge for those that still train.
-        self._meet(phase + 1, self.owner.is_done)
+        meetings.meet(_FLUSH, self.owner.is_done)
         self.owner.rest(True)
         self.owner.check()
-        self._meet(phase + 2)
+        meetings.meet(_FLUSH)
         self._merge(ready)
-        self._meet(phase + 3)
+        meetings.meet(_FLUSH)
         self.take_newest(now, last=False)
         for index in range(len(self.offers)):
             self.publish(index, now, last)
         self._merge(last)
         self.take_newest(now, last=True)
-        roster.page[LOST] = len(roster.founders) - len(roster.present)
-        roster.page[RESTS] = 1
-        # Before others continue and merge again.
-        self._meet(phase + 4, lambda: self._is_done(last))
+        self.roster.page[RESTS] = 1
         self._flushes += 1
-        # All remaining workers get the same number, since each has shown what it knew.
-        lost = max(int(each[LOST]) for each in roster.pages.values() if each[PHASE] > phase + 3)
-        lost = max(self.comm.within(lost))
-        if lost > self._lost:
-            self._lost = lost
-            self.comm.shrink()
-
-    def _meet(self, phase: int, done: Callable[[], bool] = lambda: True) -> None:
-        """Waits until all workers have reached this phase, and ``done()`` is true."""
-        roster = self.roster
-        roster.page[PHASE] = phase
-        self.mirror.wake()
-        self.until(
-            lambda: done() and not roster.behind(phase), _FLUSH, lambda: roster.behind(phase)
-        )
+        # Before others continue and merge again.
+        meetings.drop_lost(_FLUSH, lambda: self._is_done(last))
 
     def _merge(self, stage: int) -> None:
         """Waits until that stage is complete for all fragments."""
@@ -267,26 +254,37 @@ class Participant(Exchange):
 
     def state_dict(self) -> dict[str, Any]:
         """The last merges, and the fragments that this rank owns. Call it after a flush."""
-        owned = self.owner.owned.items()
+
+        def has_all() -> bool:
+            knows_lost = self.joined is not None or len(self.roster.present) <= self.comm.size
+            return knows_lost and self.owner.has_all()
+
+        # Otherwise no worker would save the fragments of one that was lost a moment ago.
+        if not has_all():
+            self.until(has_all, "a checkpoint", lambda: self.roster.others)
         return {
             "numbers": [offer.taken for offer in self.offers],
             "seen": [offer.seen for offer in self.offers],
-            "owned": {str(index): fragment.state.state_dict() for index, fragment in owned},
+            "owned": self.owner.states(of_all=self.roster.saves_alone),
         }
 
     def load(self, saved: Mapping[str, Any], step: int) -> None:
         """Continues from a ``state_dict``, with the current parameters. Collective.
 
+        If ``"owned"`` is None, the outer optimizer starts again from these parameters.
+
         Raises:
             ValueError: if it does not fit.
         """
-        for index, fragment in self.owner.owned.items():
-            if str(index) not in saved["owned"]:
-                raise ValueError(
-                    f"the saved state of rank {self.roster.me} must have fragment {index}, got "
-                    f"{list(saved['owned'])}"
-                )
-            fragment.state.load_state_dict(saved["owned"][str(index)])
+        owned, states = self.owner.owned, saved["owned"]
+        if states is not None:
+            # Workers may have been lost before it was saved, so that fragments had other owners.
+            states = _with_missing(states, [*map(str, owned)], same_part(self.comm))
+        for index, fragment in owned.items():
+            if states is None:
+                fragment.state.tokens = saved["seen"][index]
+            else:
+                fragment.state.load_state_dict(states[str(index)])
             fragment.show(saved["numbers"][index])
         for offer, number, seen in zip(self.offers, saved["numbers"], saved["seen"], strict=True):
             offer.taken, offer.taken_at, offer.seen = number, step, seen
@@ -298,3 +296,23 @@ class Participant(Exchange):
             "asynchronous training cannot be copied, since the other workers know only one: call "
             "flush(), copy the model, and create another training for it"
         )
+
+
+def _with_missing(own: Mapping[str, Any], wanted: list[str], comm: Communicator) -> dict[str, Any]:
+    """This rank's saved fragments, and those that it wants and other ranks have. Collective."""
+    lists = comm.collect([[*own], [key for key in wanted if key not in own]])
+    missing = {key for _, keys in lists for key in keys}
+    if unknown := missing.difference(*(keys for keys, _ in lists)):
+        raise ValueError(
+            f"every rank must load its own saved state, got none with fragment {min(unknown)}"
+        )
+    found = dict(own)
+    # One at a time, since every rank gets them all.
+    for key in sorted(missing):
+        giver = next(rank for rank, (keys, _) in enumerate(lists) if key in keys)
+        value, arrays = flattened(own[key] if comm.rank == giver else None)
+        file = comm.gather(np.frombuffer(safetensors.numpy.save(arrays), np.uint8))[giver]
+        value = comm.collect(value)[giver]
+        if key in wanted:
+            found[key] = restored(value, safetensors.numpy.load(file.tobytes()))
+    return found

@@ -7,10 +7,13 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
+from functools import partial
+from typing import Any
 from weakref import WeakMethod, WeakSet
 
 from localsgd.comm import MismatchError
 from localsgd.comm.contract import Call, Communicator
+from localsgd.data import states_for_joining
 from localsgd.decoupled.addresses import listen, listening_address, own_addresses
 from localsgd.decoupled.admission import LATER, Admission, Replacements, Returning
 from localsgd.decoupled.handshake import Secret, release
@@ -36,12 +39,14 @@ class Membership:
         links: the connections to workers on other hosts; the caller starts them.
         replacements: starts other workers during the run; None if none may be started.
         step: the step of the others when this worker joined; None for an original worker.
+        data: where it continues in the data then, as arguments of ``localsgd.data.arrive``.
     """
 
     mirror: Mirror
     links: Links
     replacements: Callable[[], None] | None = None
     step: int | None = None
+    data: Mapping[str, Any] | None = None
 
     def __init__(
         self,
@@ -125,6 +130,7 @@ class Membership:
         invitation = Invitation.of(call.facts)
         place = invitation.request_place(self._lines)
         me, capacity, self.step = place["worker"], place["capacity"], place["step"]
+        self.data = place["data"]
         # Only the replacement of a lost worker can own fragments. So only it stores the outer
         # optimizer's state, and accepts connections.
         replaces = invitation.worker is not None
@@ -156,7 +162,8 @@ class Membership:
         atexit.register(_at_exit, WeakMethod(self.links.end))
 
     def _admission(self, secret: Secret, capacity: int) -> Admission:
-        return Admission(self.mirror, secret, self._lines, capacity, self._comm.progress)
+        positions = partial(states_for_joining, self._comm)
+        return Admission(self.mirror, secret, self._lines, capacity, self._comm.progress, positions)
 
 
 def _found_job(

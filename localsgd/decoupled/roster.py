@@ -25,11 +25,16 @@ from localsgd.comm.waiting import Late, UnknownRanks
 
 # The numbers in a worker's status page, int64 in shared memory that only this worker writes: its
 # process number; a counter that grows while it lives; whether it has left; whether it has taken no
-# step since a flush; its phase in a flush; how many original workers it had lost at the end of the
-# last flush; in a replay, whether it has repeated all its steps; and its step.
-PROCESS, BEAT, GONE, RESTS, PHASE, LOST, REPEATED, AT_STEP = range(8)
+# step since a flush; the number of its last meeting; how many original workers it had lost then; in
+# a replay, whether it has repeated all its steps; its step; and one more than the number of its
+# shard of the data, or 0.
+PROCESS, BEAT, GONE, RESTS, PHASE, LOST, REPEATED, AT_STEP, SHARD = range(9)
+# The meeting before which its last collective failed, and the last one that it has asked for; the
+# step after which it has asked to stop, and after which it has last checked that; and whether it
+# was killed, which the worker that kills it writes.
+FAILED, ASKS, STOPS, CHECKED, KILLED = range(9, 14)
 # In a replay, the following numbers are the last merge of each fragment that the worker had.
-HAD = 8
+HAD = 14
 
 # How often to check whether others are alive.
 _LOOK_EVERY_S = 0.25
@@ -74,6 +79,7 @@ class Roster:
         self._signs: dict[int, tuple[int, int]] = {}
         self._heard: dict[int, int] = {}
         self.page[PROCESS] = os.getpid()
+        self.page[SHARD] = me + 1 if me in self.founders else 0
 
     @property
     def page(self) -> Array:
@@ -115,6 +121,19 @@ class Roster:
         """Whether the original workers have finished the run, or no worker of the crew is left."""
         finished = not self.present and any(map(self._has_finished, self.founders))
         return finished or not self.crew
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether an original worker or a replacement has asked all to save and end."""
+        return any(self.pages[worker][STOPS] for worker in (*self.founders, *self.replacements))
+
+    @property
+    def saves_alone(self) -> bool:
+        """Whether this worker must save checkpoints, since all original ones are lost."""
+        have_saved = any(
+            self.pages[each][STOPS] and self.pages[each][RESTS] for each in self.founders
+        )
+        return self.leads and not (self.present or self.is_over or have_saved)
 
     @property
     def vacant(self) -> int:
@@ -160,7 +179,7 @@ class Roster:
         return next((worker for worker in self._keepers(fragment) if worker != self.me), None)
 
     def behind(self, phase: int) -> list[int]:
-        """The remaining original workers that have not reached this phase of a flush."""
+        """The remaining original workers that have not reached this meeting."""
         return [worker for worker in self.present if self.pages[worker][PHASE] < phase]
 
     def beat(self) -> None:
@@ -200,18 +219,29 @@ class Roster:
         if here and process in (0, os.getpid()):
             return
         if here and not is_alive(process):
-            self.lose(worker, f"its process, {process}, has died")
+            self.lose(
+                worker, f"its process, {process}, {'was killed' if page[KILLED] else 'has died'}"
+            )
             return
         signs = int(page[BEAT]), self._heard.get(worker, 0)
         is_silent, self._signs[worker] = self._signs.get(worker) == signs, signs
         if not self._silence.too_long(worker, is_so=is_silent):
             return
-        if here:
-            # Another worker may write in its place only after it is dead.
-            kill(process)
-        else:
-            patience_s = self._silence.patience_s
+        patience_s = self._silence.patience_s
+        if not here:
             self.lose(worker, f"its host has not responded for {patience_s:g} s")
+            return
+        if not page[KILLED]:
+            page[KILLED] = 1
+            print(
+                f"localsgd: {self.kind} {worker} is killed, since it gave no sign of life for "
+                f"{patience_s:g} s. If it was busy in one call that holds Python's GIL, such as a "
+                "solver or a compiled loop, raise lost_after_s",
+                file=sys.stderr,
+                flush=True,
+            )
+        # Another worker may write in its place only after it is dead.
+        kill(process)
 
     def missed(self, step: int) -> list[int]:
         """The original workers that were lost before their end, as seen from this worker's step.

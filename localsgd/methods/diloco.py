@@ -23,7 +23,7 @@ from localsgd.methods.front_door import (
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-_OF_TRAINING = ("comm", "rate", "process_group")
+_OF_TRAINING = ("buffers", "comm", "rate", "process_group")
 
 
 class DecoupledOptions(TypedDict, total=False):
@@ -38,6 +38,7 @@ class DecoupledOptions(TypedDict, total=False):
     lost_after_s: float
     log: str | Path | None
     replay: str | Path | None
+    buffers: Any
     comm: Communicator | None
     rate: Rate | None
     # Only in localsgd.torch.
@@ -152,8 +153,8 @@ class DecoupledDiLoCo(FrontDoor):
             fragments: as in ``StreamingDiLoCo``.
             outer_lr, outer_momentum: learning rate and Nesterov momentum of the outer step. With 1
                 and 0 the merged parameters are used as they are.
-            options: ``comm``, ``rate`` and ``process_group`` as in ``LocalSGD``, the others as in
-                ``DecoupledAverager``.
+            options: ``comm``, ``rate`` and ``process_group`` as in ``LocalSGD``, and ``buffers``,
+                which every flush averages; the others as in ``DecoupledAverager``.
 
         Raises:
             TypeError, ValueError, MismatchError: as ``DecoupledAverager``.

@@ -150,8 +150,10 @@ def load_together(
         averager.step = step
         return step
 
+    # Workers of asynchronous training have their own steps.
+    meets = getattr(averager, "meets", True)
     try:
-        agreed_among(comm, "state dicts", prepare, lambda step: [f"step {step}"])
+        agreed_among(comm, "state dicts", prepare, lambda step: [f"step {step}"] * meets)
     except BaseException:
         for put_back in undo:
             put_back()

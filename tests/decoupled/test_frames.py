@@ -19,7 +19,7 @@ import pytest
 from decoupled.test_mirror import shared_of
 from localsgd.decoupled.frames import FrameError, encode, receive
 from localsgd.decoupled.mirror import Mirror
-from localsgd.decoupled.roster import Roster
+from localsgd.decoupled.roster import HAD, Roster
 
 
 async def read(
@@ -73,7 +73,7 @@ def test_random_messages_are_taken_or_refused(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(sys, "stderr", io.StringIO())
     random, taken = Random(7), Counter[str]()
     values: list[Any] = [None, -1, 0, 1, 7, 1.5, 1 << 70, "\ud800", [], [0], [[0, 1, 1, 1]], {}]
-    bodies = {"page": 72, "copy": 12, "merge": 8 * shared_of().words_of_merge + 12}
+    bodies = {"page": 8 * (HAD + 1), "copy": 12, "merge": 8 * shared_of().words_of_merge + 12}
     heads: dict[str, dict[str, Any]] = {
         "page": {"said": 1, "seen": 0, "lost": [], "has": [[0, 1, 1, 1]], "crew": []},
         "copy": {"fragment": 0, "words": [0, 1, 1, 1, 1, 0]},

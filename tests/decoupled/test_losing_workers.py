@@ -229,6 +229,32 @@ def test_a_run_that_loses_the_owner_of_a_fragment_goes_on_and_is_replayed(
     assert (code, again) == (0, [3, models]), output
 
 
+BUSY = """
+import ctypes, time
+import numpy as np
+from localsgd import Arena, DecoupledDiLoCo, optim, world
+
+params = Arena({"a": np.zeros(1)})
+training = DecoupledDiLoCo(optim.SGD(params, lr=0.1), 2, 1, lost_after_s=1, staleness=10**9)
+while True:
+    training.step()
+    if world().rank == 1:
+        ctypes.PyDLL(None).sleep(100)
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.long
+def test_the_output_says_why_a_busy_worker_is_killed(tmp_path: Path) -> None:
+    (tmp_path / "busy.py").write_text(BUSY)
+    command = [sys.executable, "-m", "localsgd.cli", "run", "-n", "2", "busy.py"]
+    ended = run_program(command, cwd=tmp_path)
+    assert ended.returncode != 0
+    assert "is killed, since it gave no sign of life for 1 s" in ended.stderr
+    assert "raise lost_after_s" in ended.stderr
+    assert "memory ran out" not in ended.stderr
+
+
 def test_of_what_was_merged_twice_the_last_counts(tmp_path: Path) -> None:
     """Rank 0 has written down its merge 3, and no more, when rank 1 took its fragment over."""
 

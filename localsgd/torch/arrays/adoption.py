@@ -6,7 +6,7 @@ differ between ranks, the error names the first parameter that differs.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, get_args
 from weakref import WeakKeyDictionary
@@ -115,6 +115,15 @@ def adopt(
         buffers = ModuleBuffers(model, all_ranks(comm), rules) if any_buffers else None
     _ADOPTED[model] = Adopted(comm, params, buffers)
     return _ADOPTED[model]
+
+
+def adopted_buffers(params: Iterable[Tensor]) -> list[ModuleBuffers]:
+    """The buffers of the adopted models that have any of these parameters."""
+    wanted = {id(param) for param in params}
+    # Workers that are threads may adopt their models meanwhile.
+    models = filter(None, (model() for model in _ADOPTED.keyrefs()))
+    found = (_ADOPTED[model] for model in models if wanted & {*map(id, model.parameters())})
+    return [adopted.buffers for adopted in found if adopted.buffers is not None]
 
 
 def buffer_rules(model: nn.Module) -> dict[str, Rule]:

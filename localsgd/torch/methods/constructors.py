@@ -9,9 +9,12 @@ from torch import Tensor
 from torch.optim import SGD, Optimizer
 
 from localsgd import methods
+from localsgd.arrays import Plan
 from localsgd.comm.contract import Array
 from localsgd.methods import Momenta, Options, periodic
+from localsgd.methods.diloco import DecoupledOptions
 from localsgd.torch.arrays import place_of, with_padding
+from localsgd.torch.methods.adopted_buffers import AdoptedBuffers
 from localsgd.torch.methods.front_door import FrontDoor
 
 if TYPE_CHECKING:
@@ -62,8 +65,26 @@ class StreamingDiLoCo(methods.StreamingDiLoCo, FrontDoor):
 class DecoupledDiLoCo(methods.DecoupledDiLoCo, FrontDoor):
     """Asynchronous DiLoCo; like ``localsgd.DecoupledDiLoCo``, usually with ``torch.optim.AdamW``.
 
-    Parameters on other devices are copied to the host after each step.
+    Parameters on other devices are copied to the host after each step. Every flush averages the
+    buffers of a model that was passed to ``adopt``, unless you pass ``buffers=None``.
     """
+
+    def __init__(
+        self,
+        optim: Optimizer,
+        period: int = 100,
+        fragments: int | Plan = 4,
+        *,
+        outer_lr: float = 0.7,
+        outer_momentum: float = 0.9,
+        **options: Unpack[DecoupledOptions],
+    ) -> None:
+        """Collective. Arguments and errors are as in ``localsgd.DecoupledDiLoCo``."""
+        super().__init__(
+            optim, period, fragments, outer_lr=outer_lr, outer_momentum=outer_momentum, **options
+        )
+        if "buffers" not in options:
+            self._along = [*self._along, AdoptedBuffers(optim)]
 
 
 class SlowMo(methods.SlowMo, FrontDoor):

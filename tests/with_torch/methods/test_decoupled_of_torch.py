@@ -92,5 +92,5 @@ def test_a_copy_is_refused() -> None:
 
 def test_an_option_of_other_methods_is_refused_by_the_name_of_the_class() -> None:
     inner = torch.optim.SGD([Parameter(torch.zeros(1))], lr=0.1)
-    with pytest.raises(TypeError, match="^DecoupledDiLoCo has no option 'buffers'; "):
-        ours.DecoupledDiLoCo(inner, 2, buffers=None, process_group=solo())  # type: ignore[call-arg]
+    with pytest.raises(TypeError, match="^DecoupledDiLoCo has no option 'state'; "):
+        ours.DecoupledDiLoCo(inner, 2, state="mean", process_group=solo())  # type: ignore[call-arg]

@@ -1,0 +1,43 @@
+"""``AdoptedBuffers``: the buffers that asynchronous training averages without being given any."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch.optim import Optimizer
+
+from localsgd.comm.contract import Communicator
+from localsgd.torch.arrays import ModuleBuffers
+from localsgd.torch.arrays.adoption import adopted_buffers
+from localsgd.torch.averagers import params_in
+
+
+class AdoptedBuffers:
+    """The buffers of the adopted models that an optimizer trains, found again in every flush."""
+
+    words = "buffers"
+
+    def __init__(self, optim: Optimizer) -> None:
+        self._optim = optim
+
+    def ready(self, group: Communicator, weight: float | None) -> None:
+        """Compares nothing: the program has not said that any buffers must be equal."""
+
+    def withdraw(self) -> None:
+        for buffers in self._found():
+            buffers.withdraw()
+
+    def join(self, group: Communicator, weight: float | None) -> None:
+        for buffers in self._found():
+            buffers.join(group, weight)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"models": [buffers.state_dict() for buffers in self._found()]}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        for buffers, state in zip(self._found(), state_dict["models"], strict=True):
+            buffers.load_state_dict(state)
+
+    def _found(self) -> list[ModuleBuffers]:
+        return adopted_buffers(params_in(self._optim.param_groups).values())
