@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from localsgd.telemetry.reading import files_of_ranks
 from localsgd.telemetry.recorder import plain
 
 if TYPE_CHECKING:
@@ -30,18 +31,18 @@ class Waits:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         # How far each file has been read. What exists already may belong to earlier jobs.
-        self._read = {path: path.stat().st_size for path in folder.glob("rank-*.jsonl")}
+        self._read = {path: path.stat().st_size for path in files_of_ranks(folder)}
         self._waited_s: dict[int, float] = defaultdict(float)
 
     def slowest(self) -> int | None:
         """The rank that has waited least, so the others wait for it; None if there is only one."""
-        for path in self._folder.glob("rank-*.jsonl"):
+        for path in files_of_ranks(self._folder):
             rank = int(path.stem.removeprefix("rank-"))
             with path.open("rb") as file:
                 file.seek(self._read.get(path, 0))
                 whole, newline, _ = file.read().rpartition(b"\n")
             self._read[path] = self._read.get(path, 0) + len(whole) + len(newline)
-            for line in whole.splitlines():
+            for line in filter(bytes.strip, whole.splitlines()):
                 entry = json.loads(line)
                 if entry["kind"] in ("round", "flush"):
                     self._waited_s[rank] += entry["waited_s"]

@@ -211,7 +211,13 @@ def read_runs(
 
 def folders_of_runs(folder: Path) -> set[Path]:
     """The folder and subfolders in which ranks have written."""
-    return {path.parent for path in folder.rglob("rank-*.jsonl")}
+    return {path.parent for path in files_of_ranks(folder, "**/")}
+
+
+def files_of_ranks(folder: Path, below: str = "") -> list[Path]:
+    """The files that ranks have written, without copies such as ``rank-0 (1).jsonl``."""
+    found = folder.glob(f"{below}rank-*.jsonl")
+    return [path for path in found if path.stem.removeprefix("rank-").isdecimal()]
 
 
 class _Reader:
@@ -223,7 +229,7 @@ class _Reader:
         self._most_steps, self._every = most_steps, 1
         # Jobs by rank 0's clock at their start, which all ranks of a job have written.
         self._jobs: dict[tuple[float, float], int] = {}
-        for path in sorted(place.glob("rank-*.jsonl"), key=lambda path: (len(path.name), path)):
+        for path in sorted(files_of_ranks(place), key=lambda path: (len(path.name), path)):
             self._read(path)
         run.steps = [line for line in run.steps if self._is_kept(line)]
 

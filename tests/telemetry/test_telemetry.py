@@ -280,3 +280,15 @@ def test_lines_of_a_killed_job_are_whole(tmp_path: Path) -> None:
     text = (tmp_path / "rank-0.jsonl").read_text()
     assert text.endswith("}\n")
     assert lines(tmp_path, 0)[-1]["kind"] in ("round", "step")
+
+
+def test_files_that_were_edited_and_copied_are_the_same_run(tmp_path):
+    training = LocalSGD(optim.SGD(Arena({"w": np.zeros(1)}, solo()), lr=0.1), 1)
+    with Telemetry(tmp_path, training) as telemetry:
+        training.step()
+        telemetry.log(loss=1.0)
+    (before,) = read_runs(tmp_path)
+    text = (tmp_path / "rank-0.jsonl").read_text()
+    (tmp_path / "rank-0.jsonl").write_text(text.replace("\n", "\n\n").strip(), "utf-16")
+    (tmp_path / "rank-0 (1).jsonl").write_text(text)
+    assert read_runs(tmp_path) == [before] and len(before.steps) == 1

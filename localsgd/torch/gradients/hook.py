@@ -159,8 +159,9 @@ class PostLocalSGDState:
             setattr(self, name, value)
 
     def _check(self) -> None:
-        checked_count("start_localSGD_iter", self.start_localSGD_iter, at_least=0)
-        checked_flag("post_local_gradient_allreduce", self.post_local_gradient_allreduce)
+        start, within = self.start_localSGD_iter, self.post_local_gradient_allreduce
+        self.start_localSGD_iter = checked_count("start_localSGD_iter", start, at_least=0)
+        self.post_local_gradient_allreduce = checked_flag("post_local_gradient_allreduce", within)
         if self.post_local_gradient_allreduce and not has_this_rank(self.subgroup):
             raise ValueError("this rank must be a member of subgroup")
 
