@@ -19,7 +19,7 @@ from localsgd.averagers.moves import (
     checked_codec,
     require_carried,
 )
-from localsgd.checks import agreed_among, workers_of
+from localsgd.checks import agreed_among, as_plain, workers_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
 from localsgd.outer import OuterOptimizer
@@ -68,7 +68,7 @@ class DirectionalAverager(MovesAverager):
         def prepare() -> tuple[str, ...]:
             if compress is not None:
                 checked_codec(compress)
-            return tuple(plain)
+            return tuple(map(as_plain, plain))
 
         self.plain = agreed_among(
             comm,

@@ -10,7 +10,7 @@ from numbers import Integral
 
 import numpy as np
 
-from localsgd.checks import checked_count, checked_number
+from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
 
@@ -32,6 +32,7 @@ class Participation:
     seed: int = 0
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         checked_count("seed", self.seed, at_least=0)
         if isinstance(self.share, Integral):
             checked_count("share", self.share, at_least=1)

@@ -25,7 +25,7 @@ from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
 from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
 from localsgd.checkpoint.savable import Part, part_of
-from localsgd.checks import agreed, caller_level, checked_count, workers_of
+from localsgd.checks import agreed, as_plain, caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
 from localsgd.schedules import Schedule, is_fixed
@@ -112,7 +112,7 @@ class Checkpoints:
             self._comm, "checkpoints", prepare, words
         )
         self.when, self.preemption, self._room = when, preemption, dict[str, Any]()
-        self._keep, self._is_claimed = keep, self._comm.joining
+        self._keep, self._is_claimed = int(keep), self._comm.joining
         # The step that this training has last saved or loaded.
         self._reached: int | None = None
         self._is_free = self._prepare_folder()
@@ -213,7 +213,7 @@ class Checkpoints:
             return self._saver.after(step)
         if self._asynchronous is not None and step <= self._asynchronous.saved_step:
             return False
-        told = False
+        step, told = as_plain(step), False
         if self._notice is not None and self.preemption is not None and self.preemption.due(step):
             told = self._notice.told_any(self._comm)
         due = (told or self.when.due(step)) and self._comm.called is None

@@ -23,6 +23,7 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save_file
 
+from localsgd.checks import MOST_LEVELS
 from localsgd.comm.contract import Json
 from localsgd.store.tree import Arrays, Broken, restored
 
@@ -231,11 +232,13 @@ def _release() -> str:
         return "of unknown release"
 
 
-def as_json(value: Any, place: str = "configuration") -> Json:
+def as_json(value: Any, place: str = "configuration", depth: int = 0) -> Json:
     """A copy that JSON can store and restore unchanged.
 
     Tuples become lists; paths and numeric keys become strings; numpy numbers become Python numbers.
     """
+    if depth > MOST_LEVELS:
+        raise ValueError(f"configuration must have at most {MOST_LEVELS} levels, got more")
     if isinstance(value, np.generic | np.ndarray):
         value = value.tolist()
     if isinstance(value, os.PathLike):
@@ -249,10 +252,10 @@ def as_json(value: Any, place: str = "configuration") -> Json:
             name = _key(key, place)
             if name in made:
                 raise ValueError(f"keys must differ as strings, got {name!r} twice in {place}")
-            made[name] = as_json(entry, f"{place}[{key!r}]")
+            made[name] = as_json(entry, f"{place}[{key!r}]", depth + 1)
         return made
     if isinstance(value, Sequence) and not isinstance(value, bytes | bytearray):
-        return [as_json(entry, f"{place}[{index}]") for index, entry in enumerate(value)]
+        return [as_json(entry, f"{place}[{index}]", depth + 1) for index, entry in enumerate(value)]
     raise TypeError(
         "configuration must consist of numbers, strings, None, paths, lists and dicts, got "
         f"{type(value).__name__} at {place}"

@@ -17,6 +17,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NoReturn, TypeAlias
 
+from localsgd.checks import read_json_lines
 from localsgd.decoupled.merge_log import FORMAT, path_of, workers_in
 
 REPLAY, NOTES = "LOCALSGD_REPLAY", "LOCALSGD_REPLAY_NOTES"
@@ -235,24 +236,16 @@ def size_of(folder: Path) -> int:
     """
     path = path_of(folder, "owner", 0)
     try:
-        with path.open() as file:
-            return int(json.loads(file.readline())["size"])
-    except (KeyError, TypeError, ValueError) as error:
+        return int(next(read_json_lines(path))[1]["size"])
+    except (KeyError, OverflowError, StopIteration, TypeError, ValueError) as error:
         raise ValueError(f"{path} must begin with the settings of the run, got {error!r}") from None
 
 
 def lines_of(path: Path) -> list[Line]:
     """The lines that a worker has written; raises ValueError for a line that is not JSON."""
-    lines = list[Line]()
-    whole, _, torn = path.read_text().rpartition("\n")
     # An incomplete last line was written by a worker that was killed, so no other worker knows of
     # it.
-    for number, text in enumerate((whole or torn).splitlines(), 1):
-        try:
-            lines.append(json.loads(text))
-        except ValueError as error:
-            raise ValueError(f"{path}:{number} must be JSON, got {error}") from None
-    return lines
+    return [line for _, line in read_json_lines(path, unended=False)]
 
 
 def _effective_merges(files: Sequence[Sequence[Line]]) -> dict[tuple[int, int], Line]:

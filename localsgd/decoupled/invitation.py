@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from localsgd.checks import parse_json, read_text
 from localsgd.comm import MismatchError, RankFailure
 from localsgd.decoupled.frames import FrameError, encode, receive
 from localsgd.decoupled.handshake import (
@@ -81,10 +82,9 @@ class Invitation:
     @classmethod
     def read(cls, path: Path) -> Invitation:
         """Reads the invitation in a file; raises OSError or ValueError if there is none."""
-        text = path.read_bytes()
         try:
-            return cls.of(json.loads(text))
-        except (ValueError, RecursionError):
+            return cls.of(parse_json(read_text(path)))
+        except ValueError:
             raise ValueError(
                 "it must be written by localsgd run --door of the same release"
             ) from None

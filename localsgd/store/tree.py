@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias
 
 import ml_dtypes
@@ -71,9 +71,9 @@ def flattened(state: Any) -> tuple[Any, Arrays]:
             return {_KIND: "float", "text": repr(float(value))}
         if value is None or type(value) in (bool, int, float, str):
             return value
-        if isinstance(value, list | tuple):
+        if isinstance(value, Sequence) and not isinstance(value, str | bytes | bytearray):
             items = [walk(entry, f"{path}/{i}", depth + 1) for i, entry in enumerate(value)]
-            return items if isinstance(value, list) else {_KIND: "tuple", "items": items}
+            return {_KIND: "tuple", "items": items} if isinstance(value, tuple) else items
         if isinstance(value, Mapping):
             pairs = [(key, walk(entry, f"{path}/{key}", depth + 1)) for key, entry in value.items()]
             counts = isinstance(value, Counter)
