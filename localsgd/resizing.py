@@ -8,16 +8,19 @@ first.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 
+from localsgd.checks import caller_level
 from localsgd.comm import Topology
 from localsgd.comm.contract import Array, Communicator
-from localsgd.comm.dtypes import work_dtype
+from localsgd.comm.dtypes import FLOATS, not_finite, work_dtype
+from localsgd.comm.errors import name_ranks
 
 PartsOf: TypeAlias = Callable[[int], Sequence[slice]]
 
@@ -39,16 +42,46 @@ class SavedStates:
         before: the layout of the ranks that saved.
         read: returns the whole state of one saved rank.
         path: the keys and indices that lead to this part of the state.
+        left_out: the saved ranks that no mean includes, and whose state no rank takes over.
     """
 
     comm: Communicator
     before: Topology
     read: Callable[[int], Any]
     path: tuple[Any, ...] = ()
+    left_out: frozenset[int] = frozenset()
 
     def at(self, *keys: Any) -> SavedStates:
         """The part of the states under these keys and indices."""
-        return SavedStates(self.comm, self.before, self.read, (*self.path, *keys))
+        return replace(self, path=(*self.path, *keys))
+
+    def finite(self, keys: Iterable[Any] | None = None) -> SavedStates:
+        """Leaves out the ranks that have NaN or infinity here, unless all have. Collective.
+
+        Args:
+            keys: the entries to check; None means all.
+
+        Warns:
+            UserWarning: on rank 0, if ranks are left out.
+        """
+        if self.same_size:
+            return self
+        chosen = None if keys is None else list(keys)
+        own = [
+            rank
+            for rank, state in self.mine()
+            if not _is_finite(state if chosen is None else [state[key] for key in chosen])
+        ]
+        found = self.left_out.union(*self.comm.collect_ranks(own))
+        if found == self.left_out or len(found) == self.before.size:
+            return self
+        if self.comm.rank == 0:
+            warnings.warn(
+                f"{'/'.join(map(str, self.path))} is loaded without the values of "
+                f"{name_ranks(sorted(found))}, which contain NaN or infinity",
+                stacklevel=caller_level(),
+            )
+        return replace(self, left_out=found)
 
     @property
     def same_size(self) -> bool:
@@ -58,7 +91,10 @@ class SavedStates:
     @property
     def own_number(self) -> int:
         """The saved rank whose state this rank takes over."""
-        return self.comm.rank % self.before.size
+        number = self.comm.rank % self.before.size
+        if number in self.left_out:
+            return min(set(range(self.before.size)) - self.left_out)
+        return number
 
     @property
     def own(self) -> Any:
@@ -80,13 +116,15 @@ class SavedStates:
     def mean(self) -> Array:
         """The mean over all saved ranks; with the same size, this rank's own array. Collective.
 
-        If all workers were equal, the mean has the same bits.
+        If all workers were equal, the mean has the same bits. Arrays with NaN or infinity are left
+        out, unless all have some.
         """
         own = np.asarray(self.own)
         if self.same_size:
             return own
         wide, count = np.zeros(own.shape, work_dtype(own.dtype)), 0
-        for _, value in self.mine():
+        left_out = self.finite().left_out
+        for value in (value for rank, value in self.mine() if rank not in left_out):
             count += 1
             theirs = np.asarray(value).astype(wide.dtype)
             moved = (theirs - wide) / wide.dtype.type(count)
@@ -179,6 +217,15 @@ def gathered(
             whole[place] = found[giver][taken[giver] : taken[giver] + length]
             taken[giver] += length
     return whole, [place for place, giver in zip(places, givers, strict=True) if giver is None]
+
+
+def _is_finite(state: Any) -> bool:
+    if isinstance(state, Mapping):
+        state = list(state.values())
+    if isinstance(state, list | tuple):
+        return all(map(_is_finite, state))
+    is_float = isinstance(state, np.ndarray) and state.dtype in FLOATS
+    return not is_float or not not_finite(state.reshape(-1))[0]
 
 
 def _collected(comm: Communicator, value: Any) -> list[Any]:

@@ -12,6 +12,8 @@ from situations import SHAPES, Program, Reference, first_values
 
 
 class ArrayReference(Reference):
+    as_state = staticmethod(np.array)
+
     def arrays(self):
         return {name: values for arena in self.optim.arenas for name, values in arena.items()}
 
@@ -27,30 +29,59 @@ class ArrayReference(Reference):
         if self.averager.step:
             self.follow()
 
-    def follow(self):
+    def stepped(self):
         listed = {name for group in self.param_groups for name in group["params"]}
-        self.averager.idle = frozen = self.arrays().keys() - listed
-        # Frozen parameters stay in their arena, so the next round averages them anyway.
-        self.averager.follow(self.arrays(), () if self.method in WITHOUT_ANCHOR else frozen)
+        return {name: values for name, values in self.arrays().items() if name in listed}
+
+    def follow(self):
+        self.mark_idle()
+        # A plain mean does not move frozen parameters, so they stay in its rounds.
+        self.averager.follow(self.arrays() if self.method in WITHOUT_ANCHOR else self.stepped())
 
 
 class ArrayProgram(Program):
     package, reference, stored = localsgd, ArrayReference, staticmethod(deepcopy)
 
     def make_model(self):
+        # The reference continues with another group when a worker is lost.
+        self.arena_comm = localsgd.solo() if self.by_hand else self.comm
         self.layers = {layer: self.layer(layer, 0) for layer in SHAPES}
         self.frozen, self.inner = set(), None
 
     def layer(self, layer, seed, prefix=""):
         values = dict(zip("wb", first_values(layer, seed), strict=True))
         named = {f"{prefix}{layer}.{name}": array for name, array in values.items()}
-        return localsgd.Arena(named, self.comm, start="keep")
+        return localsgd.Arena(named, self.arena_comm, start="keep")
 
     def arrays(self, layer):
         return list(self.layers[layer].values())
 
     def parts(self):
         return {**self.layers, "training": self.training}
+
+    def make_buffers(self):
+        self.buffers = localsgd.Buffers({"seen": np.zeros(2, np.float32)}, comm=self.comm)
+        return self.seen() if self.by_hand else self.buffers
+
+    def clear_gradients(self, layer):
+        self.layers[layer].grad.flat[:] = 0
+
+    def seen(self):
+        return self.buffers["seen"]
+
+    def keys(self, layer):
+        return list(self.layers[layer])
+
+    def averaged(self):
+        """What an averager takes as parameters."""
+        return self.inner.arenas
+
+    def has_followed(self):
+        return self.training.averager.has_begun_with(self.inner.arenas, frozen=self.inner.frozen)
+
+    def prepare_load(self, frozen):
+        """The optimizer's state says what is frozen."""
+        self.frozen = {name for layer in frozen for name in self.layers[layer]}
 
     def optimizer(self, kind, layers, **numbers):
         self.inner = getattr(localsgd.optim, kind)([self.layers[n] for n in layers], **numbers)

@@ -9,6 +9,7 @@ from collections import defaultdict
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
+from itertools import compress
 
 import numpy as np
 
@@ -16,12 +17,21 @@ import localsgd
 from localsgd import codecs, every, gossip, optim, outer
 
 PERIOD = 4
+OF_PROCESS = ("comm", "params", "states", "idle")
 LOSSLESS = codecs.TopK(1, 1)
 
 
 def mean(values, weights):
-    """Exact if all are equal."""
+    """Exact if all are equal. Values of weight 0 are not read."""
+    if weights is not None:
+        values, weights = values[weights > 0], weights[weights > 0]
     return values[0] + np.average(values - values[0], axis=0, weights=weights).astype(values.dtype)
+
+
+def mean_of_finite(values):
+    values = np.array(values)
+    finite = np.array([np.isfinite(each).all() for each in values], float)
+    return mean(values, finite if finite.any() else None)
 
 
 def of_senders(deltas, weights):
@@ -88,33 +98,59 @@ def heloco(state, delta):
 
 
 class Periodic:
-    """One worker's rounds. ``params`` are views, and ``states`` their states, by the same keys."""
+    """One worker's rounds. ``params`` are views, and ``states`` their states, by the same keys.
 
-    hosts_are_due = False
+    ``samples`` and ``stepped`` say for each level what this worker has done since its last round.
+    ``rounds`` has the weights of the rounds that must still average optimizer state and buffers.
+    """
+
+    levels, leaves_out = ("world",), False
+    # The keys of the parameters that are not trained.
+    idle = ()
 
     def __init__(self, comm, outer=no_outer, merge=mean, first=PERIOD):
-        self.comm, self.outer, self.merge, self.first = comm, outer, merge, first
-        self.params, self.states, self.rates = {}, {}, []
-        self.step, self.is_uneven, self.frozen = 0, False, set()
+        self.comm, self.outer, self.merge = comm, outer, merge
+        self.params, self.states, self.rates, self.rounds = {}, {}, [], []
+        self.period, self.first, self.step, self.is_uneven = PERIOD, first, 0, False
+        self.samples, self.stepped = {}, set()
 
     def of_all(self, values):
         found = self.comm.gather(np.array(values, np.float32).reshape(-1))
         return np.array(found).reshape(-1, *np.shape(values))
 
-    def weights(self, state, level="world"):
-        """Within uneven(), workers that have taken no step since the last round do not count."""
-        worked = self.comm.collect(float(state.pop(level, 0)))
-        return np.array(worked if self.is_uneven and any(worked) else [1.0] * self.comm.size)
+    def record_samples(self, count):
+        self.samples = {level: self.samples.get(level, 0) + count for level in self.levels}
 
-    def follow(self, params, frozen=()):
+    def weights(self, level, checked=None, among=True):
+        """The workers' weights in a mean, which are all 0 if no worker is left to continue from.
+
+        Within uneven(), workers that have taken no step since the last round do not count.
+        """
+        own = self.samples.get(level, level in self.stepped or not self.is_uneven)
+        weights = np.array(self.comm.collect(float(own))) * among
+        checked = self.params.values() if checked is None else checked
+        is_finite = not self.leaves_out or all(np.isfinite(values).all() for values in checked)
+        finite = np.array(self.comm.collect(bool(is_finite)))
+        if (finite | ~np.asarray(among)).all():
+            return weights
+        return weights * finite if (weights * finite).any() else 1.0 * finite * among
+
+    def settle(self, *levels):
+        self.samples = {level: n for level, n in self.samples.items() if level not in levels}
+        self.stepped -= set(levels)
+
+    def mean_now(self, values, weights):
+        return mean(self.of_all(values), weights if weights.any() else None)
+
+    def follow(self, params):
         """Called before each local step."""
-        frozen, self.frozen = set(frozen) - self.frozen, set(frozen)
-        if self.params and (frozen or params.keys() != self.params.keys()):
+        if self.params and params.keys() != self.params.keys():
             self.before_change(params)
-        for key, values in self.params.items():
-            if key not in params or key in frozen:
-                values[...] = mean(self.of_all(values), None)
-                self.states.pop(key, None)
+        removed = {key: values for key, values in self.params.items() if key not in params}
+        weights = self.weights(self.levels[0], removed.values()) if removed else None
+        for key, values in removed.items():
+            values[...] = self.mean_now(values, weights)
+            self.states.pop(key, None)
         self.params = params
         for key, values in params.items():
             if key not in self.states:
@@ -136,157 +172,267 @@ class Periodic:
             self.comm.collect(True)
         self.step += 1
         self.rates.append(rate)
-        for state in self.states.values() if works else ():
-            state["world"] = state["host"] = 1
+        self.stepped.update(self.levels * works)
         self.after_step()
 
     @property
     def is_due(self):
-        return (self.step - self.first) % PERIOD == 0
+        return (self.step - self.first) % self.period == 0
 
     def after_step(self):
-        if self.is_due:
+        if not self.is_due:
+            return
+        weights = self.weights("world")
+        if weights.any():
+            self.finish(weights, *self.levels)
             for values, state in self.pairs():
-                values[...] = self.round(values, state)
-            self.rates = []
+                values[...] = self.round(values, state, weights)
+        self.rates = []
 
-    def round(self, values, state):
-        delta = self.merge(self.of_all(state["anchor"] - values), self.weights(state))
-        state.update(rounds=state["rounds"] + 1, rate=np.mean(self.rates), host=0)
+    def finish(self, weights, *levels):
+        """Called before a round replaces the parameters."""
+        is_finite = all(np.isfinite(values).all() for values in self.params.values())
+        self.rounds.append((weights if weights.any() else weights + 1, is_finite))
+        self.settle(*levels)
+
+    def round(self, values, state, weights):
+        deltas = self.of_all(state["anchor"] - values)
+        delta = self.merge(deltas[weights > 0], weights[weights > 0])
+        state.update(rounds=state["rounds"] + 1, rate=np.mean(self.rates))
         state["anchor"] = (state["anchor"] - self.outer(state, delta)).astype(np.float32)
         return state["anchor"]
 
+    def mean(self):
+        """What ``mean()`` returns, by key."""
+        weights = self.weights("world")
+        return {key: self.mean_now(values, weights) for key, values in self.params.items()}
+
     def flush(self):
-        for values, state in self.pairs():
-            values[...], state["host"] = mean(self.of_all(values), self.weights(state)), 0
+        found = Periodic.mean(self)
+        self.finish(self.weights("world"), *self.levels)
+        for key, values in self.params.items():
+            values[...] = found[key]
 
     def restart(self):
         self.params, self.states = {}, {}
 
     @contextmanager
-    def uneven(self, rate):
-        """``rate`` returns the learning rate of the next step."""
+    def uneven(self, sit_out):
         self.is_uneven = True
         yield
         while any(self.comm.collect(False)):
-            self.count(rate(), works=False)
+            sit_out()
         self.flush()
         self.is_uneven = False
-
-    def shrink(self, comm):
-        """Continues with fewer workers, after a flush."""
-        for _, state in self.pairs() if comm.size < self.comm.size else ():
-            state.update({name: mean(self.of_all(state[name]), None) for name in sorted(state)})
-        self.comm = comm
 
     def lose(self, comm):
         """Continues with the remaining workers."""
         self.comm = comm
 
+    def regroup(self):
+        """Called when the remaining workers notice the loss, if no round does."""
+
     def save(self, keys):
         """Everything, with the states of the parameters with these keys."""
-        rest = {k: v for k, v in vars(self).items() if k not in ("comm", "params", "states")}
-        return deepcopy((rest, [self.states.get(key) for key in keys]))
+        rest = {k: v for k, v in vars(self).items() if k not in OF_PROCESS}
+        followed = [key in self.params for key in keys]
+        return deepcopy((rest, [self.states.get(key) for key in keys], followed))
+
+    def resized(self, saved):
+        """What ``save`` returned on all workers, as another number of workers loads it."""
+        rest, states, followed = deepcopy(saved[0])
+        for index, state in enumerate(states):
+            for name in state or ():
+                state[name] = self.resized_entry([of[1][index][name] for of in saved])
+        return {**rest, "samples": {}}, states, followed
+
+    def resized_entry(self, values):
+        return mean_of_finite(values)
 
     def load(self, saved, params):
-        rest, states = deepcopy(saved)
+        rest, states, followed = deepcopy(saved)
         vars(self).update(rest)
         self.states = {key: state for key, state in zip(params, states, strict=True) if state}
-        self.params = {key: params[key] for key in self.states}
+        self.params = {key: params[key] for key in compress(params, followed)}
+
+
+class Dynamic(Periodic):
+    """With threshold 0, there is a round unless nothing has changed since the last one."""
+
+    def after_step(self):
+        has_moved = any((values != state["anchor"]).any() for values, state in self.pairs())
+        if self.is_due and any(self.comm.collect(bool(has_moved))):
+            super().after_step()
+
+    def flush(self):
+        super().flush()
+        for values, state in self.pairs():
+            state["anchor"] = values.copy()
 
 
 class Hierarchy(Periodic):
     """Hosts average after steps 3, 7, …, all workers after steps 1, 5, …."""
 
-    @property
-    def hosts_are_due(self):
-        return self.step % PERIOD == 3
+    levels = ("world", "host")
 
     def after_step(self):
         super().after_step()
+        if self.step % PERIOD != 3:
+            return
         near = np.isin(range(self.comm.size), self.comm.topology.neighbours(self.comm.rank))
-        for values, state in self.pairs() if self.hosts_are_due else ():
-            weights = self.weights(state, "host") * near
-            found = self.of_all(values)
-            if weights.any():
-                values[...] = mean(found[weights > 0], weights[weights > 0])
+        weights = self.weights("host", among=near)
+        found = [self.of_all(values) for values in self.params.values()]
+        if weights.any():
+            self.finish(weights, "host")
+            for values, of_all in zip(self.params.values(), found, strict=True):
+                values[...] = mean(of_all, weights)
+        else:
+            self.rounds.append((None, True))
 
 
 class Elastic(Periodic):
-    def round(self, values, state):
+    def round(self, values, state, weights):
         center = state["anchor"]
-        state["anchor"] = center + 0.9 * (mean(self.of_all(values), self.weights(state)) - center)
+        state["anchor"] = center + 0.9 * (mean(self.of_all(values), weights) - center)
         return values - 0.3 * (values - center)
+
+    def mean(self):
+        return {key: self.states[key]["anchor"] for key in self.params}
 
 
 class Scaffold(Periodic):
-    # Parameters that rounds average, but that are not trained.
-    idle = ()
+    is_centered = True
 
-    def follow(self, params, frozen=()):
+    def follow(self, params):
         """Like the state of the inner optimizer, a control variate outlasts a frozen phase."""
         former = dict(self.states)
-        super().follow(params, frozen)
+        super().follow(params)
         self.states.update(former)
+
+    def start(self, values, state):
+        state["control"] = np.zeros_like(values)
 
     def correct(self, rate):
         """Called after a step that was not skipped."""
         for key in self.params.keys() - self.idle:
             self.params[key] += rate * self.states[key]["control"]
 
-    def round(self, values, state):
+    def round(self, values, state, weights):
         found = mean(self.of_all(values), None)
-        if any(state is self.states[key] for key in self.idle):
-            state["control"] = 0.0
+        if self.rates and any(state is self.states.get(key) for key in self.idle):
+            state["control"] *= 0
         elif self.rates:
-            state["control"] = state["control"] + (found - values) / sum(self.rates)
-            # It is c_i - c, where c is the mean of all current workers.
-            state["control"] -= mean(self.of_all(state["control"]), None)
+            state["control"] += (found - values) / sum(self.rates)
         return found
 
     def flush(self):
+        self.finish(np.ones(self.comm.size))
         for values, state in self.pairs():
-            values[...] = self.round(values, state)
+            values[...] = self.round(values, state, None)
         self.rates = []
 
     def restart(self):
         """Control variates describe the data, so they stay."""
+        self.params = {}
+
+    def lose(self, comm):
+        self.comm, self.is_centered = comm, False
+
+    def regroup(self):
+        """A control variate is c_i - c, where c is the mean of all current workers."""
+        for key, state in () if self.is_centered else self.states.items():
+            state["control"] -= mean(self.of_all(state["control"]), None)
+            state["control"] *= key not in self.idle
+        self.is_centered = True
+
+    def before_change(self, params):
+        self.regroup()
+
+    def finish(self, weights, *levels):
+        self.regroup()
+        super().finish(weights, *levels)
+
+    def resized(self, saved):
+        rest, states, followed = super().resized(saved)
+        for state in filter(None, states):
+            state["control"] *= 0
+        return {**rest, "rates": []}, states, followed
 
 
 class Streaming(Periodic):
-    """Results arrive a step later. With one fragment a worker keeps that step, else it mixes."""
+    """Results arrive a step later. With one fragment a worker keeps that step, else it mixes.
+
+    ``canceled`` has the states and samples with which training continues if a worker is lost.
+    """
 
     def __init__(self, comm, outer=no_outer, merge=mean, fragments=2):
         super().__init__(comm, outer, merge)
-        self.fragments = fragments
+        self.levels, self.canceled = tuple(range(fragments)), None
+
+    def fragments(self):
+        """The keys of each fragment: the largest parameter goes to the smallest fragment."""
+        found, filled = [[] for _ in self.levels], [0 for _ in self.levels]
+        for key in sorted(self.params, key=lambda key: -self.params[key].size):
+            fragment = filled.index(min(filled))
+            filled[fragment] += self.params[key].size
+            found[fragment].append(key)
+        return found
 
     def after_step(self):
         self.arrive()
-        filled = [0] * self.fragments
-        for values, state in sorted(self.pairs(), key=lambda pair: -pair[0].size):
-            fragment = filled.index(min(filled))
-            filled[fragment] += values.size
-            if self.step % PERIOD == fragment * PERIOD // self.fragments:
-                former = deepcopy(state)
-                state["away"] = values.copy(), self.round(values, state), former
+        for level, keys in enumerate(self.fragments()):
+            if self.step % PERIOD != level * PERIOD // len(self.levels):
+                continue
+            weights = self.weights(level)
+            former = {key: deepcopy(self.states[key]) for key in keys}
+            self.canceled = former, level, self.samples.get(level)
+            if level == 0 and weights.any():
+                self.finish(weights)
+            self.settle(level)
+            for key in keys if weights.any() else ():
+                values, state = self.params[key], self.states[key]
+                state["before"], state["result"] = values.copy(), self.round(values, state, weights)
 
     def lose(self, comm):
-        """Running rounds are canceled."""
         self.comm = comm
-        self.states = {k: of["away"][2] if "away" in of else of for k, of in self.states.items()}
+        if self.canceled:
+            (states, level, samples), self.canceled = self.canceled, None
+            self.states.update(states)
+            if samples is not None:
+                self.samples[level] = samples + self.samples.get(level, 0)
 
     def arrive(self):
+        self.canceled = None
         for values, state in self.pairs():
-            if "away" in state:
-                before, result, _ = state.pop("away")
-                values += result - before if self.fragments == 1 else (result - values) / 2
+            if "result" in state:
+                before, result = state.pop("before"), state.pop("result")
+                values += result - before if len(self.levels) == 1 else (result - values) / 2
 
     def before_change(self, params):
         self.arrive()
 
+    def mean(self):
+        found = {}
+        for level, keys in enumerate(self.fragments()):
+            weights = self.weights(level)
+            found |= {key: self.mean_now(self.params[key], weights) for key in keys}
+        return found
+
     def flush(self):
         self.arrive()
-        super().flush()
+        for key, values in self.mean().items():
+            self.params[key][...] = values
+        self.finish(self.weights(0), *self.levels)
+
+    def restart(self):
+        super().restart()
+        self.canceled = None
+
+    def save(self, keys):
+        """A saved round is complete, so it is no longer canceled."""
+        canceled, self.canceled = self.canceled, None
+        saved, self.canceled = super().save(keys), canceled
+        return saved
 
 
 class OnTime(Streaming):
@@ -321,7 +467,7 @@ class Gossip(Periodic):
         super().after_step()
         self.mixed += self.is_due
 
-    def round(self, values, state):
+    def round(self, values, state, weights):
         return self.mix(values)
 
 
@@ -335,7 +481,7 @@ class PushSum(Gossip):
     def numerator(self, values, state):
         return self.weight * state["anchor"] + values - state["anchor"]
 
-    def round(self, values, state):
+    def round(self, values, state, weights):
         state["anchor"] = self.mix(self.numerator(values, state)) / self.mix(self.weight)
         return state["anchor"]
 
@@ -344,17 +490,25 @@ class PushSum(Gossip):
         if self.is_due:
             self.weight = self.mix(self.weight)
 
+    def mean(self):
+        numerators = {key: self.numerator(v, self.states[key]) for key, v in self.params.items()}
+        return {key: mean(self.of_all(values), None) for key, values in numerators.items()}
+
     def flush(self):
-        for values, state in self.pairs():
-            values[...] = state["anchor"] = mean(self.of_all(self.numerator(values, state)), None)
+        for key, values in self.mean().items():
+            self.params[key][...] = self.states[key]["anchor"] = values
         self.weight = 1.0
+
+    def resized(self, saved):
+        rest, states, followed = super().resized(saved)
+        return {**rest, "weight": 1.0}, states, followed
 
 
 class NoLoCo(Gossip):
     def graph(self):
         return gossip.random_pairs(0)
 
-    def round(self, values, state):
+    def round(self, values, state, weights):
         slow = state["anchor"]
         state["m"] = 0.5 * state["m"] + 0.7 * self.mix(values - slow)
         state["m"] += 0.4 * (self.mix(slow) - slow)
@@ -366,7 +520,7 @@ class Choco(Gossip):
     def graph(self):
         return gossip.ring()
 
-    def round(self, values, state):
+    def round(self, values, state, weights):
         state["anchor"] = values + 0.3 * (self.mix(state["anchor"]) - state["anchor"])
         return state["anchor"]
 
@@ -379,9 +533,12 @@ def front_door(name, **own):
 
 
 def averager(kind, *arguments, **own):
-    return lambda package, inner, comm, **options: package.PostLocalSGDOptimizer(
-        inner, kind(*arguments, comm=comm, **deepcopy(own)), **options
-    )
+    def make(package, inner, comm, **options):
+        guard = {"guard": options.pop("guard")} if "guard" in options else {}
+        made = kind(*arguments, comm=comm, **guard, **deepcopy(own))
+        return package.PostLocalSGDOptimizer(inner, made, **options)
+
+    return make
 
 
 def on_time(comm):
@@ -427,7 +584,7 @@ METHODS = {
         averager(localsgd.HierarchicalModelAverager, LEVELS, outer=NESTEROV),
         partial(Hierarchy, outer=nesterov, first=1),
     ),
-    "dynamic": (averager(localsgd.DynamicAverager, EVERY, 0.0), Periodic),
+    "dynamic": (averager(localsgd.DynamicAverager, EVERY, 0.0), Dynamic),
     "proportional": (averager(localsgd.ProportionalAverager, PERIOD, clock=lambda: 0.0), Periodic),
     "outer Adam": (periodic(outer=ADAM), partial(Periodic, outer=adam)),
     "restarts": (periodic(outer=RESTARTS), partial(Periodic, outer=restarting)),

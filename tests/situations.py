@@ -7,6 +7,7 @@ same bits as the other workers.
 
 from __future__ import annotations
 
+import pickle
 import threading
 from contextlib import closing, contextmanager
 from functools import partial
@@ -73,6 +74,10 @@ class Program:
         for values, given in zip(own, saved, strict=True):
             values[...] = given
 
+    def of_all(self, value):
+        pickled = np.frombuffer(pickle.dumps(value), np.uint8)
+        return [pickle.loads(each.tobytes()) for each in self.comm.gather(pickled)]
+
     def save(self):
         if self.method in ASYNCHRONOUS:
             self.training.flush()
@@ -86,10 +91,23 @@ class Program:
 class Reference:
     """Takes the place of a training of localsgd. Subclasses find the parameters."""
 
-    def __init__(self, optim, method, rounds, state="local", rate=None):
-        self.optim, self.averager, self.rate = optim, rounds, rate
-        self.averaged = ("exp_avg", "exp_avg_sq", "step") if state == "mean" else ()
-        self.method, self.zero_grad, self.restart = method, optim.zero_grad, rounds.restart
+    def __init__(self, optim, method, rounds, state="local", rate=None, buffers=None, guard=None):
+        self.optim, self.averager, self.rate, self.buffers = optim, rounds, rate, buffers
+        keys = ("exp_avg", "exp_avg_sq", "step", "momentum_buffer")
+        self.averaged, self.resets = keys if state == "mean" else (), state == "reset"
+        self.method, self.zero_grad = method, optim.zero_grad
+        rounds.leaves_out = guard is not None
+
+    def mark_idle(self):
+        self.averager.idle = self.arrays().keys() - self.stepped().keys()
+
+    def regroup(self):
+        self.mark_idle()
+        self.averager.regroup()
+
+    def restart(self):
+        self.averager.restart()
+        self.follow()
 
     def add_param_group(self, group):
         self.optim.add_param_group(group)
@@ -119,36 +137,63 @@ class Reference:
 
     def skip_step(self):
         self.zero_grad()
+        self.follow()
         self.count()
 
-    def count(self):
-        rounds = self.averager
-        rounds.count(self.next_rate())
-        if rounds.is_due:
-            self.average_state(range(rounds.comm.size))
-        elif rounds.hosts_are_due:
-            self.average_state(rounds.comm.topology.neighbours(rounds.comm.rank))
+    def count(self, *, works=True):
+        self.averager.count(self.next_rate(), works=works)
+        self.follow_rounds()
 
-    def average_state(self, ranks):
-        for state in self.optim.state.values():
+    def follow_rounds(self):
+        """Does to optimizer state and buffers what the last rounds do."""
+        while self.averager.rounds:
+            weights, is_finite = self.averager.rounds.pop(0)
+            self.average_state(weights)
+            if self.buffers is not None:
+                found = self.averager.of_all(self.buffers)
+                self.buffers[...] = self.buffers if weights is None else mean(found, weights)
+            if weights is not None and (self.resets or not (is_finite or self.averaged)):
+                self.optim.state.clear()
+
+    def average_state(self, weights):
+        """Without weights, this worker only shows its state. Missing state counts as zeros."""
+        for param, values in self.stepped().items() if self.averaged else ():
+            own = self.optim.state.get(param, {})
             for key in self.averaged:
-                values = np.asarray(state[key])
-                found = self.averager.of_all(values)[list(ranks)]
-                values[...] = found.max() if key == "step" else mean(found, None)
+                has = np.array(self.averager.comm.collect(own.get(key) is not None))
+                if not has.any():
+                    continue
+                given = np.zeros_like(values) if own.get(key) is None else np.asarray(own[key])
+                found = self.averager.of_all(given)
+                if weights is not None and has[weights > 0].any():
+                    given[...] = found.max() if key == "step" else mean(found, weights)
+                    if own.get(key) is None:
+                        self.optim.state.setdefault(param, {})[key] = self.as_state(given)
 
     def flush(self):
         self.follow()
         self.averager.flush()
-        self.average_state(range(self.averager.comm.size))
+        self.follow_rounds()
 
     @contextmanager
     def uneven(self):
         self.follow()
-        with self.averager.uneven(self.next_rate):
+        with self.averager.uneven(partial(self.count, works=False)):
             yield
+        self.follow_rounds()
 
     def state_dict(self):
         return {**self.optim.state_dict(), "rounds": self.averager.save(self.arrays())}
+
+    def resized(self, saved):
+        """This worker's state dict, from those that all workers have saved."""
+        comm = self.averager.comm
+        if len(saved) == comm.size:
+            return saved[comm.rank]
+        finite = [of for of in saved if all(map(is_finite, of["state"].values()))] or saved
+        own = saved[comm.rank % len(saved)]
+        own = own if any(own is of for of in finite) else finite[0]
+        return {**own, "rounds": self.averager.resized([of["rounds"] for of in saved])}
 
     def load_state_dict(self, saved):
         self.optim.load_state_dict(saved)
@@ -157,6 +202,10 @@ class Reference:
         else:
             self.averager.params, self.averager.states = {}, {}
             self.averager.step, self.averager.rates = 0, []
+
+
+def is_finite(state):
+    return all(np.isfinite(np.asarray(values)).all() for values in state.values())
 
 
 def head_first(program):
@@ -402,8 +451,8 @@ def resuming_with_fewer_workers(program):
         return closing(of.package.Checkpoints(of.folder, of.parts(), of.comm, when=every(1)))
 
     if program.by_hand:
-        training.averager.shrink(resumed.comm)
-        resumed.load((values, training.state_dict()))
+        saved = program.of_all(training.state_dict())
+        resumed.load((values, resumed.training.resized(saved)))
     else:
         with checkpoints(program) as saves:
             saves.save(10)

@@ -2,10 +2,11 @@
 
     mean = x_f - sum_i w_i (x_f - x_i) / W        f: the first with weight above 0,  W = sum_i w_i
 
-It is computed in rank order, in float32 (float64 for float64), and rounded once to the buffer's
-dtype. If all inputs are equal, every difference is +0.0, so the result has the bits of the input,
-including signed zeros; a sum that is divided afterwards would change 14 % of float32 elements with
-three ranks. The same function averages the ranks of a host, and then the hosts.
+It is computed in rank order, in float32 (float64 for float64), and rounded to the buffer's dtype,
+after the update if there is one. If all inputs are equal, every difference is +0.0, so the result
+has the bits of the input, including signed zeros; a sum that is divided afterwards would change
+14 % of float32 elements with three ranks. The same function averages the ranks of a host, and then
+the hosts.
 
 Values of opposite sign near the dtype's maximum overflow, and equal infinities become NaN. If
 results must be finite, each rank keeps its own values where they are not, so NaN and infinity stay
@@ -78,7 +79,7 @@ class Job(NamedTuple):
         if self.mix and buffer.dtype not in FLOATS:
             # Differences of integers overflow.
             raise TypeError(f"mix needs a floating-point buffer, got {buffer.dtype.name}")
-        if not isinstance(self.finite, bool):
+        if not isinstance(self.finite, bool | np.bool_):
             raise TypeError(f"finite must be True or False, got {self.finite!r}")
         if self.finite and op != "mean":
             raise ValueError(f"finite can only be used with op='mean', got {op!r}")
@@ -94,6 +95,10 @@ class Scratch:
     def __init__(self) -> None:
         self._memory = np.empty((3, BLOCK_BYTES), np.uint8)
 
+    def result(self, count: int, dtype: np.dtype[Any]) -> Array:
+        """Memory for a result, shape ``(count,)``; the same in every call."""
+        return self._memory[0, : count * dtype.itemsize].view(dtype)
+
     def combine(
         self, op: Op, parts: Sequence[Array], weights: Sequence[float], out: Array | None = None
     ) -> Array:
@@ -106,7 +111,7 @@ class Scratch:
         count, dtype = parts[0].size, parts[0].dtype
         work = work_dtype(dtype)
         if out is None:
-            out = self._memory[0, : count * dtype.itemsize].view(dtype)
+            out = self.result(count, dtype)
         if min(weights) <= 0:
             used = [i for i, weight in enumerate(weights) if weight > 0]
             parts, weights = [parts[i] for i in used], [weights[i] for i in used]
@@ -168,6 +173,8 @@ class Pass:
         self._held = [(i, a) for i, a in enumerate(self._atoms) if a.holders[self._home] == rank]
         # Whether results stay apart from the buffer until they are written.
         self._apart = bool(job.mix) or job.finite
+        # The dtype of the mean until the update has changed it.
+        self._wide = work_dtype(dtype) if job.op == "mean" and job.update is not None else dtype
         # A compiled loop that reduces, updates and writes back the whole shard.
         self._loop = None
         rule = getattr(job.update, "rule", None)
@@ -243,17 +250,25 @@ class Pass:
                     continue
                 result = parts[self._me]
                 if job.op is not None:
-                    out = None if self._apart else result
-                    result = self._scratch.combine(job.op, parts, job.weights, out)
-                self._update(part, result)
-                self._write(result, parts)
+                    result = self._scratch.combine(job.op, parts, job.weights, self._room(result))
+                self._write(self._updated(part, result, parts[self._me]), parts)
 
-    def _update(self, part: slice, values: Array) -> None:
-        """Calls the update for the reduced values, except those that must be finite and are not."""
-        if self._job.update is None or not values.size:
-            return
-        for run in finite_runs(values) if self._job.finite else [slice(0, values.size)]:
-            self._job.update(slice(part.start + run.start, part.start + run.stop), values[run])
+    def _room(self, own: Array) -> Array:
+        """The memory in which a chunk is reduced; ``own`` is this rank's part of the buffer."""
+        if self._apart or self._wide != self._dtype:
+            return self._scratch.result(own.size, self._wide)
+        return own
+
+    def _updated(self, part: slice, values: Array, own: Array) -> Array:
+        """Updates reduced values, except those that must be finite and are not; rounds them."""
+        if self._job.update is not None and values.size:
+            for run in finite_runs(values) if self._job.finite else [slice(0, values.size)]:
+                self._job.update(slice(part.start + run.start, part.start + run.stop), values[run])
+        if values.dtype == self._dtype:
+            return values
+        rounded = np.empty_like(own) if self._apart else own
+        rounded[...] = values
+        return rounded
 
     def _write(self, result: Array, owns: Sequence[Array]) -> None:
         """Writes a result to the buffers of this host's ranks, of which one may have it already."""

@@ -58,7 +58,7 @@ class PassBetweenHosts(Pass):
         mail: Mail,
     ) -> None:
         super().__init__(job, topology, rank, count, dtype, scratch)
-        self._topology, self._transfers = topology, _Transfers(mail, dtype, job.codec)
+        self._topology, self._transfers = topology, _Transfers(mail, dtype, self._wide, job.codec)
         # Suits the network. Each chunk in transit needs a buffer per other host.
         self._length = max(1, BLOCK_BYTES // (len(topology.hosts) * dtype.itemsize))
         is_plain = job.op is not None and job.codec is None and job.update is None
@@ -164,7 +164,8 @@ class PassBetweenHosts(Pass):
             part = atom.chunk(index, self.chunks)
             for host, holder in enumerate(atom.holders):
                 if host != self._home and self._host_weights[host] > 0:
-                    self._transfers.receive(part.stop - part.start, holder, MEAN, index, i)
+                    length, dtype = part.stop - part.start, self._dtype_from(host)
+                    self._transfers.receive(length, dtype, holder, MEAN, index, i)
         if index >= self._offered:
             self._send_sums(local, where, index)
 
@@ -185,10 +186,17 @@ class PassBetweenHosts(Pass):
 
     def _of_host(self, parts: Sequence[Array]) -> Array:
         """This host's reduced values, without a copy if only one rank has a weight."""
+        dtype = self._dtype_from(self._home)
         if self._alone is not None:
-            return parts[self._alone]
+            return parts[self._alone].astype(dtype, copy=False)
         assert self._job.op is not None
-        return self._scratch.combine(self._job.op, parts, self._weights, np.empty_like(parts[0]))
+        out = np.empty(parts[0].size, dtype)
+        return self._scratch.combine(self._job.op, parts, self._weights, out)
+
+    def _dtype_from(self, host: int) -> np.dtype[Any]:
+        """The dtype of a host's values; those of a single rank lose nothing in its own."""
+        is_alone = len(self._topology.hosts[host]) == 1 and self._job.codec is None
+        return self._dtype if is_alone else self._wide
 
     def _combine(self, local: Sequence[Array], where: Where, index: int) -> None:
         job, transfers = self._job, self._transfers
@@ -196,14 +204,13 @@ class PassBetweenHosts(Pass):
             # What was sent from here has arrived, so it can be overwritten.
             mine = local[self._me][where(i, index)]
             into = None if self._apart else mine
-            transfers.receive(mine.size, atom.owner, RESULT, index, i, into)
+            transfers.receive(mine.size, self._dtype, atom.owner, RESULT, index, i, into)
         for i, atom in self._owned:
             part, parts = atom.chunk(index, self.chunks), [m[where(i, index)] for m in local]
             result = parts[self._me]
             if job.op is not None:
                 result = self._sum_hosts(parts, part, i, atom, index)
-            self._update(part, result)
-            message = result
+            message = result = self._updated(part, result, parts[self._me])
             if job.codec is not None and job.spread:
                 message = transfers.encoded(result, part, "result")
                 result[...] = transfers.decoded(message, part, "result")
@@ -232,7 +239,9 @@ class PassBetweenHosts(Pass):
                     values = transfers.decoded(message, part, "values")
             means.append(values)
         weights = [weight for weight in self._host_weights if weight > 0]
-        out = np.empty_like(parts[0]) if self._apart else parts[self._me]
+        # Not in scratch memory, since the result may be sent from here.
+        is_apart = self._apart or self._wide != self._dtype
+        out = np.empty(parts[0].size, self._wide) if is_apart else parts[self._me]
         assert self._job.op is not None
         return self._scratch.combine(self._job.op, means, weights, out)
 
@@ -246,8 +255,15 @@ class PassBetweenHosts(Pass):
 class _Transfers:
     """The messages that one pass sends and receives, by purpose and chunk."""
 
-    def __init__(self, mail: Mail, dtype: np.dtype[Any], codec: Codec | PlacedCodec | None) -> None:
-        self._mail, self._dtype, self._codec = mail, dtype, codec
+    def __init__(
+        self,
+        mail: Mail,
+        dtype: np.dtype[Any],
+        wide: np.dtype[Any],
+        codec: Codec | PlacedCodec | None,
+    ) -> None:
+        """Results are decoded to ``dtype``, and the values of hosts to ``wide``."""
+        self._mail, self._dtypes, self._codec = mail, {"result": dtype, "values": wide}, codec
         # The rank at the other end of each message, and the message's pieces.
         self._under_way: dict[Stage, deque[tuple[int, Sequence[Pending]]]] = defaultdict(deque)
         self._received: dict[tuple[Stage, int, int], Array] = {}
@@ -264,7 +280,7 @@ class _Transfers:
         """Decodes a message of ``encoded``."""
         if self._codec is None:
             return message
-        values = np.empty(part.stop - part.start, self._dtype)
+        values = np.empty(part.stop - part.start, self._dtypes[way])
         at(self._codec, part, way).decode(message, values)
         return values
 
@@ -273,13 +289,20 @@ class _Transfers:
         self._under_way[tag, index].append((dest, self._mail.send(data, dest, tag)))
 
     def receive(
-        self, length: int, source: int, tag: int, index: int, atom: int, into: Array | None = None
+        self,
+        length: int,
+        dtype: np.dtype[Any],
+        source: int,
+        tag: int,
+        index: int,
+        atom: int,
+        into: Array | None = None,
     ) -> None:
         """Starts receiving ``length`` elements, without a codec into ``into`` if it is given."""
         if self._codec is not None:
             into = np.empty(self._codec.encoded_bytes(length), np.uint8)
         elif into is None:
-            into = np.empty(length, self._dtype)
+            into = np.empty(length, dtype)
         self._under_way[tag, index].append((source, self._mail.receive(into, source, tag)))
         self._received[(tag, index), atom, source] = into
 

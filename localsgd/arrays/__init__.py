@@ -1,6 +1,6 @@
 """Named arrays in shared memory that workers average in place: parameters and buffers."""
 
-from localsgd.arrays.arena import Arena, Arenas, FlatArrays, Subset, as_arenas
+from localsgd.arrays.arena import Arena, Arenas, FlatArrays, Subset, as_arenas, without
 from localsgd.arrays.buffers import Buffers, require_equal, weight_of_finite
 from localsgd.arrays.fragments import Plan, balanced, checked_plan, fragments_of, strided
 from localsgd.arrays.layout import Layout, check_arrays
@@ -37,4 +37,5 @@ __all__ = [
     "resized_buffers",
     "strided",
     "weight_of_finite",
+    "without",
 ]

@@ -6,8 +6,9 @@ valid during the whole training.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any, Literal, NoReturn, TypeAlias
 from weakref import ref
 
@@ -15,7 +16,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from localsgd.arrays.layout import Layout, check_parameters
-from localsgd.checks import agreed, difference_of, lines_of_values, workers_of
+from localsgd.checks import agreed, as_plain, difference_of, lines_of_values, workers_of
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.errors import MismatchError
 
@@ -220,6 +221,7 @@ class Arena(FlatArrays):
         Raises:
             ValueError: unless ``names`` are consecutive in this arena.
         """
+        names = as_plain(names)
         first = self._layout.numbers.get(names[0], 0) if names else 0
         if not names or self.names[first : first + len(names)] != tuple(names):
             raise ValueError(f"names must be consecutive in the arena, got {list(names)}")
@@ -239,6 +241,7 @@ class Arena(FlatArrays):
         Raises:
             ValueError: if a name is not in the arena or is given twice.
         """
+        names = as_plain(names)
         given = [names] if isinstance(names, str) else list(names)
         for name in given:
             if name not in self._views:
@@ -275,6 +278,18 @@ def as_arenas(params: Arenas) -> tuple[Arena, ...]:
     if not params:
         raise ValueError("params must hold at least one Arena, got an empty sequence")
     return tuple(params)
+
+
+def without(arenas: Sequence[Arena], names: Collection[str]) -> tuple[Arena, ...]:
+    """The same memory without these parameters: whole arenas, or sections of them."""
+    found, left_out = list[Arena](), set(names)
+    for arena in arenas:
+        if left_out.isdisjoint(arena.names):
+            found.append(arena)
+        else:
+            runs = groupby(arena.names, left_out.__contains__)
+            found.extend(arena.section([*run]) for is_left_out, run in runs if not is_left_out)
+    return tuple(found)
 
 
 def _check_equal(comm: Communicator, arena: Arena) -> None:

@@ -7,10 +7,11 @@ subclass. Such a rule gets the mean of this rank's shard in small blocks, before
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, TypedDict, TypeVar
 
-from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
+from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas, without
 from localsgd.averagers.compressed_rounds import CompressedRounds
 from localsgd.averagers.guard import RAISING, Guard, Watch
 from localsgd.averagers.hooks import WATCHERS, Companion
@@ -24,7 +25,7 @@ from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Array, Communicator, Traffic
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import DecidingSchedule, Schedule, every
-from localsgd.store import Kept, Parameter, Parameters
+from localsgd.store import Kept, Owner, Parameter, Parameters
 
 if TYPE_CHECKING:
     from localsgd.averagers.moves import MovesAverager
@@ -151,7 +152,8 @@ class ModelAverager(Rounds):
             self._optimizer = agreed_among(comm, "outer optimizers", checked_outer, lines)
             self._compressed = CompressedRounds(compress, comm, error_feedback=error_feedback)
             self._compressed.agree(outer)
-            self._method = agreed_among(comm, "merges", checked_method, lines)
+            self._given_method = agreed_among(comm, "merges", checked_method, lines)
+        self._method = None if self._given_method is None else Owner(self._given_method)
         self._initial_steps = max(
             int(getattr(schedule, name, 0)) for name in ("synchronous_steps", "warmup_steps")
         )
@@ -162,13 +164,13 @@ class ModelAverager(Rounds):
         self._outer = OuterSteps(outer if has_mean else None, comm, self._counts)
         self._kept, self._entries, self._joining = Kept(comm), {}, {}
         self._hyperparameters = {} if outer is None else {"outer": Hyperparameters(outer)}
-        if self._method is not None and self._has_mean:
-            self._merge_by(self._method)
+        if self._given_method is not None and self._has_mean:
+            self._merge_by(self._given_method)
         for watch in WATCHERS:
             watch(self)
 
     def _merge_by(self, method: MovesAverager) -> None:
-        self._method, self._merges = method, Merges(method, self.outer, self._counts)
+        self._method, self._merges = Owner(method), Merges(method, self.outer, self._counts)
         self._declare(method.key, self._merges.kept)
 
     @property
@@ -224,6 +226,24 @@ class ModelAverager(Rounds):
             return False
         return self._outer.kept.begun and self._compressed.kept.begun and self._kept.begun
 
+    def has_begun_with(self, params: Arenas, *, frozen: Collection[str] = ()) -> bool:
+        """Whether ``continue_with`` has nothing to do for these arguments."""
+        known, names = self._parameters, sorted(frozen) if self._leaves_out_frozen else []
+        if known is None or not self.begun:
+            return self.comm is NON_MEMBER
+        return known.whole == as_arenas(params) and known.frozen == self._frozen == names
+
+    @property
+    def _leaves_out_frozen(self) -> bool:
+        return self.keeps_arrays or type(self).update_of is not ModelAverager.update_of
+
+    def _trained(self, params: Arenas) -> tuple[Arena, ...]:
+        """The arenas, or their sections without frozen parameters, on which rounds work."""
+        arenas, known = as_arenas(params), self._parameters
+        if known is not None and known.whole == arenas and known.frozen == self._frozen:
+            return known.arenas
+        return without(arenas, self._frozen)
+
     def begin(self, params: Arenas) -> None:
         """Starts from these parameters, which must be equal on all workers.
 
@@ -231,14 +251,13 @@ class ModelAverager(Rounds):
         it before their first step. After ``load_state_dict``, the loaded values are used instead.
         """
         if self.comm is not NON_MEMBER:
-            arenas = as_arenas(params)
+            parameters = Parameters(as_arenas(params), self._frozen)
             if self._method is not None and self._parameters is None:
-                self._method.check_parameters(arenas)
+                self._method().check_parameters(parameters.whole)
             if self.begun:
                 self._counts.missed, self._order = {}, []
-            parameters = Parameters(arenas)
             order = parameters.checked_order(self._order)
-            self._begin(arenas)
+            self._begin(parameters.arenas)
             self._parameters, self._order = parameters, order
 
     def _begin(self, arenas: Sequence[Arena]) -> None:
@@ -248,17 +267,6 @@ class ModelAverager(Rounds):
         self._kept.begin(arenas)
         if self._merges is not None:
             self._merges.kept.begin(arenas)
-
-    def reset(self) -> None:
-        """Discards anchor, outer momentum and running rounds; ``begin`` must follow.
-
-        Not collective. The step count stays.
-        """
-        self._counts.missed, self._order = {}, []
-        if not self.keeps_arrays:
-            self._parameters = None
-        for kept in self._all_kept():
-            kept.clear()
 
     def continue_with(
         self, params: Arenas, *, frozen: Collection[str] = (), by_name: bool = True
@@ -270,27 +278,30 @@ class ModelAverager(Rounds):
         has not begun, this begins it.
 
         Args:
-            frozen: parameters in these arenas that are not trained. When one is first named, it is
-                set to its mean and loses its outer momentum, which would keep moving it.
+            frozen: parameters in these arenas that are not trained. They count as removed, so that
+                no codec or outer step moves them. Rounds that only take the mean include them.
             by_name: whether a parameter in other memory is the same if name and shape are.
         """
-        if self.comm is NON_MEMBER:
+        if self.comm is NON_MEMBER or self.has_begun_with(params, frozen=frozen):
             return
-        arenas, before = as_arenas(params), self._parameters
-        if before is None or not self.begun or not (before.arenas or self.keeps_arrays):
-            self.begin(arenas)
+        now = Parameters(as_arenas(params), sorted(frozen) if self._leaves_out_frozen else [])
+        before = self._parameters
+        if now.frozen and not (self.step or self.begun or self._order):
+            # No arrays are made for what is frozen from the start.
+            names = [name for arena in now.arenas for name in arena]
+            ModelAverager._mean(self, without(now.whole, names))
+            self._frozen = now.frozen
+        if before is None or not self.begun or not (before.whole or self.keeps_arrays):
+            self.begin(now.whole)
         before = self._parameters
         assert before is not None
-        if before.arenas != arenas and before.are_in(arenas):
-            before.arenas = arenas
-        stopped = set(frozen).difference(self._frozen)
-        if before.arenas != arenas or (stopped and self.step and self.keeps_arrays):
-            found = before.origins(arenas, by_name=by_name).items()
-            self._change(before, arenas, {new: old for new, old in found if new[1] not in stopped})
-        self._frozen = sorted(frozen)
+        if before.are_in(now.arenas):
+            self._parameters, self._frozen = now, now.frozen
+        else:
+            self._change(before, now, before.origins(now.arenas, by_name=by_name))
 
     def _change(
-        self, before: Parameters, arenas: Sequence[Arena], origins: Mapping[Parameter, Parameter]
+        self, before: Parameters, now: Parameters, origins: Mapping[Parameter, Parameter]
     ) -> None:
         """Moves the state of the parameters that have an origin to their new places. Collective."""
         ModelAverager._mean(self, before.others(set(origins.values())))
@@ -300,9 +311,9 @@ class ModelAverager(Rounds):
         for group in self._groups(before.arenas):
             for name, kept in group.kept.items():
                 kept.leave(group.places, left.setdefault(name, {}))
-        self._order = []
-        self.begin(arenas)
-        for group in self._groups(arenas):
+        self._order, self._frozen = [], now.frozen
+        self.begin(now.whole)
+        for group in self._groups(now.arenas):
             for name, kept in group.kept.items():
                 kept.carry(group.places, origins, left[name])
         ahead = {key[1]: steps - taken.get(key, 0) for key, steps in self._outer_steps().items()}
@@ -328,7 +339,7 @@ class ModelAverager(Rounds):
             NotFiniteError: on every rank, as ``guard`` says.
             RankFailure: if a worker died before the round.
         """
-        arenas, step = as_arenas(params), self.step + 1
+        arenas, step = self._trained(params), self.step + 1
         group = self.group_due(step)
         held = False
         if self.outer is not None and step > self._initial_steps:
@@ -370,11 +381,11 @@ class ModelAverager(Rounds):
         Raises:
             MismatchError, RankFailure: as ``average_parameters``.
         """
-        arenas = as_arenas(params)
+        arenas = self._trained(params)
         if self.comm is NON_MEMBER:
             return False
         if not self.begun:
-            self.begin(arenas)
+            self.begin(params)
         self._announce(arenas, self.comm, "flush", self.step)
         self._flush(arenas, along)
         return True
@@ -394,18 +405,22 @@ class ModelAverager(Rounds):
         Returns:
             A new array for every parameter, equal on every rank.
         """
-        arenas, trained = as_arenas(params), self._parameters.arenas if self._parameters else ()
+        arenas, mean = as_arenas(params), dict[str, Array]()
+        names = [name for arena in arenas for name in arena]
+        if twice := [name for name, times in Counter(names).items() if times > 1]:
+            raise ValueError(f"arenas must have distinct names, got {min(twice)!r} in two")
+        if not self.begun and self.step and set(names).issuperset(self._order):
+            # The mean may depend on the state that was loaded.
+            self.begin(arenas)
         # Methods find their own arrays by the number of an arena in training.
-        whole = trained if set(arenas) <= set(trained) else arenas
-        copies = {arena: FlatArrays(arena.layout, arena.flat.copy()) for arena in whole}
-        mean: dict[str, Array] = {}
-        for arena in arenas:
-            twice = mean.keys() & set(arena.names)
-            if twice:
-                raise ValueError(f"arenas must have distinct names, got {min(twice)!r} in two")
-            mean.update(copies[arena])
+        whole = self._parameters.whole if self._parameters else ()
+        trained = self._trained(whole if set(arenas) <= set(whole) else arenas)
+        copies = [FlatArrays(arena.layout, arena.flat.copy()) for arena in trained]
         if self.comm is not NON_MEMBER:
-            self._mean([*copies.values()])
+            self._mean(copies)
+        averaged = {name: values for copy in copies for name, values in copy.items()}
+        for arena in arenas:
+            mean.update({n: averaged[n] if n in averaged else arena[n].copy() for n in arena})
         return mean
 
     def _mean(self, copies: Sequence[FlatArrays]) -> None:
@@ -423,9 +438,13 @@ class ModelAverager(Rounds):
             return None
         return self.comm if self.schedule.due(step) or self._ends_synchrony(step) else None
 
+    def next_group(self) -> Communicator | None:
+        """The workers that this one averages with after its next step, or None."""
+        return self.group_due(self.step + 1)
+
     def is_due(self) -> bool:
         """Whether there is a round after the next step."""
-        return self.group_due(self.step + 1) is not None
+        return self.next_group() is not None
 
     def _ends_synchrony(self, step: int) -> bool:
         """Whether a round must follow this step, so that later ones start from equal parameters."""

@@ -80,6 +80,9 @@ class ElasticAverager(ModelAverager):
         self._joining["alpha"] = Value(self, "alpha")
 
     def _mean(self, copies: Sequence[FlatArrays]) -> None:
+        if not self.begun and not self.step:
+            super()._mean(copies)
+            return
         self._outer.kept.require_begun()
         for index, copy in enumerate(copies):
             copy.flat[...] = self._outer.kept.whole(index, "anchor")

@@ -1,7 +1,8 @@
 """``Guard``: detects NaN, infinity, and workers whose parameters differ after a round.
 
 Rounds check the numbers while they average them (``finite`` of ``Communicator.allreduce``).
-Averagers that combine the workers' changes in another way check them before the round.
+They are checked before the round if workers may be left out, or if their changes are combined in
+another way.
 """
 
 from __future__ import annotations
@@ -12,8 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-import numpy as np
-
 from localsgd.arrays import Arena
 from localsgd.averagers.hooks import has_come_due
 from localsgd.checks import (
@@ -23,9 +22,9 @@ from localsgd.checks import (
     lines_of_values,
     words_of,
 )
-from localsgd.comm import Codec, MismatchError, NotFiniteError, NoWeight
+from localsgd.comm import Codec, MismatchError, NotFiniteError
 from localsgd.comm.codecs import PlacedCodec
-from localsgd.comm.contract import Array, Communicator, Update
+from localsgd.comm.contract import Communicator, Update
 from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import name_ranks
 from localsgd.schedules import Schedule, is_fixed
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
 
 NotFinitePolicy: TypeAlias = Literal["raise", "leave out"]
 _POLICIES = ("raise", "leave out")
-# The elements to compare at a time after a worker was left out. Between hosts each takes latencies.
-_WINDOW = 1 << 22
 
 
 @dataclass(frozen=True)
@@ -119,8 +116,9 @@ class Watch:
         """
         if self.guard.not_finite is None:
             return weight
-        gives = weight is None or weight > 0
-        found = ((*not_finite(buffer.flat), buffer) for buffer in params if gives)
+        gives, leaves_out = weight is None or weight > 0, self.guard.not_finite == "leave out"
+        # A worker without weight does no harm, but its optimizer's state must be reset, too.
+        found = ((*not_finite(buffer.flat), buffer) for buffer in params if gives or leaves_out)
         own = [[count, first, _name_of(first, buffer)] for count, first, buffer in found if count]
         reports = group.collect_ranks([gives, own], label=label)
         places = [(worker, rank) for worker in range(group.size) for rank in group.ranks_of(worker)]
@@ -133,9 +131,11 @@ class Watch:
         if not words:
             return weight
         error = _error("; ".join(words), counts, label)
-        others = {worker for worker, rank in places if reports[rank][0]} - {*error.ranks}
-        if self.guard.not_finite == "raise" or not others:
+        if not leaves_out or len(error.ranks) == group.size:
             raise error
+        if not any(reports[rank][0] for worker, rank in places if worker not in error.ranks):
+            # Only workers without weight remain, such as those whose data has ended.
+            weight = None
         return self._without(group, error.ranks, weight, error)
 
     def average(
@@ -158,8 +158,8 @@ class Watch:
         Returns:
             This worker's weight from now on.
         """
-        if len(group.ranks_of(0)) > 1:
-            # All ranks of a worker are left out, or none.
+        if self.guard.not_finite == "leave out" or len(group.ranks_of(0)) > 1:
+            # A worker is left out with all its numbers and ranks, also the finite ones.
             weight = self.look(group, buffers, weight, label)
         ready(weight)
         looks = self.guard.not_finite is not None
@@ -169,24 +169,12 @@ class Watch:
             # Parameters on a GPU or another device are averaged in their own way.
             own = getattr(buffer, "average", None)
             average = partial(own, group) if own else partial(group.allreduce, buffer.flat, "mean")
-            average = partial(average, codec=codec, mix=mix, finite=looks, label=label)
             try:
-                average(weight=weight, update=update)
+                average(
+                    weight=weight, codec=codec, update=update, mix=mix, finite=looks, label=label
+                )
             except NotFiniteError as found:
-                error = named_error(found, buffer, label)
-                if self.guard.not_finite == "raise" or not found.ranks:
-                    raise error from None
-                weight = 0.0 if group.rank in found.ranks else 1.0 if weight is None else weight
-                try:
-                    if codec is None:
-                        # Finite values were averaged already, and are equal on all ranks.
-                        average = partial(group.allreduce, buffer.flat, "mean", finite=True)
-                        average = partial(average, label=f"the rest of {label}")
-                        update = update and _update_of_rest(update, differing(group, buffer.flat))
-                    average(weight=weight, update=update)
-                except (NoWeight, NotFiniteError):
-                    raise error from None
-                weight = self._without(group, found.ranks, weight, error)
+                raise named_error(found, buffer, label) from None
         return weight
 
     def verify(self, arenas: Sequence[Arena], due: Due) -> None:
@@ -227,30 +215,6 @@ class Watch:
         if mine:
             return 0.0
         return 1.0 if weight is None else weight
-
-
-def differing(group: Communicator, flat: Array) -> Array:
-    """Marks numbers that differ between ranks or are not finite: bools of shape ``(n,)``."""
-    found = np.empty(flat.size, bool)
-    for start in range(0, flat.size, _WINDOW):
-        place = slice(start, start + _WINDOW)
-        most, least = flat[place].copy(), flat[place].copy()
-        group.allreduce(most, "max")
-        group.allreduce(least, "min")
-        # A NaN on any rank gives NaN in both results, and NaN is not equal to itself.
-        found[place] = (most != least) | ~np.isfinite(most)
-    return found
-
-
-def _update_of_rest(update: Update, rest: Array) -> Update:
-    """An update that changes only the marked numbers."""
-
-    def update_rest(part: slice, mean: Array) -> None:
-        edges = np.diff(rest[part], prepend=False, append=False).nonzero()[0].tolist()
-        for start, stop in zip(edges[::2], edges[1::2], strict=True):
-            update(slice(part.start + start, part.start + stop), mean[start:stop])
-
-    return update_rest
 
 
 def named_error(found: NotFiniteError, buffer: Flat, label: str) -> NotFiniteError:

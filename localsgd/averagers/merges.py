@@ -15,7 +15,7 @@ from localsgd.arrays import FlatArrays
 from localsgd.averagers.outer_steps import Counts, step_whole
 from localsgd.comm.contract import Array
 from localsgd.outer import OuterOptimizer
-from localsgd.store import Keep, Kept
+from localsgd.store import Keep, Kept, Owner
 
 if TYPE_CHECKING:
     from localsgd.averagers.moves import Merged, MovesAverager
@@ -30,7 +30,7 @@ class Merges:
     """
 
     def __init__(self, method: MovesAverager, outer: OuterOptimizer | None, counts: Counts) -> None:
-        self._method, self._outer, self._counts = method, outer, counts
+        self._method, self._outer, self._counts = Owner(method), outer, counts
         # Numbers may be set to 0 during training, and back, so the state stays complete.
         self._outer_keys = () if outer is None else outer.kept
         self.kept = Kept(method.comm, self._keeps)
@@ -48,7 +48,7 @@ class Merges:
         Args:
             outer: the outer optimizer as it was when the round began.
         """
-        method, merged = self._method, []
+        method, merged = self._method(), []
         # A method in the rounds of another averager does not count steps itself.
         method.step, method.last_round = due.step - 1, due.before
         pairs = list(zip(buffers, self.kept.next_arrays, strict=True))
@@ -73,7 +73,7 @@ class Merges:
         if self._outer is not None:
             found["outer steps"] = Keep(lambda _: np.zeros((), np.int64))
             found.update(dict.fromkeys([*self._outer_keys, *self._outer.kept], Keep()))
-        own, name = self._method.keeps(), type(self._method).__name__
+        own, name = self._method().keeps(), type(self._method()).__name__
         if taken := sorted(found.keys() & own.keys()):
             raise ValueError(
                 f"keeps of {name} must not use the names {sorted(found)}, which are "
@@ -88,7 +88,7 @@ class Merges:
 
     def _require_fitting(self, kept: Mapping[str, Array], merged: Merged) -> None:
         """Raises for results of ``merge`` that numpy would broadcast, or that nothing declares."""
-        must = f"merge of {type(self._method).__name__} must return"
+        must = f"merge of {type(self._method()).__name__} must return"
         if not isinstance(merged, tuple) or len(merged) != 2:
             raise TypeError(f"{must} the change and a dict of new arrays, got {merged!r}")
         moved, later = merged

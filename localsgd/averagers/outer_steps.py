@@ -64,6 +64,8 @@ class OuterSteps:
     Attributes:
         outer: the outer optimizer.
         kept: the anchor and the state of ``outer``, usually this rank's shards of them.
+        means: for a step that needs whole parameters, the means of the current round before they
+            were rounded to half precision, by the buffer's number as a string.
     """
 
     def __init__(self, outer: OuterOptimizer | None, comm: Communicator, counts: Counts) -> None:
@@ -71,6 +73,7 @@ class OuterSteps:
         # Numbers may be set to 0 during training, and back, so the state stays complete.
         self._keys = () if outer is None else outer.kept
         self.kept = Kept(comm, self._keeps, _FORM)
+        self.means: dict[str, Array] = {}
 
     def _keeps(self) -> dict[str, Keep]:
         if self.outer is None:
@@ -85,10 +88,21 @@ class OuterSteps:
         is_whole = self.outer is not None and self.outer.by_parameter
         return {"outer": self.kept} if is_whole else {}
 
-    def updates(self, buffers: Sequence[Flat], outer: OuterOptimizer | None) -> list[Update | None]:
-        """The update of every buffer's mean, with an optimizer as it was when the round began."""
+    def updates(
+        self, buffers: Sequence[Flat], outer: OuterOptimizer | None, *, exact: bool
+    ) -> list[Update | None]:
+        """The update of every buffer's mean, with an optimizer as it was when the round began.
+
+        Args:
+            exact: whether the round has no codec, so that the rounding of the mean matters.
+        """
+        self.means = {}
         if outer is None or outer.by_parameter:
-            return [None] * len(buffers)
+            for index, buffer in enumerate(buffers if outer is not None and exact else ()):
+                if (wide := work_dtype(buffer.dtype)) != buffer.dtype:
+                    self.means[str(index)] = np.zeros(buffer.flat.size, wide)
+            means = [self.means.get(str(index)) for index in range(len(buffers))]
+            return [None if mean is None else mean.__setitem__ for mean in means]
         number = self.kept.rounds + 1
         return [
             _Step(
@@ -96,6 +110,11 @@ class OuterSteps:
             )
             for buffer, arrays in zip(buffers, self.kept.next_arrays, strict=True)
         ]
+
+    def share_means(self, group: Communicator) -> None:
+        """Completes ``means``, of which each rank has its shard after the average. Collective."""
+        for mean in self.means.values():
+            group.allgather(mean)
 
     def settle(
         self,
@@ -119,10 +138,12 @@ class OuterSteps:
             return
         self.kept.rounds += 1
         if outer.by_parameter:
-            for buffer, arrays in zip(buffers, self.kept.arrays, strict=True):
+            for index, (buffer, arrays) in enumerate(zip(buffers, self.kept.arrays, strict=True)):
                 places = map(buffer.slice_of, buffer.names)
                 numbers = self._counts.of(buffer, self.kept.rounds)
-                step_to_mean(outer, arrays, buffer.flat, numbers, places)
+                mean = self.means.pop(str(index), buffer.flat)
+                step_to_mean(outer, arrays, mean, numbers, places)
+                buffer.flat[...] = mean
 
     def anchor(self, index: int, part: slice, count: int) -> Array:
         """The anchor for some elements of buffer number ``index``, all in this rank's shard."""

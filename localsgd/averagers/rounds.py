@@ -41,7 +41,7 @@ from localsgd.averagers.outer_steps import in_turn
 from localsgd.averagers.participation import Participation
 from localsgd.averagers.state import AveragerState
 from localsgd.checks import checked_count
-from localsgd.comm import NON_MEMBER, NoWeight
+from localsgd.comm import NON_MEMBER, NotFiniteError, NoWeight
 from localsgd.comm.contract import Communicator, Traffic, Update
 from localsgd.schedules import DecidingSchedule
 from localsgd.store import Flat
@@ -295,8 +295,15 @@ class Rounds(AveragerState):
         try:
             weight = self._combine(arenas, due, weight)
         except NoWeight:
-            if not self.uneven and not any(group.collect_ranks(self._ledger.skipped)):
+            if kind == "flush" or not (
+                self.uneven or any(group.collect_ranks(self._ledger.skipped))
+            ):
                 raise
+            return False
+        except NotFiniteError:
+            if group is self.comm or self.guard.not_finite != "leave out":
+                raise
+            # The next round of a larger group has other workers to continue from.
             return False
         due.join(weight, left_out=self._watch.left_out)
         self._follow_round(arenas, due)
@@ -350,6 +357,8 @@ class Rounds(AveragerState):
             mix=0.0 if due.takes_the_mean else self.mix,
             ready=due.ready,
         )
+        if self._outer in writing:
+            self._outer.share_means(group)
         for part in writing:
             part.settle(arenas, initial=due.initial)
             part.kept.close()
@@ -375,7 +384,8 @@ class Rounds(AveragerState):
         if due.initial:
             return updates, ""
         words = self._begin_round(due)
-        return list(map(in_turn, updates, self._outer.updates(arenas, outer))), words
+        steps = self._outer.updates(arenas, outer, exact=not self._compressed.acts)
+        return list(map(in_turn, updates, steps)), words
 
     def _average(
         self,

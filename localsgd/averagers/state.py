@@ -26,12 +26,14 @@ from localsgd.store import (
     Group,
     Keep,
     Kept,
+    Owner,
     Parameter,
     Parameters,
     Value,
     count,
     current_state,
     each_entry,
+    frozen_in,
     resized_state,
     state_of,
 )
@@ -73,7 +75,7 @@ class AveragerState:
     _joining: dict[str, Entries]
     _hyperparameters: dict[str, Hyperparameters]
     _parameters: Parameters | None = None
-    # The names of the parameters in its arenas that are not trained, sorted.
+    # The names of the parameters in its arenas that rounds leave out, sorted.
     _frozen: list[str]
     # The names of the parameters to which its arrays belong, in the order of the arenas.
     _order: list[str]
@@ -90,6 +92,27 @@ class AveragerState:
     def keeps_arrays(self) -> bool:
         """Whether it has arrays for the parameters between rounds, such as an anchor."""
         return any(kept.is_needed for kept in self._all_kept())
+
+    @property
+    def _leaves_out_frozen(self) -> bool:
+        """Whether a round could move a frozen parameter, which a plain mean cannot."""
+        return self.keeps_arrays
+
+    @property
+    def starts_from_mean(self) -> bool:
+        """Whether ``begin`` will read the parameters, although training continues."""
+        return any(kept.starts_from_mean for kept in self._all_kept())
+
+    def reset(self) -> None:
+        """Discards anchor, outer momentum and running rounds; ``begin`` must follow.
+
+        Not collective. The step count stays.
+        """
+        self._counts.missed, self._order = {}, []
+        if not self.keeps_arrays:
+            self._parameters = None
+        for kept in self._all_kept():
+            kept.clear()
 
     def _outer_steps(self) -> dict[Parameter, int]:
         """For every parameter, the number of outer steps in its buffer."""
@@ -122,8 +145,21 @@ class AveragerState:
         Args:
             params: as before the round that failed; may be empty if training has not begun.
             change: how the group changed.
+
+        Warns:
+            UserWarning: if a state was loaded and training has not begun with it, so that the
+                parts of lost workers cannot be read.
         """
-        for group in self._groups(params):
+        is_loaded = any(kept.is_loaded and not kept.starts_from_mean for kept in self._all_kept())
+        if is_loaded and self._shares_state():
+            self.reset()
+            warnings.warn(
+                "a worker was lost with its part of a state that was just loaded, so outer steps "
+                "start again from the model: load before you create the Survival, or with "
+                "survival.hold(saves.load)",
+                stacklevel=caller_level(),
+            )
+        for group in self._groups(params if self._parameters is None else self._parameters.arenas):
             for kept in group.kept.values():
                 kept.regroup(group.buffers, change)
         self._follow(change)
@@ -169,9 +205,19 @@ class AveragerState:
 
         Not collective.
         """
+        known, frozen = self._parameters, state.get("frozen", [])
+        if known is not None and frozen != known.frozen:
+            self._parameters = Parameters(known.whole, frozen)
+            self._begin_alone(self._parameters.arenas)
         self._load(state, "joining")
         for kept in self._all_kept():
             kept.clear_own()
+
+    def _begin_alone(self, arenas: Sequence[Arena]) -> None:
+        """In a joining worker, creates the arrays for the parameters that the others train."""
+        for group in self._groups(arenas):
+            for kept in group.kept.values():
+                kept.begin_alone(group.buffers)
 
     def state_dict(self) -> dict[str, Any]:
         """Everything that this rank needs to resume: JSON values, and arrays of outer steps.
@@ -190,7 +236,19 @@ class AveragerState:
         Raises:
             TypeError, ValueError: if it does not fit; nothing has changed then.
         """
-        self._load(state_dict, "saved")
+        frozen = frozen_in(state_dict) if self._leaves_out_frozen else []
+        before = None
+        if frozen != self._frozen and self._parameters is not None:
+            # The saved arrays belong to other parameters, with which training begins again.
+            before = self.snapshot()
+            self.reset()
+        try:
+            self._load(state_dict, "saved")
+        except BaseException:
+            if before is not None:
+                self.put_back(before)
+            raise
+        self._frozen = frozen
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
         """This rank's state, from one that a group of another size or layout has saved. Collective.
@@ -237,15 +295,21 @@ class AveragerState:
             ),
             "hyperparameters": {owner: Value(n, "pairs", missing={}) for owner, n in numbers},
         }
-        if self.keeps_arrays:
+        if self._leaves_out_frozen:
             found["frozen"] = Value(self, "_frozen", missing=[])
+        if self.keeps_arrays:
             found["order"] = Value(self, "_order", self._checked_order, missing=[])
             found["missed"] = Value(self._counts, "missed", missing={})
+        if use == "running":
+            found.update(parameters=Value(self, "_parameters"), order=Value(self, "_order"))
         if use == "joining":
             return {**found, **self._joining, **self._outer.for_joining}
         for name, kept in ("outer", self._outer.kept), ("compression", self._compressed.kept):
             if kept.is_needed:
-                found[name] = Value(kept, "point") if use == "running" else kept
+                found[name] = kept
+        if use == "running":
+            points = {key: entry for key, entry in found.items() if isinstance(entry, Kept)}
+            found.update({key: Value(kept, "point") for key, kept in points.items()})
         return found
 
     def _checked_order(self, name: str, saved: list[str]) -> list[str]:
@@ -261,7 +325,7 @@ class AveragerState:
 
     def _load(self, state_dict: Mapping[str, Any], use: Use) -> None:
         entries = self._all_entries(use)
-        state = current_state(state_dict, entries)
+        state = state_dict if use == "running" else current_state(state_dict, entries)
         found = [*each_entry(entries, state, "an averager's state dict")]
         for name, entry, value in found:
             entry.check_state_dict(name, value)
@@ -357,13 +421,13 @@ class Hyperparameters:
             owner: the object with the numbers, as attributes or in a dict ``hyperparameters``.
             names: the numbers to use; by default all but private ones.
         """
-        self._owner, self._names = owner, names
+        self._owner, self._names = Owner(owner), names
         self._given = self._now()
 
     @property
     def _values(self) -> dict[str, Any]:
-        found = getattr(self._owner, "hyperparameters", None)
-        return found if isinstance(found, dict) else vars(self._owner)
+        found = getattr(self._owner(), "hyperparameters", None)
+        return found if isinstance(found, dict) else vars(self._owner())
 
     def _now(self) -> dict[str, Any]:
         values = self._values

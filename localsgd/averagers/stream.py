@@ -22,8 +22,7 @@ from localsgd.averagers.guard import Watch
 from localsgd.averagers.merges import Merges
 from localsgd.averagers.outer_steps import OuterSteps
 from localsgd.averagers.rounds import Due
-from localsgd.comm import NotFiniteError, NoWeight
-from localsgd.comm.changes import Change
+from localsgd.comm import NotFiniteError, NoWeight, RankFailure
 from localsgd.comm.contract import Communicator, Request, Traffic
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
@@ -85,8 +84,7 @@ class Stream:
 
     def reset(self) -> None:
         """Discards the fragment and the result of its current round, for which it waits."""
-        with suppress(NotFiniteError):
-            self.wait()
+        self.finish()
         self.on_its_way = None
         self.fragment, self._has_fragment = Fragment((), ()), False
 
@@ -137,7 +135,7 @@ class Stream:
         parts, self._can_cancel = self.fragment.parts, in_background and self._outer.kept.may_fail
         codecs = self._compressed.codecs(parts)
         self._outer_at_start = outer if self._merges is None else None
-        updates = self._outer.updates(parts, self._outer_at_start)
+        updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)
 
         def work(group: Communicator) -> None:
             before = group.traffic
@@ -148,6 +146,7 @@ class Stream:
                     self._watch.average(
                         group, parts, weight, codecs=codecs, updates=updates, label=label
                     )
+                    self._outer.share_means(group)
                 else:
                     self._watch.look(group, parts, weight, label)
                     self._merges.run(parts, replace(due, group=group), weight, label, outer)
@@ -191,6 +190,24 @@ class Stream:
                 raise
             self._request = None
 
+    def finish(self) -> bool:
+        """As ``wait``; returns False for NaN, or for a lost worker that cancels the round.
+
+        These errors remain for the step in which the result is due, so that a program can still
+        save, or go back to a checkpoint.
+        """
+        self.set_off()
+        try:
+            with suppress(NoWeight):
+                if self._request is not None:
+                    self._request.wait()
+        except (NotFiniteError, RankFailure) as error:
+            if isinstance(error, RankFailure) and not self._can_cancel:
+                raise
+            return False
+        self.wait()
+        return True
+
     def __deepcopy__(self, memo: dict[int, Any]) -> Stream:
         """Copies the state and the result of the current round, for which it waits."""
         self.wait()
@@ -213,25 +230,24 @@ class Stream:
             self._compressed.settle(self.fragment.parts)
         return self.held
 
-    def give_up(self, arenas: Sequence[Arena], change: Change) -> bool:
-        """Cancels a round if possible, and prepares the buffers for another group.
+    def give_up(self) -> bool:
+        """Cancels a round if possible; returns whether there was one.
 
-        Collective; nothing runs in the background any more. A result that all workers already have,
-        from a checkpoint, still arrives.
-
-        Returns:
-            Whether a round was canceled.
+        Nothing may run in the background. A result that all workers already have, from a
+        checkpoint, still arrives.
         """
         given_up = self._can_cancel
         if given_up:
-            self._request = self._waiting = None
-            self.away = self._can_cancel = False
-        if change.grown:
-            for part in self.fragment.parts:
-                self._comm.map_again(part.flat)
-        if not self.away:
-            self.fragment.take(arenas)
+            self.on_its_way = None
         return given_up
+
+    def move_to(self, fragment: Fragment, arenas: Sequence[Arena]) -> None:
+        """Continues in these buffers, with the result that will arrive or else the parameters."""
+        if self.away:
+            fragment.content = self.fragment.content
+        else:
+            fragment.take(arenas)
+        self.fragment = fragment
 
     def entries(self, use: str) -> dict[str, Entries]:
         """The entries of the state, for ``AveragerState``."""
@@ -239,13 +255,14 @@ class Stream:
         kept = {} if self._merges is None else {"merges": self._merges.kept}
         if use == "joining":
             return {"away": way, **self._outer.for_joining, **kept}
-        found: dict[str, Entries] = {"away": way, "held": Value(self, "held")}
         if use == "running":
             points = {name: Value(each, "point") for name, each in self._kept.items()}
-            return {**found, **points, "samples": Value(self, "samples")}
+            # The fragment comes first, since the result is copied into it.
+            names = ("fragment", "_has_fragment", "on_its_way", "held", "samples")
+            return {**{name: Value(self, name) for name in names}, **points}
         if self._compressed.acts:
             kept["compression"] = self._compressed.kept
-        return {**found, "anchor": self._outer.kept, **kept}
+        return {"away": way, "held": Value(self, "held"), "anchor": self._outer.kept, **kept}
 
     @property
     def on_its_way(self) -> Any:
@@ -257,13 +274,17 @@ class Stream:
             return None
         if self._can_cancel:
             return True
-        return self.fragment.content if self._has_fragment else self._loaded
+        if not self._has_fragment:
+            return self._loaded
+        means = {"means": deepcopy(self._outer.means)} if self._outer.means else {}
+        return {**self.fragment.content, **means}
 
     @on_its_way.setter
     def on_its_way(self, saved: Any) -> None:
         self._request = self._waiting = None
         self.away, self._can_cancel = saved is not None, saved is True
         if self.away and not self._can_cancel:
+            self._outer.means = deepcopy(saved.get("means", {}))
             if self._has_fragment:
                 self.fragment.content = saved
             else:
@@ -271,8 +292,9 @@ class Stream:
 
     @contextmanager
     def ended(self) -> Iterator[None]:
-        """Waits for the current round and returns the state after it."""
-        self.wait()
+        """Waits for the current round and shows the state after it; a failed one is left out."""
+        away = self.away
+        self.away = self.finish() and self.away
         can_cancel, self._can_cancel = self._can_cancel, False
         turned = self._kept.values() if can_cancel and self.away and self.held else ()
         points = [kept.point for kept in turned]
@@ -281,7 +303,7 @@ class Stream:
         try:
             yield
         finally:
-            self._can_cancel = can_cancel
+            self.away, self._can_cancel = away, can_cancel
             for kept, point in zip(turned, points, strict=True):
                 kept.point = point
 

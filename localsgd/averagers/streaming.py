@@ -12,11 +12,11 @@ added to the result.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, as_arenas, checked_plan, fragments_of
+from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, checked_plan, fragments_of
 from localsgd.averagers.averager import Merge, ModelAverager, Options
 from localsgd.averagers.compressed_rounds import CompressedRounds
 from localsgd.averagers.fragment import Fragment
@@ -27,7 +27,7 @@ from localsgd.averagers.outer_steps import OuterSteps
 from localsgd.averagers.rounds import Due, Ledger
 from localsgd.averagers.state import Use
 from localsgd.averagers.stream import Stream
-from localsgd.checks import agreed_among, checked_flag, checked_number, workers_of
+from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator
@@ -82,7 +82,7 @@ class StreamingAverager(ModelAverager):
                 infinity in a fragment is an error when its round starts if it is compressed,
                 otherwise when the result arrives; the parameters do not change.
         """
-        comm = workers_of(comm)
+        comm, fragments = workers_of(comm), as_plain(fragments)
 
         def prepare() -> Streaming:
             share = checked_number("mixing", mixing, at_most=1)
@@ -110,7 +110,7 @@ class StreamingAverager(ModelAverager):
         )
         self._keep_numbers("mixing")
         self._ledger = Ledger(self.streaming.fragments, nested=False)
-        method = self._method
+        method = self._given_method
         self._streams = [
             Stream(
                 comm,
@@ -140,25 +140,36 @@ class StreamingAverager(ModelAverager):
         plan = agreed_among(
             self.comm,
             "fragments",
-            lambda: checked_plan(arenas, self._plan),
+            lambda: self._plan_for(arenas),
             lambda made: [repr(names) for names in made],
             by_part=True,
         )
-        lengths = [each for names in plan for each in Fragment.lengths(names, arenas)]
-        # Workers average this memory in place.
-        pool = Pool(self.comm, lengths)
-        for stream, names in zip(self._streams, plan, strict=True):
-            stream.begin(Fragment(names, arenas, pool.allocate), arenas)
+        for stream, fragment in zip(self._streams, self._shared(plan, arenas), strict=True):
+            stream.begin(fragment, arenas)
+
+    def _shared(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
+        """Fragments in memory that workers average in place. Collective."""
+        pool = Pool(self.comm, [each for names in plan for each in Fragment.lengths(names, arenas)])
+        return [Fragment(names, arenas, pool.allocate) for names in plan]
+
+    def _begin_alone(self, arenas: Sequence[Arena]) -> None:
+        for stream, names in zip(self._streams, self._plan_for(arenas), strict=True):
+            stream.fragment = Fragment(names, arenas)
+        super()._begin_alone(arenas)
+
+    def _plan_for(self, arenas: Sequence[Arena]) -> list[list[str]]:
+        """The names in every fragment; all may be frozen."""
+        return checked_plan(arenas, self._plan) if arenas else [[] for _ in self._streams]
 
     def _groups(self, arenas: Sequence[Arena]) -> Sequence[Group]:
         return [stream.group for stream in self._streams]
 
     def _change(
-        self, before: Parameters, arenas: Sequence[Arena], origins: Mapping[Parameter, Parameter]
+        self, before: Parameters, now: Parameters, origins: Mapping[Parameter, Parameter]
     ) -> None:
         # Running rounds belong to the former parameters.
-        self.land(before.arenas)
-        super()._change(before, arenas, origins)
+        self._land(before.arenas)
+        super()._change(before, now, origins)
 
     def reset(self) -> None:
         for stream in self._streams:
@@ -195,7 +206,7 @@ class StreamingAverager(ModelAverager):
 
         Its mean is weighted by the samples since its last round started.
         """
-        self.land(arenas)
+        self._land(arenas)
         for index in range(len(self._streams)):
             own = along if index == 0 else ()
             self._round(arenas, self.comm, own, "flush", self.step, fragment=index)
@@ -211,29 +222,39 @@ class StreamingAverager(ModelAverager):
             self._average_now(Fragment(names, copies), copies, weight, label)
 
     def _average_now(
-        self, fragment: Fragment, arenas: Sequence[FlatArrays], weight: float | None, label: str
+        self,
+        fragment: Fragment,
+        arenas: Sequence[FlatArrays],
+        weight: float | None,
+        label: str,
+        ready: Callable[[float | None], object] = lambda weight: None,
     ) -> float | None:
         """Sets a fragment to its mean; the anchor does not change. Collective."""
         fragment.take(arenas)
-        weight = self._average(self.comm, fragment.parts, weight, label)
+        weight = self._average(self.comm, fragment.parts, weight, label, ready=ready)
         fragment.give(arenas)
         return weight
 
     def land(self, params: Arenas) -> None:
-        """Waits for all running rounds, and applies their results now. Not collective."""
+        """Waits for all running rounds, and applies their results now.
+
+        Not collective, except between ``load_state_dict`` and the first step.
+        """
+        if not self.begun and any(stream.away for stream in self._streams):
+            self.begin(params)
+        self._land(self._trained(params))
+
+    def _land(self, arenas: Sequence[Arena]) -> None:
         for stream in self._streams:
-            self._arrive(stream, as_arenas(params), self.step)
+            self._arrive(stream, arenas, self.step)
 
     def _arrive(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
         if stream.arrive(arenas, self.mixing):
             self._count_round(arenas, self.comm, "round", step, stream.traffic)
 
     def be_held(self) -> None:
-        if any(stream.away for stream in self._streams):
-            raise ValueError(
-                "a Survival must be created while no round runs in the background, got one: create "
-                "it before training, or after a flush()"
-            )
+        for stream in self._streams:
+            stream.wait()
         super().be_held()
 
     def set_off(self) -> None:
@@ -246,9 +267,16 @@ class StreamingAverager(ModelAverager):
         The same happens if a worker joins, since it took no part in these rounds.
         """
         for index, stream in enumerate(self._streams):
-            if stream.give_up(params, change) and stream.samples is not None:
+            if stream.give_up() and stream.samples is not None:
                 samples = self._ledger.samples
                 samples[index] = stream.samples + (samples[index] or 0)
+        if self._parameters is not None and self.begun:
+            arenas = self._parameters.arenas
+            fragments = [stream.fragment for stream in self._streams]
+            if change.grown:
+                fragments = self._shared(self._plan_for(arenas), arenas)
+            for stream, fragment in zip(self._streams, fragments, strict=True):
+                stream.move_to(fragment, arenas)
         super().regroup(params, change)
 
     def words(self) -> list[str]:
@@ -262,6 +290,12 @@ class StreamingAverager(ModelAverager):
             for stream in self._streams:
                 stack.enter_context(stream.ended())
             return super().state_dict()
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Like ``ModelAverager.load_state_dict``; running rounds are discarded."""
+        for stream in self._streams:
+            stream.finish()
+        super().load_state_dict(state_dict)
 
     def _all_entries(self, use: Use) -> dict[str, Entries]:
         fragments = [stream.entries(use) for stream in self._streams]
@@ -279,14 +313,14 @@ class StreamingAverager(ModelAverager):
             words = self.outer.begin_round()
             outer = self.outer.snapshot()
         label = due.label(words)
+        if due.kind == "flush":
+            return self._average_now(stream.fragment, arenas, weight, label, due.ready)
         if due.along:
             # Now, since all later communication would wait for the round.
             with due.group.as_one():
                 due.ready(weight)
                 due.join(weight)
             due.along = []
-        if due.kind == "flush":
-            return self._average_now(stream.fragment, arenas, weight, label)
         stream.samples, due.done = self._ledger.samples[due.fragment], False
         in_background = self.streaming.delay > 0
         stream.leave(

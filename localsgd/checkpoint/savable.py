@@ -111,8 +111,8 @@ def _arrays(name: str, arrays: Mapping[str, Any]) -> Part:
                 arrays[key] = state[key]
 
     def resized(saved: SavedStates) -> Any:
-        own = saved.own
-        return {key: saved.at(key).mean() if has_mean(own[key]) else own[key] for key in own}
+        own, finite = saved.own, saved.finite()
+        return {key: finite.at(key).mean() if has_mean(own[key]) else own[key] for key in own}
 
     return Part(lambda: dict(arrays), load, resized)
 

@@ -16,9 +16,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, as_arenas, checked_plan, fragments_of
+from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, checked_plan, fragments_of
 from localsgd.averagers import Companion, Guard, Kind, Ledger, ModelAverager, Noting
-from localsgd.checks import agreed_among, workers_of
+from localsgd.checks import agreed_among, as_plain, workers_of
 from localsgd.comm import NON_MEMBER, all_ranks
 from localsgd.comm.contract import Array, Communicator, Traffic
 from localsgd.data import mark_asynchronous
@@ -98,6 +98,8 @@ class DecoupledAverager(ModelAverager):
         comm = workers_of(comm)
         joins = comm is not NON_MEMBER and comm.called is not None
         self._log, self._replay = (None if path is None else Path(path) for path in (log, replay))
+
+        fragments = as_plain(fragments)
 
         def prepare() -> Settings:
             folders = chosen_folders(self._log, self._replay)
@@ -216,7 +218,7 @@ class DecoupledAverager(ModelAverager):
     @property
     def arenas(self) -> Sequence[Arena]:
         """The parameters with which it trains; empty before training has begun."""
-        return () if self._parameters is None else self._parameters.arenas
+        return () if self._parameters is None else self._parameters.whole
 
     @property
     def is_flushed(self) -> bool:
@@ -233,7 +235,7 @@ class DecoupledAverager(ModelAverager):
         return True
 
     def _change(
-        self, before: Parameters, arenas: Sequence[Arena], origins: Mapping[Parameter, Parameter]
+        self, before: Parameters, now: Parameters, origins: Mapping[Parameter, Parameter]
     ) -> None:
         """Flushes, and begins again without outer momentum. Collective, at any steps.
 
@@ -247,12 +249,13 @@ class DecoupledAverager(ModelAverager):
             )
         self.pauses.pause(self.part, "a change of parameters")
         with self.pauses.paused():
-            self.flush(before.arenas)
-        self._mean(arenas)
+            self.flush(before.whole)
+        self._mean(now.arenas)
         # Until all workers have begun again, none must take another for lost.
         former = self.part
         self._loaded = _restarted([offer.seen for offer in former.offers])
-        self.begin(arenas)
+        self._frozen, self._order = now.frozen, []
+        self.begin(now.whole)
 
     def reset(self) -> None:
         """Discards the loaded outer state; raises ValueError once training has begun."""
@@ -332,7 +335,7 @@ class DecoupledAverager(ModelAverager):
             UserWarning: once for each fragment whose last merge is too long ago.
         """
         self.check_companions(along)
-        now = Now(as_arenas(params), self.step + 1, self._ledger)
+        now = Now(self._trained(params), self.step + 1, self._ledger)
         self._watch.left_out = False
         if self.comm is not NON_MEMBER:
             part = self.part
@@ -366,9 +369,9 @@ class DecoupledAverager(ModelAverager):
         self.check_companions(along)
         if self.comm is NON_MEMBER:
             return False
-        arenas = as_arenas(params)
+        arenas = self._trained(params)
         if not self.begun:
-            self.begin(arenas)
+            self.begin(params)
         self.pauses.pause(self.part, "flush()")
         self._announce(arenas, self.comm, "flush", self.step)
         self._watch.left_out = False

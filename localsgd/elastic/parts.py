@@ -7,9 +7,11 @@ worker misses this and catches up later.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol, runtime_checkable
+from weakref import ref
 
+from localsgd.checkpoint import Checkpoints
 from localsgd.comm.contract import Communicator
 from localsgd.dependents import dependents
 from localsgd.training import Stateful
@@ -41,12 +43,18 @@ class Parts:
                     "parts must have regroup(), as Checkpoints have, or state_dict() and "
                     f"load_state_dict(), got {part!r}"
                 )
-        self._all, self._owners = list[Any](given), owners
+        self._known, self._owners = [*map(_reference, given)], [*map(ref, owners)]
+
+    @property
+    def _all(self) -> list[Any]:
+        """The parts, with None for those that the program has dropped."""
+        return [part() for part in self._known]
 
     def include_dependents(self) -> None:
         """Adds all dependents that exist now."""
-        found = dependents(*self._owners)
-        self._all += [part for part in found if all(part is not known for known in self._all)]
+        for part in dependents(*(owner() for owner in self._owners)):
+            if all(part is not known for known in self._all):
+                self._known.append(_reference(part))
 
     def words(self) -> list[str]:
         """Descriptions that must be equal on a worker that joins."""
@@ -66,9 +74,11 @@ class Parts:
         """The states that a joining worker takes over."""
         return [part.state_dict() if isinstance(part, Stateful) else None for part in self._all]
 
-    def take_over(self, states: Sequence[dict[str, Any]], step: int) -> None:
+    def take_over(self, states: Sequence[dict[str, Any] | None], step: int) -> None:
         """Loads the ``states`` of another worker, which is in this training step."""
         for part, state in zip(self._all, states, strict=True):
+            if state is None:
+                continue
             if hasattr(part, "take_over"):
                 # It takes over a part of the state only.
                 part.take_over(state)
@@ -83,6 +93,11 @@ class Parts:
         counts = comm.collect([_stepped(part) for part in self._all])[0]
         for part, count in zip(self._all, counts, strict=True):
             _step_until(part, count)
+
+
+def _reference(part: object) -> Callable[[], Any]:
+    """Checkpoints and schedulers refer to the training, so it must not keep them alive."""
+    return ref(part) if isinstance(part, Checkpoints) or _stepped(part) >= 0 else lambda: part
 
 
 def _stepped(part: Any) -> int:

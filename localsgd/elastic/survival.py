@@ -80,6 +80,8 @@ class Survival:
                 "--respawn: start it without, and the others continue"
             )
         self._parts = Parts(parts, [comm, everybody, training, training.optim])
+        if trained.is_resuming:
+            trained.begin()
         trained.averager.be_held()
         if comm.growable or comm.joining:
             trained.check_growing(parts)
@@ -87,7 +89,7 @@ class Survival:
         self.joined, self._wanted = comm.joining, comm.size
         self._respawn, self._joined, self._has_grown = Respawn(), 0, False
         self._trained, self._averager = trained, trained.averager
-        self._own, self._known = _Progress(), _Progress()
+        self._own, self._known, self._is_holding = _Progress(), _Progress(), False
         trained.be_held_by(self)
         if self.joined:
             self._parts.include_dependents()
@@ -108,6 +110,8 @@ class Survival:
         Raises:
             RankFailure: if the job cannot continue without the lost workers.
         """
+        if self._is_holding:
+            return work()
         if not self._own.held:
             # A joining worker does not have later ones yet, such as a sampler for a test.
             self._parts.include_dependents()
@@ -115,7 +119,7 @@ class Survival:
             self._trained.take_copies()
             found: list[T] = []
             try:
-                found.append(work())
+                found.append(self._run(work))
                 self._averager.comm.barrier()
             except RankFailure as failure:
                 if not self._change(None, failure, done=bool(found)):
@@ -123,6 +127,17 @@ class Survival:
             self._own.held += 1
             self._averager.set_off()
             return found[0]
+
+    def _run(self, work: Callable[[], T]) -> T:
+        """Runs work as a whole, also if it calls ``hold``; begins with a state that it loads."""
+        self._is_holding = True
+        try:
+            found = work()
+            if self._trained.is_resuming and not self._averager.starts_from_mean:
+                self._trained.begin()
+            return found
+        finally:
+            self._is_holding = False
 
     def welcome(self) -> None:
         """Lets waiting workers join, after a round of all. Collective.

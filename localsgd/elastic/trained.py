@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any
+from weakref import proxy
 
 from localsgd.arrays import Arena
 from localsgd.averagers import ModelAverager
@@ -20,6 +21,7 @@ class Trained:
     """
 
     _copies: Sequence[Array] = ()
+    _copied_from: Sequence[Array] = ()
 
     def __init__(self, training: Any) -> None:
         """Raises TypeError if its averager is not one of ``localsgd.averagers``."""
@@ -27,7 +29,9 @@ class Trained:
             raise TypeError(
                 f"training must have an averager of localsgd.averagers, got {training.averager!r}"
             )
-        self._training, self.averager = training, training.averager
+        # The training has its ``Survival``, which has this object.
+        self._training: Any = proxy(training)
+        self.averager = training.averager
 
     @property
     def arenas(self) -> Sequence[Arena]:
@@ -36,7 +40,7 @@ class Trained:
         return found
 
     def arrays(self) -> Sequence[Array]:
-        """The arrays that a round changes in place, parameters included; always the same ones."""
+        """The arrays that a round changes in place, parameters included."""
         found = [arena.flat for arena in self.arenas]
         if self._training.gradients is None:
             return found
@@ -74,10 +78,22 @@ class Trained:
 
     def begin(self) -> None:
         """Passes the parameters to the averager. Collective."""
-        self.averager.begin(self.arenas)
+        frozen = getattr(self._training.optim, "frozen", ())
+        self.averager.continue_with(self.arenas, frozen=frozen)
 
-    def begin_again(self) -> None:
-        """Prepares for another ``begin``, after a worker was lost during the first one."""
+    @property
+    def is_resuming(self) -> bool:
+        """Whether a state was loaded that other workers can only read after ``begin``."""
+        return self.averager.step > 0 and not self.begun
+
+    def _which_parameters(self) -> Any:
+        """Which parameters are trained now, for ``_return_to``."""
+        return getattr(self._training.optim, "added", None)
+
+    def _return_to(self, parameters: Any) -> None:
+        """Forgets parameters that were added since then."""
+        if parameters is not None:
+            self._training.optim.added = parameters
 
     def words(self) -> list[str]:
         """Descriptions that must be equal on a worker that joins."""
@@ -112,7 +128,8 @@ class Trained:
             self._copies = [array.copy() for array in arrays]
         for copy, array in zip(self._copies, arrays, strict=True):
             copy[...] = array
-        self._had_begun, self._of_averager = self.begun, self.averager.snapshot()
+        self._copied_from, self._of_averager = arrays, self.averager.snapshot()
+        self._parameters = self._which_parameters()
         self._states = [self._copied(part) for part in self.parts]
 
     def _copied(self, part: Stateful) -> dict[str, Any]:
@@ -120,9 +137,8 @@ class Trained:
 
     def put_back(self) -> None:
         """Restores everything from the copies."""
-        if not self._had_begun:
-            self.begin_again()
-        for copy, array in zip(self._copies, self.arrays(), strict=True):
+        self._return_to(self._parameters)
+        for copy, array in zip(self._copies, self._copied_from, strict=True):
             array[...] = copy
         self.averager.put_back(self._of_averager)
         for part, state in zip(self.parts, self._states, strict=True):

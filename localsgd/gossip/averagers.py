@@ -27,7 +27,7 @@ from localsgd.comm.dtypes import all_finite, work_dtype
 from localsgd.gossip.graphs import Graph, check_stochastic, random_pairs
 from localsgd.gossip.neighbours import Neighbours, weighted_mean, weighted_sum
 from localsgd.schedules import DecidingSchedule, Schedule
-from localsgd.store import Keep, Value, count
+from localsgd.store import Keep, Value, count, weakly
 
 
 class Gossip(ModelAverager):
@@ -185,7 +185,7 @@ class PushSumAverager(Gossip):
         self._keep("numerators", self._keeps)
 
     def _keeps(self) -> dict[str, Keep]:
-        return {"numerator": Keep(self._first_numerator)}
+        return {"numerator": Keep(weakly(self._first_numerator))}
 
     def _first_numerator(self, arena: Arena) -> Array:
         """Parameters that are added later share the weight of the others."""

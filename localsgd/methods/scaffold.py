@@ -50,6 +50,16 @@ class ControlledArrays(Controlled):
         added = self.arenas[len(self._controls) :]
         self._controls = [*self._controls, *(np.zeros_like(arena.flat) for arena in added)]
 
+    @property
+    def added(self) -> Any:
+        """As ``localsgd.optim.Optimizer.added``."""
+        return self._optim.added
+
+    @added.setter
+    def added(self, added: Any) -> None:
+        self._optim.added = added
+        self._controls = self._controls[: len(self.arenas)]
+
     def checked_groups(self) -> object:
         if not isinstance(self._optim, SGD):
             raise TypeError(f"SCAFFOLD must have an optim.SGD, got {self._optim!r}")

@@ -206,6 +206,16 @@ class Optimizer(ABC):
         """
         self._add(as_groups([param_group]), self.defaults)
 
+    @property
+    def added(self) -> Any:
+        """The groups so far; setting this value again undoes later calls of ``add_param_group``."""
+        return list(self.param_groups), dict(self._memory), list(self._given)
+
+    @added.setter
+    def added(self, added: Any) -> None:
+        groups, memory, given = added
+        self.param_groups[:], self._memory, self._given = groups, dict(memory), list(given)
+
     def state_dict(self) -> dict[str, Any]:
         """A copy of the state by parameter name, and of the groups with their hyperparameters.
 
@@ -244,7 +254,7 @@ class Optimizer(ABC):
         """
         views = {name: memory.arena[name] for name, memory in self._memory.items()}
         own = self.param_groups
-        if strict and isinstance(state_dict, Mapping) and state_dict.get("given") == self._given:
+        if strict and _given_in(state_dict) == self._given:
             own = [{"params": list(group["params"])} for group in state_dict["param_groups"]]
         groups, state, loaded = read_saved(state_dict, own, views, self, strict=strict)
         if strict:
@@ -392,3 +402,11 @@ class Optimizer(ABC):
             if is_narrow:
                 values[...] = block.params
             slope[...] = 0
+
+
+def _given_in(state_dict: Any) -> object:
+    """The parameters with which the saved groups were added; None if it has no valid groups."""
+    try:
+        return state_dict.get("given") or [group["params"] for group in state_dict["param_groups"]]
+    except (AttributeError, KeyError, TypeError):
+        return None

@@ -10,7 +10,8 @@ from localsgd.store.entries import (
     state_of,
 )
 from localsgd.store.kept import ANEW, Form, Group, Kept
-from localsgd.store.migrations import current_entry, current_state
+from localsgd.store.migrations import current_entry, current_state, frozen_in
+from localsgd.store.owners import Owner, weakly
 from localsgd.store.parameters import Parameter, Parameters, Places
 from localsgd.store.places import OF_HOST, OF_OWNER, SAME_ON_HOSTS, SHARD
 from localsgd.store.tree import flattened, restored
@@ -27,6 +28,7 @@ __all__ = [
     "Group",
     "Keep",
     "Kept",
+    "Owner",
     "Parameter",
     "Parameters",
     "Places",
@@ -37,7 +39,9 @@ __all__ = [
     "current_state",
     "each_entry",
     "flattened",
+    "frozen_in",
     "resized_state",
     "restored",
     "state_of",
+    "weakly",
 ]

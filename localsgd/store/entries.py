@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from localsgd.checks import checked_count
 from localsgd.resizing import SavedStates
+from localsgd.store.owners import Owner
 
 if TYPE_CHECKING:
     from localsgd.store.kept import Kept
@@ -41,19 +42,19 @@ class Value:
             missing: the value if a state does not have this entry; ``Required``: that is an error.
             resized: returns the initial value for a rank if another number of ranks has saved.
         """
-        self._owner, self._attribute, self._checked = owner, attribute, checked
+        self._owner, self._attribute, self._checked = Owner(owner), attribute, checked
         self.missing = self.missing_elsewhere = missing
         self._resized = resized
 
     def state_dict(self) -> Any:
-        value = getattr(self._owner, self._attribute)
+        value = getattr(self._owner(), self._attribute)
         return list(value) if isinstance(value, list) else value
 
     def check_state_dict(self, name: str, saved: Any) -> None:
         self._checked(name, saved)
 
     def load_state_dict(self, saved: Any) -> None:
-        setattr(self._owner, self._attribute, self._checked(self._attribute, saved))
+        setattr(self._owner(), self._attribute, self._checked(self._attribute, saved))
 
     def resized_state(self, saved: SavedStates) -> Any:
         return saved.own if saved.same_size else self._resized(saved)

@@ -18,6 +18,7 @@ from localsgd.comm.dtypes import FLOATS
 from localsgd.resizing import SavedStates, gathered
 from localsgd.store.arrays import Arrays, Flat, Keep
 from localsgd.store.entries import Required
+from localsgd.store.owners import weakly
 from localsgd.store.parameters import Parameter, Places
 
 # The state of arrays that start from the workers' mean.
@@ -33,6 +34,7 @@ class Form(NamedTuple):
     read: Callable[[Any], tuple[int, ByName]]
 
 
+_OF_POINT = ("rounds", "_version", "_declared", "_layouts", "_now", "_next", "_loaded")
 _PLAIN = Form(lambda rounds, arrays: list(arrays), lambda saved: (0, saved))
 
 
@@ -42,6 +44,18 @@ class Group(NamedTuple):
     buffers: Sequence[Flat]
     places: Places
     kept: Mapping[str, Kept]
+
+
+class Point(NamedTuple):
+    """A moment to which a ``Kept`` can return.
+
+    Attributes:
+        attributes: its attributes, by name.
+        values: copies of the arrays; None if there are none, or rounds write to a second copy.
+    """
+
+    attributes: Mapping[str, Any]
+    values: ByName | None
 
 
 class Kept:
@@ -75,7 +89,7 @@ class Kept:
         self.rounds, self.may_fail = 0, False
         # How often a round has changed the arrays.
         self._version = 0
-        self._comm, self._keeps, self._form = comm, keeps, form
+        self._comm, self._keeps, self._form = comm, weakly(keeps), form
         # The descriptions and the buffers for which the arrays were created.
         self._declared = keeps()
         self._layouts: list[tuple[tuple[str, ...], int, np.dtype[Any]]] = []
@@ -101,6 +115,11 @@ class Kept:
         return self._loaded is not None
 
     @property
+    def starts_from_mean(self) -> bool:
+        """Whether ``begin`` will create the arrays from the mean of the workers."""
+        return isinstance(self._loaded, str)
+
+    @property
     def begun(self) -> bool:
         """Whether the arrays exist, or none are needed."""
         return self._now is not None or not self._declared
@@ -122,13 +141,19 @@ class Kept:
         if not self._declared:
             return
         loaded, rounds = self._loaded, 0
-        made = Arrays.made(self._declared, buffers, self._comm, of_mean=isinstance(loaded, str))
-        if loaded is not None and not isinstance(loaded, str):
+        made = Arrays.made(self._declared, buffers, self._comm, of_mean=self.starts_from_mean)
+        if loaded is not None and not self.starts_from_mean:
             rounds, arrays = self._form.read(loaded)
             made.check(arrays)
             made.take(arrays)
         self._now, self._next, self._loaded, self.rounds = made, None, None, rounds
         self.make_room()
+
+    def begin_alone(self, buffers: Sequence[Flat]) -> None:
+        """Creates the arrays of a joining worker again, which then gets their values."""
+        self._layouts, self._next = _layouts(buffers), None
+        if self._declared:
+            self._now = Arrays.made(self._declared, buffers, self._comm, of_mean=False)
 
     def require_same(self, buffers: Sequence[Flat]) -> None:
         """Raises ValueError if training has not begun, or began with other parameters."""
@@ -229,6 +254,7 @@ class Kept:
         comm, keeps = self._comm, self._keeps()
         has_none = not self.begun and self._before is None
         if has_none or any(keep.place is None for keep in keeps.values()):
+            self.make_room()
             return
         self._before = self._before or (self._now, self._next)
         self._declared, self._now, self._next = keeps, None, None
@@ -293,26 +319,17 @@ class Kept:
             self._version += 1
 
     @property
-    def point(self) -> Any:
-        """Setting this value again undoes a round, or the beginning of training.
-
-        It has copies of the arrays, unless there is a second copy.
-        """
-        if self._now is None:
-            return (None, self._loaded)
-        return self.state_dict() if self._next is None else (self._version, self.rounds)
+    def point(self) -> Point:
+        """Setting this value again undoes a round, ``begin``, ``leave`` or ``clear``."""
+        is_overwritten = self._now is not None and self._next is None
+        attributes = {name: getattr(self, name) for name in _OF_POINT}
+        return Point(attributes, self._copies() if is_overwritten else None)
 
     @point.setter
-    def point(self, point: Any) -> None:
-        if isinstance(point, tuple) and point[0] is None:
-            self._now, self._next, self._loaded = None, None, point[1]
-            return
-        if self._next is None or not isinstance(point, tuple):
-            self.load_state_dict(point)
-            return
-        version, self.rounds = point
-        if version != self._version:
-            self._now, self._next, self._version = self._next, self._now, version
+    def point(self, point: Point) -> None:
+        vars(self).update(point.attributes)
+        if self._now is not None and point.values is not None:
+            self._now.take(point.values)
 
     # States
 
@@ -320,8 +337,10 @@ class Kept:
         """Copies of the arrays."""
         if self._now is None:
             return self._loaded
-        copies = [{name: array.copy() for name, array in of.items()} for of in self.arrays]
-        return self._form.written(self.rounds, copies)
+        return self._form.written(self.rounds, self._copies())
+
+    def _copies(self) -> ByName:
+        return [{name: array.copy() for name, array in of.items()} for of in self.arrays]
 
     def check_state_dict(self, name: str, saved: Any) -> None:
         """Raises ValueError if ``load_state_dict`` would, and changes nothing."""
@@ -340,6 +359,9 @@ class Kept:
         elif not isinstance(saved, str):
             self.rounds, arrays = self._form.read(saved)
             self._now.take(arrays)
+            # No copy from before the load may pass for these values, or for the next round's.
+            self._version += 2
+            self._now.mark[0] = self._version + 1
 
     def resized_state(self, saved: SavedStates) -> Any:
         """The state for this rank, from one of a group with another size or layout. Collective.

@@ -49,6 +49,16 @@ def current_entry(state_dict: Mapping[str, Any], key: str) -> dict[str, Any]:
     return {key: entry if names is None else _renamed(entry, names)}
 
 
+def frozen_in(state_dict: Any) -> list[str]:
+    """The frozen parameters for which an averager's state has no arrays.
+
+    In earlier versions it had arrays for all, which ``"order"`` lists.
+    """
+    if not isinstance(state_dict, Mapping):
+        return []
+    return sorted(set(state_dict.get("frozen", ())).difference(state_dict.get("order", ())))
+
+
 def _renamed(entry: Any, names: Mapping[str, str]) -> Any:
     if isinstance(entry, Mapping):
         if all(isinstance(arrays, list) for arrays in entry.values()):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from localsgd.arrays import Arena
+from localsgd.arrays import Arena, without
 from localsgd.checks import difference
 from localsgd.comm.contract import Array, address_of
 
@@ -23,17 +23,19 @@ class Parameters:
     """The parameters of a training, which can be found again in other arenas.
 
     Attributes:
-        arenas: the arenas with the parameters; empty in a copy of the averager, whose model was
+        whole: the arenas that the program passes; empty in a copy of the averager, whose model was
             copied, too.
+        frozen: the names in them that rounds leave out, sorted.
+        arenas: the arenas, or their sections, with the other parameters.
     """
 
-    def __init__(self, arenas: Sequence[Arena]) -> None:
+    def __init__(self, whole: Sequence[Arena], frozen: Sequence[str] = ()) -> None:
         # Keep the arenas alive, so that other parameters cannot get their addresses.
-        self.arenas = tuple(arenas)
-        self._layouts = [arena.layout for arena in arenas]
+        self.whole, self.frozen, self.arenas = tuple(whole), list(frozen), without(whole, frozen)
+        self._layouts = [arena.layout for arena in self.arenas]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Parameters:
-        copied = Parameters(())
+        copied = Parameters((), self.frozen)
         copied._layouts = self._layouts
         return copied
 
@@ -62,7 +64,7 @@ class Parameters:
             ValueError: in a copy of the averager, for other layouts.
         """
         same = self._layouts == [arena.layout for arena in arenas]
-        if not same and not self.arenas:
+        if not same and not self.whole:
             raise ValueError(
                 f"a copy of an averager must first get a copy of its parameters, got {list(arenas)}"
             )

@@ -126,7 +126,8 @@ def _resized(module: Module, saved: SavedStates) -> Any:
         return own
     rules = buffer_rules(module)
     buffers = resized_buffers(saved, {name: rule for name, rule in rules.items() if name in own})
+    finite = saved.finite(key for key in own if key not in rules)
     return {
-        key: saved.at(key).mean() if has_mean(value) and key not in rules else buffers[key]
+        key: finite.at(key).mean() if has_mean(value) and key not in rules else buffers[key]
         for key, value in own.items()
     }

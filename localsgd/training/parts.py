@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
@@ -94,10 +95,12 @@ def resized(saved: SavedStates, parts: Mapping[str, object]) -> dict[str, Any]:
         parts: the objects that may define how their state is converted, by the key of their entry;
             the key "" stands for the whole state dict.
     """
-    state = dict(saved.own)
+    # The optimizer's state of a worker with NaN would spoil the rank that takes it over.
+    of_optimizer = saved.finite(saved.own.keys() & {"state"})
+    state = dict(of_optimizer.own)
     for key, part in parts.items():
         if isinstance(part, Resizing) and (not key or key in state):
-            found = part.resized_state(saved.at(key) if key else saved)
+            found = part.resized_state(saved.at(key) if key else of_optimizer)
             state.update({key: found} if key else found)
     return state
 
@@ -107,6 +110,7 @@ def load_together(
     state_dict: Mapping[str, Any],
     averager: Averager,
     parts: Mapping[str, Stateful],
+    hold: Callable[[Callable[[], object]], object],
 ) -> None:
     """Loads every part's entry, and the averager with its step. Collective.
 
@@ -118,6 +122,7 @@ def load_together(
         averager: the averager.
         parts: the other objects to load, by the key of their entry; the key "" stands for the whole
             state dict.
+        hold: runs a collective, again if a worker is lost in it.
 
     Warns:
         UserWarning: if there is no step, which is then set to 0.
@@ -152,8 +157,18 @@ def load_together(
 
     # Workers of asynchronous training have their own steps.
     meets = getattr(averager, "meets", True)
+    # Only the comparison is repeated, since the state may not fit fewer workers.
+    loaded = Future[int]()
     try:
-        agreed_among(comm, "state dicts", prepare, lambda step: [f"step {step}"] * meets)
+        loaded.set_result(prepare())
+    except Exception as error:
+        loaded.set_exception(error)
+    try:
+        hold(
+            lambda: agreed_among(
+                comm, "state dicts", loaded.result, lambda n: [f"step {n}"] * meets
+            )
+        )
     except BaseException:
         for put_back in undo:
             put_back()

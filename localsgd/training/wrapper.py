@@ -219,6 +219,7 @@ class PostLocalSGDOptimizer:
         if not hasattr(self.averager, "flush"):
             raise TypeError(f"averager must have flush(params), got {self.averager!r}")
         self._tell("flush")
+        self._follow_parameters()
         self._follow(self._held(lambda: self._average(self.averager.flush)))
 
     def restart(self) -> None:
@@ -230,8 +231,13 @@ class PostLocalSGDOptimizer:
         Raises:
             ValueError: in asynchronous training.
         """
-        self._core_for("restart()").reset()
-        self._begin()
+        core = self._core_for("restart()")
+
+        def begin_again() -> None:
+            core.reset()
+            self._begin()
+
+        self._held(begin_again)
 
     def zero_grad(self) -> None:
         """Discards the gradients by setting them to zero; ``step`` does that itself."""
@@ -242,7 +248,7 @@ class PostLocalSGDOptimizer:
         if self.averager.step:
             # A loaded state belongs to the former parameters.
             self._begin()
-        self.optim.add_param_group(param_group)
+        self._held(lambda: self.optim.add_param_group(param_group))
         if self.averager.step:
             self._begin()
 
@@ -282,7 +288,8 @@ class PostLocalSGDOptimizer:
     def _load(self, state_dict: Mapping[str, Any], comm: Communicator) -> None:
         """As ``load_state_dict``, together with the ranks of ``comm``."""
         buffers = {} if self.buffers is None else {"buffers": self.buffers}
-        load_together(comm, state_dict, self.averager, {"": self.optim, **buffers})
+        hold = partial(self._held, due=comm is not NON_MEMBER)
+        load_together(comm, state_dict, self.averager, {"": self.optim, **buffers}, hold)
 
     def __repr__(self) -> str:
         return (
@@ -335,9 +342,14 @@ class PostLocalSGDOptimizer:
     def _begin(self) -> None:
         """Shows the averager the parameters before a local step changes them."""
         if self._core is not None:
-            start, arenas = self._core.continue_with, self.optim.arenas
-            frozen = getattr(self.optim, "frozen", ())
-            self._held(lambda: start(arenas, frozen=frozen), due=not self._core.begun)
+            core, arenas, frozen = self._core, self.optim.arenas, getattr(self.optim, "frozen", ())
+            if not core.has_begun_with(arenas, frozen=frozen):
+                self._held(lambda: core.continue_with(arenas, frozen=frozen))
+
+    def _follow_parameters(self) -> None:
+        """As ``_begin``, but a training that has not begun may still get its first values."""
+        if self._core is not None and self._core.meets and self._core.step:
+            self._begin()
 
     def _tell(self, kind: Kind, *, by_gradient: bool = False) -> None:
         """Within ``uneven()``, announces an operation that needs the workers without data."""
@@ -358,7 +370,9 @@ class PostLocalSGDOptimizer:
             self._set_rate()
         if kind == "step":
             self._take_step_of_others()
-        self._average(self.averager.flush if kind == "flush" else self.averager.sit_out)
+        self._follow(
+            self._average(self.averager.flush if kind == "flush" else self.averager.sit_out)
+        )
 
     def _take_step_of_others(self) -> None:
         if self.gradients is not None:
@@ -394,7 +408,7 @@ class PostLocalSGDOptimizer:
         if self.survival is not None:
             core = self._core_for("survival")
             due = core.is_due() or not self.averager.begun
-            of_all = core.group_due(core.step + 1) is core.comm and self._ends is None
+            of_all = core.next_group() is core.comm
         self._follow(self._held(lambda: self._average(self.averager.average_parameters), due=due))
         if self.survival is not None and of_all:
             self.survival.welcome()

@@ -101,13 +101,13 @@ def test_who_is_not_finite_is_left_out_and_takes_the_others_mean(hosts: str) -> 
 
 @pytest.mark.parametrize("hosts", ["3", "2+1"])
 def test_an_outer_step_without_a_worker_is_that_of_the_others(hosts: str) -> None:
-    """From 0 half way to the mean: (3 + 6 + 0) / 3 / 2 = 1.5, and (2 + 4) / 2 / 2 = 1.5."""
+    """From 0 half way to the mean: (3 + 6) / 2 / 2 = 2.25, and (2 + 4) / 2 / 2 = 1.5."""
     values = [[3.0, 2.0], [6.0, 4.0], [0.0, NAN]]
 
     def make(comm: Communicator) -> ModelAverager:
         return ModelAverager(every(1), comm, outer=outer.SGD(0.5), guard=LEAVES)
 
-    assert moved(values, make, hosts) == [[1.5, 1.5]] * 3
+    assert moved(values, make, hosts) == [[2.25, 1.5]] * 3
 
 
 def test_a_compressed_round_is_looked_at_before_it_begins() -> None:
@@ -159,7 +159,7 @@ def test_an_overflow_without_the_worker_that_is_left_out_is_an_error_on_all(host
         return ModelAverager(every(1), comm, guard=LEAVES)
 
     for error in moved([[HUGE], [-HUGE], [NAN]], make, hosts):
-        with pytest.raises(NotFiniteError, match=r"1 value on rank 2, the first in 'w'"):
+        with pytest.raises(NotFiniteError, match=r"the mean of finite values overflows in \['w'"):
             raise error
 
 

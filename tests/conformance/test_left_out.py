@@ -34,11 +34,8 @@ def trained(comm: Communicator, values: Array, **options: Any) -> Array:
 
 
 @pytest.mark.parametrize("compress", [False, True], ids=["plain", "compressed"])
-def test_the_rest_of_a_round_is_the_mean_of_the_others(workers: Workers, compress: bool) -> None:
-    """In a compressed round for all numbers, otherwise where the mean is not finite.
-
-    Only what hosts send to each other is compressed.
-    """
+def test_a_round_is_the_mean_of_the_others(workers: Workers, compress: bool) -> None:
+    """Only what hosts send to each other is compressed."""
 
     def body(comm: Communicator) -> None:
         if comm.size == 1:
@@ -47,14 +44,12 @@ def test_the_rest_of_a_round_is_the_mean_of_the_others(workers: Workers, compres
         if comm.rank == comm.size - 1:
             values[[0, 500, COUNT - 1]] = np.nan, np.inf, -np.inf
         rows = every(comm, values)
-        with np.errstate(all="ignore"):
-            of_all = two_level_mean(rows, [1.0] * comm.size, comm.topology)
         of_others = two_level_mean(rows, [1.0] * (comm.size - 1) + [0.0], comm.topology)
         guard = Guard("leave out")
         codec = codecs.FLOAT16 if compress else None
         found = trained(comm, values, guard=guard, compress=codec)
         if not compress or len(comm.topology.hosts) == 1:
-            assert same_bits(found, np.where(np.isfinite(of_all), of_all, of_others))
+            assert same_bits(found, of_others)
             return
         assert len(set(comm.collect(found.tobytes().hex()))) == 1
         # Float16 has 11 bits, of numbers below 512.

@@ -18,7 +18,6 @@ from localsgd import (
     OverlappedSGD,
     PostLocalSGDOptimizer,
     ShardSampler,
-    StreamingAverager,
     StreamingDiLoCo,
     Survival,
     Topology,
@@ -395,15 +394,6 @@ def test_the_data_is_dealt_to_those_that_are_left() -> None:
 
 
 def test_what_cannot_survive_is_refused() -> None:
-    arena = Arena({"x": np.zeros(3)}, solo())
-    streaming = PostLocalSGDOptimizer(
-        optim.SGD(arena, lr=0.1), StreamingAverager(1, 1, solo(), delay=1)
-    )
-    streaming.step()
-    with pytest.raises(ValueError, match="while no round runs in the background"):
-        Survival(streaming)
-    streaming.flush()
-    Survival(streaming)
     _, training = made(solo())
     with pytest.raises(TypeError, match=r"parts must have regroup\(\), .* got 3"):
         Survival(training, 3)  # type: ignore[arg-type]

@@ -16,7 +16,10 @@ from watchdog import WAIT_S
 RELEASED = Path(__file__).parent
 # Trainings that load, and whose later parameters differ since a wrong result was corrected: by
 # release and name, with the reason.
-CORRECTED: dict[tuple[str, str], str] = {}
+CORRECTED: dict[tuple[str, str], str] = {
+    (release, "DiLoCo in bfloat16"): "the mean was rounded before the outer step"
+    for release in ("4fa9198", "b2ff26f", "d0c7cda")
+}
 
 
 def releases_with(path: str) -> list[str]:

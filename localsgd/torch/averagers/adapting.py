@@ -240,10 +240,18 @@ class CoreAverager(ModelAverager):
         self.averager.reset()
         self._known, self._wanted, self._trained = None, None, ()
 
+    @property
+    def progress(self) -> tuple[Any, ...]:
+        """Which parameters it knows; setting this value again undoes a ``begin`` that failed."""
+        return self._home, self._known, self._trained, self._wanted
+
+    @progress.setter
+    def progress(self, progress: tuple[Any, ...]) -> None:
+        self._home, self._known, self._trained, self._wanted = progress
+
     def leave(self) -> None:
         """Forgets the parameters, so that training can begin again. Not collective."""
-        self._home = self._known = None
-        self._trained = ()
+        self.progress = None, None, (), self._wanted
 
     def place(self, params: Params) -> None:
         """Moves the parameters to shared memory, which otherwise the first step does. Collective.

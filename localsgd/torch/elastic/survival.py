@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any
+from weakref import proxy
 
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -46,7 +47,7 @@ class TrainedTensors(Trained):
             raise TypeError(
                 f"training must have an averager of localsgd, got {training.averager!r}"
             )
-        self._training, self._wrapped = training, training.averager
+        self._training, self._wrapped = proxy(training), training.averager
         self.averager = self._wrapped.averager
 
     @property
@@ -86,8 +87,11 @@ class TrainedTensors(Trained):
     def begin(self) -> None:
         self._wrapped.begin(self._training.param_groups)
 
-    def begin_again(self) -> None:
-        self._wrapped.leave()
+    def _which_parameters(self) -> Any:
+        return self._wrapped.progress
+
+    def _return_to(self, parameters: Any) -> None:
+        self._wrapped.progress = parameters
 
     @outside_modes()
     def state_for_new(self) -> dict[str, Any]:

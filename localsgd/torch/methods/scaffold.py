@@ -17,7 +17,7 @@ from torch.optim import SGD
 
 from localsgd import methods
 from localsgd.checks import checked_number
-from localsgd.comm.contract import Array
+from localsgd.comm.contract import Array, Communicator
 from localsgd.methods import Controlled, check_plain
 from localsgd.resizing import SavedStates
 from localsgd.torch.arrays import Place, place_of, sharded_like, with_padding
@@ -71,7 +71,7 @@ class ControlledTensors(Controlled):
         state = dict(saved.own)
         if not saved.same_size:
             of_params = state["state"].items()
-            state["state"] = {key: {**of, _CONTROL: 0 * of[_CONTROL]} for key, of in of_params}
+            state["state"] = {key: {name: 0 * of[name] for name in of} for key, of in of_params}
             first, *others = state["param_groups"]
             state["param_groups"] = [{**first, _SUM: 0.0}, *others]
         return state
@@ -87,6 +87,12 @@ class ControlledTensors(Controlled):
         self._check_shapes(state_dict)
         self._optim.load_state_dict({**state_dict, "param_groups": groups})
         self.sum_of_rates = sum_of_rates
+
+    def center(self, comm: Communicator) -> None:
+        """Frozen parameters are in no round, so their control variates start again."""
+        super().center(comm)
+        for param in self.state.keys() - self._trained():
+            self.state[param].pop(_CONTROL, None)
 
     def params(self) -> Sequence[Array]:
         return [place.arena[place.name] for _, place in self._placed()]

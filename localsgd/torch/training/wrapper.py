@@ -308,11 +308,15 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
                 f"each optimizer must have its own averager, got one for two of them: {core!r}"
             )
         averager.attach(self.optim)
-        if core.comm is not NON_MEMBER:
-            warmup = warmup_of(core)
-            is_alone = self.gradients is None and core.step < warmup
-            warn_of_gradients(groups, core.comm, warmup=warmup if is_alone else 0)
-        self._held(lambda: averager.begin(groups), due=not averager.begun)
+
+        def begin() -> None:
+            if core.comm is not NON_MEMBER:
+                warmup = warmup_of(core)
+                is_alone = self.gradients is None and core.step < warmup
+                warn_of_gradients(groups, core.comm, warmup=warmup if is_alone else 0)
+            averager.begin(groups)
+
+        self._held(begin)
 
     def _divide_gradients(self, count: int) -> None:
         checked_count("micro_batches", count, at_least=1)
