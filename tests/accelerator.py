@@ -14,6 +14,8 @@ import torch.distributed as dist
 
 import simulated_device
 from localsgd import run_threads
+from localsgd.torch.comm import communicators
+from torch_ranks import run_ranks
 from watchdog import WAIT_S
 
 KIND = os.environ.get("LOCALSGD_TEST_DEVICE", simulated_device.NAME)
@@ -61,3 +63,23 @@ def assert_same(found, wanted):
 def assert_as_on_cpu(size, body, **options):
     """Demands that ``body(comm, device)`` returns the same on devices as on the CPU."""
     assert_same(on_devices(size, body, **options), on_cpu(size, body, **options))
+
+
+def on_connected_devices(size, body, hosts=""):
+    """The results of ``body(comm, device)`` on processes, with a backend between their devices."""
+    if size > torch.accelerator.device_count():
+        pytest.skip(f"needs {size} devices")
+
+    def connected(rank):
+        device = device_of(rank)
+        store = dist.PrefixStore("devices", dist.distributed_c10d._get_default_store())
+        dist.barrier()  # or a rank may close connections that another is still making
+        dist.destroy_process_group()
+        backends = f"cpu:gloo,{KIND}:{BACKEND}"
+        dist.init_process_group(backends, store=store, rank=rank, world_size=size)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setitem(communicators.BACKENDS, KIND, BACKEND)
+            patch.setenv("LOCALSGD_HOSTS", hosts)
+            return body(communicators.world(), device)
+
+    return run_ranks(size, connected)

@@ -32,8 +32,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import localsgd.torch as ours
 from localsgd import Communicator
-from localsgd.torch.arrays import pin
 from localsgd.torch.comm import carried
+from localsgd.torch.device import pin
 
 NO_GPU = 77
 # Four jobs, of which each has less than a minute.
@@ -151,7 +151,7 @@ def bandwidth(comm: Communicator, device: torch.device, sizes: Sizes) -> list[Ro
     """Copies between a device and an arena's memory, which is pinned, against plain memory."""
     there = torch.ones(sizes.elements, device=device)
     flat = comm.allocate(sizes.elements, "float32")
-    pin(flat)
+    pin(flat, device)
     rows = []
     for name, here in (("arena", torch.from_numpy(flat)), ("plain memory", torch.empty(flat.size))):
         to = seconds(lambda here=here: there.copy_(here, non_blocking=True), device, sizes.repeats)

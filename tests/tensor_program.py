@@ -97,11 +97,14 @@ class TensorProgram(Program):
         self.model[layer] = layer_of(layer, seed)
         self.training.param_groups[0]["params"] = list(self.model.parameters())
 
+    def inputs(self, batch):
+        return torch.from_numpy(batch)
+
     def loss(self, batch, adapters="ab"):
         def forward(layer, inputs):
             return inputs @ self.model[layer][0] + self.model[layer][1]
 
-        x = torch.from_numpy(batch)
+        x = self.inputs(batch)
         extra = sum(forward(layer, x).tanh().mean(1, keepdim=True) for layer in adapters)
         return (forward("head", forward("body", x).tanh()) + extra - x[:, :2]).square().mean()
 

@@ -6,7 +6,7 @@ valid during the whole training.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, Literal, NoReturn, TypeAlias
@@ -118,6 +118,49 @@ class FlatArrays(NamedViews):
     def slice_of(self, name: str) -> slice:
         """The part of ``flat`` that contains this parameter."""
         return self._layout.parts[name]
+
+    def read(self) -> Array:
+        """``flat`` for a caller that will not change it, so that nothing goes back to a device."""
+        return self.flat
+
+    def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
+        """Starts copying the current values of some names; training may continue at once.
+
+        Returns:
+            A function for any thread, after which ``into`` has the values; None if it has them now.
+        """
+        flat = self.read()
+        for name, place in into.layout.parts.items():
+            into.flat[place] = flat[self.slice_of(name)]
+        return None
+
+    def start_write(self, values: FlatArrays, before: Array | None) -> Callable[[float], None]:
+        """Starts copying new values of some names, which must stay as they are; in any thread.
+
+        Args:
+            before: shaped like ``values.flat``; may be overwritten when the values are applied.
+
+        Returns:
+            A function of ``mixing`` for the thread that trains, which sets these arrays to ``values
+            + mixing (arrays - values)``; with ``before``, to ``arrays + (values - before)``.
+        """
+
+        def apply(mixing: float) -> None:
+            flat, given = self.flat, values.flat
+            if before is not None:
+                given = np.subtract(given, before, out=before)
+            for name, place in values.layout.parts.items():
+                own, new = flat[self.slice_of(name)], given[place]
+                if before is not None:
+                    own += new
+                elif mixing:
+                    own -= new
+                    own *= own.dtype.type(mixing)
+                    own += new
+                else:
+                    own[...] = new
+
+        return apply
 
     def __repr__(self) -> str:
         shapes = ", ".join(

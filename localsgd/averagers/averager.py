@@ -415,7 +415,7 @@ class ModelAverager(Rounds):
         # Methods find their own arrays by the number of an arena in training.
         whole = self._parameters.whole if self._parameters else ()
         trained = self._trained(whole if set(arenas) <= set(whole) else arenas)
-        copies = [FlatArrays(arena.layout, arena.flat.copy()) for arena in trained]
+        copies = [FlatArrays(arena.layout, arena.read().copy()) for arena in trained]
         if self.comm is not NON_MEMBER:
             self._mean(copies)
         averaged = {name: values for copy in copies for name, values in copy.items()}

@@ -114,7 +114,7 @@ class CompressedRounds:
         def prepare() -> list[str]:
             for buffer in buffers:
                 if self._codec is not None:
-                    check(self._codec, buffer.dtype, buffer.flat.size)
+                    check(self._codec, buffer.dtype, buffer.layout.count)
             if self.kept.is_loaded:
                 return []
             return [f"parameters with digest {digest_of(b.flat)[:16]}" for b in buffers]
@@ -131,7 +131,7 @@ class CompressedRounds:
             return []
         self.kept.require_begun()
         return [
-            Compression(codec, arrays, comm.held(buffer.flat.size), comm.rank, self.kept.rounds)
+            Compression(codec, arrays, comm.held(buffer.layout.count), comm.rank, self.kept.rounds)
             for buffer, arrays in zip(buffers, self.kept.next_arrays, strict=True)
         ]
 

@@ -71,7 +71,7 @@ class DynamicAverager(ModelAverager):
         """Whether a worker is beyond the threshold, or has NaN or infinity. Collective."""
         self._kept.require_begun()
         moved = sum(
-            _squared(arena.flat, kept["reference"])
+            _squared(arena.read(), kept["reference"])
             for arena, kept in zip(arenas, self._kept.arrays, strict=True)
         )
         moved, before = sum(self.comm.within(moved)), self.comm.traffic

@@ -1,8 +1,11 @@
-"""``Fragment``: buffers with copies of some parameters of a model."""
+"""``Fragment``: buffers with copies of some parameters of a model.
+
+The arenas make the copies, so that those of a model on a device can overlap training.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -22,12 +25,6 @@ class FragmentPart(FlatArrays):
     def __deepcopy__(self, memo: object) -> FragmentPart:
         return FragmentPart(self.index, self.layout, self.flat.copy())
 
-    def pairs(self, arenas: Sequence[FlatArrays], flat: Array) -> Iterator[tuple[Array, Array]]:
-        """Views of every parameter in its arena, and in an array like the buffer."""
-        arena = arenas[self.index]
-        for name, place in self.layout.parts.items():
-            yield arena.flat[arena.slice_of(name)], flat[place]
-
 
 class Fragment:
     """A fragment with buffers for its parameters, which may be in several arenas."""
@@ -45,6 +42,12 @@ class Fragment:
                 layout = Layout.of({name: arena[name] for name in mine})
                 self.parts.append(FragmentPart(index, layout, allocate(layout.count, layout.dtype)))
         self._before: list[Array] | None = None
+        # The ends of copies that have started: to the buffers, and from them to these arenas.
+        self._taking: tuple[list[Callable[[], None]], bool] | None = None
+        self._giving: tuple[tuple[FlatArrays, ...], list[Callable[[float], None]]] | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_taking": None, "_giving": None}
 
     @staticmethod
     def lengths(names: Sequence[str], arenas: Sequence[Arena]) -> list[tuple[int, np.dtype[Any]]]:
@@ -58,41 +61,52 @@ class Fragment:
             {(part.index, name): part.slice_of(name) for name in part.names} for part in self.parts
         ]
 
-    def take(self, arenas: Sequence[FlatArrays], *, keep_progress: bool = False) -> None:
-        """Copies the parameters to the buffers.
+    def take(self, arenas: Sequence[FlatArrays]) -> None:
+        """Copies the parameters to the buffers."""
+        self.start_take(arenas)
+        self.finish_take()
+
+    def start_take(self, arenas: Sequence[FlatArrays], *, keep_progress: bool = False) -> bool:
+        """Starts ``take``; returns whether ``finish_take`` need not wait. Training may continue.
 
         Args:
             keep_progress: whether to save them, so that ``give`` keeps the local steps since then.
         """
-        for part in self.parts:
-            for values, mine in part.pairs(arenas, part.flat):
-                mine[...] = values
-        self._before = [part.flat.copy() for part in self.parts] if keep_progress else None
+        self._before = self._giving = None
+        started = [arenas[part.index].start_read(part) for part in self.parts]
+        self._taking = [wait for wait in started if wait is not None], keep_progress
+        return not any(started)
+
+    def finish_take(self) -> None:
+        """Waits until the buffers have the parameters; in any thread."""
+        if self._taking is not None:
+            (waits, keep_progress), self._taking = self._taking, None
+            for wait in waits:
+                wait()
+            self._before = [part.flat.copy() for part in self.parts] if keep_progress else None
+
+    def start_give(self, arenas: Sequence[FlatArrays]) -> None:
+        """Starts the copies of the next ``give``, in any thread; buffers must then not change."""
+        befores = [None] * len(self.parts) if self._before is None else self._before
+        pairs = zip(self.parts, befores, strict=True)
+        self._giving = tuple(arenas), [arenas[it.index].start_write(it, old) for it, old in pairs]
 
     def give(self, arenas: Sequence[FlatArrays], mixing: float = 0.0) -> None:
         """Copies the buffers to the parameters: ``buffer + mixing (parameters - buffer)``."""
-        if self._before is not None:
-            befores, self._before = self._before, None
-            self.shift(arenas, befores)
-            return
-        for part in self.parts:
-            for values, result in part.pairs(arenas, part.flat):
-                if mixing:
-                    values -= result
-                    values *= values.dtype.type(mixing)
-                    values += result
-                else:
-                    values[...] = result
+        if self._giving is None or self._giving[0] != tuple(arenas):
+            self.start_give(arenas)
+        assert self._giving is not None
+        applies, self._giving, self._before = self._giving[1], None, None
+        for apply in applies:
+            apply(mixing)
 
     def shift(self, arenas: Sequence[FlatArrays], befores: Sequence[Array]) -> None:
-        """Adds the buffers minus ``befores`` to the parameters; overwrites ``befores``.
+        """Adds the buffers minus ``befores`` to the parameters; may overwrite ``befores``.
 
         This keeps the local steps since then.
         """
-        for part, before in zip(self.parts, befores, strict=True):
-            np.subtract(part.flat, before, out=before)
-            for values, moved in part.pairs(arenas, before):
-                values += moved
+        self._before, self._giving = list(befores), None
+        self.give(arenas)
 
     @property
     def content(self) -> dict[str, Any]:
@@ -102,6 +116,7 @@ class Fragment:
 
     @content.setter
     def content(self, saved: Any) -> None:
+        self._taking = self._giving = None
         for array, part in zip(saved["flats"], self.parts, strict=True):
             part.flat[...] = array
         self._before = None if saved["before"] is None else [np.array(a) for a in saved["before"]]

@@ -118,7 +118,7 @@ class Watch:
             return weight
         gives, leaves_out = weight is None or weight > 0, self.guard.not_finite == "leave out"
         # A worker without weight does no harm, but its optimizer's state must be reset, too.
-        found = ((*not_finite(buffer.flat), buffer) for buffer in params if gives or leaves_out)
+        found = ((*not_finite(buffer.read()), buffer) for buffer in params if gives or leaves_out)
         own = [[count, first, _name_of(first, buffer)] for count, first, buffer in found if count]
         reports = group.collect_ranks([gives, own], label=label)
         places = [(worker, rank) for worker in range(group.size) for rank in group.ranks_of(worker)]
@@ -191,7 +191,7 @@ class Watch:
         lines = [
             line
             for arena in arenas
-            for line in lines_of_values("parameter", arena.layout.views(arena.flat))
+            for line in lines_of_values("parameter", arena.layout.views(arena.read()))
         ]
         difference = difference_of(due.group, lines)
         if difference is not None:

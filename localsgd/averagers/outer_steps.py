@@ -100,13 +100,16 @@ class OuterSteps:
         if outer is None or outer.by_parameter:
             for index, buffer in enumerate(buffers if outer is not None and exact else ()):
                 if (wide := work_dtype(buffer.dtype)) != buffer.dtype:
-                    self.means[str(index)] = np.zeros(buffer.flat.size, wide)
+                    self.means[str(index)] = np.zeros(buffer.layout.count, wide)
             means = [self.means.get(str(index)) for index in range(len(buffers))]
             return [None if mean is None else mean.__setitem__ for mean in means]
         number = self.kept.rounds + 1
         return [
             _Step(
-                outer, self._comm.shard(buffer.flat.size), arrays, self._counts.of(buffer, number)
+                outer,
+                self._comm.shard(buffer.layout.count),
+                arrays,
+                self._counts.of(buffer, number),
             )
             for buffer, arrays in zip(buffers, self.kept.next_arrays, strict=True)
         ]

@@ -61,11 +61,37 @@ class Ledger:
     def __init__(self, levels: int, *, nested: bool = True) -> None:
         """``nested`` is False if the levels have separate parameters."""
         self._nested = nested
-        self.samples: list[int | None] = [None] * levels
+        self.samples = [None] * levels
         self.settled = [0] * levels
         self.of_step: int | None = None
         self.skipped = self.uneven = False
         self._last_step: int | None = None
+
+    @property
+    def samples(self) -> list[int | None]:
+        self._resolve()
+        return self._samples
+
+    @samples.setter
+    def samples(self, samples: list[int | None]) -> None:
+        self._samples = samples
+        # The samples of skipped steps, as a number on a device.
+        self._unresolved: Any = None
+
+    @property
+    def skipped(self) -> bool:
+        self._resolve()
+        return self._skipped
+
+    @skipped.setter
+    def skipped(self, skipped: bool) -> None:
+        self._skipped = skipped
+
+    def _resolve(self) -> None:
+        if self._unresolved is not None:
+            if count := int(self._unresolved):
+                self._samples, self._skipped = [(n or 0) - count for n in self._samples], True
+            self._unresolved = None
 
     def weight(self, level: int, step: int) -> float | None:
         """This worker's weight in a round of this level after this step; None: all are equal."""
@@ -89,13 +115,21 @@ class Ledger:
     def record(self, count: int) -> None:
         """Adds samples to the counts of all levels."""
         self.of_step = (self.of_step or 0) + count
-        self.samples = [(samples or 0) + count for samples in self.samples]
+        self._samples = [(samples or 0) + count for samples in self._samples]
 
     def take_back(self) -> None:
         """Removes the samples of the last step, which then counts as one without samples."""
         if self.of_step is not None:
             self.samples = [(samples or 0) - self.of_step for samples in self.samples]
             self.of_step, self.skipped = None, True
+
+    def take_back_if(self, skipped: Any) -> None:
+        """``take_back`` if a flag on a device is set; it is read when the counts are needed."""
+        if self.of_step:
+            lost = skipped * self.of_step
+            self._unresolved = lost if self._unresolved is None else self._unresolved + lost
+        elif self.of_step == 0 and skipped:
+            self.take_back()
 
     def settle(self, level: int, step: int) -> None:
         """Resets the counts after a round, for this level and those with smaller groups."""
@@ -208,6 +242,10 @@ class Rounds(AveragerState):
     def take_back_samples(self) -> None:
         """Removes the samples recorded since the last step, for a step that this worker skips."""
         self._ledger.take_back()
+
+    def take_back_samples_if(self, skipped: Any) -> None:
+        """``take_back_samples`` if a boolean on a device is true, without waiting for it now."""
+        self._ledger.take_back_if(skipped)
 
     def forget_samples(self) -> None:
         """Resets all counts, as after a round of all workers at the end of the current step."""

@@ -131,13 +131,17 @@ class Stream:
                 arrives.
             keep_progress: whether local steps from now on are added to the result.
         """
-        self.fragment.take(arenas, keep_progress=keep_progress)
-        parts, self._can_cancel = self.fragment.parts, in_background and self._outer.kept.may_fail
+        fragment = self.fragment
+        fragment.start_take(arenas, keep_progress=keep_progress)
+        parts, self._can_cancel = fragment.parts, in_background and self._outer.kept.may_fail
         codecs = self._compressed.codecs(parts)
         self._outer_at_start = outer if self._merges is None else None
         updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)
+        # A step that needs whole parameters changes the result when it arrives.
+        is_final = self._outer_at_start is None or not self._outer_at_start.by_parameter
 
         def work(group: Communicator) -> None:
+            fragment.finish_take()
             before = group.traffic
             for kept in self._kept.values():
                 kept.open()
@@ -153,6 +157,8 @@ class Stream:
             for kept in self._kept.values():
                 kept.close()
             self.traffic = group.traffic - before
+            if is_final:
+                fragment.start_give(arenas)
 
         self.held = True
         if self._can_cancel:

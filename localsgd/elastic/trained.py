@@ -21,7 +21,6 @@ class Trained:
     """
 
     _copies: Sequence[Array] = ()
-    _copied_from: Sequence[Array] = ()
 
     def __init__(self, training: Any) -> None:
         """Raises TypeError if its averager is not one of ``localsgd.averagers``."""
@@ -41,10 +40,11 @@ class Trained:
 
     def arrays(self) -> Sequence[Array]:
         """The arrays that a round changes in place, parameters included."""
-        found = [arena.flat for arena in self.arenas]
-        if self._training.gradients is None:
-            return found
-        return [*found, *(arena.grad.flat for arena in self.arenas)]
+        return [*(arena.flat for arena in self.arenas), *self._gradients()]
+
+    def _gradients(self) -> Sequence[Array]:
+        """The memory in which gradients are averaged."""
+        return [] if self._training.gradients is None else [it.grad.flat for it in self.arenas]
 
     @property
     def buffers(self) -> list[Stateful]:
@@ -123,12 +123,13 @@ class Trained:
 
     def take_copies(self) -> None:
         """Copies everything that a round may change; reuses the memory of the last copies."""
-        arrays = self.arrays()
+        arenas, gradients = self.arenas, self._gradients()
+        arrays = [*(arena.read() for arena in arenas), *gradients]
         if [copy.size for copy in self._copies] != [array.size for array in arrays]:
             self._copies = [array.copy() for array in arrays]
         for copy, array in zip(self._copies, arrays, strict=True):
             copy[...] = array
-        self._copied_from, self._of_averager = arrays, self.averager.snapshot()
+        self._copied_from, self._of_averager = (arenas, gradients), self.averager.snapshot()
         self._parameters = self._which_parameters()
         self._states = [self._copied(part) for part in self.parts]
 
@@ -138,7 +139,9 @@ class Trained:
     def put_back(self) -> None:
         """Restores everything from the copies."""
         self._return_to(self._parameters)
-        for copy, array in zip(self._copies, self._copied_from, strict=True):
+        arenas, gradients = self._copied_from
+        arrays = [*(arena.flat for arena in arenas), *gradients]
+        for copy, array in zip(self._copies, arrays, strict=True):
             array[...] = copy
         self.averager.put_back(self._of_averager)
         for part, state in zip(self.parts, self._states, strict=True):

@@ -14,6 +14,7 @@ from typing import Any, Literal, Protocol, TypeAlias
 
 import numpy as np
 
+from localsgd.arrays import Layout
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
@@ -33,7 +34,13 @@ class Flat(Protocol):
     def dtype(self) -> np.dtype[Any]: ...
 
     @property
+    def layout(self) -> Layout: ...
+
+    @property
     def flat(self) -> Array: ...
+
+    def read(self) -> Array:
+        """``flat``, which the caller will not change."""
 
     def slice_of(self, name: str) -> slice:
         """The slice of ``flat`` with a parameter."""
@@ -155,7 +162,7 @@ class Arrays:
         """
         own = change.numbers[comm.rank] if comm.rank < len(change.numbers) else None
         for index, buffer in enumerate(buffers):
-            count, mean = buffer.flat.size, None
+            count, mean = buffer.layout.count, None
             for name, keep in keeps.items():
                 array, place = self.of[index][name], keep.place
                 assert place is not None

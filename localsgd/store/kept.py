@@ -403,4 +403,4 @@ class Kept:
 
 
 def _layouts(buffers: Sequence[Flat]) -> list[tuple[tuple[str, ...], int, np.dtype[Any]]]:
-    return [(buffer.names, buffer.flat.size, buffer.dtype) for buffer in buffers]
+    return [(buffer.names, buffer.layout.count, buffer.dtype) for buffer in buffers]

@@ -191,7 +191,7 @@ class Telemetry:
         if held.group is not self._comm:
             self._elsewhere += traffic
         if held.group.size == self._comm.size and self._spread is not None:
-            self._anchor = [arena.flat.copy() for arena in arenas] if held.equal else None
+            self._anchor = [arena.read().copy() for arena in arenas] if held.equal else None
 
     def note(self, line: Mapping[str, Any]) -> None:
         """Called by the averager for events other than rounds."""
@@ -244,8 +244,8 @@ class Telemetry:
         mean = self.averager.mean_of(arenas)
         distance2 = own2 = all2 = product = 0.0
         for index, arena in enumerate(arenas):
-            for name in arena.names:
-                value, centre = arena[name].astype(np.float64), mean[name].astype(np.float64)
+            for name, values in arena.layout.views(arena.read()).items():
+                value, centre = values.astype(np.float64), mean[name].astype(np.float64)
                 distance2 += float(np.vdot(value - centre, value - centre))
                 if self._anchor is not None:
                     anchor = arena.layout.views(self._anchor[index])[name].astype(np.float64)

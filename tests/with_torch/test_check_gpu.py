@@ -13,7 +13,6 @@ import torch
 
 import check_gpu
 import localsgd.torch as ours
-from carried import carried_by_gloo
 from torch_ranks import run_ranks
 from watchdog import run_program
 
@@ -33,18 +32,10 @@ def test_where_there_is_no_gpu_one_line_says_so() -> None:
 
 
 @pytest.mark.parametrize("part", check_gpu.PARTS)
-@pytest.mark.parametrize("there", [False, True])
-def test_every_part_finds_what_must_hold(part: str, there: bool) -> None:
-    """On the CPU, with averages on the host, and as on a device."""
-
+def test_every_part_finds_what_must_hold(part: str) -> None:
     def body(rank: int) -> Any:
-        def rows() -> list[check_gpu.Row]:
-            return check_gpu.PARTS[part](ours.world(), torch.device("cpu"), check_gpu.SMALL)
-
-        if not there:
-            return [(row.what, row.good) for row in rows()]
-        with carried_by_gloo():
-            return [(row.what, row.good) for row in rows()]
+        rows = check_gpu.PARTS[part](ours.world(), torch.device("cpu"), check_gpu.SMALL)
+        return [(row.what, row.good) for row in rows]
 
     for found in run_ranks(2, body):
         assert found and all(good for _, good in found), found

@@ -1,6 +1,6 @@
 """The adapter moves and places model-sized data; whatever computes with it is the core or torch.
 
-But for ``arrays/on_device.py``, for parameters that are averaged on a device.
+But for the package ``device``, which averages and blends parameters on their device.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from torch.utils._pytree import tree_leaves
 import localsgd.torch as ours
 from torch_ranks import run_ranks
 
-SOURCES = sorted((Path(__file__).parents[2] / "localsgd" / "torch").glob("**/*.py"))
+ADAPTER = Path(__file__).parents[2] / "localsgd" / "torch"
+SOURCES = sorted({*ADAPTER.glob("**/*.py")} - {*ADAPTER.glob("device/*.py")})
 
 WIDTH = 64
 # What moves memory or looks at it in another shape.

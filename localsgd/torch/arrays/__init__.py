@@ -1,7 +1,6 @@
 """Torch tensors that share the memory of ``localsgd.arrays``, without copies."""
 
 from localsgd.torch.arrays.adoption import adopt, buffer_rules
-from localsgd.torch.arrays.allocation import pin
 from localsgd.torch.arrays.arrangement import (
     Arrangement,
     are_same,
@@ -14,16 +13,14 @@ from localsgd.torch.arrays.forms import (
     Form,
     Home,
     Place,
-    bring,
     holds,
+    move_home,
     place_of,
-    take,
-    wait_for_devices,
     with_arrays,
     with_shards,
     with_tensors,
 )
-from localsgd.torch.arrays.places import Placed, placed
+from localsgd.torch.arrays.places import Placed, on_host, placed
 from localsgd.torch.arrays.sharded import check_optimizer, check_tensor
 from localsgd.torch.arrays.shards import (
     is_sharded,
@@ -46,7 +43,6 @@ __all__ = [
     "adopt",
     "are_same",
     "arranged",
-    "bring",
     "buffer_rules",
     "check_optimizer",
     "check_tensor",
@@ -56,14 +52,13 @@ __all__ = [
     "loaded_arrangement",
     "local_of",
     "memory_of",
-    "pin",
+    "move_home",
+    "on_host",
     "pipelines_of",
     "place_of",
     "placed",
     "saved_arrangement",
     "sharded_like",
-    "take",
-    "wait_for_devices",
     "warn_of_other_rates",
     "warn_of_other_values",
     "with_arrays",

@@ -23,6 +23,7 @@ from localsgd.torch.arrays.shards import reshard_modules
 from localsgd.torch.arrays.starting import start_equal
 from localsgd.torch.arrays.workers import workers_of
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
+from localsgd.torch.device import host_access
 
 Start = Literal["broadcast", "keep"]
 
@@ -100,14 +101,13 @@ def adopt(
     if known is not None and params is known.params and has_rules:
         return known
     if start == "broadcast":
-        params.bring()
-        arenas = params.arenas
-        if known is not None:
-            # Those of parameters that were added since.
-            arenas = tuple(arena for arena in params.names if arena not in known.params.names)
-        for arena in arenas:
-            comm.broadcast(arena.flat, 0)
-        params.take()
+        with host_access():
+            for arena, slots in params.slots():
+                # In a later call, only parameters that were added since.
+                whole = next(iter(slots.values())).place.arena
+                if known is None or whole not in known.params.names:
+                    comm.broadcast(arena.flat, 0)
+        params.reshard()
         if known is None:
             start_equal(model, comm, own=kept_by(model, rules))
     if not has_rules:

@@ -1,4 +1,4 @@
-"""Makes memory on the host faster: freed gradients keep theirs, and GPUs copy without a detour.
+"""Makes memory on the host faster: freed gradients keep theirs.
 
 Each step frees its gradients and allocates them again. On the CPU, glibc returns such large blocks
 to the kernel, which then has to provide and clear every page again; in small models this takes a
@@ -15,12 +15,6 @@ import os
 import platform
 from collections.abc import Mapping
 from functools import cache
-from weakref import finalize
-
-import numpy as np
-import torch
-
-from localsgd.comm.contract import Array
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
 _NEVER, _LARGEST_THRESHOLD = -1, 32 << 20
@@ -56,21 +50,3 @@ def has_setting(environment: Mapping[str, str]) -> bool:
         or "glibc.malloc." in environment.get("GLIBC_TUNABLES", "")
         or any(name in environment.get("LD_PRELOAD", "") for name in _OTHER_ALLOCATORS)
     )
-
-
-def pin(buffer: Array) -> None:
-    """Registers a buffer with CUDA, so that copies to and from GPUs are faster.
-
-    Without CUDA it does nothing. The registration ends when no array uses the memory any more.
-
-    Raises:
-        RuntimeError: if CUDA refuses the memory.
-    """
-    if not torch.cuda.is_available() or not buffer.nbytes:
-        return
-    address = int(buffer.__array_interface__["data"][0])
-    # type: torch's binding of CUDA's runtime has no annotations
-    runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
-    torch.cuda.check_error(runtime.cudaHostRegister(address, buffer.nbytes, 0))
-    owner = buffer.base if isinstance(buffer.base, np.ndarray) else buffer
-    finalize(owner, runtime.cudaHostUnregister, address)

@@ -27,9 +27,10 @@ from localsgd.arrays import (
 from localsgd.checks import agreed, digest_of
 from localsgd.comm import all_ranks, solo
 from localsgd.comm.contract import Array, Communicator
-from localsgd.torch.arrays.forms import Form, as_array, copied, wait_for_devices, without_repeats
+from localsgd.torch.arrays.forms import Form, as_array, copied, without_repeats
 from localsgd.torch.arrays.known_buffers import known_rules
 from localsgd.torch.arrays.sharded import check_memory
+from localsgd.torch.device import to_host, upload
 
 
 @dataclass(frozen=True)
@@ -109,23 +110,24 @@ class ModuleBuffers:
         """Averages the buffers of all ranks, in place. Collective in ``group``."""
         tensors = dict(self._joined())
         forms = {name: Form.of(tensor) for name, tensor in tensors.items()}
-        values = {name: forms[name].array(copied(tensor)) for name, tensor in tensors.items()}
+        values = {name: forms[name].array(copy) for name, copy in self.state_dict().items()}
         rules = {name: self._rules[name] for name in tensors}
         memory = Buffers(values, rules, solo(), start="keep")
         if self._is_withdrawn:
             memory.withdraw()
             self._is_withdrawn = False
         memory.join(all_ranks(group), weight)
+        results = []
         for name, tensor in tensors.items():
             target, found = without_repeats(tensor.detach()), forms[name].tensor(memory[name])
             # Expanded buffers have fewer elements in memory, on all ranks.
-            found = found[tuple(slice(extent) for extent in target.shape)]
-            target.copy_(found, non_blocking=True)
-        wait_for_devices(tensors.values())
+            results.append((target, found[tuple(slice(extent) for extent in target.shape)]))
+        upload(results)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Returns copies of the buffers that rounds change."""
-        return {name: copied(tensor) for name, tensor in self._joined()}
+        tensors = dict(self._joined())
+        return dict(zip(tensors, map(copied, to_host([*tensors.values()])), strict=True))
 
     def load_state_dict(self, state_dict: Mapping[str, Tensor]) -> None:
         """Loads a ``state_dict``, in place."""

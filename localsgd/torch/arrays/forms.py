@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 from weakref import ref
@@ -33,6 +33,7 @@ from localsgd.torch.arrays.shards import (
     move,
     sharded_like,
 )
+from localsgd.torch.comm import outside_modes
 
 _NUMPY: dict[torch.dtype, np.dtype[Any]] = {
     torch.float16: np.dtype(np.float16),
@@ -201,25 +202,42 @@ class Place:
         return Home(self.form, self.arena.grad[self.name])
 
 
-def bring(tensor: Tensor, home: Home) -> None:
-    """Copies a tensor's values to shared memory, and moves a CPU tensor there."""
+@dataclass(frozen=True, eq=False)
+class ParameterSlot:
+    """A parameter with its place: the ``Slot`` of ``localsgd.torch.device``."""
+
+    tensor: Tensor
+    place: Place
+
+    @property
+    def is_current(self) -> bool:
+        return place_of(self.tensor) is self.place
+
+    @property
+    def memory(self) -> Tensor:
+        return memory_of(self.tensor)
+
+    @property
+    def host(self) -> Tensor:
+        return self.place.home.tensor
+
+    @property
+    def buffer(self) -> Array:
+        return self.place.arena.flat
+
+    def move_to_host(self) -> None:
+        home = self.place.home
+        if self.tensor.is_cpu and not home.holds(memory_of(self.tensor)) and self.is_current:
+            move_home(self.tensor, home)
+
+
+def move_home(tensor: Tensor, home: Home) -> None:
+    """Lets a CPU tensor use shared memory, with the values that it has."""
     memory = memory_of(tensor)
     if not home.holds(memory):
-        home.tensor.copy_(memory.detach(), non_blocking=True)
-        if tensor.device.type == "cpu":
+        with outside_modes():
+            home.tensor.copy_(memory.detach())
             move(tensor, home.tensor)
-
-
-def take(tensor: Tensor, home: Home) -> None:
-    """Copies values from shared memory to a tensor on another device."""
-    if tensor.device.type != "cpu":
-        memory_of(tensor).detach().copy_(home.tensor, non_blocking=True)
-
-
-def wait_for_devices(tensors: Iterable[Tensor]) -> None:
-    """Waits until copies between the host and the tensors' devices are complete."""
-    for device in {tensor.device for tensor in tensors if tensor.device.type != "cpu"}:
-        torch.get_device_module(device).current_stream(device).synchronize()
 
 
 _PLACES: dict[int, tuple[ref[Tensor], Place]] = {}

@@ -160,13 +160,13 @@ def _leading_left_vector(matrix: Tensor, start: Tensor) -> Tensor:
 
 
 def _parameter(module: Any, key: str) -> Tensor:
-    return on_host(getattr(module, key))
+    return on_host([getattr(module, key)])[0]
 
 
 def _parametrized(chain: Any, index: int) -> Tensor:
     """The weight that parametrization number ``index`` of a chain gets."""
     keys = ["original"] if chain.is_tensor else [f"original{i}" for i in range(chain.ntensors)]
-    values = [on_host(getattr(chain, key)) for key in keys]
+    values = on_host([getattr(chain, key) for key in keys])
     if index == 0:
         return values[0]
     device = getattr(chain, keys[0]).device

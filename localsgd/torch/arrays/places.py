@@ -13,29 +13,29 @@ from torch.nn.parameter import is_lazy
 
 from localsgd.arrays import Arena
 from localsgd.checks import agreed_beside
-from localsgd.comm.contract import Communicator, address_of
-from localsgd.torch.arrays.allocation import keep_freed_memory, pin
-from localsgd.torch.arrays.forms import (
-    Form,
-    Home,
-    Place,
-    bring,
-    place_of,
-    remember,
-    take,
-    wait_for_devices,
-)
-from localsgd.torch.arrays.on_device import DeviceArena
+from localsgd.comm.contract import Communicator
+from localsgd.torch.arrays.allocation import keep_freed_memory
+from localsgd.torch.arrays.forms import Form, Home, ParameterSlot, Place, place_of, remember
 from localsgd.torch.arrays.sharded import check_tensor
 from localsgd.torch.arrays.shards import find_managed, is_sharded, memory_of, move, reshard
 from localsgd.torch.arrays.workers import check_workers
 from localsgd.torch.comm import carried
+from localsgd.torch.device import (
+    DeviceMeanArena,
+    TensorArena,
+    fetch,
+    hand_back,
+    host_access,
+    to_host,
+)
 
 
-def on_host(tensor: Tensor) -> Tensor:
-    """The values of a tensor on the host; from its arena, which rounds update first."""
-    place = place_of(tensor)
-    return tensor.detach().cpu() if place is None else place.home.tensor
+def on_host(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """The values of parameters on the host, to read them; in a round, as it has left them."""
+    slots = {id(t): ParameterSlot(t, place) for t in tensors if (place := place_of(t)) is not None}
+    with host_access():
+        fetch(slots.values())
+    return [slots[id(t)].host if id(t) in slots else to_host([t])[0] for t in tensors]
 
 
 class Placed:
@@ -43,7 +43,8 @@ class Placed:
 
     Attributes:
         names: the names of the tensors, for each arena.
-        arenas: the arenas, or sections of them, in the same order on all ranks.
+        arenas: the arenas, or sections of them, in the same order on all ranks. With tensors on
+            devices, their values can be used within ``host_access()``.
         arrangement: the tensors in each of ``arenas``, by name.
         lines: a description of each tensor, equal on all ranks.
         positions: a description of their positions in arenas.
@@ -60,11 +61,14 @@ class Placed:
         for _, place in self._pairs:
             self.names.setdefault(place.arena, set()).add(place.name)
         sections = _sections(self.names)
-        self.arenas = tuple(section for _, section in sections)
-        at = {(place.arena, place.name): tensor for tensor, place in self._pairs}
-        self.arrangement = [{name: at[arena, name] for name in part} for arena, part in sections]
+        self._slots = [ParameterSlot(tensor, place) for tensor, place in self._pairs]
+        at = {(slot.place.arena, slot.place.name): slot for slot in self._slots}
+        self._sections = [(part, {n: at[arena, n] for n in part}) for arena, part in sections]
+        self.arenas: tuple[Arena, ...] = tuple(
+            TensorArena(part, slots, self._slots) for part, slots in self._sections
+        )
+        self.arrangement = [{n: it.tensor for n, it in of.items()} for _, of in self._sections]
         self.lines, self.positions = _lines(tensors), _positions(tensors)
-        self._elsewhere = [tensor for tensor, _ in self._pairs if tensor.device.type != "cpu"]
         self._sharded = [tensor for tensor, _ in self._pairs if is_sharded(tensor)]
 
     def holds(self, tensors: Sequence[Tensor]) -> bool:
@@ -89,41 +93,28 @@ class Placed:
         """Every tensor with its place."""
         return iter(self._pairs)
 
-    def on_devices(self, group: Communicator, *, copied: bool) -> Sequence[DeviceArena] | None:
+    def slots(self) -> Iterator[tuple[Arena, Mapping[str, ParameterSlot]]]:
+        """Each of ``arenas`` with its parameters, by name."""
+        return zip(self.arenas, (slots for _, slots in self._sections), strict=True)
+
+    def order_like(self, other: Placed) -> None:
+        """Takes the order of the arenas of the same tensors."""
+        self.arenas, self.arrangement = other.arenas, other.arrangement
+        self._sections, self._slots = other._sections, other._slots
+
+    def on_devices(self, group: Communicator) -> Sequence[DeviceMeanArena] | None:
         """Arenas for averaging on the tensors' devices; None if this is not possible.
 
         Collective if the group can average between any devices.
-
-        Args:
-            copied: as in ``DeviceArena``.
         """
         kinds = carried(group)
         if not kinds:
             return None
-        # A tensor without elements may have the address of another one.
-        pairs = [(t, place) for t, place in self._pairs if place.home.tensor.numel()]
-        at = {address_of(place.arena[place.name]): (t, place) for t, place in pairs}
-        found, ready = [], True
-        for arena in self.arenas:
-            tensors = {name: at[address_of(arena[name])] for name in arena if arena[name].size}
-            devices = {tensor.device for tensor, _ in tensors.values()}
-            ready = ready and len(devices) <= 1 and all(one.type in kinds for one in devices)
-            found.append(DeviceArena(arena, tensors, copied=copied))
-        return found if all(group.collect(ready)) else None
-
-    def bring(self) -> None:
-        """Before a round: copies tensors on other devices to the arenas."""
-        for tensor, place in self._pairs:
-            bring(tensor, place.home)
-        wait_for_devices(self._elsewhere)
-
-    def take(self) -> None:
-        """After a round: copies the arenas to tensors on other devices."""
-        if self._elsewhere:
-            for tensor, place in self._pairs:
-                take(tensor, place.home)
-            wait_for_devices(self._elsewhere)
-        self.reshard()
+        found = [{t.device for t in of.values() if t.numel()} for of in self.arrangement]
+        ready = all(len(of) <= 1 and all(one.type in kinds for one in of) for of in found)
+        if not all(group.collect(ready)):
+            return None
+        return [DeviceMeanArena(part, slots, self._slots) for part, slots in self._sections]
 
     def reshard(self) -> None:
         """After a round: makes FSDP2 gather the weights again."""
@@ -241,6 +232,7 @@ def give_places(
     tied: Mapping[str, Sequence[Tensor]], comm: Communicator, *, move_all: bool
 ) -> None:
     """Moves the tensors that are in no arena, or all, to a new one for each dtype. Collective."""
+    hand_back()
     by_dtype: dict[Any, dict[str, Form]] = {}
     places = {name: None if move_all else place_of(tensors[0]) for name, tensors in tied.items()}
     taken, moved = {place.name for place in places.values() if place}, {}
@@ -256,10 +248,9 @@ def give_places(
             if tensors[0].device.type == "cpu":
                 keep_freed_memory()
     for forms in by_dtype.values():
-        values = {name: form.array(memory_of(moved[name][0]).cpu()) for name, form in forms.items()}
+        copies = to_host([memory_of(moved[name][0]) for name in forms])
+        values = {name: forms[name].array(copy) for name, copy in zip(forms, copies, strict=True)}
         arena = Arena(values, comm, start="keep", grad=False)
-        if any(moved[name][0].device.type != "cpu" for name in forms):
-            pin(arena.flat)
         for name, form in forms.items():
             place = Place(arena, name, form, Home(form, arena[name]))
             for tensor in moved[name]:

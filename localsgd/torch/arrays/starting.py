@@ -19,6 +19,7 @@ from localsgd.comm.contract import Communicator
 from localsgd.torch.arrays.forms import Form, copied, without_repeats
 from localsgd.torch.arrays.sharded import check_memory
 from localsgd.torch.arrays.shards import is_sharded, memory_of
+from localsgd.torch.device import upload
 
 _PIECE_BYTES = 16 << 20
 _EXTRA = "_extra_state"
@@ -118,9 +119,9 @@ def _send(tensor: Tensor, comm: Communicator) -> None:
         sent = copied(piece).numpy()
         comm.broadcast(sent, 0)
         if comm.rank != 0:
-            piece.copy_(torch.from_numpy(sent), non_blocking=True)
+            upload([(piece, torch.from_numpy(sent))])
     if comm.rank != 0 and whole.data_ptr() != laid.data_ptr():
-        laid.copy_(whole.view(laid.dtype).reshape(laid.shape), non_blocking=True)
+        laid.copy_(whole.view(laid.dtype).reshape(laid.shape))
 
 
 def _laid_out(tensor: Tensor) -> tuple[Tensor, Tensor]:

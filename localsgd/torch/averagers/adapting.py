@@ -18,7 +18,6 @@ from localsgd.arrays import Arena
 from localsgd.averagers import Companion
 from localsgd.checks import check_turns
 from localsgd.comm import NON_MEMBER, Communicator
-from localsgd.comm.contract import address_of
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import (
@@ -38,6 +37,7 @@ from localsgd.torch.arrays import (
 )
 from localsgd.torch.averagers.selecting import Params, params_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
+from localsgd.torch.device import host_access, to_device
 
 # Averagers whose rounds only replace the parameters by their mean.
 _MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
@@ -186,18 +186,14 @@ class CoreAverager(ModelAverager):
             self._wanted = arrangement or self._wanted
 
     def arenas(self) -> Sequence[Arena]:
-        """The arenas with the current values of the parameters; empty before the first step."""
-        if self._home is None:
-            return ()
-        with outside_modes():
-            self._home.bring()
-        return self._home.arenas
+        """The arenas of the parameters, for ``host_access()``; none before the first step."""
+        return () if self._home is None else self._home.arenas
 
-    def take(self) -> None:
-        """Copies the values of the arenas to parameters on other devices."""
+    def reshard(self) -> None:
+        """After the arenas have changed: makes FSDP2 gather the weights again."""
         if self._home is not None:
             with outside_modes():
-                self._home.take()
+                self._home.reshard()
 
     def has_begun_with(self, params: Params) -> bool:
         """Whether training has begun with the current trained parameters."""
@@ -215,25 +211,23 @@ class CoreAverager(ModelAverager):
         before, home, self._trained = self._known, self._home, _identities(params)
         if home is None or (home is before and self.averager.begun):
             return
-        with outside_modes():
-            for each in {id(each): each for each in (before, home) if each is not None}.values():
-                each.bring()
+        with outside_modes(), host_access():
             self.averager.continue_with(home.arenas, by_name=False)
             if before is not None:
-                before.take()
-                home.take()
+                before.reshard()
+                home.reshard()
             self._known = home
 
     @outside_modes()
     def _arrange(self, wanted: Arrangement, params: Params) -> None:
         """Begins with the parameters to which a loaded or copied state belongs. Collective."""
         known = arranged(wanted, params_in(params), self.comm)
-        known.bring()
-        self.averager.continue_with(known.arenas)
+        with host_access():
+            self.averager.continue_with(known.arenas)
         self._known, self._wanted, home = known, None, self._place(params)
         if known.names == home.names:
             # The same arenas in another order would count as other parameters.
-            home.arenas, home.arrangement = known.arenas, known.arrangement
+            home.order_like(known)
 
     def reset(self) -> None:
         """Discards the averager's arrays, so that the next step begins again. Not collective."""
@@ -281,7 +275,7 @@ class CoreAverager(ModelAverager):
             self.begin(params)
             home = self._home
         assert home is not None
-        return self._run_round(home, self.averager.comm, self.averager.flush, along)
+        return self._run(home, self.averager.comm, self.averager.flush, along)
 
     def mean(self, params: Params) -> dict[Tensor, Tensor]:
         """The workers' mean of each trained parameter, in new tensors. Collective.
@@ -289,19 +283,17 @@ class CoreAverager(ModelAverager):
         The parameters do not change.
         """
         self.begin(params)
-        found = {
-            (address_of(arena[name]), mean.size): mean
-            for arena in self.arenas()
-            for name, mean in self.averager.mean_of([arena]).items()
-        }
-        means = {}
-        for tensor, place in self._home or ():
-            array = place.arena[place.name]
-            mean = place.form.tensor(found[address_of(array), array.size])
-            means[tensor] = sharded_like(tensor, mean.to(tensor.device))
-        if self._home is not None:
-            self._home.reshard()  # the model's parameters must be those in the result
-        return means
+        if self._home is None:
+            return {}
+        tensors, means = list[Tensor](), list[Tensor]()
+        with host_access():
+            for arena, slots in self._home.slots():
+                for name, mean in self.averager.mean_of([arena]).items():
+                    tensors.append(slots[name].tensor)
+                    means.append(slots[name].place.form.tensor(mean))
+        self._home.reshard()  # the model's parameters must be those in the result
+        found = dict(zip(tensors, to_device(means, [t.device for t in tensors]), strict=True))
+        return {tensor: sharded_like(tensor, found[tensor]) for tensor, _ in self._home}
 
     mean_of = mean  # the name in ``localsgd.averagers``
 
@@ -391,43 +383,25 @@ class CoreAverager(ModelAverager):
             check_turns(self, self._home.names, takes_means=self.takes_the_mean)
         due = averager.group_due(averager.step + 1)
         if due is None and self._home is not None:
-            if averager.meets:
-                held = count(self._home.arenas, along)
-                if held:
-                    self._home.reshard()
-                return held
-            with outside_modes():
+            if not averager.meets:
                 self._home.check_forms()
-                return self._run_round(self._home, averager.comm, count, along)
+            return self._run(self._home, None, count, along)
         with outside_modes():
-            home = self._place(params, in_round=True)
-            if due is None:
-                return count(home.arenas, along)
-            return self._run_round(home, due, count, along)
+            return self._run(self._place(params, in_round=True), due, count, along)
 
-    def _run_round(
+    def _run(
         self,
         home: Placed,
-        group: Communicator,
-        hold: Callable[..., bool],
+        group: Communicator | None,
+        call: Callable[..., bool],
         along: Sequence[Companion],
     ) -> bool:
-        """Averages on the parameters' devices, if the group and the averager can."""
-        averager, arenas = self.averager, None
-        # Objects that read the arenas before or after the round.
-        watched = bool(averager.observers)
-        looks = watched or bool(along) or averager.guard.verify is not None
-        if self.takes_the_mean:
-            arenas = home.on_devices(group, copied=looks)
-        if arenas is None or watched:
-            home.bring()
-        held = hold(home.arenas if arenas is None else arenas, along)
-        for arena in arenas or ():
-            arena.take()
-        if arenas is not None:
+        """Calls the averager; a round of ``group`` averages on the devices if that is possible."""
+        arenas = home.on_devices(group) if group is not None and self.takes_the_mean else None
+        with host_access():
+            held = call(home.arenas if arenas is None else arenas, along)
+        if held:
             home.reshard()
-        elif held:
-            home.take()
         return held
 
     def _place(

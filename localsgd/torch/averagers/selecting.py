@@ -19,6 +19,7 @@ from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.comm.contract import Array, address_of
 from localsgd.torch.arrays import Form, check_tensor, holds, memory_of, placed, workers_of
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
+from localsgd.torch.device import host_access
 
 Params: TypeAlias = "Iterable[Parameter] | Iterable[dict[str, Any]]"
 
@@ -101,25 +102,25 @@ def average_parameters(params: Iterable[Tensor], process_group: ProcessGroup) ->
     others = [tensor for name, tensor in tensors.items() if name not in parameters]
     arrays: list[Any] = []
     finish: list[Callable[[], None]] = []
+    there = None
     if parameters:
         home = placed(lambda: parameters, comm)
-        there = home.on_devices(comm, copied=False)
-        for arena in there or ():
-            arena.average(comm)
-            arena.take()
-        if there is None:
-            home.bring()
-            arrays.extend(home.arenas)
-            finish.append(home.take)
+        there = home.on_devices(comm)
+        arrays.extend(home.arenas if there is None else ())
     common = _common_dtype(tensors.values())
     for tensor in {id(tensor): tensor for tensor in others}.values():
         array, back = _array_of(tensor, common)
         arrays.append(array)
         finish.append(back)
-    if arrays:
-        core.average_parameters(arrays, comm)
+    with host_access():
+        for arena in there or ():
+            arena.average(comm)
+        if arrays:
+            core.average_parameters(arrays, comm)
     for back in finish:
         back()
+    if parameters:
+        home.reshard()
 
 
 def average_parameters_or_parameter_groups(params: Params, process_group: ProcessGroup) -> None:

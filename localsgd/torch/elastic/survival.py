@@ -13,11 +13,14 @@ from torch.optim.lr_scheduler import LRScheduler
 from localsgd import elastic as core
 from localsgd.arrays import Arena
 from localsgd.checks import caller_level
+from localsgd.comm import RankFailure
+from localsgd.comm.changes import Change
 from localsgd.comm.contract import Array
 from localsgd.elastic import Trained
 from localsgd.torch.arrays import with_arrays, with_tensors
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import outside_modes
+from localsgd.torch.device import hand_back, host_access
 from localsgd.torch.training import PostLocalSGDOptimizer
 from localsgd.training import Holder, Stateful
 
@@ -34,6 +37,12 @@ class Survival(core.Survival):
 
     def _of(self, training: Any) -> Trained:
         return TrainedTensors(training)
+
+    def _change(
+        self, change: Change | None, failure: RankFailure | None, *, done: bool | None = None
+    ) -> bool:
+        with host_access():
+            return super()._change(change, failure, done=done)
 
 
 class TrainedTensors(Trained):
@@ -54,10 +63,16 @@ class TrainedTensors(Trained):
     def arenas(self) -> Sequence[Arena]:
         return self._wrapped.arenas()
 
-    def arrays(self) -> Sequence[Array]:
-        gradients = self._training.gradients
-        found = [arena.flat for arena in self.arenas]
-        return found if gradients is None else [*found, *gradients.memory]
+    def _gradients(self) -> Sequence[Array]:
+        return [] if self._training.gradients is None else self._training.gradients.memory
+
+    def take_copies(self) -> None:
+        with host_access():
+            super().take_copies()
+
+    def put_back(self) -> None:
+        super().put_back()
+        hand_back()
 
     def _copied(self, part: Stateful) -> dict[str, Any]:
         # Torch's state dicts share memory with the optimizer.
@@ -100,6 +115,7 @@ class TrainedTensors(Trained):
 
     @outside_modes()
     def take_over(self, state: Mapping[str, Any]) -> None:
-        self._wrapped.take()
+        hand_back()
+        self._wrapped.reshard()
         tensors = {name: with_tensors(state[name]) for name in ("optim", "buffers")}
         super().take_over({**state, **tensors})

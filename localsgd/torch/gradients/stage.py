@@ -27,9 +27,10 @@ from localsgd.checks import agreed_among, checked_count
 from localsgd.comm import NON_MEMBER, NoWeight, Workers
 from localsgd.comm.contract import Array, Communicator, Request
 from localsgd.gradients import warmup_of
-from localsgd.torch.arrays import Placed, adopt, is_sharded, pin, pipelines_of, wait_for_devices
+from localsgd.torch.arrays import Placed, adopt, is_sharded, pipelines_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import of_host, outside_modes
+from localsgd.torch.device import Download, pin, upload
 from localsgd.training import Holder
 
 After = Literal["host", "none"]
@@ -150,9 +151,8 @@ class GradientStage:
         params = adopt(model, comm).params
         for arena in params.names:
             arena.add_grad()
-            if any(param.device.type != "cpu" for param, _ in params):
-                pin(arena.grad.flat)
         self._model = ref(model)
+        self._flats = {id(param): place.arena.grad.flat for param, place in params}
         self._homes = {id(param): place.gradient() for param, place in params}
         self._blocks = blocks_of(params, block_bytes)
         self._block_of = {id(param): block for block in self._blocks for param in block.params}
@@ -230,7 +230,7 @@ class GradientStage:
         self._check_trainable()
         params = [param for block in self._blocks for param in block.params]
         self._used[:] = [param.grad is not None and not skip for param in params]
-        reductions = [self._prepared(block) for block in self._blocks[self._begun :]]
+        reductions = self._prepared(self._blocks[self._begun :])
         reduce = partial(self._reduce, reductions)
         try:
             used = reduce() if self.holder is None else self.holder.hold(reduce)
@@ -238,7 +238,8 @@ class GradientStage:
             return False
         for param, is_used in zip(params, used.tolist(), strict=True):
             _give(param, self._homes[id(param)].tensor if is_used else None)
-        wait_for_devices(params)
+        there = [param for param in params if not param.is_cpu]
+        upload((p.grad, self._homes[id(p)].tensor) for p in there if p.grad is not None)
         if group is self._comm:
             self._averager.forget_samples()
         return True
@@ -302,26 +303,33 @@ class GradientStage:
             return
         while self._begun < len(self._blocks) and not self._blocks[self._begun].missing:
             block = self._blocks[self._begun]
-            block.request = group.start(self._prepared(block))
+            block.request = group.start(*self._prepared([block]))
             self._begun += 1
 
-    def _prepared(self, block: Block) -> Callable[[Communicator], None]:
-        """Moves a block's gradients to its memory; returns their reduction."""
-        for param in block.params:
-            if param.grad is None:
-                self._homes[id(param)].tensor.zero_()
-            else:
+    def _prepared(self, blocks: Sequence[Block]) -> list[Callable[[Communicator], None]]:
+        """Moves the gradients of blocks to their memory; returns the reduction of each."""
+        copies = []
+        for param in (param for block in blocks for param in block.params):
+            home = self._homes[id(param)].tensor
+            if param.grad is not None:
                 self._bring(param)
-        wait_for_devices(block.params)
+            if not param.is_cpu:
+                pin(self._flats[id(param)], param.device)
+                # The last upload may still read this memory, so the host must not clear it.
+                copies.append((torch.zeros_like(param) if param.grad is None else param.grad, home))
+            elif param.grad is None:
+                home.zero_()
+        if copies:
+            Download(copies).wait()
         label, weight = self._label, self._weight
 
-        def reduce(comm: Communicator) -> None:
+        def reduce(block: Block, comm: Communicator) -> None:
             comm.allreduce(block.memory, "mean", weight=weight, label=label)
 
-        return reduce
+        return [partial(reduce, block) for block in blocks]
 
     def _bring(self, param: Tensor) -> None:
-        """Copies a gradient to its shared memory; on the CPU, the gradient then stays there."""
+        """Checks a gradient; one on the CPU moves to its shared memory, and stays there."""
         found, home = param.grad, self._homes[id(param)]
         assert found is not None
         if found.layout is not torch.strided:
@@ -333,8 +341,8 @@ class GradientStage:
                 f"gradients must be of {home.tensor.dtype}, as their parameters when the stage was "
                 f"made, got one of {found.dtype}"
             )
-        home.tensor.copy_(found.detach(), non_blocking=True)
-        if found.device.type == "cpu":
+        if found.is_cpu:
+            home.tensor.copy_(found.detach())
             param.grad = home.tensor
 
     def _check_trainable(self) -> None:
@@ -348,10 +356,8 @@ class GradientStage:
 
 
 def _give(param: Tensor, home: Tensor | None) -> None:
-    """Sets a parameter's gradient from shared memory; None removes it."""
+    """Gives a parameter its shared gradient, or room for it on its device; None removes it."""
     if home is None or param.device.type == "cpu":
         param.grad = home
     elif param.grad is None:
-        param.grad = home.to(param.device, non_blocking=True)
-    else:
-        param.grad.copy_(home, non_blocking=True)
+        param.grad = torch.empty_like(home, device=param.device)

@@ -14,6 +14,7 @@ from localsgd.comm.contract import Array
 from localsgd.methods import Momenta, Options, periodic
 from localsgd.methods.diloco import DecoupledOptions
 from localsgd.torch.arrays import place_of, with_padding
+from localsgd.torch.device import to_host
 from localsgd.torch.methods.adopted_buffers import AdoptedBuffers
 from localsgd.torch.methods.front_door import FrontDoor
 
@@ -65,8 +66,8 @@ class StreamingDiLoCo(methods.StreamingDiLoCo, FrontDoor):
 class DecoupledDiLoCo(methods.DecoupledDiLoCo, FrontDoor):
     """Asynchronous DiLoCo; like ``localsgd.DecoupledDiLoCo``, usually with ``torch.optim.AdamW``.
 
-    Parameters on other devices are copied to the host after each step. Every flush averages the
-    buffers of a model that was passed to ``adopt``, unless you pass ``buffers=None``.
+    Every flush averages the buffers of a model that was passed to ``adopt``, unless you pass
+    ``buffers=None``.
     """
 
     def __init__(
@@ -107,10 +108,14 @@ class EASGD(methods.EASGD, FrontDoor):
             raise TypeError(f"look_ahead must have a torch.optim.SGD, got a {type(optim).__name__}")
 
         def momenta(optim: Optimizer) -> Iterator[tuple[str, Mapping[str, Any], Array]]:
+            found = []
             for group in optim.param_groups:
                 for param in group["params"]:
                     buffer = optim.state.get(param, {}).get("momentum_buffer")
                     if isinstance(buffer, Tensor) and (place := place_of(param)) is not None:
-                        yield place.name, group, place.form.array(with_padding(buffer, param).cpu())
+                        found.append((place, group, with_padding(buffer, param)))
+            copies = to_host([buffer for _, _, buffer in found])
+            for (place, group, _), copy in zip(found, copies, strict=True):
+                yield place.name, group, place.form.array(copy)
 
         return momenta

@@ -20,8 +20,9 @@ from localsgd.checks import checked_number
 from localsgd.comm.contract import Array, Communicator
 from localsgd.methods import Controlled, check_plain
 from localsgd.resizing import SavedStates
-from localsgd.torch.arrays import Place, place_of, sharded_like, with_padding
+from localsgd.torch.arrays import Place, on_host, place_of, sharded_like, with_padding
 from localsgd.torch.comm import outside_modes
+from localsgd.torch.device import to_device, to_host
 from localsgd.torch.methods.front_door import FrontDoor
 
 _CONTROL, _SUM = "control", "sum_of_rates"
@@ -95,18 +96,22 @@ class ControlledTensors(Controlled):
             self.state[param].pop(_CONTROL, None)
 
     def params(self) -> Sequence[Array]:
-        return [place.arena[place.name] for _, place in self._placed()]
+        return self._arrays(on_host([param for param, _ in self._placed()]))
 
     def controls(self) -> Sequence[Array]:
-        return [
-            place.form.array(with_padding(self._control(param), param).cpu())
-            for param, place in self._placed()
-        ]
+        controls = [with_padding(self._control(param), param) for param, _ in self._placed()]
+        return self._arrays(to_host(controls))
 
     def replace_controls(self, controls: Sequence[Array]) -> None:
-        for (param, place), control in zip(self._placed(), controls, strict=True):
-            own = place.form.tensor(control).to(param.device)
+        placed = self._placed()
+        values = [place.form.tensor(it) for (_, place), it in zip(placed, controls, strict=True)]
+        moved = to_device(values, [param.device for param, _ in placed])
+        for (param, _), own in zip(placed, moved, strict=True):
             self.state[param][_CONTROL] = sharded_like(param, own)
+
+    def _arrays(self, tensors: Sequence[Tensor]) -> list[Array]:
+        """Tensors of the host, one for each parameter, as its arena has them."""
+        return [at.form.array(it) for (_, at), it in zip(self._placed(), tensors, strict=True)]
 
     @contextmanager
     def _corrected(self) -> Iterator[None]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -29,17 +29,10 @@ from localsgd.averagers import Companion, ModelAverager
 from localsgd.checks import agreed_among
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
-from localsgd.torch.arrays import (
-    Form,
-    Home,
-    ModuleBuffers,
-    bring,
-    local_of,
-    take,
-    wait_for_devices,
-)
+from localsgd.torch.arrays import Form, Home, ModuleBuffers, local_of, move_home
 from localsgd.torch.averagers import names_in
 from localsgd.torch.comm import outside_modes
+from localsgd.torch.device import Download, hand_back, pin, upload
 from localsgd.training import (
     MeanState,
     State,
@@ -144,18 +137,23 @@ class ParamState:
         # All keys, since torch's optimizers create either all or none.
         for key in _kept(self._optim, self._group):
             if not isinstance(self._state.get(key), Tensor):
+                if key == "z":
+                    hand_back()  # it starts from the parameter as the round has left it
                 value = self._param.detach() if key == "z" else torch.zeros_like(self._param)
                 self._state[key] = value.clone().requires_grad_(False)
 
     def buffers(self) -> Sequence[Array]:
-        """The state's memory, after the values on other devices were copied to it."""
-        bring(self._state[self._key], self._home)
-        wait_for_devices([self._param])
+        """The state's shared memory; for state on a device, ``TorchState`` copies the values."""
+        tensor, home = self._state[self._key], self._home
+        if tensor.is_cpu:
+            move_home(tensor, home)
         return [self._memory[self.place]]
 
-    def take(self) -> None:
-        """After a round: copies the values to state on other devices."""
-        take(self._state[self._key], self._home)
+    def copies(self) -> list[tuple[Tensor, Tensor]]:
+        """The state with its shared memory, if it exists and is on a device."""
+        if not self.exists or self._state[self._key].is_cpu:
+            return []
+        return [(local_of(self._state[self._key]), self._home.tensor)]
 
     @property
     def _home(self) -> Home:
@@ -172,6 +170,10 @@ class ParamState:
 class TorchState(MeanState):
     """``MeanState`` for a torch optimizer, including groups that are added later."""
 
+    # Defaults for objects that earlier versions have pickled.
+    _flats: Sequence[Array] = ()
+    _download = Download()
+
     def __init__(self, optim: Optimizer, comm: Communicator, key: str | None = None) -> None:
         """Allocates shared memory for the state. Collective.
 
@@ -187,6 +189,7 @@ class TorchState(MeanState):
             by_dtype.setdefault(part.form.array_dtype, []).append(part)
         for dtype, parts in by_dtype.items():
             flat, begin = comm.allocate(sum(part.size for part in parts), dtype), 0
+            self._flats = [*self._flats, flat]
             for part in parts:
                 self._memory[part.place] = flat[begin : begin + part.size]
                 begin += part.size
@@ -196,14 +199,31 @@ class TorchState(MeanState):
         part = "" if self._key is None else f" ({self._key})"
         return f"mean state of {type(self._optim).__name__}{part}"
 
+    def ready(self, group: Communicator, weight: float | None) -> None:
+        """Also starts the copies from devices, so that the wait for the parameters covers them."""
+        super().ready(group, weight)
+        copies = [pair for part in self._averaged() for pair in part.copies()]
+        for device in {tensor.device for tensor, _ in copies}:
+            for flat in self._flats:
+                pin(flat, device)
+        self._download = Download(copies)
+
     def join(self, group: Communicator, weight: float | None) -> None:
+        averaged = self._averaged()
+        missing = [part for part in averaged if not part.exists]
+        for part in missing:
+            part.make()
+        Download(pair for part in missing for pair in part.copies()).wait()
+        self._download.wait()
         super().join(group, weight)
+        upload(pair for part in averaged for pair in part.copies())
         parts = self._parts_now()
-        for part in parts:
-            if part.exists:
-                part.take()
         for removed in self._memory.keys() - {part.place for part in parts}:
             del self._memory[removed]
+
+    def _averaged(self) -> list[ParamState]:
+        """The parts that any worker has in this round."""
+        return [cast(ParamState, part) for part, _ in self._joining]
 
     def _parts_now(self) -> list[ParamState]:
         return [

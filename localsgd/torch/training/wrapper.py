@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from inspect import signature
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -19,16 +20,19 @@ from torch.optim import Optimizer
 from localsgd import training
 from localsgd.averagers import ModelAverager
 from localsgd.checks import checked_count, later_uses
-from localsgd.comm import NON_MEMBER
+from localsgd.comm import NON_MEMBER, Workers
 from localsgd.gradients import warmup_of
 from localsgd.lr import Rate, begin_rate
 from localsgd.torch.arrays import ModuleBuffers, check_optimizer, check_workers
 from localsgd.torch.averagers import CoreAverager, params_in
+from localsgd.torch.device import host_access
 from localsgd.torch.gradients import GradientStage
 from localsgd.torch.training.checkpointing import makes_state, with_mark, without_mark
 from localsgd.torch.training.replicas import warn_of_gradients
 from localsgd.torch.training.state import companions, is_schedule_free, reset_state
 from localsgd.training import Averager, State
+
+T = TypeVar("T")
 
 
 class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
@@ -318,6 +322,13 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
         self._held(begin)
 
+    def _held(self, work: Callable[[], T], *, due: bool = True) -> T:
+        if self.survival is None or not due:
+            return work()
+        # The copy that undoes a round is also the one that the round works on.
+        with host_access():
+            return self.survival.hold(work)
+
     def _divide_gradients(self, count: int) -> None:
         checked_count("micro_batches", count, at_least=1)
         for param in set(params_in(self.param_groups).values()):
@@ -331,17 +342,40 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         0 if there are no gradients, and ``grad_scale``, which is None if they have been unscaled.
         """
         found_inf, grad_scale = (vars(self).get(name) for name in ("found_inf", "grad_scale"))
-        if found_inf:
+        if isinstance(found_inf, Tensor) and self._skips_on_device(found_inf):
+            if self._core is not None:
+                self._core.take_back_samples_if(found_inf > 0)
+        elif found_inf:
             if self._core is not None:
                 self._core.take_back_samples()
             return None
-        if grad_scale is None or not isinstance(found_inf, Tensor):
+        if not isinstance(found_inf, Tensor):
             return self.optim.step(*closure)
-        # Another scaler with this scale unscales the gradients in torch's way. It has its scale
-        # after the first call of scale(), on the device of its argument.
-        scaler = torch.amp.GradScaler(grad_scale.device.type, init_scale=grad_scale.item())
-        scaler.scale(found_inf)
-        return scaler.step(self.optim, *closure)
+        if _unscales(self.optim):
+            vars(self.optim).update(found_inf=found_inf, grad_scale=grad_scale)
+            try:
+                return self.optim.step(*closure)
+            finally:
+                del self.optim.found_inf, self.optim.grad_scale  # type: ignore[attr-defined]
+        if grad_scale is not None:
+            # Another scaler with this scale unscales the gradients in torch's way. It gets its
+            # device from the first call of scale().
+            scaler = torch.amp.GradScaler(grad_scale.device.type)
+            scaler.scale(found_inf)
+            scaler.update(grad_scale)
+            scaler.unscale_(self.optim)
+        return self.optim.step(*closure)
+
+    def _skips_on_device(self, found_inf: Tensor) -> bool:
+        """Whether a fused optimizer can skip the step, so that the host need not wait to know."""
+        if found_inf.is_cpu or not _unscales(self.optim):
+            return False
+        # If SGD skips its first step, its momentum starts with memory that was never written.
+        if not self.optim.state and any(group.get("momentum") for group in self.param_groups):
+            return False
+        # The ranks of an asynchronous worker exchange their samples in every step.
+        core = self._core
+        return core is None or core.meets or not isinstance(core.comm, Workers)
 
     def _announce_gradients(self) -> None:
         """Within ``uneven()``, announces a step before its gradients are averaged."""
@@ -366,3 +400,9 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
     def _reset_state(self) -> None:
         reset_state(self.optim)
+
+
+def _unscales(optim: Optimizer) -> bool:
+    """Whether its step reads ``grad_scale`` and ``found_inf``; older ones want the scaler."""
+    supports = getattr(optim, "_step_supports_amp_scaling", False)
+    return supports and "grad_scaler" not in signature(optim.step).parameters

@@ -5,13 +5,11 @@
 Each rank sends as much as in a ring all-reduce, 2 (N - 1) / N of the buffer. The mean has the same
 bits as that of ``localsgd.comm``, since torch rounds after each operation and does not fuse them.
 If it is not finite, it is computed again on the host, which reports the error.
-
-No other file of the adapter computes with large tensors.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -19,13 +17,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from localsgd.arrays import Arena, FlatArrays
 from localsgd.comm.contract import Communicator
 from localsgd.comm.reduction import scaled_weights
 from localsgd.comm.topology import Topology
-from localsgd.torch.arrays.forms import Place, bring, take, wait_for_devices
-from localsgd.torch.arrays.shards import memory_of
 from localsgd.torch.comm import device_group
+from localsgd.torch.device.access import hand_back
+from localsgd.torch.device.arena import TensorArena
+from localsgd.torch.device.flat import changing, flat_of
 
 # The number of elements to average at a time; they need the same amount of memory again.
 _PIECE = 1 << 26
@@ -96,21 +94,8 @@ def _shifted_mean(parts: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
     return (first - shift).to(parts[0].dtype)
 
 
-class DeviceArena(Arena):
-    """Parameters on one device; the buffer of their arena on the host is only used for copies."""
-
-    def __init__(
-        self, arena: Arena, tensors: Mapping[str, tuple[Tensor, Place]], *, copied: bool
-    ) -> None:
-        """Not collective.
-
-        Args:
-            tensors: the parameters with their places, by their names in the arena.
-            copied: whether the values are also copied to these places after an average.
-        """
-        FlatArrays.__init__(self, arena.layout, arena.flat)
-        self._comm, self._grad = arena.comm, None
-        self._tensors, self._copied, self._by_host = tensors, copied, False
+class DeviceMeanArena(TensorArena):
+    """Parameters on one device, whose plain means are computed there."""
 
     def average(self, group: Communicator, *, weight: float | None = None, **options: Any) -> None:
         """Averages on the device if only a mean is needed and it is finite, else on the host.
@@ -125,46 +110,21 @@ class DeviceArena(Arena):
             weights = scaled_weights([1.0 if entry is None else entry for entry in given])
             if self._averaged_in_place(group, weights):
                 return
-        self._bring()
-        self._by_host = True
         group.allreduce(self.flat, "mean", weight=weight, **options)
-
-    def take(self) -> None:
-        """After a round on the host: copies the values to the parameters."""
-        if self._by_host:
-            self._by_host = False
-            for tensor, place in self._tensors.values():
-                take(tensor, place.home)
-            self._wait()
 
     def _averaged_in_place(self, group: Communicator, weights: Sequence[float]) -> bool:
         """Tries to replace the parameters by their mean; else they do not change. Collective."""
-        count, size = self.flat.size, group.size
-        if not count:
+        slots = [self._slots[name] for name in self.names if self._slots[name].host.numel()]
+        if not slots:
             return True
-        device, form = next((tensor.device, place.form) for tensor, place in self._tensors.values())
-        padded = -(-count // size) * size
-        flat = torch.empty(padded, dtype=form.dtype.to_real(), device=device)
-        flat[count:].zero_()
-        pairs = []
-        for name, (tensor, place) in self._tensors.items():
-            laid = flat[self.slice_of(name)].view(place.form.array_shape)
-            pairs.append((memory_of(tensor).detach(), place.form.shaped(laid)))
-        for tensor, part in pairs:
-            part.copy_(tensor)
-        way = device_group(group, device.type)
+        hand_back()
+        parts = [flat_of(slot.memory, slot.host) for slot in slots]
+        flat = torch.cat([*parts, parts[0].new_zeros(-self.layout.count % group.size)])
+        way = device_group(group, flat.device.type)
         if not mean_in_place(flat, weights, group.topology, way):
             return False
-        for tensor, part in pairs:
-            tensor.copy_(part)
-        if self._copied:
-            self._bring()
+        for slot in slots:
+            with changing(slot.memory, slot.host) as own:
+                own.copy_(flat[: len(own)])
+            flat = flat[len(own) :]
         return True
-
-    def _bring(self) -> None:
-        for tensor, place in self._tensors.values():
-            bring(tensor, place.home)
-        self._wait()
-
-    def _wait(self) -> None:
-        wait_for_devices(tensor for tensor, _ in self._tensors.values())

@@ -1,0 +1,25 @@
+"""All that knows about accelerators: copies between them and the host, and means between them.
+
+It uses only ``torch.accelerator``, ``torch.Stream`` and ``torch.Event``, so it names no vendor,
+except to pin existing memory. The tests run it on a simulated accelerator.
+"""
+
+from localsgd.torch.device.access import Slot, fetch, hand_back, host_access
+from localsgd.torch.device.arena import TensorArena
+from localsgd.torch.device.mean import DeviceMeanArena
+from localsgd.torch.device.pinning import pin
+from localsgd.torch.device.transfers import Download, to_device, to_host, upload
+
+__all__ = [
+    "DeviceMeanArena",
+    "Download",
+    "Slot",
+    "TensorArena",
+    "fetch",
+    "hand_back",
+    "host_access",
+    "pin",
+    "to_device",
+    "to_host",
+    "upload",
+]

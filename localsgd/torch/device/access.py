@@ -1,0 +1,148 @@
+"""The owner of the copies between parameters on devices and their arenas on the host.
+
+Between the calls of an averager, only the device has the values. Within ``host_access()``, whatever
+needs them on the host calls ``fetch``, as arenas do by themselves; only the first call copies. At
+the end of the block, what may have changed is copied back. Nothing is remembered after that, so a
+model can change or move to another device at any other time.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Iterable
+from typing import Protocol
+
+from torch import Tensor
+
+from localsgd.comm.contract import Array
+from localsgd.torch.comm import outside_modes
+from localsgd.torch.device.pinning import pin
+from localsgd.torch.device.transfers import Download, upload
+
+
+class Slot(Protocol):
+    """A parameter with its place in an arena."""
+
+    @property
+    def tensor(self) -> Tensor:
+        """The parameter."""
+
+    @property
+    def place(self) -> object:
+        """What identifies its place."""
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this is still its place; a parameter that was converted gets another."""
+
+    @property
+    def memory(self) -> Tensor:
+        """The plain tensor with this rank's values."""
+
+    @property
+    def host(self) -> Tensor:
+        """Its place on the host."""
+
+    @property
+    def buffer(self) -> Array:
+        """The whole buffer with that place."""
+
+    def move_to_host(self) -> None:
+        """Lets a parameter use that place as its memory again, if it is on the CPU."""
+
+
+class _Access(threading.local):
+    """The block of a thread.
+
+    Attributes:
+        depth: the number of open blocks.
+        fetched: the slots on devices whose values the host has, by the id of their place.
+        changed: those of them that the host may have changed.
+        served: collections that were fetched, by their id and whether that was to change them.
+    """
+
+    def __init__(self) -> None:
+        self.depth = 0
+        self.fetched: dict[int, Slot] = {}
+        self.changed: dict[int, Slot] = {}
+        self.served: dict[tuple[int, bool], Collection[Slot]] = {}
+
+
+_ACCESS = _Access()
+
+
+class _Block:
+    def __enter__(self) -> None:
+        _ACCESS.depth += 1
+
+    def __exit__(self, *error: object) -> None:
+        access = _ACCESS
+        access.depth -= 1
+        # Also after an error, so that a device has what the CPU would have.
+        if not access.depth and (access.served or access.fetched):
+            hand_back()
+
+
+def host_access() -> _Block:
+    """A ``with`` block in which the host may use the parameters; an inner one is part of the outer.
+
+    No step may change the parameters on their devices in it.
+    """
+    return _Block()
+
+
+def fetch(slots: Collection[Slot], *, to_change: bool = False) -> None:
+    """Makes sure that the host has the values of these parameters.
+
+    Raises:
+        RuntimeError: for parameters on a device, outside of ``host_access``.
+    """
+    access = _ACCESS
+    if (id(slots), to_change) in access.served:
+        return
+    on_devices = {id(slot.place): slot for slot in slots if not slot.tensor.is_cpu}
+    if on_devices and not access.depth:
+        raise RuntimeError(
+            "parameters on a device are in their arenas only during a call of the averager, got an "
+            "access outside of one: use the model's tensors"
+        )
+    missing = [it for key, it in on_devices.items() if key not in access.fetched and it.is_current]
+    if len(on_devices) < len(slots) and (id(slots), False) not in access.served:
+        for slot in slots:
+            slot.move_to_host()
+    if missing:
+        with outside_modes():
+            for slot in missing:
+                pin(slot.buffer, slot.tensor.device)
+            Download((slot.memory, slot.host) for slot in missing).wait()
+    access.fetched.update(on_devices)
+    if to_change:
+        access.changed.update(on_devices)
+    if access.depth:
+        access.served[id(slots), to_change] = slots
+
+
+def is_fetched(slots: Iterable[Slot]) -> bool:
+    """Whether the host has the values of all these parameters of a device."""
+    return all(id(slot.place) in _ACCESS.fetched for slot in slots)
+
+
+def claim_for_device(slots: Collection[Slot]) -> bool:
+    """Prepares to change parameters on their device; False if the host may have newer values."""
+    access = _ACCESS
+    if any(id(slot.place) in access.changed for slot in slots):
+        return False
+    for slot in slots:
+        access.fetched.pop(id(slot.place), None)
+    access.served.clear()
+    return True
+
+
+def hand_back() -> None:
+    """Copies to the devices what the host may have changed; the next ``fetch`` copies again."""
+    access = _ACCESS
+    changed, access.changed = access.changed.values(), {}
+    access.fetched.clear()
+    access.served.clear()
+    if changed:
+        upload((slot.memory, slot.host) for slot in changed if slot.is_current)

@@ -1,0 +1,112 @@
+"""``TensorArena``: what an averager gets of torch's parameters, wherever they are."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+
+import numpy as np
+import torch
+from numpy.typing import ArrayLike
+from torch import Tensor
+
+from localsgd.arrays import Arena, FlatArrays
+from localsgd.comm.contract import Array
+from localsgd.torch.device.access import Slot, claim_for_device, fetch, is_fetched
+from localsgd.torch.device.side_stream import Incoming, Outgoing
+
+
+class TensorArena(Arena):
+    """An arena that fetches its parameters from their devices as soon as its values are used.
+
+    So no averager can forget a copy. ``flat`` and ``arena[name]`` count as changes, which are
+    copied back; ``read()`` does not. Fragments bypass the arena's memory.
+    """
+
+    def __init__(self, arena: Arena, slots: Mapping[str, Slot], model: Collection[Slot]) -> None:
+        """Not collective.
+
+        Args:
+            arena: the memory on the host.
+            slots: the parameter for each of its names.
+            model: the parameters of all arenas of the model, which are fetched with one wait.
+        """
+        vars(self).update(vars(arena))
+        self._arena, self._slots, self._model = arena, slots, model
+        # One arena is the usual case, which then needs a single pass over the parameters.
+        self._own = model if len(slots) == len(model) else [*slots.values()]
+
+    @property
+    def flat(self) -> Array:
+        fetch(self._model)
+        fetch(self._own, to_change=True)
+        return self._flat
+
+    def read(self) -> Array:
+        fetch(self._model)
+        return self._flat
+
+    def __getitem__(self, name: str) -> Array:
+        _ = self.flat
+        return super().__getitem__(name)
+
+    def __setitem__(self, name: str, values: ArrayLike) -> None:
+        _ = self.flat
+        super().__setitem__(name, values)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._slots
+
+    def section(self, names: Sequence[str]) -> Arena:
+        slots = {name: self._slots[name] for name in names if name in self._slots}
+        return TensorArena(self._arena.section(names), slots, self._model)
+
+    def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
+        slots = self._slots_of(into)
+        if _device_of(slots) is None or is_fetched(slots):
+            return super().start_read(into)
+        outgoing = Outgoing(slots)
+        return lambda: np.copyto(into.flat, outgoing.wait().view(into.dtype))
+
+    def start_write(self, values: FlatArrays, before: Array | None) -> Callable[[float], None]:
+        slots, on_host = self._slots_of(values), super().start_write(values, before)
+        device = _device_of(slots)
+        if device is None:
+            return on_host
+
+        def fill(room: Array) -> None:
+            if before is None:
+                np.copyto(room.view(values.dtype), values.flat)
+            else:
+                np.subtract(values.flat, before, out=room.view(values.dtype))
+
+        incoming = Incoming(device, values.flat.nbytes, fill)
+
+        def finish(mixing: float) -> None:
+            if _device_of(slots) != device or not claim_for_device(slots):
+                on_host(mixing)
+            elif before is not None:
+                incoming.blend(slots, Tensor.add_)
+            else:
+                incoming.blend(slots, partial(_mix, float(values.dtype.type(mixing))))
+
+        return finish
+
+    def _slots_of(self, part: FlatArrays) -> list[Slot]:
+        return [self._slots[name] for name in part.names if part[name].size]
+
+
+def _device_of(slots: Sequence[Slot]) -> torch.device | None:
+    """The accelerator with all these parameters; None if there is none."""
+    if not slots or slots[0].tensor.is_cpu:
+        return None
+    device = slots[0].tensor.device
+    return device if all(slot.tensor.device == device for slot in slots) else None
+
+
+def _mix(mixing: float, parameter: Tensor, result: Tensor) -> None:
+    """Rounds after each operation, as the host does; ``lerp`` would give other bits."""
+    if mixing:
+        parameter.sub_(result).mul_(mixing).add_(result)
+    else:
+        parameter.copy_(result)

@@ -1,0 +1,312 @@
+"""Means between devices, as with NCCL, have the bits of those on the host."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn import Parameter
+
+import localsgd
+import localsgd.torch as ours
+from accelerator import on_connected_devices
+from localsgd import MismatchError, NotFiniteError
+from localsgd.comm import FLOAT16, NoWeight
+from localsgd.comm.topology import Topology
+from localsgd.torch.device.mean import mean_in_place, mean_of_hosts
+
+DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
+LAYOUTS = ["1", "2", "1+1", "3", "2+1", "1+2", "4", "2+2", "0,3/1,2", "1+2+1"]
+SAMPLES = [(3, 1, 5, 2), (7, 0, 3, 0)]
+COUNT = 10_007
+RARELY = 1_000_000
+
+
+def size_of(hosts: str) -> int:
+    ranks = hosts.replace("/", ",").split(",")
+    return len(ranks) if "/" in hosts else sum(map(int, hosts.split("+")))
+
+
+def values(rank: int, dtype: torch.dtype, count: int = COUNT) -> Tensor:
+    """Close to those of other ranks, far from them, the smallest there are, and zeros."""
+    common, own = torch.Generator().manual_seed(1), torch.Generator().manual_seed(100 + rank)
+    found = torch.randn(count, generator=common, dtype=torch.float64)
+    found += 1e-3 * torch.randn(count, generator=own, dtype=torch.float64)
+    found[::5] = 100 * torch.randn(len(found[::5]), generator=own, dtype=torch.float64)
+    found[1::7] *= torch.finfo(dtype).tiny
+    found[2::11] = -0.0 if rank % 2 else 0.0
+    found[3::13] = -0.0
+    return found.to(dtype)
+
+
+def bits(tensor: Tensor) -> bytes:
+    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+
+
+def assert_bits_of_the_host(size, work, *, hosts="", on_devices=True):
+    """``work(comm, device)`` returns the same for the CPU, whose means the host computes."""
+
+    def body(comm, device):
+        expected, before = work(comm, torch.device("cpu")), comm.traffic.host_read
+        found = work(comm, device)
+        assert not on_devices or comm.traffic.host_read == before
+        return found == expected
+
+    assert on_connected_devices(size, body, hosts) == [True] * size
+
+
+@pytest.mark.parametrize("hosts", LAYOUTS)
+def test_averages_have_the_bits_of_the_host(hosts):
+    """Of all dtypes, with weights and without, on every layout; no neighbour's memory is read."""
+
+    def work(comm, device):
+        found = []
+        for samples in (None, *SAMPLES):
+            params = [Parameter(values(comm.rank, dtype).to(device)) for dtype in DTYPES]
+            own, averager = [*map(bits, params)], ours.PeriodicModelAverager(RARELY, 0, comm)
+            if samples is not None:
+                averager.record_samples(samples[comm.rank])
+            assert averager.average_parameters(params)
+            found.append([*map(bits, params)])
+            assert samples is not None or comm.size == 1 or own != found[-1]
+        return found
+
+    assert_bits_of_the_host(size_of(hosts), work, hosts=hosts)
+
+
+def model() -> nn.Module:
+    """Weights in another order of memory, complex, tied, of no dimension, and of no element."""
+    made = nn.Module()
+    made.conv = nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    made.complex = Parameter(torch.zeros(5, 2, dtype=torch.complex64))
+    made.tied = made.conv.weight
+    made.scalar = Parameter(torch.zeros(()))
+    made.none = Parameter(torch.zeros(0, 3))
+    made.half = nn.Linear(3, 2, dtype=torch.float16)
+    return made
+
+
+def filled(rank: int) -> nn.Module:
+    made = model()
+    for number, param in enumerate(made.parameters()):
+        random = torch.Generator().manual_seed(10 * number + rank)
+        param.detach().copy_(torch.randn(param.shape, generator=random, dtype=param.dtype))
+    return made
+
+
+@pytest.mark.parametrize("by_function", [False, True])
+def test_every_form_of_parameter_is_averaged_where_it_is(by_function):
+    def work(comm, device):
+        params = [*filled(comm.rank).to(device).parameters()]
+        addresses = [param.data_ptr() for param in params]
+        if by_function:
+            ours.average_parameters(params, None)
+        else:
+            ours.PeriodicModelAverager(RARELY).average_parameters(params)
+        assert device.type == "cpu" or [param.data_ptr() for param in params] == addresses
+        return [*map(bits, params)]
+
+    assert_bits_of_the_host(3, work)
+
+
+def test_groups_of_a_hierarchy_get_their_own_connections():
+    """Pairs after steps 0 and 2, all after step 4."""
+
+    def work(comm, device):
+        params = [Parameter(values(comm.rank, dtype, 101).to(device)) for dtype in DTYPES]
+        averager, found = ours.HierarchicalModelAverager({2: 2, 4: 4}), []
+        for step in range(5):
+            for param in params:
+                param.detach().add_(comm.rank + step)
+            averager.average_parameters(params)
+            found += map(bits, params)
+        return found
+
+    assert_bits_of_the_host(4, work)
+
+
+def test_a_pair_of_torchs_own_is_averaged_there():
+    def body(comm, device):
+        param = Parameter(torch.tensor([float(comm.rank)], device=device))
+        ours.average_parameters([param], dist.new_group([0, 2]))
+        return param.item()
+
+    assert on_connected_devices(3, body) == [1.0, 1.0, 1.0]
+
+
+@pytest.mark.parametrize("policy", ["raise", "leave out"])
+def test_what_is_not_finite_is_reported_as_on_the_host(policy):
+    def work(comm, device):
+        param = Parameter(torch.tensor([[1.0, torch.nan, 3.0][comm.rank], 2.0], device=device))
+        inner = localsgd.ModelAverager(localsgd.every(1), comm, guard=localsgd.Guard(policy))
+        said = ""
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", UserWarning)
+            try:
+                ours.CoreAverager(inner).average_parameters([param])
+            except NotFiniteError as error:
+                said = str(error)
+        assert ("rank 1, the first in '0' (number 0)" in said) == (policy == "raise")
+        return said, bits(param)
+
+    assert_bits_of_the_host(3, work, on_devices=False)
+
+
+def test_ranks_that_differ_are_named_with_the_parameter():
+    def body(comm, device):
+        shape, dtype = 2 + (comm.rank == 1), torch.float16 if comm.rank == 2 else torch.float32
+        said = []
+        for ones in (torch.ones(shape), torch.ones(2, dtype=dtype)):
+            with pytest.raises(MismatchError) as raised:
+                ours.PeriodicModelAverager(RARELY).average_parameters([Parameter(ones.to(device))])
+            said.append(str(raised.value))
+        return said
+
+    for shapes, dtypes in on_connected_devices(3, body):
+        assert "parameter '0'" in shapes and "rank 1" in shapes and "float32[3]" in shapes
+        assert "parameter '0'" in dtypes and "rank 2" in dtypes and "float16[2]" in dtypes
+
+
+def test_ranks_at_different_steps_raise_before_anything_changes():
+    def body(comm, device):
+        param = Parameter(torch.tensor([float(comm.rank)], device=device))
+        averager = ours.PeriodicModelAverager(1 + RARELY)
+        averager.step = comm.rank * (1 + RARELY)
+        with pytest.raises(MismatchError, match="after step"):
+            averager.average_parameters([param])
+        return param.item()
+
+    assert on_connected_devices(2, body) == [0.0, 1.0]
+
+
+def test_weights_that_are_all_zero_are_an_error_on_every_rank():
+    def body(comm, device):
+        averager = ours.PeriodicModelAverager(RARELY)
+        averager.record_samples(0)
+        with pytest.raises(NoWeight):
+            averager.average_parameters([Parameter(torch.ones(2, device=device))])
+
+    on_connected_devices(2, body)
+
+
+def test_outer_steps_are_taken_on_the_host():
+    def work(comm, device):
+        param = Parameter(values(0, torch.float32, 501).to(device))
+        training = ours.DiLoCo(torch.optim.SGD([param], lr=0.125), 2)
+        for _ in range(4):
+            param.grad = values(comm.rank, torch.float32, 501).to(device)
+            training.step()
+        return bits(param)
+
+    assert_bits_of_the_host(2, work, on_devices=False)
+
+
+def test_scaffold_finds_the_optimum_of_all_workers():
+    """The optima 0 and 5 with curvatures 1 and 4 give 4."""
+
+    def body(comm, device):
+        curvature, optimum = [(1.0, 0.0), (4.0, 5.0)][comm.rank]
+        param = Parameter(torch.zeros(1, device=device))
+        optimizer = ours.SCAFFOLD(torch.optim.SGD([param], lr=0.05), period=10)
+        for _ in range(150):
+            param.grad = curvature * (param.detach() - optimum)
+            optimizer.step()
+        return param.item()
+
+    assert on_connected_devices(2, body) == [pytest.approx(4, abs=1e-2)] * 2
+
+
+def test_an_observer_sees_the_parameters_before_and_after_the_mean():
+    class Looking:
+        def before(self, arenas, *others):
+            self.seen = arenas[0].flat.tolist()
+
+        def after(self, arenas, held):
+            self.seen += arenas[0].flat.tolist()
+
+    def body(comm, device):
+        param, looking = Parameter(torch.zeros(1, device=device)), Looking()
+        averager = ours.PeriodicModelAverager(RARELY)
+        averager.place([param])
+        param.detach().fill_(2.0 * comm.rank)
+        averager.averager.observers.append(looking)
+        averager.average_parameters([param])
+        return looking.seen, param.item()
+
+    assert on_connected_devices(2, body) == [([0.0, 1.0], 1.0), ([2.0, 1.0], 1.0)]
+
+
+def test_nan_on_a_device_is_found_before_a_codec_gets_it():
+    def body(comm, device):
+        inner = localsgd.ModelAverager(localsgd.every(1), comm, compress=FLOAT16)
+        averager, param = ours.CoreAverager(inner), Parameter(torch.ones(4, device=device))
+        averager.begin([param])
+        param.detach().fill_(torch.nan if comm.rank == 1 else 2.0)
+        with pytest.raises(NotFiniteError, match="rank 1"):
+            averager.average_parameters([param])
+
+    on_connected_devices(2, body, "1+1")
+
+
+def test_workers_are_compared_by_the_mean_on_their_devices():
+    def body(comm, device):
+        guard = localsgd.Guard(verify=localsgd.every(1))
+        averager = ours.CoreAverager(localsgd.ModelAverager(localsgd.every(1), comm, guard=guard))
+        param = Parameter(torch.full((3,), 2.0 * comm.rank, device=device))
+        averager.average_parameters([param])
+        return param.tolist()
+
+    assert on_connected_devices(3, body) == [[2.0] * 3] * 3
+
+
+class Counted:
+    """A group that counts what a rank sends to others."""
+
+    def __init__(self, group: Any) -> None:
+        self._group, self.sent, self.calls = group, 0, 0
+
+    def alltoall_base(self, output: Tensor, given: Tensor, *splits: Any) -> Any:
+        self._count(given.nbytes // self._group.size())
+        return self._group.alltoall_base(output, given, *splits)
+
+    def _allgather_base(self, output: Tensor, given: Tensor) -> Any:
+        self._count(given.nbytes)
+        return self._group._allgather_base(output, given)
+
+    def _count(self, to_each: int) -> None:
+        self.sent += to_each * (self._group.size() - 1)
+        self.calls += 1
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 4])
+@pytest.mark.parametrize("piece_length", [1, 50, 1 << 26])
+def test_pieces_make_the_same_mean_for_the_bytes_of_a_ring(size, piece_length):
+    """2 (N - 1) / N of the buffer, in as many pieces as it has; the last may be shorter."""
+    count = 84 * size
+    topology = Topology.single_host(size)
+
+    def body(comm, device):
+        group, flat = Counted(dist.group.WORLD), values(comm.rank, torch.float32, count).to(device)
+        assert mean_in_place(flat, [1.0] * size, topology, group, piece_length=piece_length)
+        return bits(flat), group.sent, group.calls
+
+    parts = [values(rank, torch.float32, count) for rank in range(size)]
+    expected = bits(mean_of_hosts(parts, [1.0] * size, topology))
+    a_piece = max(1, piece_length // size) * size
+    calls = 2 * -(-count // a_piece)
+    assert on_connected_devices(size, body) == [(expected, 2 * (size - 1) * 84 * 4, calls)] * size
+
+
+@pytest.mark.parametrize("number", [torch.nan, torch.inf, -torch.inf])
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_a_mean_that_is_not_finite_is_noticed_by_all(dtype, number):
+    def body(comm, device):
+        flat = torch.tensor([1.0] * 7 + [number if comm.rank else 1.0], dtype=dtype, device=device)
+        topology = Topology.single_host(2)
+        return mean_in_place(flat, [1.0, 1.0], topology, dist.group.WORLD, piece_length=4)
+
+    assert on_connected_devices(2, body) == [False, False]
