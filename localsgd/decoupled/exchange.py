@@ -126,11 +126,14 @@ class Exchange:
         ]
         self.log = merge_log = MergeLog(log, what, comm.now)
         merge_log.begin(roster.me, len(roster.founders), comm)
+        rounds_mean = self._replay is not None and self._replay.history.rounds_mean
 
         # A function without a reference to this object, which would otherwise never be freed.
         def make(index: int) -> OwnedFragment:
             offer = offers[index]
-            state = Merged(offer.anchor, offer.tensors, outer, keys, settings.merging)
+            state = Merged(
+                offer.anchor, offer.tensors, outer, keys, settings.merging, rounds_mean=rounds_mean
+            )
             gathering = Gathering(settings.quorum, len(roster.founders), streaming.delay)
             return OwnedFragment(index, mirror, state, gathering, merge_log)
 

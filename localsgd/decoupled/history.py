@@ -166,6 +166,7 @@ class History:
         parts: what every worker did, by number.
         merges: the merges of every fragment, in order.
         flushes_average: whether a flush ended with the mean. In format 2, it took an outer step.
+        rounds_mean: whether a mean of 16 bits was rounded before the outer step, as up to format 3.
     """
 
     def __init__(self, folder: Path, size: int | None, words: str) -> None:
@@ -179,7 +180,7 @@ class History:
             ValueError: if the settings differ, or a line cannot be read.
         """
         self.folder, self.size = folder, size_of(folder) if size is None else size
-        self._words, self.flushes_average = words, True
+        self._words, self.flushes_average, self.rounds_mean = words, True, False
         later = [worker for worker in workers_in(folder) if worker >= self.size]
         self.parts = {
             worker: Part(self._lines("worker", worker), is_later=worker >= self.size)
@@ -208,16 +209,18 @@ class History:
         if not path.exists():
             self._missing(path)
         lines = lines_of(path)
-        head = lines[0] if lines else {}
+        if not lines:
+            raise ValueError(f"{path} must begin with the settings of the run, got no whole line")
+        head = lines[0]
         given = (head.get("size"), head.get("averager"))
         if given != (self.size, self._words):
             raise ValueError(
                 f"a run must be replayed with its own settings, size {given[0]} and {given[1]}, "
                 f"got size {self.size} and {self._words}"
             )
-        if head.get("format") not in (2, FORMAT):
-            raise ValueError(f"{path} must have format 2 or {FORMAT}, got {head.get('format')}")
-        self.flushes_average = head["format"] > 2
+        if head.get("format") not in range(2, FORMAT + 1):
+            raise ValueError(f"{path} must have format 2 to {FORMAT}, got {head.get('format')}")
+        self.flushes_average, self.rounds_mean = head["format"] > 2, head["format"] < 4
         return lines[1:]
 
     def _missing(self, path: Path) -> NoReturn:

@@ -73,14 +73,18 @@ class Merged:
         outer: OuterOptimizer | None,
         keys: Sequence[str],
         merging: Merging,
+        *,
+        rounds_mean: bool = False,
     ) -> None:
         """
         Args:
             parts: the anchor.
             tensors: the slice of each parameter in each part.
             keys: the keys of the outer optimizer's state.
+            rounds_mean: whether a mean of 16 bits is rounded before the outer step, for the replay
+                of a run that did so.
         """
-        self._outer, self._merging = outer, merging
+        self._outer, self._merging, self._rounds_mean = outer, merging, rounds_mean
         self._parameters = [of.values() for of in tensors]
         self._tensors = [
             [part for name, part in of.items() if name not in set(merging.plain)] for of in tensors
@@ -165,6 +169,7 @@ class Merged:
             self._outer.begin_round()
             # Meanwhile, the training thread may count steps or set another learning rate.
             outer = self._outer.snapshot()
+        widen = np.asarray if outer is None or self._rounds_mean else _widened
         self.tokens += sum(copy.tokens for copy in copies)
         for index, arrays in enumerate(self.arrays):
             parts, parameters = [copy.parts[index] for copy in copies], self._parameters[index]
@@ -172,15 +177,16 @@ class Merged:
                 by_parameter = outer is not None and outer.by_parameter
                 for place in parameters if by_parameter else _blocks(arrays["anchor"]):
                     here = {key: array[place] for key, array in arrays.items()}
-                    mean = mean_of_hosts([part[place] for part in parts], weights, hosts)
+                    mean = mean_of_hosts([widen(part[place]) for part in parts], weights, hosts)
                     if outer is None:
                         here["anchor"][...] = mean
                     else:
                         step_to_mean(outer, here, mean, self.steps, [slice(0, mean.size)])
                 continue
-            moved = directional(arrays["anchor"], parts, weights, self._tensors[index], hosts)
+            anchor, parts = widen(arrays["anchor"]), [*map(widen, parts)]
+            moved = directional(anchor, parts, weights, self._tensors[index], hosts)
             if outer is None:
-                arrays["anchor"] -= moved
+                arrays["anchor"][...] = anchor - moved
             else:
                 step_whole(outer, arrays, moved, self.steps, parameters)
 
@@ -257,6 +263,11 @@ def directional(
         if length > total * start.size * np.finfo(np.float64).eps:
             moved[place] = np.multiply(direction, norm / total / length, out=own)
     return moved
+
+
+def _widened(values: Array) -> Array:
+    """Values of 16 bits as float32, so that only the result of the outer step is rounded."""
+    return values.astype(work_dtype(values.dtype), copy=False)
 
 
 def _blocks(values: Array) -> Iterator[slice]:

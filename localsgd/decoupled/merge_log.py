@@ -20,8 +20,8 @@ from localsgd.decoupled.shared_fragments import round_of, term_of
 
 # The files for a worker's merges as an owner, and for its own training.
 KINDS = ("owner", "worker")
-# The version of the format. ``History`` also reads format 2.
-FORMAT = 3
+# The version of the format. ``History`` also reads formats 2 and 3.
+FORMAT = 4
 # Limits their memory if nothing reads them.
 _MOST_EVENTS = 10_000
 

@@ -562,7 +562,7 @@ def test_what_cannot_be_combined_is_refused() -> None:
     ("spoil", "error", "words"),
     [
         (lambda path: path.unlink(), FileNotFoundError, r"got no owner-0\.jsonl in"),
-        (lambda path: path.write_text("{"), ValueError, "owner-0.jsonl:1 must be JSON"),
+        (lambda path: path.write_text("{"), ValueError, "owner-0.jsonl must begin with the"),
         (
             lambda path: path.write_text(json.dumps({"size": 2, "averager": "another"})),
             ValueError,

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from ml_dtypes import bfloat16
 
 from localsgd import outer
 from localsgd.decoupled import Merging, Quorum
@@ -221,3 +222,19 @@ def test_a_saved_fragment_goes_on_and_another_is_refused() -> None:
     assert first.anchor[0].tobytes() == second.anchor[0].tobytes()
     with pytest.raises(ValueError, match="a saved fragment must have arrays of"):
         merged([1.0], Merging("mean"), nesterov).load_state_dict(first.state_dict())
+
+
+@pytest.mark.parametrize("how", ["mean", "directions"])
+def test_a_mean_of_bfloat16_is_rounded_only_after_the_outer_step(how: Any) -> None:
+    """The mean of 1 and the next number rounds to 1; twice its distance from 1 is that number."""
+    after_one = 1 + 2.0**-7
+
+    def merge(**options: bool) -> float:
+        anchor, *parts = np.array([[1.0], [1.0], [after_one]], bfloat16)
+        state = Merged([anchor], [{"w": slice(0, 1)}], outer.SGD(2.0), (), Merging(how), **options)
+        state.take([Copy(rank, 1, 1, 1, [part]) for rank, part in enumerate(parts)])
+        return float(state.anchor[0][0])
+
+    assert merge() == after_one
+    if how == "mean":
+        assert merge(rounds_mean=True) == 1

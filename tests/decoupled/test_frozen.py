@@ -1,0 +1,33 @@
+"""Asynchronous training does not move frozen parameters."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from localsgd import Arena, DecoupledAverager, PostLocalSGDOptimizer, optim, outer, run_threads
+from watchdog import WAIT_S
+
+
+@pytest.mark.parametrize("frozen_after", [0, 5])
+def test_neither_outer_momentum_nor_outer_decay_moves_them(frozen_after):
+    def body(comm):
+        params = Arena({name: np.ones(2) for name in "abc"}, comm)
+        decaying = outer.using(optim.SGD, lr=0.5, momentum=0.5, weight_decay=0.1)
+        averager = DecoupledAverager(2, 2, comm, outer=decaying, on_time=True)
+        training = PostLocalSGDOptimizer(optim.SGD(params, lr=0.1), averager)
+
+        def train(steps):
+            for _ in range(steps):
+                params.grad.flat[:] = 1 + comm.rank
+                training.step()
+
+        train(frozen_after)
+        training.flush()
+        before = {name: values.copy() for name, values in params.items()}
+        training.param_groups[0]["params"] = ["a", "c"]
+        train(9)
+        training.flush()
+        return [name for name in params if (params[name] != before[name]).any()]
+
+    assert run_threads(2, body, deadline_s=WAIT_S) == [["a", "c"]] * 2
