@@ -162,8 +162,10 @@ class CheckpointFolder:
         try:
             files = tuple(RankFile(*entry) for entry in on_all(comm, what, written))
             on_all(comm, what, committed)
-        except BaseException:
-            _remove(unfinished)
+        except BaseException as error:
+            # If a rank was lost, rank 0 may not know yet, and be completing the checkpoint.
+            if first or isinstance(error, CheckpointError):
+                _remove(unfinished)
             raise
 
     def _commit(self, unfinished: Path, manifest: Manifest, reached: int | None) -> None:

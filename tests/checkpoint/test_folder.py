@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from checkpoint.saving import Saving, damage, loaded, names, saved
-from localsgd import CheckpointError, Communicator, run_threads
+from localsgd import CheckpointError, Communicator, RankFailure, run_threads
+from localsgd.checkpoint.files import Manifest
+from localsgd.checkpoint.folder import CheckpointFolder
 from watchdog import run_program
 
 
@@ -209,3 +211,20 @@ def test_nothing_is_lost_whatever_happens_in_whatever_order(operations: int, see
         [sys.executable, script, "--operations", str(operations), "--seed", str(seed)]
     )
     assert '"lost": 0' in ended.stdout, ended.stderr
+
+
+def test_a_rank_that_loses_another_leaves_the_files_to_rank_0(tmp_path: Path) -> None:
+    """Rank 0 may have heard from all, and be renaming the folder."""
+
+    class Rank1:
+        rank, calls = 1, 0
+
+        def collect(self, value):
+            self.calls += 1
+            if self.calls == 3:
+                raise RankFailure("rank 2 has died", [2])
+            return [value] * 3
+
+    with pytest.raises(RankFailure):
+        CheckpointFolder(tmp_path).write(Rank1(), Manifest(1, "3", (), None, ()), {}, {}, None, 1)
+    assert [path.name for path in tmp_path.glob(".unfinished-*/*")] == ["rank-00001.safetensors"]
