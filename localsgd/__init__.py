@@ -47,9 +47,12 @@ from localsgd.methods import (
     SlowMo,
     StreamingDiLoCo,
 )
+from localsgd.moved import add_former_names as _add_former_names
 from localsgd.schedules import AdaComm, Schedule, Timed, aligned, every, post_local, quadratic, when
 from localsgd.telemetry import Telemetry
 from localsgd.training import PostLocalSGDOptimizer
+
+_add_former_names()
 
 __all__ = [
     "EASGD",

@@ -12,6 +12,7 @@ import warnings
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from math import cos, pi
 from typing import Any, Protocol, runtime_checkable
@@ -99,10 +100,11 @@ def cosine(steps: int, *, minimum: float = 0.0) -> Rate:
     """
     steps = checked_count("steps", steps, at_least=1)
     minimum = checked_number("minimum", minimum)
-    return _Function(
-        lambda step, initial: _between(initial, minimum, min(step, steps) / steps),
-        f"cosine({steps}, minimum={minimum})",
-    )
+    return _Function(partial(_cosine, steps, minimum), f"cosine({steps}, minimum={minimum})")
+
+
+def _cosine(steps: int, minimum: float, step: int, initial: float) -> float:
+    return _between(initial, minimum, min(step, steps) / steps)
 
 
 def one_cycle(
@@ -154,14 +156,14 @@ def chain(rates: Sequence[Rate], starts: Sequence[int]) -> Rate:
     marks = _ascending("starts", starts)
     if len(rates) != len(marks) + 1:
         raise ValueError(f"starts must be one fewer than the {len(rates)} rates, got {list(marks)}")
-    rates = tuple(rates)
-
-    def at(step: int, initial: float) -> float:
-        index = bisect_right(marks, step)
-        return rates[index].at(step - (marks[index - 1] if index else 0), initial)
-
     words = ", ".join(words_of(rate) for rate in rates)
+    at = partial(_chained, tuple(rates), marks)
     return _Function(at, f"chain([{words}], starts={list(marks)})")
+
+
+def _chained(rates: Sequence[Rate], marks: Sequence[int], step: int, initial: float) -> float:
+    index = bisect_right(marks, step)
+    return rates[index].at(step - (marks[index - 1] if index else 0), initial)
 
 
 class Grouped(Protocol):

@@ -23,7 +23,17 @@ LAYERS = (
         "optim",
     ),
     *("outer", "store", "averagers", "gossip", "decoupled", "gradients", "training", "methods"),
-    *("checkpoint", "elastic", "telemetry", "cli", "localsgd", "torch", "jax", "frameworks"),
+    *(
+        "checkpoint",
+        "elastic",
+        "telemetry",
+        "cli",
+        "moved",
+        "localsgd",
+        "torch",
+        "jax",
+        "frameworks",
+    ),
 )
 
 

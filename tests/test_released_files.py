@@ -13,9 +13,10 @@ import numpy as np
 import pytest
 
 from localsgd import Checkpoints, run_threads
-from released import stored, trainings, write_samples
+from released import extensions, pickles, stored, trainings, write_samples
 from released.continuing import (
     RELEASED,
+    cases_of,
     continue_checkpoint,
     continue_state_dicts,
     releases_with,
@@ -29,7 +30,7 @@ STATES = {
 }
 
 
-@pytest.mark.parametrize(("release", "name"), [(r, name) for r in STATES for name in STATES[r]])
+@pytest.mark.parametrize(("release", "name"), cases_of(STATES))
 def test_a_state_dict_continues_as_it_did_in_its_release(release: str, name: str) -> None:
     continue_state_dicts(release, name, STATES[release][name], trainings.begin)
 
@@ -65,3 +66,20 @@ def test_a_report_and_a_plan_have_the_numbers_that_they_had(release: str) -> Non
     np.testing.assert_allclose(plan[0], numbers["plan"][0], rtol=0.01)
     for wanted in numbers["plan"]:
         assert np.isclose(plan, wanted, rtol=0.01, atol=0).all(axis=1).any(), wanted
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [
+        pytest.param(*one, id=f"{release}-{one[0]}")
+        for release, *one in pickles.stored(of_torch=False)
+    ],
+)
+def test_a_pickle_behaves_like_a_new_object(name: str, data: bytes) -> None:
+    pickles.require_same(name, data)
+
+
+@pytest.mark.filterwarnings("ignore:the checkpoint was saved by")
+@pytest.mark.parametrize(("release", "name", "result"), extensions.stored())
+def test_a_class_of_a_user_gives_the_result_that_it_gave(release, name, result) -> None:
+    assert extensions.result_of(name) == result

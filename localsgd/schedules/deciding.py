@@ -27,7 +27,12 @@ class DecidingSchedule(ABC):
     Attributes:
         period: the current number of steps per round.
         last_round: the step after which the last round took place; 0 before the first.
+
+    A subclass may add its attributes to ``state_dict`` under their names; they are then loaded.
     """
+
+    # The thread that will use it, until its first step.
+    _waiting: threading.Thread | None = None
 
     def __init__(self, period: int, clock: Callable[[], float] = time.monotonic) -> None:
         """
@@ -38,8 +43,6 @@ class DecidingSchedule(ABC):
         self.last_round, self._clock = 0, _now if clock is time.monotonic else clock
         # The time of the last decision; None if it is not known.
         self._since: float | None = self._clock()
-        # The thread that will use it, until its first step.
-        self._waiting: threading.Thread | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         # Threads cannot be copied, and a copy may be for another one.
@@ -82,10 +85,9 @@ class DecidingSchedule(ABC):
 
     def checked_state(self, state_dict: Mapping[str, Any]) -> dict[str, Any]:
         """Returns a ``state_dict`` after checking that it can be loaded."""
-        # Earlier releases did not always save the seconds.
-        if not isinstance(state_dict, Mapping) or {*state_dict, "elapsed_s"} != {
-            *self.state_dict()
-        }:
+        # Earlier releases and subclasses do not always save the seconds.
+        keys = {*self.state_dict(), "elapsed_s"}
+        if not isinstance(state_dict, Mapping) or {*state_dict, "elapsed_s"} != keys:
             raise ValueError(
                 f"the state of a schedule must have {[*self.state_dict()]}, got {state_dict!r}"
             )
@@ -98,7 +100,9 @@ class DecidingSchedule(ABC):
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Loads a ``state_dict``."""
         saved = self.checked_state(state_dict)
-        self.period, self.last_round = saved["period"], saved["last_round"]
+        for name, value in saved.items():
+            if hasattr(self, name):
+                setattr(self, name, value)
         elapsed_s = saved["elapsed_s"]
         self._since = None if elapsed_s is None else self._clock() - elapsed_s
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from localsgd import run_threads
+from marked import long
 from released import trainings, write_samples
 from watchdog import WAIT_S
 
@@ -25,6 +26,13 @@ CORRECTED: dict[tuple[str, str], str] = {
 def releases_with(path: str) -> list[str]:
     """The releases with a file or folder of this name."""
     return sorted(folder.name for folder in RELEASED.iterdir() if (folder / path).exists())
+
+
+def cases_of(states: Mapping[str, Mapping[str, Any]]) -> list[Any]:
+    """Release and name of every sample; ``make test`` runs only the last one of each name."""
+    pairs = [(release, name) for release in states for name in states[release]]
+    last = {name: release for release, name in pairs}
+    return [pair if last[pair[1]] == pair[0] else long(pair)[0] for pair in pairs]
 
 
 def require_same(

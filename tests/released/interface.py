@@ -6,6 +6,7 @@ Python is read by griffe, which imports nothing: torch and the frameworks need n
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,10 +22,11 @@ ROOT = Path(__file__).parents[2]
 MODULES = {
     "localsgd": "",
     "localsgd.arrays": "Arena Buffers Derived Subset Variance WeightedMean balanced strided",
-    "localsgd.averagers": "GroupSize Round",
+    "localsgd.averagers": "Companion GroupSize MovesAverager Round weights_of_all",
     "localsgd.checkpoint": "CheckpointError Checkpoints Preempted",
     "localsgd.comm": "BFLOAT16 FLOAT16 NON_MEMBER Codec Communicator MismatchError NotFiniteError "
     "RankFailure RankSilent Request Topology Traffic codecs run_threads solo world",
+    "localsgd.comm.contract": "Transport",
     "localsgd.comm.codecs": "BFLOAT16 Cast Codec E3M0 FLOAT16 Int8 RandomK Sign TopK TwoBit",
     "localsgd.frameworks": "",
     "localsgd.frameworks.accelerate": "LocalSGDAccelerator",
@@ -33,10 +35,13 @@ MODULES = {
     "localsgd.gossip": "",
     "localsgd.jax": "",
     "localsgd.lr": "",
+    "localsgd.methods": "FrontDoor Options periodic",
     "localsgd.optim": "",
     "localsgd.outer": "",
     "localsgd.resizing": "SavedStates",
+    "localsgd.schedules": "DecidingSchedule Schedule",
     "localsgd.simulate": "",
+    "localsgd.store": "Keep",
     "localsgd.telemetry": "",
     "localsgd.torch": "",
 }
@@ -52,16 +57,35 @@ INTERNAL = """
     survival take take_back_samples take_over takes_the_mean taking_part until update update_long
     welcome words
 """
+# Of those, what the manual tells users to write or to use in their own classes, by class.
+EXTENDED = {
+    "Block": "scratch",
+    "Companion": "join ready words",
+    "DecidingSchedule": "checked_state last_round next_period report",
+    "Keep": "place",
+    "Optimizer": "by_parameter checked counts_steps dimensions kept means_state state_keys update",
+    "OuterOptimizer": "begin_round by_parameter kept scalar_step snapshot state_keys update",
+    "Transport": "check",
+}
 
 
 class _AllAttributes(griffe.Extension):
     """Adds the attributes that griffe misses, as in ``self.a, self.b = 1, 2``."""
 
     def on_class_members(self, *, node: Any, cls: griffe.Class, **rest: Any) -> None:
-        for found in ast.walk(node):
-            is_stored = isinstance(found, ast.Attribute) and isinstance(found.ctx, ast.Store)
-            if is_stored and ast.unparse(found.value) == "self" and found.attr not in cls.members:
+        for found in _targets(node):
+            is_own = isinstance(found, ast.Attribute) and getattr(found.value, "id", "") == "self"
+            if is_own and found.attr not in cls.members:
                 cls.set_member(found.attr, griffe.Attribute(found.attr))
+
+
+def _targets(node: ast.AST) -> Iterator[ast.AST]:
+    """What the statements in a node assign to; much faster than walking all expressions."""
+    for field in ("body", "orelse", "handlers", "finalbody"):
+        for statement in getattr(node, field, ()):
+            yield from _targets(statement)
+    for target in [*getattr(node, "targets", ()), *filter(None, [getattr(node, "target", None)])]:
+        yield from ast.walk(target)
 
 
 def stubs() -> dict[str, str]:
@@ -81,6 +105,22 @@ def stubs() -> dict[str, str]:
         lines = [line for key in sorted(names) for line in _lines(key, module.members[key])]
         found[name] = "\n".join([*lines, ""])
     return found
+
+
+def entries(stub: str) -> dict[str, str]:
+    """The text of every class, function and constant of a stub, by name."""
+    texts = re.findall(r"^\S.*\n(?: .*\n)*", stub, re.M)
+    return {re.sub(r"^(class|def) |\W[\s\S]*", "", text): text for text in texts}
+
+
+def not_in(stub: str, other: str) -> str:
+    """The entries of a stub with a line that the same entry of the other one lacks."""
+    theirs = entries(other)
+    return "".join(
+        text
+        for name, text in entries(stub).items()
+        if not {*text.splitlines()} <= {*theirs.get(name, "").splitlines()}
+    )
 
 
 def options() -> dict[str, str]:
@@ -114,7 +154,8 @@ def _lines(name: str, found: Any) -> Iterator[str]:
         yield f"class {name}:"
         yield f"    {_constructor(found)}"
         members = {key: member for key, member in found.all_members.items() if key[0] != "_"}
-        for key in sorted(members.keys() - set(INTERNAL.split())):
+        internal = set(INTERNAL.split()).difference(EXTENDED.get(name, "").split())
+        for key in sorted(members.keys() - internal):
             yield from (f"    {line}" for line in _lines(key, members[key]))
     elif found.is_function:
         yield _signature(name, found)

@@ -23,6 +23,16 @@ def write(path: Path, samples: Mapping[str, Any]) -> None:
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
+def without_known(name: str, samples: Mapping[str, Any]) -> dict[str, Any]:
+    """The samples that no release has in its file of this name."""
+    known = [json.loads(path.read_text()) for path in Path(__file__).parent.glob(f"*/{name}")]
+    return {
+        key: one
+        for key, one in samples.items()
+        if all(each.get(key) != json.loads(json.dumps(_packed(one))) for each in known)
+    }
+
+
 def read(path: Path) -> dict[str, Any]:
     """Reads what ``write`` wrote, with the same types."""
     return {name: _unpacked(one) for name, one in json.loads(path.read_text()).items()}

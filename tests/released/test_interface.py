@@ -10,7 +10,7 @@ from pathlib import Path
 
 import griffe
 
-from released.interface import options, stubs
+from released.interface import entries, not_in, options, stubs
 
 HERE = Path(__file__).parent
 
@@ -33,6 +33,10 @@ def require_none(differences: Iterator[str]) -> None:
 
 def differences_of_names(module: str, before: str, now: str) -> Iterator[str]:
     """What programs written for one stub would notice of the other."""
+    # Most entries are unchanged, and need not be parsed.
+    before = not_in(before, now)
+    names = entries(before)
+    now = "".join(text for name, text in entries(now).items() if name in names)
     old, new = (griffe.visit(module, Path(module), stub) for stub in (before, now))
     for breakage in griffe.find_breaking_changes(old, new):
         line = re.sub(r"\x1b\[\d*m", "", breakage.explain()).partition(": ")[2]

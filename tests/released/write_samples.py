@@ -30,7 +30,7 @@ from typing import Any
 import numpy as np
 
 import localsgd
-from released import stored, trainings
+from released import extensions, pickles, stored, trainings
 from released.trainings import HOSTS, RANKS, SAVED_AFTER, STOPPED_AFTER
 
 # Of the training that is planned. It is so large that bandwidth decides, and not latency.
@@ -49,6 +49,8 @@ def write_states(
 ) -> None:
     """Writes the state of every rank in the middle of a period, and its parameters at the end.
 
+    Trainings for which an earlier release has the same sample are left out.
+
     Args:
         missing: exceptions that mean that the release lacks a training, which is then left out.
     """
@@ -64,7 +66,7 @@ def write_states(
             samples[name] = on_ranks(work, name)
         except missing as error:
             print(f"{path.name} is without {name}: {error}")
-    stored.write(path, samples)
+    stored.write(path, stored.without_known(path.name, samples))
 
 
 def notes() -> dict[Any, Any]:
@@ -225,11 +227,14 @@ def write_all(folder: Path) -> None:
     require_all_methods()
     write_states(folder / "numpy.json", trainings.NAMES, trainings.begin)
     write_states(folder / "torch.json", NAMES, TorchWorker)
-    for name, *how in (
-        ("numpy", trainings.NAMES, trainings.begin, localsgd.Checkpoints),
-        ("torch", NAMES, TorchWorker, localsgd.torch.Checkpoints),
+    for kind, *how in (
+        ("numpy", trainings.begin, localsgd.Checkpoints),
+        ("torch", TorchWorker, localsgd.torch.Checkpoints),
     ):
-        write_checkpoint(folder / "checkpoints" / name, *how)
+        names = list(stored.read(folder / f"{kind}.json"))
+        write_checkpoint(folder / "checkpoints" / kind, names, *how)
+    pickles.write(folder)
+    extensions.write(folder)
     write_runs(folder / "runs")
     write_telemetry(folder / "telemetry")
     write_bench(folder / "bench.json")
@@ -251,7 +256,7 @@ def write_some(folder: Path, names: Sequence[str]) -> None:
 
 if __name__ == "__main__":
     target, chosen = Path(sys.argv[1]), sys.argv[2:]
-    target.mkdir(parents=True)
+    target.mkdir(parents=True, exist_ok=True)
     if chosen:
         write_some(target, chosen)
     else:

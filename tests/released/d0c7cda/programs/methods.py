@@ -1,0 +1,39 @@
+import numpy as np
+
+from localsgd import Arena, DiLoCo, GradientStage, lr, optim, world
+
+comm = world()
+params = Arena({"w": np.zeros((20, 4)), "b": np.zeros(4)}, comm)
+
+
+def factor(step):
+    """Falls to 0; after the warm-up of 1000 steps it is √n times as large."""
+    return (1 - step / 5000) * (1.0 if step < 1000 else comm.size**0.5)
+
+
+training = DiLoCo(
+    optim.AdamW(params, lr=1e-3),
+    period=30,
+    outer_momentum=0.3,
+    synchronous_steps=1000,
+    gradients=GradientStage("none", comm),
+    rate=lr.from_function(factor),
+)
+
+from localsgd import HierarchicalModelAverager, PostLocalSGDOptimizer
+
+averager = HierarchicalModelAverager({4: "host", 16: "world"}, comm=comm)
+training = PostLocalSGDOptimizer(optim.SGD(params, lr=0.1), averager)
+
+from functools import partial
+
+from localsgd import LowRankAverager, StreamingAverager
+
+averager = StreamingAverager(30, 2, comm, delay=1, merge=partial(LowRankAverager, rank=2))
+
+from localsgd import codecs
+
+rest = optim.AdamW(params.subset("b"), lr=0.05)  # call rest.step() before training.step()
+muon = optim.Muon(params.subset("w"), lr=0.1)
+training = DiLoCo(muon, 30, outer_lr=0.7, outer_momentum=0.6, compress=codecs.TwoBit())
+training.averager.begin(params)  # before the first step of AdamW
