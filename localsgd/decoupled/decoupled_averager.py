@@ -234,6 +234,22 @@ class DecoupledAverager(ModelAverager):
     def keeps_arrays(self) -> bool:
         return True
 
+    def meet_for_change(self) -> None:
+        """Waits for the remaining workers, before they change their parameters. Collective.
+
+        Raises:
+            ValueError: if training has begun, and is recorded or may be joined by workers.
+        """
+        if self._part is None:
+            return
+        if self._log or self._replay or self.comes or self.comm.growable or DOOR in os.environ:
+            raise ValueError(
+                "asynchronous training that is recorded, or that workers may join, must keep the "
+                "parameters with which it began, got others: call flush(), and create another one"
+            )
+        self.pauses.pause(self._part, "a change of parameters")
+        self._part.meetings.together("a change of parameters", lambda: None)
+
     def _change(
         self, before: Parameters, now: Parameters, origins: Mapping[Parameter, Parameter]
     ) -> None:
@@ -242,14 +258,14 @@ class DecoupledAverager(ModelAverager):
         Raises:
             ValueError: if the run is recorded, or workers may join it.
         """
-        if self._log or self._replay or self.comes or self.comm.growable or DOOR in os.environ:
-            raise ValueError(
-                "asynchronous training that is recorded, or that workers may join, must keep the "
-                "parameters with which it began, got others: call flush(), and create another one"
-            )
-        self.pauses.pause(self.part, "a change of parameters")
+        self.meet_for_change()
+        # The samples of the step that is about to be taken count after the flush.
+        samples = self.samples_of_step
+        self.take_back_samples()
         with self.pauses.paused():
             self.flush(before.whole)
+        if samples is not None:
+            self.record_samples(samples)
         self._mean(now.arenas)
         # Until all workers have begun again, none must take another for lost.
         former = self.part

@@ -31,3 +31,19 @@ def test_neither_outer_momentum_nor_outer_decay_moves_them(frozen_after):
         return [name for name in params if (params[name] != before[name]).any()]
 
     assert run_threads(2, body, deadline_s=WAIT_S) == [["a", "c"]] * 2
+
+
+def test_the_samples_of_the_first_step_after_freezing_count():
+    def body(comm):
+        params = Arena({name: np.ones(2) for name in "ab"}, comm)
+        averager = DecoupledAverager(9, 1, comm)
+        training = PostLocalSGDOptimizer(optim.SGD(params, lr=0.1), averager)
+        for names, samples in ((["a", "b"], 10), (["a"], 100)):
+            training.param_groups[0]["params"] = names
+            averager.record_samples(samples)
+            training.step()
+            assert averager.merged_samples == (0 if samples == 10 else 20)
+        training.flush()
+        return averager.merged_samples
+
+    assert run_threads(2, body, deadline_s=WAIT_S) == [220, 220]

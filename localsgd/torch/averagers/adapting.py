@@ -18,6 +18,7 @@ from localsgd.arrays import Arena
 from localsgd.averagers import Companion
 from localsgd.checks import check_turns
 from localsgd.comm import NON_MEMBER, Communicator
+from localsgd.decoupled import DecoupledAverager
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import (
@@ -205,6 +206,9 @@ class CoreAverager(ModelAverager):
         If they have changed since the last step, for example because a layer was unfrozen, training
         continues with the new ones as described in ``localsgd.ModelAverager.continue_with``.
         """
+        if isinstance(self.averager, DecoupledAverager):
+            # Placing parameters is collective, but workers may be lost or at other steps.
+            self.averager.meet_for_change()
         self.place(params)
         if self._wanted is not None and self._home is not None:
             self._arrange(self._wanted, params)
@@ -282,7 +286,8 @@ class CoreAverager(ModelAverager):
 
         The parameters do not change.
         """
-        self.begin(params)
+        if self.averager.meets or not self.has_begun_with(params):
+            self.begin(params)
         if self._home is None:
             return {}
         tensors, means = list[Tensor](), list[Tensor]()

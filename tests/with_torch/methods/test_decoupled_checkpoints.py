@@ -86,3 +86,20 @@ def test_workers_at_different_steps_save_without_a_flush_and_resume(tmp_path, si
     saved = [*filter(None, saved)]
     assert saved[0][0] == saved[1][0]
     assert run_threads(size, load, deadline_s=WAIT_S) == (saved * 2)[:size]
+
+
+@pytest.mark.parametrize("freezes", [False, True])
+def test_the_remaining_workers_take_the_mean_or_freeze_directly_after_a_loss(freezes):
+    def body(comm):
+        model, training = build(comm)
+        step(model, training, comm.rank)
+        if comm.rank == 1:
+            raise KeyError
+        if freezes:
+            model[0].requires_grad_(False)
+            step(model, training, comm.rank)
+        return [mean.tolist() for mean in training.mean().values()]
+
+    first, second = run_threads(3, body, deadline_s=WAIT_S, fault_tolerant=True)
+    assert first == second
+    assert len(first) == (2 if freezes else 4)

@@ -1,0 +1,14 @@
+"""Random sequences of calls obey the laws of asynchronous training, in numpy."""
+
+from __future__ import annotations
+
+import pytest
+
+from asynchronous_sequences import ArrayModel, check_sequences
+from localsgd.decoupled import admission
+
+
+@pytest.mark.long
+def test_random_sequences_obey_the_laws(monkeypatch):
+    monkeypatch.setattr(admission, "_HEARD_S", 0.0)
+    check_sequences(ArrayModel, 20)
