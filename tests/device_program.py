@@ -13,7 +13,8 @@ class CpuProgram(TensorProgram):
     """With the optimizer's kernels that a device gets, whose default depends on the device."""
 
     def optimizer(self, kind, layers, **numbers):
-        return super().optimizer(kind, layers, foreach=False, **numbers)
+        kernels = {} if kind == "LBFGS" else {"foreach": False}
+        return super().optimizer(kind, layers, **kernels, **numbers)
 
 
 class DeviceProgram(CpuProgram):

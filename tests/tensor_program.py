@@ -38,6 +38,7 @@ def layer_of(layer, seed=0):
 
 class TensorProgram(Program):
     package, reference = ours, TensorReference
+    device = torch.device("cpu")
 
     def make_model(self):
         self.model = nn.ModuleDict({layer: layer_of(layer) for layer in SHAPES})

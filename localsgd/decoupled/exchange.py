@@ -233,16 +233,17 @@ class Exchange:
     def publish(self, index: int, now: Now, stage: int = 0) -> None:
         """Publishes the current parameters of a fragment, possibly for a stage of a flush."""
         steps, step_ns = now.step - now.ledger.settled[index], int(self.step_s * 1e9)
-        self.offers[index].publish(
-            now.arenas, now.step, now.ledger.samples[index], steps, step_ns, stage
-        )
-        self.mirror.wake()
+        offer, samples = self.offers[index], now.ledger.samples[index]
+        offer.publish(now.arenas, now.step, samples, [steps, step_ns, stage], self.mirror.wake)
+        # A simulation cannot wait for a thread that it does not know.
+        if self.comm.simulated:
+            offer.finish_publishing()
 
     def publish_ready(self, now: Now) -> None:
         """Publishes copies that are due, unless the last one may still be merged."""
         for index, offer in enumerate(self.offers):
-            goes = now.has_work(index) or self._settings.on_time
-            if offer.ready and goes and offer.offered < offer.taken:
+            is_due = offer.ready and offer.offered < offer.taken
+            if is_due and (self._settings.on_time or now.has_work(index)):
                 self.publish(index, now)
 
     def is_due(self, index: int, step: int) -> bool:
@@ -289,7 +290,8 @@ class Exchange:
             is_away = offer.offered == offer.taken
             arrives = is_away and index in settings.streaming.arriving(step)
             return round_of(offer.taken) + 1 if arrives else None
-        return self._newer(index)
+        # Applying a merge overwrites the copy, which would have to arrive first.
+        return None if offer.is_publishing else self._newer(index)
 
     def _take_merge(self, index: int, read: Read, now: Now) -> None:
         offer, step = self.offers[index], now.step

@@ -8,6 +8,7 @@ parameters = merged                                     if its copy was excluded
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from hashlib import sha256
 from typing import Any, Literal, TypeAlias
 
@@ -104,6 +105,7 @@ class Offer:
         self.taken = self.taken_at = self.offered_at = self.tokens = self.seen = 0
         self.ready = self.warned = False
         self.offered = -1
+        self._publishing: Future[None] | None = None
 
     @property
     def tensors(self) -> list[Mapping[str, slice]]:
@@ -111,15 +113,52 @@ class Offer:
         return [{name: part.slice_of(name) for name in part.names} for part in self._merge.parts]
 
     def publish(
-        self, arenas: Sequence[Arena], step: int, samples: int | None, *counters: int
+        self,
+        arenas: Sequence[Arena],
+        step: int,
+        samples: int | None,
+        counters: Sequence[int],
+        then: Callable[[], object],
     ) -> None:
-        """Publishes a copy of the parameters, with the other ``counters`` of a copy."""
-        self._record.open()
-        self._copy.take(arenas)
-        self._record.close([self.taken, step, -1 if samples is None else samples, *counters])
+        """Publishes a copy of the parameters, with the other ``counters`` of a copy.
+
+        A copy from a device is completed by a thread, so that training need not wait for it.
+
+        Args:
+            then: called once others can read the copy.
+        """
+        self.finish_publishing()
+        words = [self.taken, step, -1 if samples is None else samples, *counters]
+        record, copy = self._record, self._copy
+
+        def complete() -> None:
+            copy.finish_take()
+            record.close(words)
+            then()
+
+        record.open()
+        if copy.start_take(arenas):
+            complete()
+        else:
+            thread = ThreadPoolExecutor(1, "localsgd copy")
+            self._publishing = thread.submit(complete)
+            thread.shutdown(wait=False)
         # No merge takes a copy from a flush before the first step, so do not wait for one.
         self.offered = self.taken if step else -1
         self.offered_at, self.tokens = step, samples or 0
+
+    @property
+    def is_publishing(self) -> bool:
+        """Whether a copy is still on its way from a device."""
+        if self._publishing is not None and self._publishing.done():
+            self.finish_publishing()
+        return self._publishing is not None
+
+    def finish_publishing(self) -> None:
+        """Waits until the last copy is published; raises the error that has prevented this."""
+        if self._publishing is not None:
+            self._publishing.result()
+            self._publishing = None
 
     def take(
         self, arenas: Sequence[Arena], read: Read, step: int, how: Taken, mixing: float | None
@@ -130,6 +169,7 @@ class Offer:
             how: what happened to this worker's copy.
             mixing: how much to keep of the progress since that copy; None keeps all.
         """
+        self.finish_publishing()
         # The copy is not needed any more, since later merges are based on this one.
         place = self._record.arrays if how == "late" else self.anchor
         words = read(place)
@@ -150,7 +190,7 @@ class Offer:
         found = sha256()
         for arena in arenas:
             for name in arena.subset(self._names.intersection(arena)).names:
-                found.update(arena.flat[arena.slice_of(name)].view("B").data)
+                found.update(arena.read()[arena.slice_of(name)].view("B").data)
         return found.hexdigest()
 
     def go_back(self, arenas: Sequence[Arena]) -> None:

@@ -101,6 +101,7 @@ class Participant(Exchange):
         """
         replay = self._replay
         for offer in self.offers:
+            offer.finish_publishing()
             offer.rhythm.begin(now.step)
         if replay is not None:
             replay.begin_flush(now.step)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from contextlib import nullcontext
 from copy import deepcopy
 from functools import partial
 
@@ -123,6 +124,19 @@ def test_a_model_that_moves_after_a_flush_is_still_averaged():
         return model[0].item()
 
     assert on_devices(2, body) == [-8, -8]
+
+
+@pytest.mark.parametrize("name", ["DiLoCo", "mixing", "asynchronous"])
+def test_a_program_may_train_on_its_own_stream(name):
+    def body(comm, device):
+        with nullcontext() if device.type == "cpu" else torch.Stream(device):
+            params = [Parameter(torch.ones(n, device=device)) for n in (2, 3)]
+            optimizer = METHODS[name](SGD(params, lr=0.1, foreach=False), comm=comm)
+            train(optimizer, params, 11, comm.rank)
+            optimizer.flush()
+            return [param.tolist() for param in params]
+
+    assert_as_on_cpu(2, body)
 
 
 def test_a_round_on_another_stream_waits_for_the_result_of_the_last_one():

@@ -136,3 +136,11 @@ def test_a_collective_takes_only_tensors_of_the_device_and_must_be_waited_for():
         return early, values.item()
 
     assert run_ranks(2, body) == [(1, 3), (2, 3)]
+
+
+def test_a_refusal_to_pin_memory_is_the_error_of_the_next_kernel():
+    SIM.configure(registers="refuses")
+    assert torch.get_device_module(KIND).cudart().cudaHostRegister(4096, 1, 0) != 0
+    with pytest.raises(RuntimeError, match="an earlier call has failed"):
+        torch.ones(1, device=KIND)
+    assert torch.ones(1, device=KIND).item() == 1

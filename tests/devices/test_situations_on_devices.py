@@ -11,29 +11,42 @@ from device_program import CpuProgram, DeviceProgram
 from localsgd import run_threads
 from situations import SITUATIONS
 from watchdog import WAIT_S
+from with_torch.training.test_situations import OF_TORCH, sparse_gradients
 
-CELLS = [
-    pytest.param(situation, method, row + column, id=f"{situation.__name__}-{method}")
-    for row, (situation, refused) in enumerate(SITUATIONS.items())
-    for column, method in enumerate(METHODS)
-    if method not in refused
-]
+
+def pytest_generate_tests(metafunc):
+    """Every fourth diagonal of the table, each in one mode; with ``--every``, all in all modes."""
+    every, cells = metafunc.config.getoption("--every"), []
+    for row, (situation, refused) in enumerate({**SITUATIONS, **OF_TORCH}.items()):
+        for column, method in enumerate(METHODS):
+            # The simulated device has no sparse tensors.
+            if method in refused or (SIM and situation is sparse_gradients):
+                continue
+            turn, skipped = divmod(row + column, 4)
+            modes = [*MODES] if every else [] if skipped else [[*MODES][turn % len(MODES)]]
+            cells += [
+                pytest.param(
+                    (situation, method, ["2", "1+1"][row % 2], mode),
+                    id=f"{situation.__name__}-{method}-{mode}",
+                )
+                for mode in (modes if SIM else modes[:1])
+            ]
+    if "cell" in metafunc.fixturenames:
+        metafunc.parametrize("cell", cells)
 
 
 @pytest.mark.filterwarnings("ignore:Loaded state dict does not contain a step")
 @pytest.mark.filterwarnings("ignore:the checkpoint was saved by")
-@pytest.mark.parametrize(("situation", "method", "number"), CELLS)
-@pytest.mark.parametrize("turn", range(len(MODES)))
-def test_every_method_has_the_values_of_the_cpu(situation, method, number, turn, tmp_path):
+def test_every_method_has_the_values_of_the_cpu(cell, tmp_path):
+    situation, method, hosts, mode = cell
     if SIM:
-        SIM.configure(**[*MODES.values()][(number + turn) % len(MODES)])
+        SIM.configure(**MODES[mode])
 
     def run(kind):
-        folder = tmp_path / kind.__name__
-
         def body(comm):
-            return [*map(np.array, situation(kind(comm, method, folder, by_hand=False)))]
+            program = kind(comm, method, tmp_path / kind.__name__, by_hand=False)
+            return [*map(np.array, situation(program))]
 
-        return run_threads(2, body, hosts="1+1" if number % 2 else "2", deadline_s=WAIT_S)
+        return run_threads(2, body, hosts=hosts, deadline_s=WAIT_S)
 
     assert_same(run(DeviceProgram), run(CpuProgram))

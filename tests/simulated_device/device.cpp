@@ -101,5 +101,6 @@ int64_t sim_count(int which) {
   return which == USED ? state.used : state.count[current_device][which];
 }
 int sim_pin(void* address, size_t size) { return !pin(address, size); }
+int sim_refuse() { return pending_error = true; }
 int sim_unpin(void* address) { return !unpin(address); }
 }

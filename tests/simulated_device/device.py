@@ -54,13 +54,15 @@ class Simulation:
             eager: runs everything at once. An error that stays is not a missing wait.
             pageable: "late" defers copies of pageable memory, too, as other vendors may.
             registers: whether existing memory can be pinned, as by ``cudaHostRegister``: "yes",
-                "refuses", or "no" if there is no such function.
+                "no" if there is no such function, or "refuses", after which the next kernel raises.
         """
         self._library.sim_configure(eager, {"staged": False, "late": True}[pageable])
         module = vars(torch.get_device_module(NAME))
         module.pop("cudart", None)
         if registers != "no":
-            register = {"yes": self.pin, "refuses": lambda *_: 1}[registers]
+            register = {"yes": self.pin, "refuses": lambda *_: self._library.sim_refuse()}[
+                registers
+            ]
             module["cudart"] = lambda: types.SimpleNamespace(
                 cudaHostRegister=register, cudaHostUnregister=self.unpin
             )

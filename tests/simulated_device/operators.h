@@ -116,6 +116,7 @@ void only_metadata(const c10::OperatorHandle& op, Stack* stack) {
 void launch(const c10::OperatorHandle& op, Stack* stack) {
   const auto &arguments = op.schema().arguments(), &returns = op.schema().returns();
   if (!returns.empty() && returns[0].alias_info() && !writes(returns[0])) return only_metadata(op, stack);
+  TORCH_CHECK(!std::exchange(pending_error, false), "sim: an earlier call has failed");
   Stack given = torch::jit::pop(*stack, arguments.size());
   Plain plain;
   std::optional<Device> found;

@@ -29,6 +29,7 @@ struct State {
 State& state = *new State;  // tensors are freed after static objects
 thread_local int current_device = 0, depth = 0;
 thread_local int64_t current_stream[DEVICES] = {}, waits_of_thread = 0;
+thread_local bool pending_error = false;
 thread_local std::vector<Task>* finished = nullptr;
 
 // Tasks hold arrays of Python. Freeing those takes the GIL, so it must follow the unlocking.

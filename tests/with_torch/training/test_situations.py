@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from torch import nn
-from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn, get_swa_multi_avg_fn
 
 import localsgd.torch as ours
 from by_hand import ASYNCHRONOUS, METHODS, mean
@@ -98,13 +98,13 @@ def sparse_gradients(program):
 
 def scaled_steps(program, optimizer):
     """With clipping; the gradients of one worker overflow once."""
-    scaler = torch.amp.GradScaler("cpu", init_scale=8.0, enabled=not program.by_hand)
+    scaler = torch.amp.GradScaler(program.device.type, init_scale=8.0, enabled=not program.by_hand)
     for step in range(10):
         optimizer.zero_grad()
         overflows = (step, program.comm.rank) == (2, 0)
         scaler.scale(program.loss(program.batch()) * (torch.inf if overflows else 1)).backward()
         scaler.unscale_(optimizer)
-        nn.utils.clip_grad_norm_(program.model.parameters(), 1.0)
+        nn.utils.clip_grad_norm_(program.model.parameters(), 1.0, foreach=False)
         if overflows and program.by_hand:
             optimizer.skip_step()
         else:
@@ -123,7 +123,7 @@ def a_grad_scaler_with_averaged_state(program):
 
 def swa_and_ema(program):
     program.start()
-    rules = (None, get_ema_multi_avg_fn(0.9))
+    rules = (get_swa_multi_avg_fn(), get_ema_multi_avg_fn(0.9))
     averages = nn.ModuleList(AveragedModel(program.model, multi_avg_fn=rule) for rule in rules)
     for _ in range(10):
         program.train(1)
@@ -134,7 +134,7 @@ def swa_and_ema(program):
         of_all = program.training.averager.of_all
         return found + [mean(of_all(param.detach().numpy()), None) for param in params]
     ours.average_parameters(params, program.comm)
-    return found + [param.detach().numpy().copy() for param in params]
+    return found + [param.detach().cpu().numpy().copy() for param in params]
 
 
 def a_scheduler_and_step_hooks(program):
