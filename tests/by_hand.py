@@ -120,6 +120,10 @@ class Periodic:
 
     def record_samples(self, count):
         self.samples = {level: self.samples.get(level, 0) + count for level in self.levels}
+        self.last_samples = count
+
+    def take_back_samples(self):
+        self.samples = {level: count - self.last_samples for level, count in self.samples.items()}
 
     def weights(self, level, checked=None, among=True):
         """The workers' weights in a mean, which are all 0 if no worker is left to continue from.

@@ -106,7 +106,9 @@ class Reference:
         self.averager.regroup()
 
     def restart(self):
+        params = self.averager.params
         self.averager.restart()
+        self.averager.follow(params)
         self.follow()
 
     def add_param_group(self, group):
@@ -138,6 +140,7 @@ class Reference:
     def skip_step(self):
         self.zero_grad()
         self.follow()
+        self.averager.take_back_samples()
         self.count()
 
     def count(self, *, works=True):

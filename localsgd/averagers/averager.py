@@ -196,6 +196,10 @@ class ModelAverager(Rounds):
                 "call flush() and continue with a new one"
             )
         self._schedule = schedule
+        self._follow_schedule()
+
+    def _follow_schedule(self) -> None:
+        """Adapts to a schedule that has replaced another."""
 
     def _check_schedule(self, schedule: object) -> None:
         """Raises TypeError or ValueError unless this averager can follow the schedule."""

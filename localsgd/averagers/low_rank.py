@@ -19,7 +19,7 @@ from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Schedule
-from localsgd.store import Keep
+from localsgd.store import Keep, weakly
 
 
 class LowRankAverager(MovesAverager):
@@ -69,7 +69,7 @@ class LowRankAverager(MovesAverager):
         super().__init__(schedule, comm, "low rank", outer=outer, guard=guard)
 
     def keeps(self) -> dict[str, Keep]:
-        return {"residual": Keep(copied=False), "right": Keep(self._first_right)}
+        return {"residual": Keep(copied=False), "right": Keep(weakly(self._first_right))}
 
     def _first_right(self, arena: FlatArrays) -> Array:
         """The first Q of every matrix, one after the other."""

@@ -76,14 +76,17 @@ class ProportionalAverager(ModelAverager):
                 f"the schedule of a ProportionalAverager must be every(period), got {schedule!r}"
             )
 
+    def _follow_schedule(self) -> None:
+        self.share, self._steps_so_far = self.period, self.step % self.period
+
     def next_group(self) -> Communicator | None:
         has_share = self._taken + 1 >= self.share and self.comm is not NON_MEMBER
         return self.comm if has_share else super().next_group()
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; after this worker's last step of a round, averages."""
-        taken = self._taken + 1
-        if self.next_group() is None:
+        group, taken = self.next_group(), self._taken + 1
+        if group is None:
             held = super().average_parameters(params, along)
             self._taken = taken
             return held

@@ -39,6 +39,7 @@ from localsgd.store import (
 )
 
 if TYPE_CHECKING:
+    from localsgd.averagers.moves import MovesAverager
     from localsgd.averagers.rounds import Ledger
 
 # The purpose of a state.
@@ -67,6 +68,7 @@ class AveragerState:
     _outer: OuterSteps
     _compressed: CompressedRounds
     _merges: Merges | None = None
+    _method: Owner[MovesAverager] | None
     _counts: Counts
     # Arrays that a subclass keeps for every parameter, whole on every rank.
     _kept: Kept
@@ -97,6 +99,19 @@ class AveragerState:
     def _leaves_out_frozen(self) -> bool:
         """Whether a round could move a frozen parameter, which a plain mean cannot."""
         return self.keeps_arrays
+
+    @property
+    def moves_unchanged(self) -> bool:
+        """Whether a codec or weight decay may move a parameter that no worker has changed."""
+        method = self if self._method is None else self._method()
+        has_codec = self._compressed.acts or getattr(method, "codec", None) is not None
+        numbers = getattr(self._optimizer, "hyperparameters", {})
+        return has_codec or bool(numbers.get("weight_decay"))
+
+    @property
+    def has_started(self) -> bool:
+        """Whether it has counted a step, or has a state that belongs to certain parameters."""
+        return bool(self.step or self._order)
 
     @property
     def starts_from_mean(self) -> bool:

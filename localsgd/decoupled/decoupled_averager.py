@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from functools import partial
+from contextlib import suppress
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from localsgd.comm.contract import Array, Communicator, Traffic
 from localsgd.data import mark_asynchronous
 from localsgd.decoupled.buffers import FlushedBuffers, is_buffers
 from localsgd.decoupled.exchange import Now
-from localsgd.decoupled.history import chosen_folders
+from localsgd.decoupled.history import chosen_folders, leaves_out_frozen
 from localsgd.decoupled.invitation import DOOR
 from localsgd.decoupled.participant import Participant
 from localsgd.decoupled.pauses import Pauses
@@ -249,6 +250,13 @@ class DecoupledAverager(ModelAverager):
             )
         self.pauses.pause(self._part, "a change of parameters")
         self._part.meetings.together("a change of parameters", lambda: None)
+
+    @cached_property
+    def _leaves_out_frozen(self) -> bool:
+        # A missing record is reported on all ranks when training begins.
+        with suppress(OSError, ValueError):
+            return self._replay is None or leaves_out_frozen(self._replay)
+        return True
 
     def _change(
         self, before: Parameters, now: Parameters, origins: Mapping[Parameter, Parameter]

@@ -237,9 +237,18 @@ def size_of(folder: Path) -> int:
         FileNotFoundError: if there is no record.
         ValueError: for a file that is not a record.
     """
+    return _setting(folder, "size")
+
+
+def leaves_out_frozen(folder: Path) -> bool:
+    """Whether the fragments of a run are without frozen parameters; errors as in ``size_of``."""
+    return _setting(folder, "format") >= 4
+
+
+def _setting(folder: Path, name: str) -> int:
     path = path_of(folder, "owner", 0)
     try:
-        return int(next(read_json_lines(path))[1]["size"])
+        return int(next(read_json_lines(path))[1][name])
     except (KeyError, OverflowError, StopIteration, TypeError, ValueError) as error:
         raise ValueError(f"{path} must begin with the settings of the run, got {error!r}") from None
 

@@ -84,7 +84,7 @@ class Trained:
     @property
     def is_resuming(self) -> bool:
         """Whether a state was loaded that other workers can only read after ``begin``."""
-        return self.averager.step > 0 and not self.begun
+        return self.averager.has_started and not self.begun
 
     def _which_parameters(self) -> Any:
         """Which parameters are trained now, for ``_return_to``."""

@@ -25,6 +25,7 @@ from localsgd.gradients import GradientStage
 from localsgd.lr import Rate
 from localsgd.optim import Group, Optimizer
 from localsgd.schedules import Schedule, is_fixed
+from localsgd.store import weakly
 from localsgd.training.parts import InnerOptimizer
 
 Policy: TypeAlias = "Literal['local', 'mean', 'reset']"
@@ -75,7 +76,7 @@ class MeanState:
         Args:
             parts: returns the current parts of the state, equal on all ranks.
         """
-        self._parts = parts
+        self._parts = weakly(parts)
         self._joining: list[tuple[StatePart, int]] = []
 
     @property

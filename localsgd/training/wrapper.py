@@ -9,6 +9,7 @@ state dict.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -16,7 +17,7 @@ from typing import Any, TypeVar
 
 from localsgd.arrays import Buffers
 from localsgd.averagers import Companion, ModelAverager
-from localsgd.checks import check_turns, checked_count, later_uses
+from localsgd.checks import caller_level, check_turns, checked_count, later_uses
 from localsgd.comm import NON_MEMBER, Communicator, Workers
 from localsgd.gradients import GradientStage, divide
 from localsgd.lr import Rate, apply_rate, begin_rate
@@ -219,7 +220,9 @@ class PostLocalSGDOptimizer:
         if not hasattr(self.averager, "flush"):
             raise TypeError(f"averager must have flush(params), got {self.averager!r}")
         self._tell("flush")
-        self._follow_parameters()
+        # In asynchronous training, a change is a flush of its own.
+        if self._core is not None and self._core.meets:
+            self._follow_parameters()
         self._follow(self._held(lambda: self._average(self.averager.flush)))
 
     def restart(self) -> None:
@@ -234,7 +237,8 @@ class PostLocalSGDOptimizer:
         core = self._core_for("restart()")
 
         def begin_again() -> None:
-            core.reset()
+            if core.keeps_arrays:
+                core.reset()
             self._begin()
 
         self._held(begin_again)
@@ -245,12 +249,10 @@ class PostLocalSGDOptimizer:
 
     def add_param_group(self, param_group: Mapping[str, Any]) -> None:
         """Adds parameters to train and average. Collective, as in the inner optimizer."""
-        if self.averager.step:
-            # A loaded state belongs to the former parameters.
-            self._begin()
+        # A loaded state belongs to the former parameters.
+        self._follow_parameters()
         self._held(lambda: self.optim.add_param_group(param_group))
-        if self.averager.step:
-            self._begin()
+        self._follow_parameters()
 
     def state_dict(self) -> dict[str, Any]:
         """The inner optimizer's state dict with the entries ``"step"``, ``"averager"`` and
@@ -344,11 +346,13 @@ class PostLocalSGDOptimizer:
         if self._core is not None:
             core, arenas, frozen = self._core, self.optim.arenas, getattr(self.optim, "frozen", ())
             if not core.has_begun_with(arenas, frozen=frozen):
+                if not core.has_started:
+                    _warn_of_untrained(self.optim, core)
                 self._held(lambda: core.continue_with(arenas, frozen=frozen))
 
     def _follow_parameters(self) -> None:
         """As ``_begin``, but a training that has not begun may still get its first values."""
-        if self._core is not None and self._core.meets and self._core.step:
+        if self._core is not None and self._core.has_started:
             self._begin()
 
     def _tell(self, kind: Kind, *, by_gradient: bool = False) -> None:
@@ -432,3 +436,19 @@ class PostLocalSGDOptimizer:
 
     def _held(self, work: Callable[[], T], *, due: bool = True) -> T:
         return work() if self.survival is None or not due else self.survival.hold(work)
+
+
+def _warn_of_untrained(optim: InnerOptimizer, averager: ModelAverager) -> None:
+    """Warns on rank 0 of parameters without an optimizer, which the program may think frozen."""
+    if not averager.moves_unchanged or averager.comm.rank:
+        return
+    listed = {name for subset in trained_by(optim) for name in subset.names}
+    untrained = [
+        n for arena in optim.arenas for n in arena if n not in arena.trainers and n not in listed
+    ]
+    if untrained:
+        warnings.warn(
+            f"no optimizer trains {untrained[0]!r}, but the codec or weight decay of rounds will "
+            "change it: if it is frozen, put it into another Arena",
+            stacklevel=caller_level(),
+        )

@@ -263,3 +263,25 @@ def test_a_run_that_ended_without_a_flush_is_done_again(tmp_path: Path) -> None:
 
     run = run_threads(2, lambda comm: train(comm, log=tmp_path))
     assert run_threads(2, lambda comm: train(comm, replay=tmp_path)) == run
+
+
+def test_a_run_of_format_3_is_replayed_with_its_frozen_parameters_in_the_fragments(tmp_path):
+    """Such a run has the same record as one in which the parameter has gradient 0."""
+
+    def work(comm, **folder):
+        arena = Arena({"a": np.ones(5), "b": np.ones(4), "c": np.ones(3)}, comm)
+        inner = optim.SGD(arena, lr=0.05)
+        training = DecoupledDiLoCo(inner, 4, 2, staleness=10**6, **folder)
+        if "replay" in folder:
+            inner.param_groups[0]["params"] = ["b", "c"]
+        for number in range(10):
+            arena.grad.flat[5:] = np.sin(number + comm.rank)
+            training.step()
+        training.flush()
+        return arena.flat.tolist()
+
+    recorded = run_threads(2, lambda comm: work(comm, log=tmp_path), deadline_s=WAIT_S)
+    for path in tmp_path.glob("*.jsonl"):
+        head, *lines = path.read_text().splitlines(keepends=True)
+        path.write_text("".join([json.dumps({**json.loads(head), "format": 3}), "\n", *lines]))
+    assert run_threads(2, lambda comm: work(comm, replay=tmp_path), deadline_s=WAIT_S) == recorded

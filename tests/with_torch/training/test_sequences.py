@@ -1,0 +1,14 @@
+"""The random sequences of ``sequences.py`` with PyTorch."""
+
+from __future__ import annotations
+
+import pytest
+
+from sequences import check_sequences
+from tensor_program import TensorProgram
+
+
+@pytest.mark.long
+@pytest.mark.limit_s(3600)
+def test_any_sequence_of_calls_is_as_written_out_by_hand():
+    check_sequences(TensorProgram, 100)
