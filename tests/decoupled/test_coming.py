@@ -27,6 +27,7 @@ from localsgd import (
 )
 from localsgd.comm import connect
 from localsgd.comm.contract import Call
+from localsgd.comm.meeting import is_alive
 from localsgd.comm.transports.calling import CalledProcess
 from localsgd.decoupled import DOOR, admission
 from marked import long
@@ -439,4 +440,4 @@ def test_a_job_ends_well_though_all_its_ranks_were_killed(tmp_path: Path) -> Non
     assert ended.returncode == 0, ended.stdout + ended.stderr
     left = {int(path.name[6:]): int(path.read_text()) for path in tmp_path.glob("ended-*")}
     assert len(left) == 2 and min(left) >= 2, ended.stdout + ended.stderr
-    assert not any(os.path.exists(f"/proc/{pid}") for pid in left.values())
+    assert not any(map(is_alive, left.values()))
