@@ -29,7 +29,7 @@ def test_all_that_the_package_needs_is_tested_so_and_the_oldest_python() -> None
 
 def test_a_quick_case_has_the_same_environments() -> None:
     whole, quick = versions.cases(quick=False), versions.cases(quick=True)
-    assert list(whole) == list(quick) == [*versions.CLAIMED, "torch", "frameworks"]
+    assert list(whole) == list(quick) == [*versions.CLAIMED, "torch", "newest-torch", "frameworks"]
     assert all(whole[name].oldest == quick[name].oldest for name in whole)
     assert whole["3.10"].oldest == versions.NEEDED and whole["3.11"].oldest == ()
     root = Path(__file__).parent

@@ -1,13 +1,14 @@
 """Does it run on what it claims? Makes an environment for each version, and tests.
 
-    python tests/versions.py [--quick] [3.10 3.13 torch frameworks]
+    python tests/versions.py [--quick] [3.10 3.13 torch newest-torch frameworks]
 
 On the interpreters that are installed, by their names on the path or under pyenv: what `make test`
 runs in one process, and the conformance suites on 3 ranks of Open MPI. The first has the oldest
 release that is claimed of every package it needs, the others the newest that pip finds. `torch` and
 `frameworks` are the suites of the adapter and of the frameworks, with the oldest of these, on that
-interpreter. With `--quick` one process runs what versions have most to do with. Two environments
-are tested at a time.
+interpreter. `newest-torch` is the adapter, also on the simulated accelerator, with the release that
+`pip install '.[torch]'` gives this Python; on Linux it needs about 6 GB. With `--quick` one process
+runs what versions have most to do with. Two environments are tested at a time.
 """
 
 from __future__ import annotations
@@ -69,6 +70,9 @@ def cases(*, quick: bool) -> dict[str, Case]:
     ]
     adapter, frameworks = (("tests/with_torch",),), (("tests/frameworks",),)
     found.append(Case("torch", OLDEST, OF_FRAMEWORKS[:1], adapter, ("torch", "numpy")))
+    here = f"{sys.version_info.major}.{sys.version_info.minor}"
+    on_devices = (*adapter, ("-m", "not faults", "tests/devices"))
+    found.append(Case("newest-torch", here, (), on_devices, ("torch", "numpy"), ("torch",)))
     found.append(
         Case("frameworks", OLDEST, OF_FRAMEWORKS, frameworks, OF_FRAMEWORKS, ("bitsandbytes",))
     )

@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
+import numpy as np
 import pytest
-import torch
 from torch.utils.data import DataLoader
 
 from localsgd import ShardSampler
+from watchdog import WAIT_S
 from workers import Seat
+
+# There may be fewer processors than processes, and earlier tests may have left threads.
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:This DataLoader will create", "ignore:This process .* is multi-threaded"
+)
+
+
+@pytest.fixture(autouse=True)
+def patient_loaders(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torch kills a process that has not ended 5 s after its loop, and reports that as an error."""
+    monkeypatch.setattr("torch.utils.data._utils.MP_STATUS_CHECK_INTERVAL", WAIT_S)
 
 
 def loader(sampler: ShardSampler, **options: Any) -> DataLoader[Any]:
-    with warnings.catch_warnings():
-        # There may be fewer processors than processes.
-        warnings.simplefilter("ignore")
-        return DataLoader(torch.arange(sampler.samples), batch_sampler=sampler, **options)
+    # Arrays, since a process that ends while it shares a tensor may abort.
+    samples: Any = range(sampler.samples)
+    return DataLoader(samples, batch_sampler=sampler, collate_fn=np.array, **options)
 
 
 @pytest.mark.parametrize("workers", [0, 2])
