@@ -66,6 +66,8 @@ _NOT_PASSED_ON = re.compile(
     r"|.*\W.*",
     re.DOTALL,
 )
+# The GPUs that a batch system has given to a job, which differ between hosts.
+_DEVICES = re.compile(r"\w+_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK")
 # A job that has lost processes cannot end MPI, so mpi4py must not do it.
 FAULT_TOLERANT = {"LOCALSGD_FAULT_TOLERANT": "1", "MPI4PY_RC_FINALIZE": "0"}
 # Without this, PRRTE ends the job when a process dies that was started later.
@@ -130,11 +132,15 @@ class Mpirun:
             words += ["-hosts" if self.library == "MPICH" else "--host", hosts]
         environment = {**os.environ, **added}
         is_open_mpi, is_here = self.library == "Open MPI", hosts is None and not self.finds_hosts
+        in_batch = not BATCH_SYSTEMS.isdisjoint(environment)
+        shared = [name for name in environment if not (in_batch and _DEVICES.fullmatch(name))]
         if is_open_mpi and not is_here:
             # MPICH passes all variables on to other hosts, Open MPI only those that are named.
-            for name in environment:
+            for name in shared:
                 if name in added or _NOT_PASSED_ON.fullmatch(name) is None:
                     words += ["-x", name]
+        if not is_open_mpi and len(shared) < len(environment):
+            words += ["-genvlist", ",".join(name for name in shared if "," not in name)]
         if is_open_mpi and is_here and not {NETWORKS, NOT_NETWORKS} & self.given.keys():
             # Builds for IPv6 warn many times of networks that a job on one host does not need.
             environment[NETWORKS] = "127.0.0.1/8"

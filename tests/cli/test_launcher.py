@@ -188,3 +188,13 @@ def test_other_hosts_get_the_environment_of_the_job(monkeypatch: pytest.MonkeyPa
         assert command[command.index("RUN_LR") - 1] == "-x"
         assert {"PATH", "OMP_NUM_THREADS"} <= {*command}
         assert not {"PWD", "SLURM_NODEID", "PBS_NODEFILE"} & {*command}
+
+
+@pytest.mark.parametrize("name", ["CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"])
+def test_each_host_of_a_batch_job_keeps_its_own_gpus(name, monkeypatch):
+    monkeypatch.setenv(name, "2,3")
+    mpirun = Mpirun(Path("mpirun"), "Open MPI", 5)
+    assert name in mpirun.job(["true"], 2, hosts="a:1,b:1").command
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    job = mpirun.job(["true"], 2)
+    assert name not in job.command and job.environment[name] == "2,3"
