@@ -49,6 +49,11 @@ def listening_address(others: Iterable[str], *, anyone: bool) -> str:
     return routes.pop() if len(routes) == 1 else ""
 
 
+def interface_with(address: str) -> str:
+    """The name of the interface with an address of this host; empty for none."""
+    return next((name for name, own in _interfaces().items() if own == address), "")
+
+
 def listen(address: str) -> socket.socket:
     """A socket that listens there, on a port of ``LOCALSGD_PORTS`` if that is set.
 

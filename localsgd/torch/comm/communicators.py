@@ -21,6 +21,7 @@ from localsgd.comm.group import Group
 from localsgd.comm.nonmember import NonMember
 from localsgd.comm.transports import current_group
 from localsgd.comm.waiting import end_copy_early, launcher, mark_copy, take_rank
+from localsgd.torch.comm.rendezvous import choose_interface
 
 ProcessGroup: TypeAlias = "Communicator | dist.ProcessGroup | int | None"
 
@@ -52,6 +53,7 @@ def world() -> Communicator:
         if launcher() != "torchrun":
             return communication.world()
         take_rank()
+        choose_interface()
         dist.init_process_group("gloo")
     if dist.group.WORLD in _INHERITED:
         return communication.world()

@@ -23,6 +23,7 @@ import torch.distributed as dist
 from localsgd.comm.contract import RECORD_BYTES, Array, Arrival, Pending, Transport, as_bytes
 from localsgd.comm.errors import RankFailure, require_length
 from localsgd.comm.waiting import DIRECT
+from localsgd.torch.comm.backends import gloo_beside
 from localsgd.torch.comm.modes import outside_modes
 
 # Far from the tags that a program may use on the same group.
@@ -233,10 +234,8 @@ def _with_gloo(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
     try:
         process_group._get_backend(torch.device("cpu"))
     except RuntimeError:
-        ranks = dist.get_process_group_ranks(process_group)
-        _FOR_CPU[process_group] = dist.new_group(
-            ranks, backend="gloo", use_local_synchronization=True
-        )
+        if process_group not in _FOR_CPU:
+            _FOR_CPU[process_group] = gloo_beside(process_group)
     return _FOR_CPU.get(process_group, process_group)
 
 

@@ -273,3 +273,24 @@ def test_a_destroyed_group_works_until_another_connects_and_then_says_why_not() 
         return [array.item() for array in found]
 
     assert run_ranks(2, body) == [[0, 1]] * 2
+
+
+def test_groups_without_gloo_connect_after_a_group_of_some_ranks() -> None:
+    """As with NCCL. The program's later groups keep the names by which their ranks meet."""
+
+    def body(rank: int) -> Any:
+        store = dist.PrefixStore("again", dist.distributed_c10d._get_default_store())
+        dist.barrier()
+        dist.destroy_process_group()
+        dist.init_process_group("cuda:gloo", store=store, rank=rank, world_size=3)
+        dist.new_group([0])
+        pair, known = dist.new_group([0, 2]), len(dist.distributed_c10d._world.pg_names)
+        found = [ours.world().collect(rank), rank == 1 or communicator(pair).collect(rank)]
+        assert len(dist.distributed_c10d._world.pg_names) == known
+        ours.world().barrier()
+        dist.destroy_process_group()
+        store = dist.PrefixStore("last", store)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=3)
+        return found
+
+    assert run_ranks(3, body) == [[[0, 1, 2], [0, 2]], [[0, 1, 2], True], [[0, 1, 2], [0, 2]]]

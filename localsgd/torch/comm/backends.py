@@ -1,0 +1,50 @@
+"""Makes groups of torch.distributed that torch does not know of.
+
+``new_group`` needs a default group, and names a group by how many a rank has made before, so that
+ranks with different histories wait for each other forever. These groups meet through a store alone,
+and do not change the names of the program's groups.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from localsgd.decoupled import interface_with, listening_address, own_addresses
+from localsgd.torch.comm.rendezvous import GLOO_INTERFACE
+
+# type: the classes of backends depend on the build of torch
+_DIST: Any = dist
+
+
+def gloo_beside(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
+    """A gloo group with the ranks of a group that cannot send CPU tensors. Collective."""
+    rank, size = process_group.rank(), process_group.size()
+    shared = process_group.get_group_store()
+    # A destroyed group of the same name may have left its keys.
+    number = (shared.add("localsgd/arrived", 1) - 1) // size
+    store = _DIST.PrefixStore(f"localsgd/{number}", shared)
+    store.set(f"addresses/{rank}", " ".join(own_addresses()))
+    addresses = b" ".join(store.get(f"addresses/{other}") for other in range(size)).decode()
+    interface = interface_with(listening_address(addresses.split(), anyone=False))
+    gloo, timeout = _DIST.ProcessGroupGloo, _DIST.default_pg_timeout
+    if interface and GLOO_INTERFACE not in os.environ:
+        options = gloo._Options()
+        options._devices, options._timeout = [gloo.create_device(interface=interface)], timeout
+        backend = gloo(store, rank, size, options)
+    else:
+        backend = gloo(store, rank, size, timeout)
+    return _group_of(backend, "gloo", torch.device("cpu"), store)
+
+
+def _group_of(backend: Any, name: str, device: torch.device, store: Any) -> dist.ProcessGroup:
+    if isinstance(backend, dist.ProcessGroup):
+        return backend
+    kind = _DIST.Backend.backend_type_map[name]
+    group: dist.ProcessGroup = _DIST.ProcessGroup(store, backend.rank(), backend.size())
+    group._set_default_backend(kind)
+    group._register_backend(device, kind, backend)
+    return group
