@@ -185,22 +185,33 @@ def apply_rate(rate: Rate, step: int, groups: Sequence[dict[str, Any]]) -> None:
     for group in groups:
         if "lr" not in group:
             raise ValueError(f"a group must have 'lr' for a rate to set, got keys {list(group)}")
-        if _is_changed(group):
+        # Reading a rate on a GPU would make every step wait for it.
+        if getattr(group["lr"], "is_cpu", True) and _is_changed(group):
             warnings.warn(
                 f"the 'lr' of a group was set to {group['lr']}, but {words_of(rate)} sets it in "
                 "every step: set the group's 'initial_lr', or replace the rate",
                 stacklevel=caller_level(),
             )
-        group["lr"] = rate.at(step, group.setdefault("initial_lr", group["lr"]))
-        group["scheduled_lr"] = group["lr"]
+        if "initial_lr" not in group:
+            group["initial_lr"] = _value_of(group["lr"])
+        if hasattr(group["lr"], "fill_"):
+            # A tensor of torch, whose address a compiled or captured step may have.
+            group["lr"].fill_(rate.at(step, float(group["initial_lr"])))
+            group["scheduled_lr"] = group["lr"].clone()
+        else:
+            group["scheduled_lr"] = group["lr"] = rate.at(step, group["initial_lr"])
 
 
 def begin_rate(groups: Sequence[dict[str, Any]]) -> None:
     """Starts a new rate; a group whose ``lr`` the program has set starts from that value."""
     for group in groups:
         if _is_changed(group):
-            group["initial_lr"] = group["lr"]
+            group["initial_lr"] = _value_of(group["lr"])
         group.pop("scheduled_lr", None)
+
+
+def _value_of(lr: Any) -> Any:
+    return float(lr) if hasattr(lr, "fill_") else lr
 
 
 def _is_changed(group: Mapping[str, Any]) -> bool:

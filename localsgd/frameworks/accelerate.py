@@ -19,7 +19,7 @@ from accelerate.utils import recursively_apply
 from torch.optim import Optimizer
 
 from localsgd.checks import agreed
-from localsgd.frameworks.hiding import check_settings, check_whole, private_world
+from localsgd.frameworks.hiding import check_settings, check_whole, device_instead_of, private_world
 from localsgd.frameworks.tensors import gathered, padded, reduced
 from localsgd.torch import PostLocalSGDOptimizer, adopt
 
@@ -68,6 +68,7 @@ class LocalSGDAccelerator(Accelerator):
         self.dataloader_config.dispatch_batches = False
         self._averaging = averaging
         self._set_ranks(state)
+        state.device = self.state.device = device_instead_of(state.device)
 
     def prepare_model(self, model: Any, *others: Any, **by_name: Any) -> Any:
         """Prepares the model, and copies the trainable parameters of rank 0. Collective.

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import os
 
+import torch
 from torch import nn
 
 from localsgd.comm import Communicator
-from localsgd.torch import world
+from localsgd.torch import local_device, world
 from localsgd.torch.arrays import is_sharded
+from localsgd.torch.device import local_rank
 
 # The variables from which frameworks read a number of processes, a rank or a local rank.
 _COUNTS = (
@@ -42,9 +44,22 @@ def private_world() -> Communicator:
         RuntimeError: if another process already has this process's rank.
     """
     comm = world()
+    local_rank()  # torchrun's variable is needed later
     for name in _COUNTS:
         os.environ.pop(name, None)
     return comm
+
+
+def device_instead_of(chosen: torch.device) -> torch.device:
+    """This worker's device, in place of the one that a framework chooses for a single process.
+
+    The choice stays if it is not the accelerator, or if ``ACCELERATE_TORCH_DEVICE`` names an index.
+    """
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    is_named = ":" in os.environ.get("ACCELERATE_TORCH_DEVICE", "")
+    if accelerator is None or chosen.type != accelerator.type or is_named:
+        return chosen
+    return local_device()
 
 
 def check_settings(name: str, is_set: bool) -> None:

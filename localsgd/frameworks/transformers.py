@@ -19,7 +19,7 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from localsgd.checks import agreed
-from localsgd.frameworks.hiding import check_settings, check_whole, private_world
+from localsgd.frameworks.hiding import check_settings, check_whole, device_instead_of, private_world
 from localsgd.torch import PostLocalSGDOptimizer, adopt
 
 __all__ = ["LocalSGDTrainer", "private_world"]
@@ -101,6 +101,14 @@ class LocalSGDTrainer(Trainer):
             adopt(self.model)
         found = self._own_checkpoint(resume_from_checkpoint)
         return super().train(found, *others, **by_name)
+
+    def create_accelerator_and_postprocess(self) -> None:
+        """Like that of ``Trainer``, on this worker's device."""
+        # A single process would take the first GPU, and the others for ``DataParallel``.
+        device = device_instead_of(self.args.device)
+        self.args._setup_devices, self.args._n_gpu = device, min(self.args.n_gpu, 1)
+        super().create_accelerator_and_postprocess()
+        PartialState().device = self.accelerator.state.device = device
 
     def create_optimizer(self, *model: Any) -> Any:
         """Makes the optimizer like ``Trainer``, and wraps it for local SGD."""

@@ -26,9 +26,11 @@ _PLAIN = {
     *("float16", "float32", "float64"),
 }
 _AS_BYTES = {
-    "bfloat16": np.dtype(ml_dtypes.bfloat16),
-    "float8_e4m3fn": np.dtype(ml_dtypes.float8_e4m3fn),
-    "float8_e5m2": np.dtype(ml_dtypes.float8_e5m2),
+    **{
+        name: np.dtype(getattr(ml_dtypes, name))
+        for name in dir(ml_dtypes)
+        if name.startswith(("bfloat16", "float8_"))
+    },
     "complex64": np.dtype(np.complex64),
     "complex128": np.dtype(np.complex128),
 }
@@ -86,7 +88,11 @@ def flattened(state: Any) -> tuple[Any, Arrays]:
             f"{type(value).__name__} at {path}"
         )
 
-    return walk(state, "state", 0), arrays
+    try:
+        return walk(state, "state", 0), arrays
+    finally:
+        # It refers to itself, and would keep the arrays alive.
+        walk = None  # type: ignore[assignment]
 
 
 def restored(value: Any, arrays: Mapping[str, NDArray[Any]]) -> Any:

@@ -13,6 +13,7 @@ from localsgd.torch.averagers import (
 )
 from localsgd.torch.checkpoint import Checkpoints
 from localsgd.torch.comm import communicator, world
+from localsgd.torch.device import local_device
 from localsgd.torch.elastic import Survival
 from localsgd.torch.gradients import GradientStage, PostLocalSGDState, post_localSGD_hook
 from localsgd.torch.methods import (
@@ -51,6 +52,7 @@ __all__ = [
     "codecs",
     "communicator",
     "get_params_to_average",
+    "local_device",
     "post_localSGD_hook",
     "workers",
     "world",

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from typing import Any
 
+import torch
 from torch import Generator
 from torch.nn import Module
 
 from localsgd import checkpoint as core
 from localsgd.arrays import resized_buffers
 from localsgd.checkpoint import Part, has_mean
-from localsgd.comm.contract import Json
+from localsgd.comm.contract import Array, Json
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import buffer_rules, sharded_like, with_arrays, with_shards, with_tensors
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
+from localsgd.torch.device import default_generators
 
 # The prefix that ``torch.compile`` adds to the names of parameters.
 _COMPILED = "_orig_mod."
@@ -32,6 +34,7 @@ class Checkpoints(core.Checkpoints):
         step = saves.load() or 0
 
     Files contain no pickles. Tensors are loaded to the device on which the object has them.
+    ``torch.default_generator`` includes the default generators of the modules' accelerators.
     """
 
     def __init__(
@@ -56,6 +59,8 @@ class Checkpoints(core.Checkpoints):
         Raises:
             TypeError, ValueError, CheckpointError, MismatchError: as ``localsgd.Checkpoints``.
         """
+        given = parts.values() if isinstance(parts, Mapping) else ()
+        self._modules = [part for part in given if isinstance(part, Module)]
         super().__init__(
             folder,
             parts,
@@ -68,7 +73,8 @@ class Checkpoints(core.Checkpoints):
 
     def _part(self, name: str, value: object) -> Part:
         if isinstance(value, Generator):
-            return _in_arrays(Part(value.get_state, value.set_state, _other_numbers))
+            generators = _Generators(value, self._modules)
+            return _in_arrays(Part(generators.state, generators.load, generators.resized))
         part = super()._part(name, value)
         if isinstance(value, Module):
             part = Part(part.state, partial(_load_module, value), partial(_resized, value))
@@ -106,14 +112,47 @@ def _in_arrays(part: Part) -> Part:
     return Part(state, load, part.resized)
 
 
-def _other_numbers(saved: SavedStates) -> Any:
-    """The saved state of a random generator; new ranks get a different one."""
-    turns = saved.comm.rank // saved.before.size
-    if not turns:
-        return saved.own
-    digest = sha256(saved.own.tobytes() + turns.to_bytes(8, "little")).digest()
-    made = Generator().manual_seed(int.from_bytes(digest[:7], "little"))
-    return made.get_state().numpy()
+class _Generators:
+    """A random generator; the default one together with those of the accelerators in use.
+
+    Their state is a list, or the state itself if there is only one.
+    """
+
+    def __init__(self, generator: Generator, modules: Sequence[Module]) -> None:
+        self._generator, self._modules = generator, modules
+
+    def state(self) -> Any:
+        states = [generator.get_state() for generator in self._all()]
+        return states if len(states) > 1 else states[0]
+
+    def load(self, saved: Any) -> None:
+        for generator, state in self._paired(saved):
+            generator.set_state(state)
+
+    def resized(self, saved: SavedStates) -> Any:
+        """The saved states; new ranks get different ones."""
+        turns = saved.comm.rank // saved.before.size
+        if not turns:
+            return saved.own
+        return [_other_state(state, turns, it.device) for it, state in self._paired(saved.own)]
+
+    def _paired(self, saved: Any) -> list[tuple[Any, Any]]:
+        """Each generator with its state; the saved run may have had more or fewer devices."""
+        return [*zip(self._all(), saved if isinstance(saved, list) else [saved], strict=False)]
+
+    def _all(self) -> list[Any]:
+        if self._generator is not torch.default_generator:
+            return [self._generator]
+        params = (param for module in self._modules for param in module.parameters())
+        return [self._generator, *default_generators(params)]
+
+
+def _other_state(state: Array, number: int, device: torch.device) -> Array:
+    """A state for a generator of this device, derived from another state and a number."""
+    digest = sha256(state.tobytes() + number.to_bytes(8, "little")).digest()
+    made = Generator(device).manual_seed(int.from_bytes(digest[:7], "little"))
+    other: Array = made.get_state().numpy()
+    return other
 
 
 def _resized(module: Module, saved: SavedStates) -> Any:

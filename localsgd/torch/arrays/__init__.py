@@ -21,7 +21,7 @@ from localsgd.torch.arrays.forms import (
     with_tensors,
 )
 from localsgd.torch.arrays.places import Placed, on_host, placed
-from localsgd.torch.arrays.sharded import check_optimizer, check_tensor
+from localsgd.torch.arrays.sharded import check_no_masters, check_optimizer, check_tensor
 from localsgd.torch.arrays.shards import (
     is_sharded,
     local_of,
@@ -44,6 +44,7 @@ __all__ = [
     "are_same",
     "arranged",
     "buffer_rules",
+    "check_no_masters",
     "check_optimizer",
     "check_tensor",
     "check_workers",

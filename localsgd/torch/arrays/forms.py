@@ -43,6 +43,13 @@ _NUMPY: dict[torch.dtype, np.dtype[Any]] = {
     torch.complex64: np.dtype(np.float32),
     torch.complex128: np.dtype(np.float64),
 }
+# The dtypes that numpy has only through ml_dtypes, which torch does not convert.
+_BY_BITS: dict[torch.dtype, np.dtype[Any]] = {
+    dtype: np.dtype(getattr(ml_dtypes, name))
+    for name, dtype in vars(torch).items()
+    if name.startswith(("bfloat16", "float8_")) and hasattr(ml_dtypes, name)
+}
+_FROM_BITS = {of_numpy: of_torch for of_torch, of_numpy in _BY_BITS.items()}
 
 
 def holds(dtype: torch.dtype) -> bool:
@@ -63,16 +70,17 @@ def as_array(dtype: torch.dtype) -> np.dtype[Any] | None:
 
 def array_on(tensor: Tensor) -> Array:
     """An array with the memory of a CPU tensor of real numbers."""
-    if tensor.dtype == torch.bfloat16:
-        return array_on(tensor.view(torch.uint16)).view(_NUMPY[tensor.dtype])
+    if tensor.dtype in _BY_BITS:
+        bits = tensor.view(torch.uint8 if tensor.dtype.itemsize == 1 else torch.uint16)
+        return array_on(bits).view(_BY_BITS[tensor.dtype])
     array: Array = tensor.numpy()
     return array
 
 
 def tensor_on(array: Array) -> Tensor:
     """A tensor with the memory of an array."""
-    if array.dtype == ml_dtypes.bfloat16:
-        return torch.from_numpy(array.view(np.uint16)).view(torch.bfloat16)
+    if array.dtype in _FROM_BITS:
+        return torch.from_numpy(array.view(f"u{array.itemsize}")).view(_FROM_BITS[array.dtype])
     return torch.from_numpy(array)
 
 

@@ -17,7 +17,14 @@ from localsgd.comm.contract import Communicator
 from localsgd.torch.arrays.allocation import keep_freed_memory
 from localsgd.torch.arrays.forms import Form, Home, ParameterSlot, Place, place_of, remember
 from localsgd.torch.arrays.sharded import check_tensor
-from localsgd.torch.arrays.shards import find_managed, is_sharded, memory_of, move, reshard
+from localsgd.torch.arrays.shards import (
+    find_managed,
+    is_sharded,
+    memory_of,
+    move,
+    pinned_for,
+    reshard,
+)
 from localsgd.torch.arrays.workers import check_workers
 from localsgd.torch.comm import carried
 from localsgd.torch.device import (
@@ -26,6 +33,7 @@ from localsgd.torch.device import (
     fetch,
     hand_back,
     host_access,
+    pin,
     to_host,
 )
 
@@ -256,6 +264,7 @@ def give_places(
             for tensor in moved[name]:
                 remember(tensor, place)
                 if tensor.device.type == "cpu":
+                    pin(arena.flat, pinned_for(tensor) or tensor.device)
                     move(tensor, place.home.tensor)
 
 

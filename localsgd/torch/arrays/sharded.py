@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
@@ -71,7 +74,8 @@ def check_optimizer(optim: object) -> None:
 
     Raises:
         TypeError: for something without ``param_groups``; a ZeroRedundancyOptimizer; DeepSpeed's;
-            one with state of fewer than 32 bits (bitsandbytes, torchao); shards of FSDP1.
+            one with state of fewer than 32 bits (bitsandbytes, torchao) or with master weights;
+            shards of FSDP1.
     """
     groups = getattr(optim, "param_groups", None)
     if groups is None:
@@ -92,9 +96,30 @@ def check_optimizer(optim: object) -> None:
             f"optim must have state of floating point, got {kinds[0]}, whose state is of codes, "
             "which have no mean: use the one of 32 bits"
         )
+    check_no_masters(optim)
     for index, group in enumerate(groups):
         for place, tensor in enumerate(group["params"]):
             _check_shard("parameter", f"{index}.{place}", tensor)
+
+
+def check_no_masters(optim: Any) -> None:
+    """Raises TypeError if an optimizer steps copies of the parameters, such as in float32.
+
+    Those of apex and TransformerEngine say so at once, others only by their state after a step.
+    """
+    keys = (
+        key
+        for state in getattr(optim, "state", {}).values()
+        for key, value in (state.items() if isinstance(state, Mapping) else ())
+        if isinstance(value, Tensor)
+    )
+    declared = getattr(optim, "master_weights", None) is True
+    if declared or any("master" in str(key) for key in keys):
+        raise TypeError(
+            f"optim must step the parameters themselves, got a {type(optim).__name__} with master "
+            "weights, which would overwrite the result of every round: keep the parameters in "
+            "float32 without master weights, and compute under torch.autocast"
+        )
 
 
 def _bits(optim: object, kinds: list[str]) -> int:

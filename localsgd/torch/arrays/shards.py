@@ -23,7 +23,13 @@ from torch.nn import Parameter
 from torch.utils.weak import WeakIdKeyDictionary
 
 _GROUPS = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
-_NEEDED = ("_module_info", "_sharded_param_data", "padded_sharded_param_size", "fsdp_placement")
+_NEEDED = (
+    "_module_info",
+    "_sharded_param_data",
+    "padded_sharded_param_size",
+    "fsdp_placement",
+    "pin_memory",
+)
 
 
 class _Managed:
@@ -141,7 +147,16 @@ def move(tensor: Tensor, memory: Tensor) -> None:
     if record is not None:
         # Do not use ``.data``: a view would keep the old memory.
         record._sharded_param_data = memory
+        if record.pin_memory and not memory.is_pinned():
+            # FSDP2 would give the parameter a pinned copy, and still gather this memory.
+            record.pin_memory = False
     cast(Any, tensor)._local_tensor = _without_padding(tensor, memory)
+
+
+def pinned_for(tensor: Tensor) -> torch.device | None:
+    """The device for which FSDP2 wants an offloaded parameter in pinned memory, if there is one."""
+    record = _record(tensor)
+    return record.device if record is not None and record.pin_memory else None
 
 
 def with_padding(tensor: Tensor, param: Tensor) -> Tensor:

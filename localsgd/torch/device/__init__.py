@@ -6,6 +6,8 @@ except to pin existing memory. The tests run it on a simulated accelerator.
 
 from localsgd.torch.device.access import Slot, fetch, hand_back, host_access
 from localsgd.torch.device.arena import TensorArena
+from localsgd.torch.device.choice import local_device, local_rank
+from localsgd.torch.device.generators import default_generators
 from localsgd.torch.device.mean import DeviceMeanArena
 from localsgd.torch.device.pinning import pin
 from localsgd.torch.device.transfers import Download, to_device, to_host, upload
@@ -15,9 +17,12 @@ __all__ = [
     "Download",
     "Slot",
     "TensorArena",
+    "default_generators",
     "fetch",
     "hand_back",
     "host_access",
+    "local_device",
+    "local_rank",
     "pin",
     "to_device",
     "to_host",

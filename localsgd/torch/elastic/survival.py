@@ -8,6 +8,8 @@ from copy import deepcopy
 from typing import Any
 from weakref import proxy
 
+from torch import Tensor
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from localsgd import elastic as core
@@ -17,10 +19,10 @@ from localsgd.comm import RankFailure
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Array
 from localsgd.elastic import Trained
-from localsgd.torch.arrays import with_arrays, with_tensors
+from localsgd.torch.arrays import is_sharded, with_arrays, with_tensors
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import outside_modes
-from localsgd.torch.device import hand_back, host_access
+from localsgd.torch.device import hand_back, host_access, to_host
 from localsgd.torch.training import PostLocalSGDOptimizer
 from localsgd.training import Holder, Stateful
 
@@ -75,8 +77,16 @@ class TrainedTensors(Trained):
         hand_back()
 
     def _copied(self, part: Stateful) -> dict[str, Any]:
-        # Torch's state dicts share memory with the optimizer.
-        return deepcopy(part.state_dict())
+        # Torch's state dicts share memory with the optimizer. A device has no room for a copy, and
+        # loading puts the state back there.
+        state = part.state_dict()
+        entries: Any = state["state"].values() if isinstance(part, Optimizer) else ()
+        tensors = [it for of in entries for it in of.values() if isinstance(it, Tensor)]
+        there = [tensor for tensor in tensors if not tensor.is_cpu]
+        plain = [tensor for tensor in there if not is_sharded(tensor)]
+        copies = dict(zip(map(id, plain), to_host(plain), strict=True))
+        copies.update((id(tensor), tensor.cpu()) for tensor in there if is_sharded(tensor))
+        return deepcopy(state, copies)
 
     def be_held_by(self, holder: Holder) -> None:
         super().be_held_by(holder)

@@ -237,6 +237,12 @@ class TorchState(MeanState):
 
 def reset_state(optim: Optimizer) -> None:
     """Resets an optimizer's state, as before its first step."""
+    if type(optim) in _KEPT and optim.defaults.get("capturable"):
+        # A captured graph has the addresses of these tensors, which all start as zeros.
+        for state in optim.state.values():
+            for tensor in state.values():
+                tensor.detach().zero_()
+        return
     if not isinstance(optim, Adagrad):
         optim.state.clear()
         return

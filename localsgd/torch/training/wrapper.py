@@ -23,7 +23,7 @@ from localsgd.checks import checked_count, later_uses
 from localsgd.comm import NON_MEMBER, Workers
 from localsgd.gradients import warmup_of
 from localsgd.lr import Rate, begin_rate
-from localsgd.torch.arrays import ModuleBuffers, check_optimizer, check_workers
+from localsgd.torch.arrays import ModuleBuffers, check_no_masters, check_optimizer, check_workers
 from localsgd.torch.averagers import CoreAverager, params_in
 from localsgd.torch.device import host_access
 from localsgd.torch.gradients import GradientStage
@@ -50,6 +50,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     gradients: GradientStage | None = None  # type: ignore[assignment]
     # The last step that was announced within ``uneven()`` before its gradients were averaged.
     _announced: int = 0
+    # Whether the inner optimizer has had state, which shows if it has master weights.
+    _state_checked = False
 
     def __init__(
         self,
@@ -75,8 +77,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
         Raises:
             TypeError: for an averager without these methods; for sharded parameters, or an
-                optimizer that shards, is DeepSpeed's or has state of fewer than 32 bits; or for
-                ``state`` or ``buffers`` with an averager that is not from localsgd.
+                optimizer that shards, is DeepSpeed's, or has master weights or state of fewer than
+                32 bits; or for ``state`` or ``buffers`` with an averager not from localsgd.
             ValueError: if the optimizer does not support the policy, or does not have the key.
             MismatchError: on every rank, if options differ or those of another rank are invalid.
         """
@@ -142,7 +144,9 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         Raises:
             MismatchError, RankFailure: from the round. The local step was taken, but the averager
                 has not counted it.
+            RuntimeError: while a CUDA graph is being captured.
         """
+        _check_not_captured(self.optim)
         arguments: tuple[Any, ...] = (self,) if closure is None else (self, closure)
         named: dict[str, Any] = {}
         for hook in self._optimizer_step_pre_hooks.values():
@@ -171,6 +175,9 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             # Optimizers such as SAM move the parameters before they call the closure.
             self._begin()
         loss = self._local_step(() if closure is None else (prepared,))
+        if not self._state_checked and getattr(self.optim, "state", None):
+            check_no_masters(self.optim)
+            self._state_checked = True
         if counts:
             self._count()
         for post_hook in self._optimizer_step_post_hooks.values():
@@ -400,6 +407,17 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
     def _reset_state(self) -> None:
         reset_state(self.optim)
+
+
+def _check_not_captured(optim: Optimizer) -> None:
+    first = next((param for group in optim.param_groups for param in group["params"]), None)
+    if first is None or first.is_cpu or first.is_meta:
+        return
+    if getattr(torch.get_device_module(first.device), "is_current_stream_capturing", bool)():
+        raise RuntimeError(
+            "step() must not be captured in a graph, whose replays would neither count steps nor "
+            "average: capture the forward and backward pass, and call step() after each replay"
+        )
 
 
 def _unscales(optim: Optimizer) -> bool:

@@ -94,3 +94,30 @@ def test_optimizers_of_libraries_that_shard_or_quantise_are_refused_when_wrapped
 )
 def test_their_plain_optimizers_are_not(optim: torch.optim.Optimizer) -> None:
     assert ours.PostLocalSGDOptimizer(optim, ours.PeriodicModelAverager(2)).optim is optim
+
+
+class WithMasters(torch.optim.Optimizer):
+    """Steps float32 copies, as optimizers for parameters of 16 bits do."""
+
+    def __init__(self, params):
+        super().__init__(params, {"lr": 1.0})
+
+    @torch.no_grad()
+    def step(self):
+        for param in self.param_groups[0]["params"]:
+            master = self.state[param].setdefault("master_param", param.float())
+            param.copy_(master.sub_(param.grad))
+
+
+def test_master_weights_are_refused_before_they_can_undo_a_round():
+    param = torch.nn.Parameter(torch.zeros(1, dtype=torch.bfloat16))
+    inner, param.grad = WithMasters([param]), torch.ones_like(param)
+    optimizer = ours.LocalSGD(inner, 8)
+    for _ in range(2):
+        with pytest.raises(TypeError, match="got a WithMasters with master weights"):
+            optimizer.step()
+    declared = torch.optim.SGD([param])
+    declared.master_weights = True
+    for known in (inner, declared):
+        with pytest.raises(TypeError, match="keep the parameters in float32"):
+            ours.LocalSGD(known, 8)

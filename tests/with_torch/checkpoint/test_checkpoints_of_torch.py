@@ -242,3 +242,28 @@ def test_what_is_no_state_is_named(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match="at state/model/_extra_state/function"):
         saves.save(1)
     saves.close()
+
+
+@pytest.mark.filterwarnings("ignore:the checkpoint was saved by")
+@pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.float8_e5m2, torch.float8_e4m3fnuz])
+def test_frozen_weights_of_8_bits_are_saved_and_loaded(dtype, tmp_path):
+    def opened(values):
+        model = torch.nn.Linear(2, 2)
+        model.frozen = torch.nn.Parameter(torch.tensor(values).to(dtype), requires_grad=False)
+        ours.adopt(model)
+        return model, ours.Checkpoints(tmp_path, {"model": model}, when=every(1))
+
+    def save(comm):
+        _, saves = opened([[2.0, -0.5], [3.0, 0.0]])
+        saves.after(1)
+        saves.close()
+
+    def load(comm):
+        model, saves = opened([[0.0, 0.0], [0.0, 0.0]])
+        saves.load()
+        saves.close()
+        return model.frozen.float().tolist()
+
+    run_threads(2, save)
+    for size in (2, 3):
+        assert run_threads(size, load) == [[[2.0, -0.5], [3.0, 0.0]]] * size

@@ -1,0 +1,57 @@
+"""The classes for transformers and accelerate train on each worker's own simulated accelerator."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from watchdog import JOB_S
+
+PROGRAM = """
+from functools import partial
+import simulated_device
+simulated_device.install()
+import torch
+from frameworks.small import Model, Samples
+from localsgd.frameworks.accelerate import LocalSGDAccelerator
+from localsgd.frameworks.transformers import LocalSGDTrainer, private_world
+from localsgd.torch import LocalSGD
+from transformers import TrainingArguments
+
+comm, averaging, model = private_world(), partial(LocalSGD, period=2), Model()
+accelerator = LocalSGDAccelerator(averaging)
+found = [accelerator.device, next(accelerator.prepare(Model()).parameters()).device]
+args = TrainingArguments("run", max_steps=3, optim="sgd", report_to=[], save_strategy="no")
+trainer = LocalSGDTrainer(model, args, train_dataset=Samples(), averaging=averaging)
+trainer.train()
+found += [args.device, trainer.accelerator.device, next(model.parameters()).device]
+assert {*map(str, found)} == {f"sim:{comm.rank}"}, found
+comm.agree([param.tolist() for param in model.parameters()], "parameters")
+"""
+
+
+@pytest.mark.parametrize(
+    "launch",
+    [
+        "localsgd.cli run -n 2",
+        "torch.distributed.run --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0",
+    ],
+    ids=["MPI", "torchrun"],
+)
+def test_each_worker_trains_on_its_own_device(launch, tmp_path):
+    (tmp_path / "job.py").write_text(PROGRAM)
+    # The frameworks know only some vendors by themselves.
+    variables = {"PYTHONPATH": str(Path(__file__).parents[1]), "ACCELERATE_TORCH_DEVICE": "sim"}
+    ended = subprocess.run(
+        [sys.executable, "-m", *launch.split(), "job.py"],
+        cwd=tmp_path,
+        env={**os.environ, **variables},
+        capture_output=True,
+        text=True,
+        timeout=3 * JOB_S,
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
