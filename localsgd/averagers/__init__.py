@@ -28,7 +28,6 @@ from localsgd.averagers.moves import (
     weights_of_all,
 )
 from localsgd.averagers.oneshot import average_parameters
-from localsgd.averagers.outer_steps import step_to_mean, step_whole
 from localsgd.averagers.participation import Participation
 from localsgd.averagers.proportional import ProportionalAverager
 from localsgd.averagers.rounds import Due, Ledger
@@ -67,7 +66,5 @@ __all__ = [
     "average_parameters",
     "checked_codec",
     "require_carried",
-    "step_to_mean",
-    "step_whole",
     "weights_of_all",
 ]

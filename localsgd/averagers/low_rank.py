@@ -13,11 +13,10 @@ import numpy as np
 from localsgd.arrays import FlatArrays
 from localsgd.averagers.guard import RAISING, Guard
 from localsgd.averagers.moves import Merged, MovesAverager, room_of
-from localsgd.averagers.outer_steps import blocks
 from localsgd.checks import agreed_among, checked_count, workers_of
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
-from localsgd.outer import OuterOptimizer
+from localsgd.outer import OuterOptimizer, blocks
 from localsgd.schedules import Schedule
 from localsgd.store import Keep, weakly
 

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from localsgd.arrays import FlatArrays
-from localsgd.averagers.outer_steps import Counts, step_whole
+from localsgd.averagers.outer_steps import Counts
 from localsgd.comm.contract import Array
-from localsgd.outer import OuterOptimizer
+from localsgd.outer import Anchor, OuterOptimizer
 from localsgd.store import Keep, Kept, Owner
 
 if TYPE_CHECKING:
@@ -60,12 +60,10 @@ class Merges:
             change = change() if callable(change) else change
             for name, values in later.items():
                 kept[name][...] = values
-            if outer is None:
-                kept["anchor"] -= change
-            else:
+            if outer is not None:
                 kept["outer steps"] += 1
-                numbers = self._counts.of(buffer, int(kept["outer steps"]))
-                step_whole(outer, kept, change, numbers, buffer.layout.parts.values())
+            numbers = self._counts.of(buffer, int(kept.get("outer steps", 0)))
+            Anchor(kept, buffer.dtype, outer, numbers).step_by(change, buffer.layout.parts.values())
             buffer.flat[...] = kept["anchor"]
 
     def _keeps(self) -> dict[str, Keep]:

@@ -14,27 +14,20 @@ anchor, and takes the whole step when it has the mean.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from itertools import groupby
-from typing import TypeAlias
 
 import numpy as np
 
-from localsgd.comm.contract import Array, Communicator, ScalarRule, Update
+from localsgd.comm.contract import Array, Communicator, Update
 from localsgd.comm.dtypes import work_dtype
-from localsgd.outer import Block, OuterOptimizer
+from localsgd.outer import ANCHOR, Anchor, Numbers, OuterOptimizer
 from localsgd.store import SHARD, Entries, Flat, Form, Keep, Kept
 
-_ANCHOR = "anchor"
-_BLOCK = 32_768
 _FORM = Form(
     lambda rounds, arrays: {"rounds": rounds, "arrays": list(arrays)},
     lambda saved: (saved["rounds"], saved["arrays"]),
 )
-
-
-# The number of an outer step, from 1: for consecutive parts of a buffer, or one for all of it.
-Numbers: TypeAlias = "int | Sequence[tuple[slice, int]]"
 
 
 class Counts:
@@ -80,7 +73,7 @@ class OuterSteps:
             return {}
         place = None if self.outer.by_parameter else SHARD
         state = dict.fromkeys([*self._keys, *self.outer.kept], Keep(place=place))
-        return {_ANCHOR: Keep("values", place, wide=False), **state}
+        return {ANCHOR: Keep("values", place, wide=False), **state}
 
     @property
     def for_joining(self) -> dict[str, Entries]:
@@ -103,16 +96,12 @@ class OuterSteps:
                     self.means[str(index)] = np.zeros(buffer.layout.count, wide)
             means = [self.means.get(str(index)) for index in range(len(buffers))]
             return [None if mean is None else mean.__setitem__ for mean in means]
-        number = self.kept.rounds + 1
-        return [
-            _Step(
-                outer,
-                self._comm.shard(buffer.layout.count),
-                arrays,
-                self._counts.of(buffer, number),
-            )
-            for buffer, arrays in zip(buffers, self.kept.next_arrays, strict=True)
-        ]
+        found: list[Update | None] = []
+        for buffer, arrays in zip(buffers, self.kept.next_arrays, strict=True):
+            numbers = self._counts.of(buffer, self.kept.rounds + 1)
+            start = self._comm.shard(buffer.layout.count).start
+            found.append(Anchor(arrays, buffer.dtype, outer, numbers, start=start))
+        return found
 
     def share_means(self, group: Communicator) -> None:
         """Completes ``means``, of which each rank has its shard after the average. Collective."""
@@ -137,7 +126,7 @@ class OuterSteps:
         if outer is None:
             return
         if initial:
-            self.kept.set(_ANCHOR, buffers)
+            self.kept.set(ANCHOR, buffers)
             return
         self.kept.rounds += 1
         if outer.by_parameter:
@@ -145,53 +134,13 @@ class OuterSteps:
                 places = map(buffer.slice_of, buffer.names)
                 numbers = self._counts.of(buffer, self.kept.rounds)
                 mean = self.means.pop(str(index), buffer.flat)
-                step_to_mean(outer, arrays, mean, numbers, places)
+                Anchor(arrays, buffer.dtype, outer, numbers).step_to(mean, places)
                 buffer.flat[...] = mean
 
     def anchor(self, index: int, part: slice, count: int) -> Array:
         """The anchor for some elements of buffer number ``index``, all in this rank's shard."""
         start = self._comm.shard(count).start
-        return self.kept.arrays[index][_ANCHOR][part.start - start : part.stop - start]
-
-
-def step_whole(
-    outer: OuterOptimizer,
-    arrays: Mapping[str, Array],
-    moved: Array,
-    number: Numbers,
-    parameters: Iterable[slice],
-) -> None:
-    """Takes an outer step with a whole anchor, in place, if all ranks have the same.
-
-    Args:
-        arrays: the anchor under "anchor", and the state of ``outer``, all of shape ``(n,)``.
-        moved: the delta.
-        parameters: the place of each parameter in these arrays.
-    """
-    anchor = arrays[_ANCHOR]
-    step = _Step(outer, slice(0, moved.size), arrays, number)
-    for part in parameters if outer.by_parameter else blocks(moved.size):
-        step(part, anchor[part] - moved[part])
-
-
-def blocks(count: int) -> Iterator[slice]:
-    """Divides an array, so that computing with it needs little memory."""
-    for start in range(0, count, _BLOCK):
-        yield slice(start, min(start + _BLOCK, count))
-
-
-def step_to_mean(
-    outer: OuterOptimizer,
-    arrays: Mapping[str, Array],
-    mean: Array,
-    number: Numbers,
-    parameters: Iterable[slice],
-) -> None:
-    """Like ``step_whole`` for a mean, which is set to the new anchor as well."""
-    whole = slice(0, mean.size)
-    step = _Step(outer, whole, arrays, number)
-    for part in parameters if outer.by_parameter else [whole]:
-        step(part, mean[part])
+        return self.kept.arrays[index][ANCHOR][part.start - start : part.stop - start]
 
 
 def in_turn(first: Update | None, then: Update | None) -> Update | None:
@@ -204,53 +153,3 @@ def in_turn(first: Update | None, then: Update | None) -> Update | None:
         then(part, mean)
 
     return update
-
-
-class _Step:
-    """One outer step of a shard."""
-
-    def __init__(
-        self, outer: OuterOptimizer, shard: slice, arrays: Mapping[str, Array], number: Numbers
-    ) -> None:
-        if missing := [key for key in outer.kept if key not in arrays]:
-            raise ValueError(
-                f"an outer optimizer must have its state from the start, got {outer!r}, which now "
-                f"needs {', '.join(missing)}: create it with a number above 0, which you can set "
-                "to 0 and back"
-            )
-        self._outer, self._shard, self._arrays = outer, shard, arrays
-        self._numbers = [(shard, number)] if isinstance(number, int) else number
-        self._room = np.empty((2, 0))
-
-    @property
-    def rule(self) -> ScalarRule | None:
-        """The step for single numbers, if the optimizer has one."""
-        scalar, arrays = self._outer.scalar_step(), self._arrays
-        kept = [arrays[key] for key in (_ANCHOR, *self._outer.kept)]
-        # Convert half precisions to float32 in between.
-        same = all(array.dtype == kept[0].dtype for array in kept)
-        return ScalarRule(scalar[0], kept, scalar[1]) if scalar is not None and same else None
-
-    def __call__(self, part: slice, mean: Array) -> None:
-        for place, number in self._numbers:
-            start, stop = max(place.start, part.start), min(place.stop, part.stop)
-            if start >= stop:
-                continue
-            values, begin = mean[start - part.start : stop - part.start], start - self._shard.start
-            for block in (
-                [slice(0, values.size)] if self._outer.by_parameter else blocks(values.size)
-            ):
-                self._step(slice(begin + block.start, begin + block.stop), values[block], number)
-
-    def _step(self, here: slice, values: Array, number: int) -> None:
-        wide, anchor = work_dtype(values.dtype), self._arrays[_ANCHOR][here]
-        mean, old = values.astype(wide, copy=False), anchor.astype(wide, copy=False)
-        if self._room.shape[1] < values.size:
-            self._room = np.empty((2, values.size), wide)
-        delta, scratch = self._room[:, : values.size]
-        np.subtract(old, mean, out=delta)
-        state = {key: self._arrays[key][here] for key in self._outer.kept}
-        self._outer.update(Block(mean, old, delta, scratch, state, number))
-        if mean is not values:
-            values[...] = mean
-        anchor[...] = values

@@ -23,11 +23,10 @@ from localsgd.averagers.moves import (
     require_carried,
     room_of,
 )
-from localsgd.averagers.outer_steps import blocks
 from localsgd.checks import agreed_among, checked_number, workers_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
-from localsgd.outer import OuterOptimizer
+from localsgd.outer import OuterOptimizer, blocks
 from localsgd.schedules import Schedule
 from localsgd.store import Keep
 

@@ -20,12 +20,11 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.averagers import step_to_mean, step_whole
 from localsgd.comm.contract import Array
 from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.reduction import scaled_weights, shifted_mean
 from localsgd.decoupled.settings import Merging, Quorum
-from localsgd.outer import OuterOptimizer
+from localsgd.outer import ANCHOR, Anchor, OuterOptimizer
 
 # How many numbers are merged at a time, which limits the memory for intermediate results.
 _BLOCK = 1 << 18
@@ -157,10 +156,10 @@ class Merged:
                 outer step starts from the anchor before it, so it includes all progress since then.
         """
         if averages:
-            self.start = self.start or [anchor.copy() for anchor in self.anchor]
+            self.start = self.start or [part.copy() for part in self.anchor]
         else:
-            for anchor, start in zip(self.anchor, self.start, strict=False):
-                anchor[...] = start
+            for part, start in zip(self.anchor, self.start, strict=False):
+                part[...] = start
             self.start = []
             self.steps += 1
         weights, hosts = weights_of(copies), [copy.host for copy in copies]
@@ -173,22 +172,14 @@ class Merged:
         self.tokens += sum(copy.tokens for copy in copies)
         for index, arrays in enumerate(self.arrays):
             parts, parameters = [copy.parts[index] for copy in copies], self._parameters[index]
+            anchor = Anchor(arrays, arrays[ANCHOR].dtype, outer, self.steps)
             if averages or self._merging.how == "mean" or not self._tensors[index]:
-                by_parameter = outer is not None and outer.by_parameter
-                for place in parameters if by_parameter else _blocks(arrays["anchor"]):
-                    here = {key: array[place] for key, array in arrays.items()}
-                    mean = mean_of_hosts([widen(part[place]) for part in parts], weights, hosts)
-                    if outer is None:
-                        here["anchor"][...] = mean
-                    else:
-                        step_to_mean(outer, here, mean, self.steps, [slice(0, mean.size)])
+                for place in anchor.pieces(parameters):
+                    anchor(place, mean_of_hosts([widen(p[place]) for p in parts], weights, hosts))
                 continue
-            anchor, parts = widen(arrays["anchor"]), [*map(widen, parts)]
-            moved = directional(anchor, parts, weights, self._tensors[index], hosts)
-            if outer is None:
-                arrays["anchor"][...] = anchor - moved
-            else:
-                step_whole(outer, arrays, moved, self.steps, parameters)
+            before, parts = widen(arrays[ANCHOR]), [*map(widen, parts)]
+            delta = directional(before, parts, weights, self._tensors[index], hosts)
+            anchor.step_by(delta, parameters)
 
     def state_dict(self) -> dict[str, Any]:
         """A copy of the merged state."""

@@ -14,14 +14,28 @@ import pytest
 
 from by_hand import heloco, nesterov
 from localsgd import Arena, ModelAverager, StreamingAverager, codecs, every, outer, run_threads
+from localsgd.averagers import MovesAverager
 
 ROUNDS = 30
+
+
+class Plain(MovesAverager):
+    def __init__(self, schedule, comm):
+        super().__init__(schedule, comm, "plain")
+
+    def merge(self, index, arena, kept, group, weight, label):
+        delta = kept["anchor"] - arena.flat
+        group.allreduce(delta, "mean")
+        return delta, {}
+
+
 OUTERS = {
     "DiLoCo": (lambda: outer.SGD(0.7, momentum=0.9, nesterov=True), nesterov),
     "HeLoCo": (outer.HeLoCo, heloco),
 }
 AVERAGERS = {
     "whole": lambda comm, **options: ModelAverager(every(1), comm, **options),
+    "merge": lambda comm, **options: ModelAverager(every(1), comm, merge=Plain, **options),
     "streaming": lambda comm, **options: StreamingAverager(1, 1, comm, **options),
 }
 

@@ -1,0 +1,116 @@
+"""``Anchor``: the last agreed parameters and the outer optimizer's state, for every method.
+
+Blocking rounds, merges of other methods, streaming and asynchronous training keep these arrays in
+different memory, but change them only through this class. So there is one rule for float16 and
+bfloat16: a step is computed in float32, and its result is rounded once to the parameters' dtype.
+The anchor has these rounded values. Otherwise the next pseudo-gradient would contain the rounding
+error, which momentum would amplify.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from localsgd.comm.contract import Array, ScalarRule
+from localsgd.comm.dtypes import work_dtype
+from localsgd.outer.outer_optimizer import Block, OuterOptimizer
+
+ANCHOR = "anchor"
+_BLOCK = 32_768
+
+# The number of an outer step, from 1: for consecutive parts of a buffer, or one for all of it.
+Numbers: TypeAlias = "int | Sequence[tuple[slice, int]]"
+
+
+def blocks(count: int) -> Iterator[slice]:
+    """Divides an array, so that computing with it needs little memory."""
+    for start in range(0, count, _BLOCK):
+        yield slice(start, min(start + _BLOCK, count))
+
+
+class Anchor:
+    """The anchor of a buffer or of a shard of it, for one outer step.
+
+    It is also the ``update`` of a reduction: called with the mean of some elements, it replaces
+    that by their next anchor.
+    """
+
+    def __init__(
+        self,
+        arrays: Mapping[str, Array],
+        dtype: np.dtype[Any],
+        outer: OuterOptimizer | None,
+        number: Numbers,
+        *,
+        start: int = 0,
+    ) -> None:
+        """
+        Args:
+            arrays: the anchor under "anchor", and the state of ``outer``, all of shape ``(n,)``.
+            dtype: that of the parameters.
+            outer: None makes the mean the next anchor.
+            start: the position of these arrays in the buffer.
+
+        Raises:
+            ValueError: if ``outer`` needs state that it did not need when training began.
+        """
+        self._keys = () if outer is None else outer.kept
+        if missing := [key for key in self._keys if key not in arrays]:
+            raise ValueError(
+                f"an outer optimizer must have its state from the start, got {outer!r}, which now "
+                f"needs {', '.join(missing)}: create it with a number above 0, which you can set "
+                "to 0 and back"
+            )
+        self._arrays, self._dtype, self._outer, self._start = arrays, dtype, outer, start
+        self._by_parameter = outer is not None and outer.by_parameter
+        whole = slice(start, start + arrays[ANCHOR].size)
+        self._numbers = [(whole, number)] if isinstance(number, int) else number
+        self._room = np.empty((2, 0))
+
+    def pieces(self, parameters: Iterable[slice]) -> Iterable[slice]:
+        """The parts of a whole buffer in which to step: these parameters, or else small blocks."""
+        return parameters if self._by_parameter else blocks(self._arrays[ANCHOR].size)
+
+    def step_to(self, mean: Array, parameters: Iterable[slice]) -> None:
+        """Steps towards the mean of a whole buffer, which is replaced by the next anchor."""
+        for part in self.pieces(parameters):
+            self(part, mean[part])
+
+    def step_by(self, delta: Array, parameters: Iterable[slice]) -> None:
+        """Steps with the pseudo-gradient of a whole buffer, which does not change."""
+        for part in self.pieces(parameters):
+            self(part, self._arrays[ANCHOR][part] - delta[part])
+
+    @property
+    def rule(self) -> ScalarRule | None:
+        """The step for single numbers, if the optimizer has one and nothing is rounded."""
+        scalar = None if self._outer is None else self._outer.scalar_step()
+        if scalar is None or work_dtype(self._dtype) != self._dtype:
+            return None
+        return ScalarRule(scalar[0], [self._arrays[k] for k in (ANCHOR, *self._keys)], scalar[1])
+
+    def __call__(self, part: slice, mean: Array) -> None:
+        for place, number in self._numbers:
+            start, stop = max(place.start, part.start), min(place.stop, part.stop)
+            if start >= stop:
+                continue
+            values, begin = mean[start - part.start : stop - part.start], start - self._start
+            for block in [slice(0, values.size)] if self._by_parameter else blocks(values.size):
+                self._step(slice(begin + block.start, begin + block.stop), values[block], number)
+
+    def _step(self, here: slice, values: Array, number: int) -> None:
+        wide, anchor = work_dtype(values.dtype), self._arrays[ANCHOR][here]
+        if self._outer is not None:
+            mean, old = values.astype(wide, copy=False), anchor.astype(wide, copy=False)
+            if self._room.shape[1] < values.size:
+                self._room = np.empty((2, values.size), wide)
+            delta, scratch = self._room[:, : values.size]
+            np.subtract(old, mean, out=delta)
+            state = {key: self._arrays[key][here] for key in self._keys}
+            self._outer.update(Block(mean, old, delta, scratch, state, number))
+            if mean is not values:
+                values[...] = mean
+        anchor[...] = values.astype(self._dtype, copy=False)
