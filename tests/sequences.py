@@ -165,7 +165,7 @@ class Worker:
         else:
             found = self.hold(lambda: self.training.averager.mean_of(self.program.averaged()))
         keys = enumerate(key for layer in SHAPES for key in self.program.keys(layer))
-        return {number: np.asarray(found[key]).copy() for number, key in keys if key in found}
+        return {number: self.program.as_array(found[key]) for number, key in keys if key in found}
 
     def save(self, number):
         if self.by_hand:

@@ -9,7 +9,7 @@ from torch.nn import Parameter
 from torch.optim import SGD
 
 import localsgd.torch as ours
-from accelerator import assert_same, on_cpu, on_devices, simulated
+from accelerator import assert_as_on_cpu, assert_same, on_cpu, on_devices, simulated
 from localsgd import Quorum
 from localsgd.torch.device.side_stream import Outgoing
 from watchdog import WAIT_S
@@ -79,3 +79,20 @@ def test_training_continues_while_a_copy_is_stuck_and_a_merge_arrives(monkeypatc
         return params
 
     assert_same(*on_devices(2, body))
+
+
+def test_a_flush_merges_a_copy_that_is_still_on_its_way(monkeypatch):
+    """Only a flush that does not wait for it could depend on how long it takes."""
+    wait = Outgoing.wait
+    monkeypatch.setattr(Outgoing, "wait", lambda it: threading.Event().wait(0.2) or wait(it))
+
+    def body(comm, device):
+        params = [Parameter(torch.zeros(2, device=device))]
+        options = {"quorum": Quorum(2), "on_time": True}
+        optimizer = ours.DecoupledDiLoCo(SGD(params, lr=0.1), 2, 1, comm=comm, **options)
+        for _ in range(2):
+            step(optimizer, params, comm.rank)
+        optimizer.flush()
+        return params
+
+    assert_as_on_cpu(2, body)

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from copy import deepcopy
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -29,7 +30,10 @@ from accelerator import (
     simulated,
 )
 from localsgd import NotFiniteError, Quorum, every
-from localsgd.torch.device import transfers
+from localsgd.arrays import FlatArrays
+from localsgd.torch.arrays import arranged
+from localsgd.torch.device import host_access, transfers
+from with_torch.schedule_free import ScheduleFreeSGD
 
 ON_TIME = {"on_time": True, "quorum": Quorum(2)}
 METHODS = {
@@ -139,19 +143,45 @@ def test_a_program_may_train_on_its_own_stream(name):
     assert_as_on_cpu(2, body)
 
 
-def test_a_round_on_another_stream_waits_for_the_result_of_the_last_one():
+def test_a_fragment_has_the_values_from_when_it_left_although_steps_run_ahead():
     def body(comm, device):
-        param = Parameter(torch.full((3,), 1.0 + comm.rank, device=device))
-        optimizer = ours.LocalSGD(SGD([param]), 2, comm=comm)
-        for _ in range(2):
-            optimizer.flush()
-        param.detach().add_(comm.rank)
-        optimizer.flush()
-        with torch.Stream(device):
-            optimizer.flush()
-            return param.tolist()
+        model = nn.ParameterList([torch.ones(3, device=device)])
+        (arena,) = ours.adopt(model, comm).params.arenas
+        copy = FlatArrays(arena.layout, np.zeros(3, np.float32))
+        finish = arena.start_read(copy)
+        model[0].detach().add_(1)
+        torch.accelerator.current_stream().synchronize()
+        finish()
+        return copy.flat.tolist()
 
-    assert on_devices(2, body) == [[2.0] * 3] * 2
+    assert on_devices(1, body) == [[1, 1, 1]]
+
+
+def test_changes_on_the_host_are_kept_when_parameters_get_other_arenas():
+    def body(comm, device):
+        model = nn.ParameterList([torch.ones(1, device=device), torch.ones(1, device=device)])
+        (arena,) = ours.adopt(model, comm).params.arenas
+        with host_access():
+            arena.flat[:] = 2, 3
+            arranged([{"1": model[1], "0": model[0]}], {}, comm)
+        return [param.item() for param in model]
+
+    assert on_devices(1, body) == [[2, 3]]
+
+
+def test_a_worker_without_state_starts_its_schedule_free_optimizer_from_the_mean():
+    """Worker 1 skips all steps of the first round."""
+
+    def body(comm, device):
+        param = Parameter(torch.ones(2, device=device))
+        optimizer = ours.LocalSGD(ScheduleFreeSGD([param], lr=0.5), 2, comm=comm)
+        optimizer.train()
+        for _ in range(2):
+            param.grad = param.detach().clone()
+            optimizer.skip_step() if comm.rank else optimizer.step()
+        return optimizer.state[param]["z"]
+
+    assert_as_on_cpu(2, body)
 
 
 @pytest.mark.parametrize("hosts", ["2", "1+1"])
@@ -237,6 +267,25 @@ def test_an_averager_that_knows_nothing_of_devices_reads_and_writes_the_paramete
         return found
 
     assert on_devices(1, body) == [[1, 2, 2.5, 2.5]]
+
+
+def test_a_result_is_mixed_into_what_an_observer_has_changed_on_the_host():
+    class Halving:
+        def before(self, arenas, *others):
+            arenas[0].flat[...] /= 2
+
+        def after(self, arenas, held):
+            pass
+
+    def body(comm, device):
+        params = [Parameter(torch.ones(n, device=device)) for n in (2, 3)]
+        optimizer = METHODS["mixing"](SGD(params, lr=0.1, foreach=False), comm=comm)
+        optimizer.averager.averager.observers.append(Halving())
+        found = train(optimizer, params, 9, comm.rank)
+        optimizer.flush()
+        return found
+
+    assert_as_on_cpu(2, body)
 
 
 def test_arenas_cannot_be_used_between_the_calls_of_an_averager():

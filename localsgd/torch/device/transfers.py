@@ -23,9 +23,6 @@ Pair: TypeAlias = "tuple[Tensor, Tensor]"
 
 PIECE_BYTES = 32 << 20
 
-# The streams of each device on which an upload may still read the host's memory.
-_UPLOADING: dict[torch.device, set[torch.Stream]] = {}
-
 
 class Download:
     """Copies of tensors to the host, with one wait for all of them."""
@@ -40,16 +37,13 @@ class Download:
                 for tensor, host in own:
                     host.copy_(tensor.detach())
                 continue
-            stream = torch.accelerator.current_stream(device)
-            for other in _UPLOADING.get(device, set()) - {stream}:
-                stream.wait_stream(other)
             for tensor, host in own:
                 there, here = _bytes(flat_of(tensor, host)), _bytes(flat_of(host, host))
                 if host.is_pinned():
                     here.copy_(there, non_blocking=True)
                 else:
                     self._staged.setdefault(device, []).append((there, here))
-            self._events.append(stream.record_event())
+            self._events.append(torch.accelerator.current_stream(device).record_event())
 
     @outside_modes()
     def wait(self) -> None:
@@ -69,14 +63,14 @@ class Download:
 def upload(pairs: Iterable[Pair]) -> None:
     """Copies values from the host to tensors, without waiting for the end.
 
-    If the host's memory is pinned, it may be changed again only after a ``Download`` to it.
+    If the host's memory is pinned, it may be changed again only after a ``Download`` to it, which
+    follows on the same stream, or on one that the program has ordered after it.
     """
     for device, own in _by_device(pairs).items():
         if device.type == "cpu":
             for tensor, host in own:
                 tensor.detach().copy_(host)
             continue
-        _UPLOADING.setdefault(device, set()).add(torch.accelerator.current_stream(device))
         with ExitStack() as stack:
             staged = []
             for tensor, host in own:

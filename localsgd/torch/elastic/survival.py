@@ -22,7 +22,7 @@ from localsgd.elastic import Trained
 from localsgd.torch.arrays import is_sharded, with_arrays, with_tensors
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import outside_modes
-from localsgd.torch.device import hand_back, host_access, to_host
+from localsgd.torch.device import host_access, to_host
 from localsgd.torch.training import PostLocalSGDOptimizer
 from localsgd.training import Holder, Stateful
 
@@ -71,10 +71,6 @@ class TrainedTensors(Trained):
     def take_copies(self) -> None:
         with host_access():
             super().take_copies()
-
-    def put_back(self) -> None:
-        super().put_back()
-        hand_back()
 
     def _copied(self, part: Stateful) -> dict[str, Any]:
         # Torch's state dicts share memory with the optimizer. A device has no room for a copy, and
@@ -125,7 +121,6 @@ class TrainedTensors(Trained):
 
     @outside_modes()
     def take_over(self, state: Mapping[str, Any]) -> None:
-        hand_back()
         self._wrapped.reshard()
         tensors = {name: with_tensors(state[name]) for name in ("optim", "buffers")}
         super().take_over({**state, **tensors})
