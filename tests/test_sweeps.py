@@ -1,0 +1,24 @@
+"""A finished training frees what it has, without ``gc.collect()``."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from array_program import ArrayProgram
+from sweeping import SYNCHRONOUS, check_freed, growth_in_a_sweep
+
+
+@pytest.mark.parametrize("method", SYNCHRONOUS)
+def test_nothing_keeps_a_finished_training_alive(method, tmp_path):
+    check_freed(ArrayProgram, method, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.limit_s(1800)
+def test_threads_files_and_memory_do_not_grow_in_a_sweep(tmp_path):
+    trials = int(os.environ.get("LOCALSGD_TRIALS", 100))
+    threads, files, mappings, mebibytes = growth_in_a_sweep(ArrayProgram, trials, tmp_path)
+    assert max(threads, files, mappings) <= 0
+    assert mebibytes < 1
