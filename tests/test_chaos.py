@@ -12,6 +12,7 @@ from chaos_run import STEPS, Run
 from integration.on_hosts import hosts_up
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("number", "averager"),
     [

@@ -101,6 +101,7 @@ def train(training: PostLocalSGDOptimizer, arena: Arena, last: int) -> None:
         training.step()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("when", "step", "codec"),
     [

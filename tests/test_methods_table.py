@@ -82,6 +82,7 @@ def training(program):
     return program.finish(15)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("row", "column", "cell"), table())
 def test_a_cell_is_right_or_refused(row, column, cell, tmp_path):
     method = method_of(row, column)

@@ -54,6 +54,7 @@ def test_an_asynchronous_run_is_replayed(release: str, method: str) -> None:
     run_threads(len(ends), work, deadline_s=WAIT_S)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("release", releases_with("numbers.json"))
 def test_a_report_and_a_plan_have_the_numbers_that_they_had(release: str) -> None:
     """Up to 1 %, since a report rounds them. There may be further numbers today."""

@@ -27,6 +27,7 @@ def test_hangs():
 """
 
 
+@pytest.mark.long
 def test_a_test_that_hangs_says_where_its_ranks_stood(tmp_path: Path) -> None:
     """Though pytest captures what tests say, and this process ends as it stands."""
     script = tmp_path / "test_hangs.py"

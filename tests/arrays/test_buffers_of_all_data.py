@@ -155,6 +155,7 @@ def test_buffers_that_are_finite_nowhere_do_not_keep_others_from_being_averaged(
     assert run_threads(2, work) == [(True, high)] * 2
 
 
+@pytest.mark.long
 @settings(deadline=None, derandomize=True, max_examples=20)
 @given(
     samples=st.lists(st.integers(0, 9), min_size=1, max_size=4).filter(any),

@@ -139,6 +139,7 @@ def test_a_codec_that_loses_nothing_changes_nothing(size: int) -> None:
     np.testing.assert_allclose(one, other, rtol=1e-6, atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [2, 4])
 def test_bytes_are_a_means_and_norms_or_messages_of_all(size: int) -> None:
     """24,576 numbers in two tensors, one of them plain, on hosts of one worker each.

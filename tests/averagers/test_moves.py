@@ -321,6 +321,7 @@ def test_arrays_in_parts_are_refused() -> None:
         Parted(solo())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "models"),
     [

@@ -225,6 +225,7 @@ def test_where_none_is_whole_every_rank_says_so(tmp_path: Path) -> None:
         load_two(tmp_path)
 
 
+@pytest.mark.long
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=20)
 @given(st.binary(max_size=300) | st.text(max_size=300).map(str.encode))
 def test_a_manifest_that_anybody_wrote_is_no_checkpoint(tmp_path: Path, content: bytes) -> None:

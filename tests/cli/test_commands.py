@@ -48,6 +48,7 @@ def test_a_signal_that_ends_a_shell_script_is_named_as_for_a_python_program() ->
     assert (ended.returncode, ended.stderr) == (139, "localsgd: rank 0 was ended by SIGSEGV\n")
 
 
+@pytest.mark.long
 def test_job_that_takes_too_long_is_ended() -> None:
     ended = run("run", "-n", "1", "--timeout-s", "0.5", "--", "sleep", "1000")
     assert (ended.returncode, ended.stderr) == (124, "localsgd: ended after 0.5 s\n")

@@ -45,6 +45,7 @@ def ended(
     return found.returncode, found.stdout + found.stderr
 
 
+@pytest.mark.long
 def test_ranks_that_exit_in_any_way_are_lost_to_a_fault_tolerant_job(tmp_path: Path) -> None:
     lose = (
         "def lose(rank, step):\n"
@@ -61,6 +62,7 @@ def test_ranks_that_exit_in_any_way_are_lost_to_a_fault_tolerant_job(tmp_path: P
     assert second == ("lost rank 1 in step 8", "rank 1", "1 worker left")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("last", "code"), [("raise OSError('disk full')", 1), ("sys.exit(3)", 3)])
 def test_a_fault_tolerant_job_fails_if_a_rank_fails_after_the_last_round(
     tmp_path: Path, last: str, code: int
@@ -82,6 +84,7 @@ def test_a_job_has_the_exit_code_of_the_rank_that_exited_first(
     assert code == 5 and "rank 0 then raised" in said, said
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
 @pytest.mark.parametrize("first", ["sys.exit(0)", "raise ImportError('no such library')"])
 def test_a_rank_that_ends_before_world_ends_the_job(
@@ -116,12 +119,14 @@ MPI.COMM_WORLD.Barrier()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
 def test_an_error_ends_a_job_that_uses_mpi4py_alone(tmp_path: Path, library: str) -> None:
     code, said = ended(tmp_path, WITH_MPI4PY, library=library)
     assert code == 1 and said.count("KeyError: 'no such batch'") == 1, said
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
 def test_an_error_ends_a_job_whose_shell_script_starts_python(tmp_path: Path, library: str) -> None:
     """The user's own ``sitecustomize`` still runs."""
@@ -149,6 +154,7 @@ exec {AGENT} "$host" "unshare -m sh -c 'mount -t tmpfs none {TEMPORARY}; eval \\
 """
 
 
+@pytest.mark.long
 def test_the_exit_code_counts_ranks_of_other_hosts(tmp_path: Path) -> None:
     """With the rank of the first host lost, only one on another host can end the job well."""
     agent = tmp_path / "agent"
@@ -168,6 +174,7 @@ def test_the_exit_code_counts_ranks_of_other_hosts(tmp_path: Path) -> None:
             assert "\x1e" not in found.stderr
 
 
+@pytest.mark.long
 def test_the_exit_code_of_a_shell_script_counts_in_a_fault_tolerant_job(tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(
         "import localsgd, sys\ncomm = localsgd.world()\ncomm.barrier()\n"

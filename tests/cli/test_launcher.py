@@ -38,6 +38,7 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, Any]]:
     return {tag: json.loads(brace + rest) for tag, brace, rest in lines}
 
 
+@pytest.mark.long
 def test_lines_begin_with_their_rank_on_request(seen: dict[str, dict[str, Any]]) -> None:
     assert [tag[:3] for tag in sorted(seen)] == ["[0]", "[1]", "[2]"]
 

@@ -14,6 +14,7 @@ from localsgd.cli.processes import Leftovers
 from watchdog import JOB_S
 
 
+@pytest.mark.long
 def test_killed_command_leaves_no_process_and_no_file(tmp_path: Path) -> None:
     """Even if its ranks ignore SIGTERM, which they are sent."""
     ignore = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from cli.jobs import run
 
 # What such builds lack of the modules that the launcher and the ranks use.
@@ -25,6 +27,7 @@ if comm.rank == 0:
 """
 
 
+@pytest.mark.long
 def test_ranks_of_a_host_share_memory_with_every_build_of_python(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(WITHOUT)
     (tmp_path / "job.py").write_text(PROGRAM)

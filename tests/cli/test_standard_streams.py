@@ -16,6 +16,7 @@ os.write(1, f"{rank} {len(sys.stdin.read())}\\n".encode())
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
 def test_rank_0_reads_all_of_it_and_others_an_end_of_file(library: str, tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(PROGRAM)
@@ -25,6 +26,7 @@ def test_rank_0_reads_all_of_it_and_others_an_end_of_file(library: str, tmp_path
     assert sorted(ended.stdout.splitlines()) == ["0 180000", "1 0"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
 def test_a_shell_script_reads_it_to_its_end(library: str) -> None:
     words = ["-m", "localsgd.cli", "run", "-n", "2", "wc", "-c"]
@@ -33,6 +35,7 @@ def test_a_shell_script_reads_it_to_its_end(library: str) -> None:
     assert sorted(ended.stdout.split()) == ["0", "180000"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
 def test_lines_of_several_ranks_are_not_mixed(library: str, tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(

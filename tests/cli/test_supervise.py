@@ -21,6 +21,7 @@ IGNORE_SIGTERM = (
 ANSWER_SIGUSR1 = "signal.sigwait([signal.SIGUSR1])\nos.write(1, b'got it\\n')\n"
 
 
+@pytest.mark.long
 def test_a_job_under_nohup_passes_user_signals_on_and_ends_with_sigterm(tmp_path: Path) -> None:
     """SIGHUP is ignored: the exit code would be that of the first signal that ends the job.
 
@@ -51,6 +52,7 @@ def test_a_job_under_nohup_passes_user_signals_on_and_ends_with_sigterm(tmp_path
             other.unlink(missing_ok=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("then", [signal.SIGCONT, signal.SIGKILL])
 def test_a_job_stops_with_its_command_and_continues(tmp_path: Path, then: signal.Signals) -> None:
     """As after Ctrl-Z and ``fg``. It ends if the stopped command is killed."""

@@ -55,6 +55,7 @@ def events(folder: Path) -> list[dict[str, Any]]:
     return list(json.loads((folder / "run.json").read_text())["traceEvents"])
 
 
+@pytest.mark.long
 def test_a_program_without_a_line_of_it_is_watched(
     runs: list[Run], events: list[dict[str, Any]]
 ) -> None:

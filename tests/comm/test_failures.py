@@ -34,6 +34,7 @@ def run_job(tmp_path: Path, body: str, *, ranks: int = 3, layout: str = "3") -> 
     return ended.returncode, ended.stdout + ended.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("layout", ["2+1", *faults("3", "1+1+1")])
 def test_what_fails_is_told_and_the_others_continue(layout: str) -> None:
     """The facts are in the job. At its end rank 1 stops itself, which ends it all the same."""
@@ -51,6 +52,7 @@ def test_what_fails_is_told_and_the_others_continue(layout: str) -> None:
     assert "raised:" in output and re.search(silent, output), output
 
 
+@pytest.mark.long
 def test_a_rank_that_died_is_named_by_its_number_in_the_world(tmp_path: Path) -> None:
     """Rank 2 is rank 1 of a smaller group, on another host."""
     script = tmp_path / "job.py"

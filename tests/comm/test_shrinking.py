@@ -331,6 +331,7 @@ def test_a_job_goes_on_without_a_process(tmp_path: Path, layout: str, how: str) 
     assert f"left: 3 {wanted} 1.6666666" in output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [["--respawn"], *faults([])], ids=["respawn", ""])
 def test_a_job_that_loses_nobody_ends_without_a_word(flags: list[str], tmp_path: Path) -> None:
     """MPI is ended once, by rank 1's program, and for the others."""

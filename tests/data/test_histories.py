@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
+import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
@@ -55,6 +56,7 @@ EVENTS = st.one_of(
 )
 
 
+@pytest.mark.long
 @settings(deadline=None, derandomize=True)
 @given(
     samples=st.integers(5, 40),
@@ -125,6 +127,7 @@ def test_every_sample_is_dealt_once_an_epoch_whatever_happens(
         group = max(group, len(workers) * batch_size)
 
 
+@pytest.mark.long
 @settings(deadline=None, derandomize=True)
 @given(size=st.integers(1, 5), events=st.lists(EVENTS, max_size=12))
 def test_no_random_number_is_drawn_twice_whatever_happens(

@@ -104,6 +104,7 @@ def send_number(numbers: np.random.Generator, writing: Connection) -> None:
     writing.send(int(numbers.integers(2**63)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_started_processes_draw_numbers_of_their_own(method: str) -> None:
     """They get copies, as the workers of torch's DataLoader do where it does not fork."""
@@ -118,6 +119,7 @@ def test_started_processes_draw_numbers_of_their_own(method: str) -> None:
     assert len({*drawn, int(own.integers(2**63))}) == 3
 
 
+@pytest.mark.long
 def test_forked_processes_draw_numbers_of_their_own() -> None:
     """Two after the other, whichever generator they use, and again in a job that resumes."""
     drawn: list[int] = []

@@ -91,6 +91,7 @@ if comm.rank == 0:
 """
 
 
+@pytest.mark.long
 def test_workers_of_two_hosts_train_on_the_chosen_port_with_tls(tmp_path: Path) -> None:
     """Port 50200 is C418. They listen only on the interface between the hosts, also for joiners."""
     script = tmp_path / "job.py"

@@ -101,6 +101,7 @@ def test_another_comes_in_the_place_of_who_is_lost(
     assert len({one[3] for one in found[:-1]}) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hosts", ["1+1", *long("2", "3", "2+1")])
 def test_a_run_outlives_all_who_began_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hosts: str

@@ -101,6 +101,7 @@ def done_again(
     return dict(found), noted_in(notes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("hosts", "founders", "later"),
     [

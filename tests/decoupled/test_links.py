@@ -104,6 +104,7 @@ def heard_on(wire: socket.socket) -> bytearray:
     return heard
 
 
+@pytest.mark.long
 def test_last_words_are_heard_though_who_reads_them_is_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -116,6 +117,7 @@ def test_last_words_are_heard_though_who_reads_them_is_slow(
         assert heard_on(wire).endswith(LAST + END)
 
 
+@pytest.mark.long
 def test_last_words_are_heard_though_the_other_still_talks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "_LAST_WORDS_S", WAIT_S)
     with linked(LAST) as (links, wire, port):
@@ -158,6 +160,7 @@ def test_only_a_worker_that_knows_the_key_and_runs_this_release_is_served() -> N
         assert answer_to(KEY, version="0.0.1") == b""
 
 
+@pytest.mark.long
 def test_a_joined_worker_may_connect_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, a laptop that changes to another network; it is lost if it stays away."""
     monkeypatch.setattr(connections, "_RECONNECT_S", 0.5)

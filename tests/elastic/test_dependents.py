@@ -76,6 +76,7 @@ def test_samples_random_numbers_and_learning_rate_of_a_worker_that_joins() -> No
     assert len(set(numbers)) == len(numbers) and len(set(batches)) == len(batches)
 
 
+@pytest.mark.long
 def test_what_is_made_after_survival_keeps_others_from_joining(
     capfd: pytest.CaptureFixture[str],
 ) -> None:

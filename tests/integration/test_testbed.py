@@ -143,6 +143,7 @@ def test_the_machine_sees_nothing_of_the_hosts() -> None:
     assert seen_here() == BEFORE
 
 
+@pytest.mark.long
 def test_a_link_carries_no_more_than_its_rate(slow: Hosts) -> None:
     """8 MB less the burst of 512 kB take at least 0.3 s."""
     receiver = subprocess.Popen(
@@ -162,6 +163,7 @@ def test_a_packet_takes_as_long_as_its_links(slow: Hosts) -> None:
     assert float(asked.stdout) >= 4 * 0.02, asked
 
 
+@pytest.mark.long
 def test_links_lose_packets() -> None:
     """Of 400 that go over two links, which lose every fifth, 256 come, or 10 more or fewer."""
     with hosts_up([1, 1], loss=0.2) as hosts:

@@ -83,6 +83,7 @@ def solve(
     return results[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("size", "hosts", "period"),
     [

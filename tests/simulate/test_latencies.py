@@ -31,6 +31,7 @@ def latencies_of(call: Callable[[Communicator, Arena], object], hosts: str) -> f
     return (total(22) - total(2)) / 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hosts", ["1+1", "2+2", "3+2+1"])
 def test_small_values_travel_with_what_is_compared(hosts: str) -> None:
     calls = {

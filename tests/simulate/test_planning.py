@@ -127,6 +127,7 @@ def trained(comm: Communicator, line: str, numbers: int, steps: int) -> None:
         names["training"].step()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("hosts", "numbers", "latency_s"),
     [

@@ -327,6 +327,7 @@ def test_workers_look_about_twice_for_each_message(monkeypatch: pytest.MonkeyPat
     assert next(looks) < 8 * 32 * 31
 
 
+@pytest.mark.long
 def test_twice_the_workers_take_about_twice_the_memory() -> None:
     """Less than three times: each hears from every host, but has no buffer for each."""
 

@@ -133,6 +133,7 @@ def test_ranks_end_with_one_model_and_resuming_is_never_having_stopped(
     assert (stopped_at_6, again_at_6, again_at_12) == (at_6, at_6, at_12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("hosts", "times"), [("2", 2), ("1+1", 4)])
 def test_bytes_are_those_of_the_rounds_alone(hosts: str, times: int) -> None:
     """Local SGD has 3 rounds in 12 steps; looks count none.

@@ -28,6 +28,7 @@ def test_a_state_dict_continues_as_it_did_in_its_release(release: str, name: str
     continue_state_dicts(release, name, STATES[release][name], TorchWorker)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("release", releases_with("checkpoints"))
 def test_a_checkpoint_continues_as_it_did_in_its_release(release: str, tmp_path: Path) -> None:
     continue_checkpoint(release, "torch", STATES[release], TorchWorker, Checkpoints, tmp_path)

@@ -234,6 +234,7 @@ def test_functions_and_averagers_average_parts() -> None:
     assert run_ranks(4, body) == [[[1.0, 1.0, 2.0], [10.0, 10.0, 20.0]]] * 4
 
 
+@pytest.mark.long
 def test_a_checkpoint_continues_to_the_bit() -> None:
     def body(rank: int) -> list[bool]:
         with tempfile.TemporaryDirectory() as own:
@@ -318,6 +319,7 @@ def test_the_other_worker_continues_when_one_loses_a_rank(
     assert found == ["end of rank 0 of 1 workers", "end of rank 1 of 1 workers"]
 
 
+@pytest.mark.long
 def test_what_cannot_train_is_refused_on_every_rank() -> None:
     def body(rank: int) -> None:
         from torch.distributed import new_group

@@ -68,6 +68,7 @@ def error(values: np.ndarray, found: np.ndarray) -> float:
     return float(np.square(values.astype(float) - found.astype(float)).sum())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", CODECS)
 @pytest.mark.parametrize("dtype", DTYPES, ids=lambda dtype: np.dtype(dtype).name)
 def test_messages_have_the_bytes_of_the_formula_and_decode(name: str, dtype: Any) -> None:

@@ -23,6 +23,7 @@ if world.rank == 0:
 """
 
 
+@pytest.mark.long
 def test_plain_mpirun_gets_them_too_but_for_a_variable_of_the_user(tmp_path: Path) -> None:
     job = find_mpirun().job([sys.executable, "-c", PROGRAM % list(OPEN_MPI)], 2)
     environment = {k: v for k, v in job.environment.items() if k not in OPEN_MPI}
@@ -52,6 +53,7 @@ def test_empty_variables_are_as_none(monkeypatch: pytest.MonkeyPatch) -> None:
     assert world().size == 1
 
 
+@pytest.mark.long
 def test_a_file_of_the_user_stands(tmp_path: Path) -> None:
     """Where no mpirun has told the ranks of it, as under srun."""
     (tmp_path / ".openmpi").mkdir()

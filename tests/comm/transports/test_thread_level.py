@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from cli.jobs import run
 
 ONE_THREAD = {"MPI4PY_RC_THREAD_LEVEL": "serialized"}
@@ -30,6 +32,7 @@ except KeyError:
 """
 
 
+@pytest.mark.long
 def test_rounds_run_in_the_thread_of_the_program(tmp_path: Path) -> None:
     """Between hosts, where MPI carries them."""
     (tmp_path / "job.py").write_text(PROGRAM)
@@ -38,6 +41,7 @@ def test_rounds_run_in_the_thread_of_the_program(tmp_path: Path) -> None:
     assert (ended.returncode, ended.stdout) == (0, "right\n"), ended.stderr
 
 
+@pytest.mark.long
 def test_fault_tolerance_needs_threads(tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text("import localsgd; localsgd.world()")
     words = ("run", "-n", "1", "--fault-tolerant", str(tmp_path / "job.py"))

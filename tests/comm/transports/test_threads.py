@@ -92,6 +92,7 @@ def test_worker_that_has_returned_is_not_waited_for(hosts: str) -> None:
     assert 2 in caught.value.ranks
 
 
+@pytest.mark.long
 def test_deadline_names_who_is_missing_and_where_it_was_last_seen() -> None:
     """Rank 1 stays away until all have given up on it; its neighbour tells the other host.
 
@@ -318,6 +319,7 @@ def test_memory_is_given_back_when_the_workers_are_done() -> None:
     assert mapped() <= before
 
 
+@pytest.mark.long
 def test_memory_is_given_back_when_all_workers_have_dropped_it() -> None:
     def body(comm: Communicator) -> None:
         def count() -> int:

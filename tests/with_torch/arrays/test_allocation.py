@@ -77,6 +77,7 @@ def faults(way: str, environment: Mapping[str, str]) -> int:
     return int(ended.stdout)
 
 
+@pytest.mark.long
 def test_gradients_get_the_memory_that_the_last_step_freed() -> None:
     """Fewer than a tenth of the pages: a block may have to be had once more as the heap settles."""
     assert faults("wrapped", {}) < STEPS * PAGES / 10

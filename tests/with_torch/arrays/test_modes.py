@@ -255,6 +255,7 @@ def test_settings_of_the_process_change_nothing(scene: Any) -> None:
     assert found == expected
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [2, 3])
 def test_groups_of_torch_are_the_same_in_every_mode(size: int) -> None:
     """Messages go through torch: found in the mode, connected there, averaged there."""

@@ -65,6 +65,7 @@ class Holding(nn.Module):
         return {**dict(self.named_parameters()), **buffers, "extra": self.extra}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "hosts"), [(1, "1"), (2, "2"), (3, "2+1"), (4, "4")])
 def test_all_that_a_model_holds_is_rank_0s_in_place(size: int, hosts: str) -> None:
     expected = {name: tensor.detach().clone() for name, tensor in Holding(0).held().items()}

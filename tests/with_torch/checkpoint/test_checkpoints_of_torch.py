@@ -50,6 +50,7 @@ class Training:
         return {name: value.clone() for name, value in self.model.state_dict().items()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hosts", ["1", "2+1"])
 def test_resuming_at_any_step_is_never_having_stopped(tmp_path: Path, hosts: str) -> None:
     """Two periods of DiLoCo, with batch statistics and a rate that changes."""

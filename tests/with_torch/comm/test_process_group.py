@@ -177,6 +177,7 @@ def test_a_rank_that_has_closed_the_group_is_not_waited_for(hosts: str) -> None:
         assert said.endswith("rank 0 has closed the group or ended")
 
 
+@pytest.mark.long
 def test_a_rank_that_never_comes_is_named_when_the_deadline_has_passed() -> None:
     """Rank 0 waits for torch's own barrier meanwhile."""
 
@@ -196,6 +197,7 @@ def test_a_rank_that_never_comes_is_named_when_the_deadline_has_passed() -> None
     assert "(deadline 5 s) in barrier (collective 1) for rank 0: rank 0, on another host" in said
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("hosts", "end", "said"),
     [

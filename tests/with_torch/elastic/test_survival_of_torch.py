@@ -197,6 +197,7 @@ class Dying(outer.SGD):
             raise KeyError
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hosts", LAYOUTS)
 def test_a_round_that_fails_has_changed_neither_state_nor_buffers(hosts: str) -> None:
     """One lost in the middle of a round is as one lost before it."""
@@ -367,6 +368,7 @@ def taught(comm: Communicator, size: int, gone: list[int], dtype: torch.dtype) -
     return survival.joined, survival.lost, averager.step, digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("hosts", "gone"), [("2", [1]), ("2+1", [0]), ("2+2", [2, 3])])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_who_joins_has_what_the_others_have(hosts: str, gone: list[int], dtype: Any) -> None:

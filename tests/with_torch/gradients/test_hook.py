@@ -231,6 +231,7 @@ def values_of_training(
     return torch.stack(found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", OPTIONS, ids=lambda options: next(iter(options), "plain"))
 @pytest.mark.parametrize("size", [2, 3, 4])
 def test_training_with_the_hook_is_torchs(size: int, options: dict[str, Any]) -> None:

@@ -15,6 +15,7 @@ from watchdog import WAIT_S
 from workers import compute
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hosts", ["2", "1+1", "3"])
 def test_who_comes_begins_where_the_others_stand(hosts: str) -> None:
     """It is made with 1e6, and takes the others' model and step before its first step."""

@@ -96,6 +96,7 @@ def test_decoupled_steps_on_time_give_the_bits_of_streaming(size: int, hosts: st
     run_threads(size, work, hosts=hosts)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in NUMBERS if name != "EASGD"])
 def test_compressed_rounds_give_the_bits_of_numpy(name: str) -> None:
     def work(comm: Communicator) -> None:
@@ -106,6 +107,7 @@ def test_compressed_rounds_give_the_bits_of_numpy(name: str) -> None:
     run_threads(3, work, hosts="2+1")
 
 
+@pytest.mark.long
 def test_on_groups_of_torch_too() -> None:
     def body(rank: int) -> list[list[bytes]]:
         return [on_torch(None, rank, name) for name in NUMBERS]

@@ -182,6 +182,7 @@ def test_resuming_at_any_step_is_never_having_stopped(stop: int) -> None:
     run_threads(3, work, hosts="2+1")
 
 
+@pytest.mark.long
 def test_distributed_checkpoints_keep_the_control_variates() -> None:
     """Of torch.distributed.checkpoint, which keeps state and groups of an optimizer alone."""
 

@@ -122,6 +122,7 @@ class Pair:
             )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 300, 100))
 def test_edits_between_steps_do_what_they_do_in_torch(first: int) -> None:
     for seed in range(first, first + 100):

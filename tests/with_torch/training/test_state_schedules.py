@@ -197,6 +197,7 @@ def test_streaming_keeps_them_too_and_a_flush_takes_all() -> None:
     assert [len(set(row)) == 1 for row in rows] == [False, False, False, True, False, True]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stop", range(1, 13))
 def test_resuming_at_any_step_is_never_having_stopped(stop: int) -> None:
     """In two periods of the first moments, and one of the second."""
