@@ -69,6 +69,15 @@ class ArrayProgram(Program):
     def seen(self):
         return self.buffers["seen"]
 
+    def set_seen(self, values):
+        self.buffers["seen"] = values
+
+    def see(self, values):
+        self.buffers["seen"] += values
+
+    def as_array(self, mean):
+        return mean
+
     def keys(self, layer):
         return list(self.layers[layer])
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import torch
 
-import localsgd.torch as ours
 from accelerator import device_of
 from situations import SHAPES
 from tensor_program import TensorProgram
@@ -16,22 +15,6 @@ class CpuProgram(TensorProgram):
     def optimizer(self, kind, layers, **numbers):
         kernels = {} if kind == "LBFGS" else {"foreach": False}
         return super().optimizer(kind, layers, **kernels, **numbers)
-
-
-class ArrayOnDevice:
-    """A tensor that can be read and written as a whole, like an array."""
-
-    def __init__(self, tensor):
-        self.tensor = tensor
-
-    def copy(self):
-        return self.tensor.cpu().numpy()
-
-    def __getitem__(self, everything):
-        return self.copy()
-
-    def __setitem__(self, everything, values):
-        self.tensor.copy_(torch.as_tensor(values))
 
 
 class DeviceProgram(CpuProgram):
@@ -47,16 +30,6 @@ class DeviceProgram(CpuProgram):
         params = [param for layer in SHAPES for param in self.model[layer]]
         for param, values in zip(params, saved, strict=True):
             param.detach().copy_(torch.from_numpy(values))
-
-    def as_array(self, values):
-        return values.cpu().numpy()
-
-    def make_buffers(self):
-        self.model.register_buffer("seen", torch.zeros(2, device=self.device))
-        return ours.adopt(self.model, self.comm).buffers
-
-    def seen(self):
-        return ArrayOnDevice(self.model.seen)
 
     def replace(self, layer, seed):
         super().replace(layer, seed)

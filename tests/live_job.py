@@ -69,3 +69,23 @@ class LiveJob:
     def _send(queue, function):
         queue.put((function, result := Future()))
         return result
+
+
+class Twins:
+    """Two jobs that get the same calls; ``same(results, results)`` compares what they return."""
+
+    def __init__(self, first, second, same):
+        self._jobs, self._same = (first, second), same
+
+    def call(self, function):
+        found, wanted = (job.call(function) for job in self._jobs)
+        self._same(found, wanted)
+        return found
+
+    def lose(self, rank):
+        for job in self._jobs:
+            job.lose(rank)
+
+    def close(self):
+        for job in self._jobs:
+            job.close()

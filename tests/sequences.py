@@ -13,6 +13,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 from hypothesis import HealthCheck, Phase, seed, settings
@@ -26,7 +27,7 @@ from hypothesis.stateful import (
 )
 
 from by_hand import ASYNCHRONOUS, GOSSIP, METHODS, PERIOD, mean_of_finite
-from live_job import LiveJob
+from live_job import LiveJob, Twins
 from localsgd import Guard, NotFiniteError, every, lr
 from situations import SHAPES, UNEVEN, first_values
 
@@ -130,6 +131,9 @@ class Worker:
     def hold(self, work):
         return work() if self.survival is None else self.survival.hold(work)
 
+    def neighbors(self, rank):
+        return list(self.program.comm.topology.neighbours(rank))
+
     def close(self):
         with suppress(Exception):
             self.saves.close()
@@ -148,7 +152,7 @@ class Worker:
         self.training.zero_grad()
         program.backward(batch)
         if self.options.has_buffers:
-            program.seen()[...] += program.random.normal(size=2)
+            program.see(program.random.normal(size=2).astype(np.float32))
         if self.options.records_samples:
             self.training.averager.record_samples(int(program.random.integers(1, 5)))
         self.training.skip_step() if skips else self.training.step()
@@ -164,8 +168,9 @@ class Worker:
             found = self.training.mean()
         else:
             found = self.hold(lambda: self.training.averager.mean_of(self.program.averaged()))
+        as_array = np.asarray if self.by_hand else self.program.as_array
         keys = enumerate(key for layer in SHAPES for key in self.program.keys(layer))
-        return {number: self.program.as_array(found[key]) for number, key in keys if key in found}
+        return {number: np.array(as_array(found[key])) for number, key in keys if key in found}
 
     def save(self, number):
         if self.by_hand:
@@ -204,7 +209,7 @@ class Worker:
         self.program.prepare_load(setup.frozen)
         self.program.load(saved)
         if self.options.has_buffers:
-            self.program.seen()[...] = seen
+            self.program.set_seen(seen)
 
     def continue_with(self, leaves):
         comm = self.program.comm = self.program.comm.split(int(leaves))
@@ -214,9 +219,10 @@ class Worker:
 class Sequences(RuleBasedStateMachine):
     """``names`` identifies the workers of the reference; ``dead`` has ended in the other job."""
 
-    def __init__(self, kind):
+    def __init__(self, kind, twin, same):
         super().__init__()
-        self.kind, self.folder = kind, tempfile.TemporaryDirectory()
+        self.kind, self.twin, self.same = kind, twin, same
+        self.folder = tempfile.TemporaryDirectory()
         self.ours = self.reference = self.saved = self.dead = None
         self.count = 0
 
@@ -233,11 +239,16 @@ class Sequences(RuleBasedStateMachine):
 
     def start(self, hosts, prepare):
         self.stop()
-        make = partial(
-            Worker, kind=self.kind, options=self.options, folder=self.folder.name, setup=self.setup
-        )
-        self.ours = LiveJob(hosts, partial(make, by_hand=False), fault_tolerant=self.survives)
-        self.reference = LiveJob(hosts, partial(make, by_hand=True))
+
+        def job(kind, *, by_hand=False):
+            folder = Path(self.folder.name, kind.__name__)
+            given = {"options": self.options, "folder": folder, "setup": self.setup}
+            make = partial(Worker, kind=kind, by_hand=by_hand, **given)
+            return LiveJob(hosts, make, fault_tolerant=self.survives and not by_hand)
+
+        self.ours, self.reference = job(self.kind), job(self.twin or self.kind, by_hand=True)
+        if self.twin is not None:
+            self.ours = Twins(self.ours, job(self.twin), self.same)
         self.dead = None
 
         def begin(worker):
@@ -353,7 +364,9 @@ class Sequences(RuleBasedStateMachine):
         """Without ``hosts``, on those that the job has now."""
         if saves_first or self.saved is None:
             self.save()
-        hosts = hosts or self.ours.call(lambda worker: str(worker.program.comm.topology))[0]
+        if hosts is None:
+            sizes = self.ours.call(lambda worker: [*map(len, worker.program.comm.topology.hosts)])
+            hosts = "+".join(map(str, sizes[0]))
         self.setup = self.saved.setup
         self.start(hosts, lambda worker: worker.load(self.saved))
 
@@ -452,8 +465,7 @@ class Sequences(RuleBasedStateMachine):
     def lose_a_worker(self, rank):
         """Only one with a neighbor, which can read its part of the state."""
         rank %= len(self.names)
-        topology = self.ours.call(lambda worker: worker.program.comm.topology)[0]
-        if len(topology.neighbours(rank)) > 1:
+        if len(self.ours.call(lambda worker: worker.neighbors(rank))[0]) > 1:
             self.ours.lose(rank)
             self.dead = self.names[rank]
             del self.has_nan[rank]
@@ -471,7 +483,8 @@ def assert_close(found, wanted):
         np.testing.assert_allclose(values, reference, atol=1e-4, rtol=1e-4)
 
 
-def check_sequences(kind, count):
+def check_sequences(kind, count, *, twin=None, same=None, first_seed=0):
+    """With ``twin``, a third job runs that program, and ``same`` compares the results."""
     how = settings(
         max_examples=int(os.environ.get("LOCALSGD_SEQUENCES", count)),
         stateful_step_count=16,
@@ -482,9 +495,9 @@ def check_sequences(kind, count):
         report_multiple_bugs=False,
     )
 
-    @seed(int(os.environ.get("LOCALSGD_SEED", 0)))
+    @seed(first_seed + int(os.environ.get("LOCALSGD_SEED", 0)))
     def machine():
-        return Sequences(kind)
+        return Sequences(kind, twin, same)
 
     with warnings.catch_warnings():
         for expected in ("the checkpoint was saved by", ".*NaN or infinity", "invalid value"):

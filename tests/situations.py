@@ -69,9 +69,6 @@ class Program:
     def values(self, *layers):
         return [values.copy() for layer in layers or SHAPES for values in self.arrays(layer)]
 
-    def as_array(self, values):
-        return np.asarray(values).copy()
-
     def set_values(self, saved):
         own = [values for layer in SHAPES for values in self.arrays(layer)]
         for values, given in zip(own, saved, strict=True):

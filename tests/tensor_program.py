@@ -50,14 +50,23 @@ class TensorProgram(Program):
         return {"model": self.model, "training": self.training}
 
     def make_buffers(self):
-        self.model.register_buffer("seen", torch.zeros(2))
+        self.model.register_buffer("seen", torch.zeros(2, device=self.device))
         return self.seen() if self.by_hand else ours.adopt(self.model, self.comm).buffers
 
     def clear_gradients(self, layer):
         self.model[layer].zero_grad()
 
     def seen(self):
-        return self.model.seen.numpy()
+        return self.model.seen.cpu().numpy()
+
+    def set_seen(self, values):
+        self.model.seen.copy_(torch.tensor(values))
+
+    def see(self, values):
+        self.model.seen += self.inputs(values)
+
+    def as_array(self, mean):
+        return mean.cpu().numpy()
 
     def keys(self, layer):
         return list(self.model[layer])

@@ -65,8 +65,8 @@ def bare(inner, model, comm):
     return inner
 
 
-def surviving(inner, model, comm):
-    optimizer = ours.DiLoCo(inner, 4, comm=comm)
+def surviving(inner, model, comm, kind=ours.DiLoCo, period=4):
+    optimizer = kind(inner, period, comm=comm)
     ours.Survival(optimizer)
     return optimizer
 
@@ -162,6 +162,17 @@ A_PERIOD = range(19, 35)
 @pytest.mark.parametrize("name", IN_BACKGROUND)
 def test_a_period_in_the_background_moves_one_model_each_way_and_training_never_waits(name, mode):
     assert_cost(IN_BACKGROUND[name], A_PERIOD, ASIDE)
+
+
+def test_a_survival_copies_the_model_whenever_a_round_starts_or_ends():
+    wanted = {"to_host": 8, "to_device": 1, "waits": 8}
+    assert_cost(partial(surviving, kind=ours.StreamingDiLoCo, period=16), A_PERIOD, wanted)
+
+
+def test_the_samples_of_steps_that_may_have_been_skipped_take_one_wait_in_a_round():
+    options = {"inner": partial(AdamW, fused=True), "scaled": True}
+    assert_cost(IN_BACKGROUND["streaming"], A_PERIOD, ASIDE, **options)
+    assert_cost(IN_BACKGROUND["streaming"], A_PERIOD, {"waits": 4}, samples=3, **options)
 
 
 def test_telemetry_adds_no_copy(tmp_path):

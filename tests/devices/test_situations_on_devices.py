@@ -1,4 +1,4 @@
-"""The table of ``situations.py`` and the sequences of ``sequences.py``, on devices."""
+"""The table of ``situations.py`` on devices: every cell has the bits that it has on the CPU."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from accelerator import MODES, SIM, assert_same
 from by_hand import METHODS
 from device_program import CpuProgram, DeviceProgram
 from localsgd import run_threads
-from sequences import check_sequences
 from situations import SITUATIONS
 from watchdog import WAIT_S
 from with_torch.training.test_situations import OF_TORCH, sparse_gradients
@@ -51,11 +50,3 @@ def test_every_method_has_the_values_of_the_cpu(cell, tmp_path):
         return run_threads(2, body, hosts=hosts, deadline_s=WAIT_S)
 
     assert_same(run(DeviceProgram), run(CpuProgram))
-
-
-@pytest.mark.limit_s(3600)
-def test_any_sequence_of_calls_is_as_written_out_by_hand(mode):
-    def program(*arguments, by_hand):
-        return (CpuProgram if by_hand else DeviceProgram)(*arguments, by_hand=by_hand)
-
-    check_sequences(program, 8)

@@ -348,7 +348,10 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         While a scaler calls ``step``, this object has two more attributes: ``found_inf``, which is
         0 if there are no gradients, and ``grad_scale``, which is None if they have been unscaled.
         """
-        found_inf, grad_scale = (vars(self).get(name) for name in ("found_inf", "grad_scale"))
+        found_inf = vars(self).get("found_inf")
+        if found_inf is None:
+            return self.optim.step(*closure)
+        grad_scale = vars(self).get("grad_scale")
         if isinstance(found_inf, Tensor) and self._skips_on_device(found_inf):
             if self._core is not None:
                 self._core.take_back_samples_if(found_inf > 0)
