@@ -53,8 +53,8 @@ $(SIZES:%=test-%-mpich): test-%-mpich: .venv-mpich/ready
 test-torch: .venv-bench/ready ## The adapter, with torch's own classes as the oracle, in an environment that has it
 	.venv-bench/bin/pytest -q $(ALSO) tests/with_torch
 
-test-devices: .venv-bench/ready ## The adapter on a simulated accelerator (needs g++), or on real ones with DEVICE=cuda
-	LOCALSGD_TEST_DEVICE=$(or $(DEVICE),sim) .venv-bench/bin/pytest -q -m "not faults" $(ALSO) tests/devices
+test-devices: .venv-bench/ready ## The adapter on a simulated accelerator (needs g++)
+	LOCALSGD_TEST_DEVICE=sim .venv-bench/bin/pytest -q -m "not faults" $(ALSO) tests/devices
 
 test-frameworks: .venv-frameworks/ready ## transformers, Lightning, accelerate and JAX, on 1 to 4 ranks and under torchrun
 	.venv-frameworks/bin/pytest -q tests/frameworks
@@ -69,8 +69,8 @@ test-slurm: .venv/ready .venv-mpich4/ready ## Jobs under a real Slurm: launch, s
 test-versions: .venv/ready .venv-mpich/ready ## The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick
 	.venv/bin/python tests/versions.py $(QUICK) $(VERSIONS)
 
-check-gpu: .venv-bench/ready ## What a GPU adds to the tests, in under four minutes; ends with 77 where there is none
-	.venv-bench/bin/python tests/check_gpu.py
+check-gpu: .venv-bench/ready ## The same tests on real GPUs, and the time of steps and rounds; DEVICE=sim tries the command
+	.venv-bench/bin/python tests/check_gpu.py $(if $(DEVICE),--device $(DEVICE)) -- -m "not faults" $(ALSO)
 
 soak: .venv/ready .venv-mpich/ready ## Nothing stays behind: 200 averages of 8 ranks, 50 kills, both MPIs
 	.venv/bin/python tests/soak.py

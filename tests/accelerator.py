@@ -78,7 +78,6 @@ def on_connected_devices(size, body, hosts=""):
         backends = f"cpu:gloo,{KIND}:{BACKEND}"
         dist.init_process_group(backends, store=store, rank=rank, world_size=size)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setitem(communicators.BACKENDS, KIND, BACKEND)
             patch.setenv("LOCALSGD_HOSTS", hosts)
             return body(communicators.world(), device)
 

@@ -18,6 +18,7 @@ from numpy.typing import ArrayLike, NDArray
 from localsgd.arrays.layout import Layout, check_parameters
 from localsgd.checks import agreed, as_plain, difference_of, lines_of_values, workers_of
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import MismatchError
 
 Arenas: TypeAlias = "Arena | Sequence[Arena]"
@@ -122,6 +123,10 @@ class FlatArrays(NamedViews):
     def read(self) -> Array:
         """``flat`` for a caller that will not change it, so that nothing goes back to a device."""
         return self.flat
+
+    def not_finite(self) -> tuple[int, int]:
+        """How many values are NaN or infinite, and the position of the first in ``flat``."""
+        return not_finite(self.read())
 
     def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
         """Starts copying the current values of some names; training may continue at once.

@@ -25,7 +25,6 @@ from localsgd.checks import (
 from localsgd.comm import Codec, MismatchError, NotFiniteError
 from localsgd.comm.codecs import PlacedCodec
 from localsgd.comm.contract import Communicator, Update
-from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import name_ranks
 from localsgd.schedules import Schedule, is_fixed
 from localsgd.store import Flat
@@ -118,7 +117,7 @@ class Watch:
             return weight
         gives, leaves_out = weight is None or weight > 0, self.guard.not_finite == "leave out"
         # A worker without weight does no harm, but its optimizer's state must be reset, too.
-        found = ((*not_finite(buffer.read()), buffer) for buffer in params if gives or leaves_out)
+        found = ((*buffer.not_finite(), buffer) for buffer in params if gives or leaves_out)
         own = [[count, first, _name_of(first, buffer)] for count, first, buffer in found if count]
         reports = group.collect_ranks([gives, own], label=label)
         places = [(worker, rank) for worker in range(group.size) for rank in group.ranks_of(worker)]

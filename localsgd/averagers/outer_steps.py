@@ -22,7 +22,7 @@ import numpy as np
 from localsgd.comm.contract import Array, Communicator, Update
 from localsgd.comm.dtypes import work_dtype
 from localsgd.outer import ANCHOR, Anchor, Numbers, OuterOptimizer
-from localsgd.store import SHARD, Entries, Flat, Form, Keep, Kept
+from localsgd.store import SHARD, Entries, Flat, Form, Keep, Kept, Lendable
 
 _FORM = Form(
     lambda rounds, arrays: {"rounds": rounds, "arrays": list(arrays)},
@@ -97,7 +97,9 @@ class OuterSteps:
             means = [self.means.get(str(index)) for index in range(len(buffers))]
             return [None if mean is None else mean.__setitem__ for mean in means]
         found: list[Update | None] = []
-        for buffer, arrays in zip(buffers, self.kept.next_arrays, strict=True):
+        shards = self.kept.next_arrays
+        shards[:] = [of if isinstance(of, Lendable) else Lendable(of) for of in shards]
+        for buffer, arrays in zip(buffers, shards, strict=True):
             numbers = self._counts.of(buffer, self.kept.rounds + 1)
             start = self._comm.shard(buffer.layout.count).start
             found.append(Anchor(arrays, buffer.dtype, outer, numbers, start=start))

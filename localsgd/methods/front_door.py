@@ -40,6 +40,7 @@ class Options(TypedDict, total=False):
     # Only in localsgd.torch.
     process_group: Any
     warmup_steps: int
+    outer_on_device: bool
 
 
 class FrontDoor(PostLocalSGDOptimizer):

@@ -9,7 +9,8 @@ error, which momentum would amplify.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -36,6 +37,9 @@ class Anchor:
 
     It is also the ``update`` of a reduction: called with the mean of some elements, it replaces
     that by their next anchor.
+
+    Attributes:
+        arrays: as given; making this object does not read them.
     """
 
     def __init__(
@@ -64,15 +68,15 @@ class Anchor:
                 f"needs {', '.join(missing)}: create it with a number above 0, which you can set "
                 "to 0 and back"
             )
-        self._arrays, self._dtype, self._outer, self._start = arrays, dtype, outer, start
+        self.arrays, self._dtype, self._outer, self._start = arrays, dtype, outer, start
         self._by_parameter = outer is not None and outer.by_parameter
-        whole = slice(start, start + arrays[ANCHOR].size)
+        whole = slice(start, sys.maxsize)
         self._numbers = [(whole, number)] if isinstance(number, int) else number
         self._room = np.empty((2, 0))
 
     def pieces(self, parameters: Iterable[slice]) -> Iterable[slice]:
         """The parts of a whole buffer in which to step: these parameters, or else small blocks."""
-        return parameters if self._by_parameter else blocks(self._arrays[ANCHOR].size)
+        return parameters if self._by_parameter else blocks(self.arrays[ANCHOR].size)
 
     def step_to(self, mean: Array, parameters: Iterable[slice]) -> None:
         """Steps towards the mean of a whole buffer, which is replaced by the next anchor."""
@@ -82,15 +86,25 @@ class Anchor:
     def step_by(self, delta: Array, parameters: Iterable[slice]) -> None:
         """Steps with the pseudo-gradient of a whole buffer, which does not change."""
         for part in self.pieces(parameters):
-            self(part, self._arrays[ANCHOR][part] - delta[part])
+            self(part, self.arrays[ANCHOR][part] - delta[part])
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The arrays that a step changes, in the order of the arguments of ``scalar_step``."""
+        return ANCHOR, *self._keys
+
+    @property
+    def scalar_step(self) -> tuple[Callable[..., tuple[Any, ...]], Sequence[float]] | None:
+        """That of the outer optimizer."""
+        return None if self._outer is None else self._outer.scalar_step()
 
     @property
     def rule(self) -> ScalarRule | None:
         """The step for single numbers, if the optimizer has one and nothing is rounded."""
-        scalar = None if self._outer is None else self._outer.scalar_step()
+        scalar = self.scalar_step
         if scalar is None or work_dtype(self._dtype) != self._dtype:
             return None
-        return ScalarRule(scalar[0], [self._arrays[k] for k in (ANCHOR, *self._keys)], scalar[1])
+        return ScalarRule(scalar[0], [self.arrays[name] for name in self.names], scalar[1])
 
     def __call__(self, part: slice, mean: Array) -> None:
         for place, number in self._numbers:
@@ -102,14 +116,14 @@ class Anchor:
                 self._step(slice(begin + block.start, begin + block.stop), values[block], number)
 
     def _step(self, here: slice, values: Array, number: int) -> None:
-        wide, anchor = work_dtype(values.dtype), self._arrays[ANCHOR][here]
+        wide, anchor = work_dtype(values.dtype), self.arrays[ANCHOR][here]
         if self._outer is not None:
             mean, old = values.astype(wide, copy=False), anchor.astype(wide, copy=False)
             if self._room.shape[1] < values.size:
                 self._room = np.empty((2, values.size), wide)
             delta, scratch = self._room[:, : values.size]
             np.subtract(old, mean, out=delta)
-            state = {key: self._arrays[key][here] for key in self._keys}
+            state = {key: self.arrays[key][here] for key in self._keys}
             self._outer.update(Block(mean, old, delta, scratch, state, number))
             if mean is not values:
                 values[...] = mean

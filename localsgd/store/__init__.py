@@ -10,6 +10,7 @@ from localsgd.store.entries import (
     state_of,
 )
 from localsgd.store.kept import ANEW, Form, Group, Kept
+from localsgd.store.lending import Lendable
 from localsgd.store.migrations import current_entry, current_state, frozen_in
 from localsgd.store.owners import Owner, weakly
 from localsgd.store.parameters import Parameter, Parameters, Places
@@ -28,6 +29,7 @@ __all__ = [
     "Group",
     "Keep",
     "Kept",
+    "Lendable",
     "Owner",
     "Parameter",
     "Parameters",

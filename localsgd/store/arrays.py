@@ -42,6 +42,9 @@ class Flat(Protocol):
     def read(self) -> Array:
         """``flat``, which the caller will not change."""
 
+    def not_finite(self) -> tuple[int, int]:
+        """How many values are NaN or infinite, and the position of the first."""
+
     def slice_of(self, name: str) -> slice:
         """The slice of ``flat`` with a parameter."""
 

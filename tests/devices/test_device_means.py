@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import warnings
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -16,8 +19,7 @@ import localsgd.torch as ours
 from accelerator import on_connected_devices
 from localsgd import MismatchError, NotFiniteError
 from localsgd.comm import FLOAT16, NoWeight
-from localsgd.comm.topology import Topology
-from localsgd.torch.device.mean import mean_in_place, mean_of_hosts
+from localsgd.torch.device import link_for, mean
 
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 LAYOUTS = ["1", "2", "1+1", "3", "2+1", "1+2", "4", "2+2", "0,3/1,2", "1+2+1"]
@@ -54,9 +56,9 @@ def assert_bits_of_the_host(size, work, *, hosts="", on_devices=True):
         expected, before = work(comm, torch.device("cpu")), comm.traffic.host_read
         found = work(comm, device)
         assert not on_devices or comm.traffic.host_read == before
-        return found == expected
+        assert found == expected, f"{found!r:.2000} is not {expected!r:.2000}"
 
-    assert on_connected_devices(size, body, hosts) == [True] * size
+    on_connected_devices(size, body, hosts)
 
 
 @pytest.mark.parametrize("hosts", LAYOUTS)
@@ -193,7 +195,7 @@ def test_weights_that_are_all_zero_are_an_error_on_every_rank():
     on_connected_devices(2, body)
 
 
-def test_outer_steps_are_taken_on_the_host():
+def test_outer_steps_are_taken_on_the_host_by_default():
     def work(comm, device):
         param = Parameter(values(0, torch.float32, 501).to(device))
         training = ours.DiLoCo(torch.optim.SGD([param], lr=0.125), 2)
@@ -269,44 +271,57 @@ class Counted:
     def __init__(self, group: Any) -> None:
         self._group, self.sent, self.calls = group, 0, 0
 
-    def alltoall_base(self, output: Tensor, given: Tensor, *splits: Any) -> Any:
+    def all_to_all_single(self, output: Tensor, given: Tensor, *splits: Any) -> Any:
         self._count(given.nbytes // self._group.size())
-        return self._group.alltoall_base(output, given, *splits)
+        return self._group.all_to_all_single(output, given, *splits)
 
-    def _allgather_base(self, output: Tensor, given: Tensor) -> Any:
+    def all_gather_single(self, output: Tensor, given: Tensor) -> Any:
         self._count(given.nbytes)
-        return self._group._allgather_base(output, given)
+        return self._group.all_gather_single(output, given)
 
     def _count(self, to_each: int) -> None:
         self.sent += to_each * (self._group.size() - 1)
         self.calls += 1
 
 
-@pytest.mark.parametrize("size", [1, 2, 3, 4])
-@pytest.mark.parametrize("piece_length", [1, 50, 1 << 26])
-def test_pieces_make_the_same_mean_for_the_bytes_of_a_ring(size, piece_length):
-    """2 (N - 1) / N of the buffer, in as many pieces as it has; the last may be shorter."""
-    count = 84 * size
-    topology = Topology.single_host(size)
+@pytest.mark.parametrize("size", [2, 3, 4])
+@pytest.mark.parametrize(("elements", "pieces"), [(5, 17), (42, 2), (1000, 1)])
+def test_pieces_make_the_same_mean_for_the_bytes_of_a_ring(size, elements, pieces):
+    """2 (N - 1) / N of the buffer; a piece has some elements of each shard of 84."""
 
     def body(comm, device):
-        group, flat = Counted(dist.group.WORLD), values(comm.rank, torch.float32, count).to(device)
-        assert mean_in_place(flat, [1.0] * size, topology, group, piece_length=piece_length)
-        return bits(flat), group.sent, group.calls
+        own = values(comm.rank, torch.float32, 84 * size)
+        flat = own.to(device)
+        link = link_for(comm, [flat])
+        counted = replace(link, group=Counted(link.group))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(mean, "PIECE_BYTES", 4 * size * elements)
+            counted.average(flat.tensor_split([3, 3, 90, 91]), [1.0] * size)
+        comm.allreduce(own.numpy(), "mean")
+        return bits(flat) == bits(own), counted.group.sent, counted.group.calls
 
-    parts = [values(rank, torch.float32, count) for rank in range(size)]
-    expected = bits(mean_of_hosts(parts, [1.0] * size, topology))
-    a_piece = max(1, piece_length // size) * size
-    calls = 2 * -(-count // a_piece)
-    assert on_connected_devices(size, body) == [(expected, 2 * (size - 1) * 84 * 4, calls)] * size
+    assert on_connected_devices(size, body) == [(True, 2 * (size - 1) * 84 * 4, 2 * pieces)] * size
 
 
-@pytest.mark.parametrize("number", [torch.nan, torch.inf, -torch.inf])
-@pytest.mark.parametrize("dtype", DTYPES)
-def test_a_mean_that_is_not_finite_is_noticed_by_all(dtype, number):
-    def body(comm, device):
-        flat = torch.tensor([1.0] * 7 + [number if comm.rank else 1.0], dtype=dtype, device=device)
-        topology = Topology.single_host(2)
-        return mean_in_place(flat, [1.0, 1.0], topology, dist.group.WORLD, piece_length=4)
+@pytest.mark.parametrize("method", [ours.LocalSGD, partial(ours.DiLoCo, outer_on_device=True)])
+@pytest.mark.parametrize("guard", [localsgd.Guard(), None])
+def test_what_is_not_finite_stays_or_spreads_as_on_the_host(method, guard):
+    """Rank 1 has one such element. Then the difference of two finite ones overflows."""
 
-    assert on_connected_devices(2, body) == [False, False]
+    def work(comm, device):
+        found = []
+        for numbers in ((1.0, torch.nan), (1.0, torch.inf), (-torch.inf, 1.0), (3e38, -3e38)):
+            param = Parameter(torch.zeros(9, device=device))
+            optimizer = method(torch.optim.SGD([param], lr=1.0), 1, guard=guard)
+            param.grad = torch.tensor([1.0 + comm.rank] * 8 + [numbers[comm.rank]], device=device)
+            with pytest.MonkeyPatch.context() as patch, np.errstate(all="ignore"):
+                patch.setattr(mean, "PIECE_BYTES", 16)
+                try:
+                    optimizer.step()
+                except NotFiniteError as error:
+                    found.append(str(error))
+            found.append(str(param.tolist()))
+        assert len(found) == (8 if guard else 4)
+        return found
+
+    assert_bits_of_the_host(2, work, on_devices=False)

@@ -26,13 +26,13 @@ from localsgd.torch.arrays.shards import (
     reshard,
 )
 from localsgd.torch.arrays.workers import check_workers
-from localsgd.torch.comm import carried
 from localsgd.torch.device import (
-    DeviceMeanArena,
+    LinkedArena,
     TensorArena,
     fetch,
     hand_back,
     host_access,
+    link_for,
     pin,
     to_host,
 )
@@ -110,19 +110,15 @@ class Placed:
         self.arenas, self.arrangement = other.arenas, other.arrangement
         self._sections, self._slots = other._sections, other._slots
 
-    def on_devices(self, group: Communicator) -> Sequence[DeviceMeanArena] | None:
+    def on_devices(self, group: Communicator) -> Sequence[LinkedArena] | None:
         """Arenas for averaging on the tensors' devices; None if this is not possible.
 
-        Collective if the group can average between any devices.
+        Collective like ``link_for``.
         """
-        kinds = carried(group)
-        if not kinds:
+        link = link_for(group, (tensor for tensor, _ in self._pairs))
+        if link is None:
             return None
-        found = [{t.device for t in of.values() if t.numel()} for of in self.arrangement]
-        ready = all(len(of) <= 1 and all(one.type in kinds for one in of) for of in found)
-        if not all(group.collect(ready)):
-            return None
-        return [DeviceMeanArena(part, slots, self._slots) for part, slots in self._sections]
+        return [LinkedArena(part, slots, self._slots, link) for part, slots in self._sections]
 
     def reshard(self) -> None:
         """After a round: makes FSDP2 gather the weights again."""

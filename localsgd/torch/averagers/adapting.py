@@ -16,10 +16,10 @@ from torch import Tensor
 from localsgd import averagers as core
 from localsgd.arrays import Arena
 from localsgd.averagers import Companion
-from localsgd.checks import check_turns
+from localsgd.checks import check_turns, checked_flag
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.decoupled import DecoupledAverager
-from localsgd.outer import OuterOptimizer
+from localsgd.outer import OuterOptimizer, SlowMo
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import (
     Arrangement,
@@ -38,7 +38,7 @@ from localsgd.torch.arrays import (
 )
 from localsgd.torch.averagers.selecting import Params, params_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
-from localsgd.torch.device import host_access, to_device
+from localsgd.torch.device import host_access, may_link, to_device
 
 # Averagers whose rounds only replace the parameters by their mean.
 _MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
@@ -69,6 +69,14 @@ def _identities(params: Params) -> list[int]:
     return [id(tensor) for tensor in trained_params(params).values()]
 
 
+def _steps_by_formula(averager: core.ModelAverager) -> bool:
+    """Whether its outer steps have a ``scalar_step``, which also works on tensors."""
+    outer = averager.outer
+    # That of SlowMo exists only in a round.
+    has_formula = outer is None or isinstance(outer, SlowMo) or outer.scalar_step() is not None
+    return type(averager) in _MEANS and has_formula
+
+
 class CoreAverager(ModelAverager):
     """Runs an averager of ``localsgd`` on torch parameters.
 
@@ -87,10 +95,27 @@ class CoreAverager(ModelAverager):
     # The optimizer with these parameters, and the arrangement of a loaded or copied state.
     _optim: Any = None
     _wanted: Arrangement | None = None
+    _outer_on_device = False
 
-    def __init__(self, averager: core.ModelAverager) -> None:
-        """``averager`` is an averager of ``localsgd``; not collective."""
+    def __init__(self, averager: core.ModelAverager, *, outer_on_device: bool = False) -> None:
+        """Not collective.
+
+        Args:
+            averager: an averager of ``localsgd``.
+            outer_on_device: whether outer steps run on the workers' devices, if a backend connects
+                these; the same on all ranks. Each of n devices then has 1/n of the anchor and of
+                the outer state. Rounds with compression or ``merge`` still use the host.
+
+        Raises:
+            ValueError: if this averager's outer steps need the host.
+        """
         self._averager = averager
+        self._outer_on_device = checked_flag("outer_on_device", outer_on_device)
+        if self._outer_on_device and not _steps_by_formula(averager):
+            raise ValueError(
+                "outer_on_device needs blocking rounds whose outer optimizer is outer.SGD without "
+                f"restarts or outer.SlowMo, as in DiLoCo and SlowMo, got {averager!r}"
+            )
 
     @property
     def averager(self) -> core.ModelAverager:
@@ -402,7 +427,8 @@ class CoreAverager(ModelAverager):
         along: Sequence[Companion],
     ) -> bool:
         """Calls the averager; a round of ``group`` averages on the devices if that is possible."""
-        arenas = home.on_devices(group) if group is not None and self.takes_the_mean else None
+        stays = group is not None and (self._outer_on_device or self.takes_the_mean)
+        arenas = home.on_devices(group) if group is not None and stays else None
         with host_access():
             held = call(home.arenas if arenas is None else arenas, along)
         if held:
@@ -429,6 +455,7 @@ class CoreAverager(ModelAverager):
 
         self._home = placed(select, comm, self._home, in_round=in_round)
         if first:
+            may_link(comm)  # now, so that no round has this collective
             warn_of_other_rates(comm, params)
             if any(comm.collect(bool(compared))):
                 warn_of_other_values(comm, compared)

@@ -1,11 +1,11 @@
 """Communicators for PyTorch, from MPI or torch.distributed."""
 
 from localsgd.torch.comm import rendezvous
+from localsgd.torch.comm.backends import device_group
 from localsgd.torch.comm.communicators import (
     ProcessGroup,
-    carried,
+    chosen_backend,
     communicator,
-    device_group,
     has_this_rank,
     of_host,
     world,
@@ -14,7 +14,7 @@ from localsgd.torch.comm.modes import outside_modes, owner_of
 
 __all__ = [
     "ProcessGroup",
-    "carried",
+    "chosen_backend",
     "communicator",
     "device_group",
     "has_this_rank",

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from localsgd.decoupled import interface_with, listening_address, own_addresses
-from localsgd.torch.comm.rendezvous import GLOO_INTERFACE
+from localsgd.torch.comm.rendezvous import GLOO_INTERFACE, TIMEOUT
 
 # type: the classes of backends depend on the build of torch
 _DIST: Any = dist
@@ -30,7 +30,7 @@ def gloo_beside(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
     store.set(f"addresses/{rank}", " ".join(own_addresses()))
     addresses = b" ".join(store.get(f"addresses/{other}") for other in range(size)).decode()
     interface = interface_with(listening_address(addresses.split(), anyone=False))
-    gloo, timeout = _DIST.ProcessGroupGloo, _DIST.default_pg_timeout
+    gloo, timeout = _DIST.ProcessGroupGloo, TIMEOUT
     if interface and GLOO_INTERFACE not in os.environ:
         options = gloo._Options()
         options._devices, options._timeout = [gloo.create_device(interface=interface)], timeout
@@ -38,6 +38,28 @@ def gloo_beside(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
     else:
         backend = gloo(store, rank, size, timeout)
     return _group_of(backend, "gloo", torch.device("cpu"), store)
+
+
+def device_group(
+    name: str, device: torch.device, store: Any, rank: int, size: int
+) -> dist.ProcessGroup:
+    """A group of a backend for devices, such as "nccl", whose ranks meet at a store. Collective."""
+    plugin = _DIST.Backend._plugins.get(name.upper())
+    if plugin is None:
+        kind = getattr(dist, f"ProcessGroup{name.upper()}", None)
+        if kind is None:
+            raise ValueError(f"this build of torch has no backend {name!r}")
+        options = kind.Options()
+        options._timeout = TIMEOUT
+        backend = kind(store, rank, size, options)
+    elif plugin.extended_api:
+        given = _DIST.distributed_c10d._DistributedBackendOptions()
+        given.store, given.group_rank, given.group_size, given.timeout = store, rank, size, TIMEOUT
+        given.group_id = "localsgd"
+        backend = plugin.creator_fn(given, None)
+    else:
+        backend = plugin.creator_fn(store, rank, size, TIMEOUT)
+    return _group_of(backend, name.lower(), device, store)
 
 
 def _group_of(backend: Any, name: str, device: torch.device, store: Any) -> dist.ProcessGroup:

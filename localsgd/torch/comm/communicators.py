@@ -1,16 +1,13 @@
 """Converts the ``process_group`` argument of ``localsgd.torch`` to a communicator.
 
-It can be None for all workers, a communicator of localsgd, or a group of torch.distributed. If
-torch.distributed connects the workers, it may also average directly between their devices. A group
-that was split from theirs gets its own torch group when it first does so.
+It can be None for all workers, a communicator of localsgd, or a group of torch.distributed.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Set
 from typing import TypeAlias, cast
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 import torch.distributed as dist
 
@@ -30,10 +27,8 @@ ProcessGroup: TypeAlias = "Communicator | dist.ProcessGroup | int | None"
 _CONNECTED: dict[dist.ProcessGroup, Group] = {}
 # Groups inherited from the process that forked this one; their connections cannot be used here.
 _INHERITED: WeakSet[dist.ProcessGroup] = WeakSet()
-# The backends for each type of device; tensors on other devices are averaged on the host.
-BACKENDS: dict[str, str] = {"cuda": "nccl"}
-# The torch groups that average between devices, by the type of device.
-_MADE: WeakKeyDictionary[Group, dict[str, dist.ProcessGroup]] = WeakKeyDictionary()
+# The default groups that ``world`` has started, whose backend the program has not chosen.
+_STARTED: WeakSet[dist.ProcessGroup | None] = WeakSet()
 
 
 def world() -> Communicator:
@@ -55,6 +50,7 @@ def world() -> Communicator:
         take_rank()
         choose_interface()
         dist.init_process_group("gloo")
+        _STARTED.add(dist.group.WORLD)
     if dist.group.WORLD in _INHERITED:
         return communication.world()
     return _connected(dist.group.WORLD)
@@ -105,37 +101,19 @@ def of_host(comm: Communicator) -> Communicator:
     return comm if len(topology.hosts) == 1 else comm.split(topology.host_of[comm.rank])
 
 
-def carried(comm: Communicator) -> Set[str]:
-    """The types of devices that can average directly; equal on all ranks."""
-    whole = _whole(comm)
-    if whole is None:
-        return frozenset()
-    # For example "cpu:gloo,cuda:nccl".
-    config = dict(entry.split(":") for entry in dist.get_backend_config(whole).split(","))
-    return {kind for kind, backend in BACKENDS.items() if config.get(kind) == backend}
+def chosen_backend(comm: Communicator, kind: str) -> str | None:
+    """The backend by which workers average on devices of a type; None if they use the host.
 
-
-def device_group(comm: Communicator, kind: str) -> dist.ProcessGroup:
-    """The torch group that averages between devices of a type. The first call is collective.
-
-    Its ranks are those of ``comm``, in the same order.
-
-    Args:
-        kind: a type of device from ``carried``.
+    It is that of the program's group of torch.distributed, or without one, torch's default.
     """
-    whole = _whole(comm)
-    assert whole is not None and isinstance(comm, Group)
-    if comm.size == whole.size():
-        return whole
-    made = _MADE.setdefault(comm, {})
-    if kind not in made:
-        ranks = dist.get_process_group_ranks(whole)
-        made[kind] = dist.new_group(
-            [ranks[rank] for rank in comm.transport.ranks],  # type: ignore[attr-defined]
-            backend=BACKENDS[kind],
-            use_local_synchronization=True,
-        )
-    return made[kind]
+    group = _given(comm) or dist.group.WORLD
+    if group is None or group in _STARTED:
+        name = dist.Backend.default_device_backend_map.get(kind)
+    else:
+        # For example "cpu:gloo,cuda:nccl".
+        name = dict(it.split(":") for it in dist.get_backend_config(group).split(",")).get(kind)
+    # These copy through the host themselves.
+    return None if name in ("gloo", "mpi") else name
 
 
 def _connected(process_group: dist.ProcessGroup | None) -> Group:
@@ -160,15 +138,14 @@ def _connected(process_group: dist.ProcessGroup | None) -> Group:
     return known
 
 
-def _whole(comm: Communicator) -> dist.ProcessGroup | None:
-    """The torch group by which these workers, or those they were split from, are connected."""
-    # Workers of several ranks, a subclass, average on the host.
-    if not dist.is_available() or type(comm) is not Group:
-        return None
+def _given(comm: Communicator) -> dist.ProcessGroup | None:
+    """The torch group that connects these workers, unless there is none or it was destroyed."""
     from localsgd.torch.comm.process_group import GlooTransport
 
-    transport = comm.transport
-    return transport.given if isinstance(transport, GlooTransport) else None
+    transport = comm.transport if isinstance(comm, Group) else None
+    if isinstance(transport, GlooTransport):
+        return transport.given if transport.given in dist.distributed_c10d._world.pg_map else None
+    return None
 
 
 def _forget_connections() -> None:

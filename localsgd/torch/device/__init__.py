@@ -7,22 +7,32 @@ except to pin existing memory. The tests run it on a simulated accelerator.
 from localsgd.torch.device.access import Slot, fetch, hand_back, host_access
 from localsgd.torch.device.arena import TensorArena
 from localsgd.torch.device.choice import local_device, local_rank
+from localsgd.torch.device.connections import link_for, may_link
 from localsgd.torch.device.generators import default_generators
-from localsgd.torch.device.mean import DeviceMeanArena
+from localsgd.torch.device.gradients import LinkedPass, mean_of_bucket
+from localsgd.torch.device.linked_arena import LinkedArena
+from localsgd.torch.device.mean import Link, agreed_weights, all_finite
 from localsgd.torch.device.pinning import pin
 from localsgd.torch.device.transfers import Download, to_device, to_host, upload
 
 __all__ = [
-    "DeviceMeanArena",
     "Download",
+    "Link",
+    "LinkedArena",
+    "LinkedPass",
     "Slot",
     "TensorArena",
+    "agreed_weights",
+    "all_finite",
     "default_generators",
     "fetch",
     "hand_back",
     "host_access",
+    "link_for",
     "local_device",
     "local_rank",
+    "may_link",
+    "mean_of_bucket",
     "pin",
     "to_device",
     "to_host",

@@ -30,9 +30,7 @@ class Outgoing:
     @outside_modes()
     def __init__(self, slots: Sequence[Slot]) -> None:
         packed = torch.cat([flat_of(slot.memory, slot.host) for slot in slots])
-        side = _side_stream(packed.device)
-        side.wait_stream(torch.accelerator.current_stream(packed.device))
-        with _using(side):
+        with aside(packed.device) as side:
             self._host = pinned(packed.nbytes)
             self._host.copy_(packed.view(torch.uint8), non_blocking=True)
             self._event = side.record_event()
@@ -52,7 +50,7 @@ class Incoming:
     def __init__(self, device: torch.device, nbytes: int, fill: Callable[[Array], object]) -> None:
         """Starts the copy of the bytes that ``fill`` writes to its argument. Any thread."""
         side = _side_stream(device)
-        with _using(side):
+        with using(side):
             host = pinned(nbytes)
             fill(host.numpy())
             self._values = host.to(device, non_blocking=True)
@@ -71,13 +69,22 @@ class Incoming:
             rest = rest[flat.nbytes :]
 
 
+@contextmanager
+def aside(device: torch.device) -> Iterator[torch.Stream]:
+    """Makes the side stream current, after all that the current one has been given."""
+    side = _side_stream(device)
+    side.wait_stream(torch.accelerator.current_stream(device))
+    with using(side):
+        yield side
+
+
 @cache
 def _side_stream(device: torch.device) -> torch.Stream:
     return torch.Stream(device)
 
 
 @contextmanager
-def _using(stream: torch.Stream) -> Iterator[None]:
+def using(stream: torch.Stream) -> Iterator[None]:
     """Makes a stream and its device current in this thread.
 
     ``with stream`` keeps the former one in the stream object, which threads share.

@@ -1,8 +1,8 @@
 """A communication hook for DDP that averages gradients in a warm-up, and then only within hosts.
 
 It reduces DDP's buckets in place and in DDP's order, between hosts in the background of the
-backward pass. Unlike torch's hook, it makes and checks the groups at the start, not during
-training, and saves the counter of the warm-up.
+backward pass, and on the devices if a backend connects these. Unlike torch's hook, it makes and
+checks the groups at the start, not during training, and saves the counter of the warm-up.
 
 Source: torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook (PyTorch 2.13).
 """
@@ -19,6 +19,7 @@ from localsgd.checks import agreed, caller_level, checked_count, checked_flag
 from localsgd.comm import Communicator
 from localsgd.torch.arrays import Form
 from localsgd.torch.comm import ProcessGroup, communicator, has_this_rank, of_host
+from localsgd.torch.device import mean_of_bucket, to_host, upload
 
 # DDP checks the annotations of a hook and does not accept strings, so this module has no postponed
 # annotations. torch's stubs do not name the class, and some builds of torch do not have it.
@@ -192,7 +193,7 @@ def post_localSGD_hook(  # noqa: N802  torch's name
         done.set_result(buffer)
         return done
     if buffer.device.type != "cpu":
-        return _reduced_on_host(buffer, group)
+        return mean_of_bucket(group, buffer) or _reduced_on_host(buffer, group)
     future: Future[Tensor] = Future()
     array = Form.of(buffer).array(buffer)
 
@@ -215,9 +216,10 @@ def post_localSGD_hook(  # noqa: N802  torch's name
 
 def _reduced_on_host(buffer: Tensor, group: Communicator) -> Future[Tensor]:
     """Averages a bucket of another device on the host, in order with the device's work."""
-    host = buffer.cpu()
-    group.allreduce(Form.of(host).array(host), "mean", label="gradients")
-    buffer.copy_(host)
+    if group.size > 1:
+        (host,) = to_host([buffer])
+        group.allreduce(Form.of(host).array(host), "mean", label="gradients")
+        upload([(buffer, host)])
     future: Future[Tensor] = Future(devices=[buffer.device])
     future.set_result(buffer)
     return future

@@ -6,6 +6,8 @@ earlier blocks have started. So ranks may complete gradients in different orders
 parameter. On one host, all blocks are reduced at the end of the backward pass, since reducing
 during the pass would only take memory bandwidth from it. The averager's step and schedule decide
 when the warm-up ends.
+
+If a backend connects the workers' devices, blocks are reduced there, always during the pass.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from localsgd.gradients import warmup_of
 from localsgd.torch.arrays import Placed, adopt, is_sharded, pipelines_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import of_host, outside_modes
-from localsgd.torch.device import Download, pin, upload
+from localsgd.torch.device import Download, LinkedPass, link_for, may_link, pin, upload
 from localsgd.training import Holder
 
 After = Literal["host", "none"]
@@ -148,6 +150,7 @@ class GradientStage:
         self._nearby: Communicator | None = None
         if comm is not NON_MEMBER:
             self.regroup()
+            may_link(comm)  # now, so that no backward pass has this collective
         params = adopt(model, comm).params
         for arena in params.names:
             arena.add_grad()
@@ -161,6 +164,7 @@ class GradientStage:
         # The current pass: its number, the blocks started, this worker's weight, its label.
         self._pass: int | None = None
         self._begun, self._weight, self._label = 0, 1.0, ""
+        self._linked: LinkedPass | None = None
         _STAGES[model] = self
         # Weak references, since the garbage collector cannot follow torch's hooks.
         myself = ref(self)
@@ -220,7 +224,7 @@ class GradientStage:
         """
         group, self._averaged = self.group, True
         if group is not None and self._pass is None:
-            self._begin_pass()
+            self._begin_pass(group)
         self._pass = None
         if skip:
             self._averager.take_back_samples()
@@ -230,31 +234,52 @@ class GradientStage:
         self._check_trainable()
         params = [param for block in self._blocks for param in block.params]
         self._used[:] = [param.grad is not None and not skip for param in params]
-        reductions = self._prepared(self._blocks[self._begun :])
-        reduce = partial(self._reduce, reductions)
         try:
-            used = reduce() if self.holder is None else self.holder.hold(reduce)
+            if self._linked is None:
+                self._average_on_host(params)
+            else:
+                self._average_on_devices(params, self._linked)
         except NoWeight:
             return False
-        for param, is_used in zip(params, used.tolist(), strict=True):
-            _give(param, self._homes[id(param)].tensor if is_used else None)
-        there = [param for param in params if not param.is_cpu]
-        upload((p.grad, self._homes[id(p)].tensor) for p in there if p.grad is not None)
         if group is self._comm:
             self._averager.forget_samples()
         return True
 
-    def _reduce(self, reductions: Sequence[Callable[[Communicator], None]]) -> Array:
+    def _average_on_host(self, params: Sequence[Tensor]) -> None:
+        reduce = partial(self._reduce, self._prepared(self._blocks[self._begun :]))
+        used = reduce() if self.holder is None else self.holder.hold(reduce)
+        for param, is_used in zip(params, used, strict=True):
+            _give(param, self._homes[id(param)].tensor if is_used else None)
+        there = [param for param in params if not param.is_cpu]
+        upload((p.grad, self._homes[id(p)].tensor) for p in there if p.grad is not None)
+
+    def _average_on_devices(self, params: Sequence[Tensor], linked: LinkedPass) -> None:
+        for block in self._blocks[self._begun :]:
+            for param in block.params:
+                if param.grad is not None:
+                    self._bring(param)
+            linked.start(block.params, self._weight)
+        linked.finish()
+        for param, is_used in zip(params, self._used_by_any(), strict=True):
+            if not is_used:
+                param.grad = None
+
+    def _reduce(self, reductions: Sequence[Callable[[Communicator], None]]) -> list[int]:
         """Reduces the remaining blocks of a pass; returns which gradients any worker has."""
         for block in self._blocks[: self._begun]:
             assert block.request is not None
             block.request.wait()
-        group, used = self.group, self._used.copy()
+        group = self.group
         assert group is not None
         for reduction in reductions:
             reduction(group)
+        return self._used_by_any()
+
+    def _used_by_any(self) -> list[int]:
+        group, used = self.group, self._used.copy()
+        assert group is not None
         group.allreduce(used, "max", label="gradients that are used")
-        return used
+        return [*used.tolist()]
 
     def check_step(self) -> None:
         """Call it before a step: raises if gradients were computed that the stage cannot average.
@@ -266,7 +291,7 @@ class GradientStage:
             self._check_trainable()
         self._averaged = False
 
-    def _begin_pass(self) -> None:
+    def _begin_pass(self, group: Communicator) -> None:
         if self.on_begin is not None:
             self.on_begin()
         samples = self._averager.samples_of_step
@@ -274,6 +299,8 @@ class GradientStage:
         self._label = f"gradients of step {self._averager.step + 1}"
         if samples is not None:
             self._label += ", weighted by samples"
+        link = link_for(group, (param for block in self._blocks for param in block.params))
+        self._linked = None if link is None else LinkedPass(group, link, self._label)
         for block in self._blocks:
             block.missing = {id(param) for param in block.params}
 
@@ -293,17 +320,21 @@ class GradientStage:
                 "holds another, as under checkpoint(use_reentrant=True)"
             )
         if self._pass is None:
-            self._begin_pass()
+            self._begin_pass(group)
             self._pass = number
             Variable._execution_engine.queue_callback(self._end_pass)
         self._bring(param)
         self._block_of[id(param)].missing.discard(id(param))
         # A background reduction could not be undone if a worker were lost during it.
-        if len(group.topology.hosts) == 1 or self.holder is not None:
+        if self._linked is None and (len(group.topology.hosts) == 1 or self.holder is not None):
             return
         while self._begun < len(self._blocks) and not self._blocks[self._begun].missing:
             block = self._blocks[self._begun]
-            block.request = group.start(*self._prepared([block]))
+            if self._linked is None:
+                block.request = group.start(*self._prepared([block]))
+            else:
+                with outside_modes():
+                    self._linked.start(block.params, self._weight)
             self._begun += 1
 
     def _prepared(self, blocks: Sequence[Block]) -> list[Callable[[Communicator], None]]:

@@ -37,6 +37,7 @@ class LocalSGD(FrontDoor):
             gradients: the model, to average its gradients instead of parameters in these first
                 steps; the ``GradientStage`` for it becomes the attribute ``gradients``.
             process_group, comm: two names for the workers; None means all.
+            outer_on_device: as in ``CoreAverager``; for ``DiLoCo`` and ``SlowMo``.
             state, buffers, rate: as in ``PostLocalSGDOptimizer``.
             compress, error_feedback, guard: as in ``localsgd.ModelAverager``.
 

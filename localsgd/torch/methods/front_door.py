@@ -41,6 +41,7 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
         compress: Codec | None = None,
         error_feedback: bool = True,
         guard: Guard | None = RAISING,
+        outer_on_device: bool = False,
         **unknown: object,
     ) -> None:
         """Collective. Arguments and errors are as in ``LocalSGD``."""
@@ -59,7 +60,8 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
         steps = {"synchronous_steps": synchronous_steps, "warmup_steps": warmup_steps}
         rounds = {"compress": compress, "error_feedback": error_feedback, "guard": guard}
         with agreed_at_once(comm):
-            averager = CoreAverager(recipe(comm, steps, rounds))
+            made = recipe(comm, steps, rounds)
+        averager = CoreAverager(made, outer_on_device=outer_on_device)
         PostLocalSGDOptimizer.__init__(
             self, optim, averager, state=state, buffers=buffers, rate=rate
         )

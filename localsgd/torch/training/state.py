@@ -25,6 +25,7 @@ from torch.optim import (
     RMSprop,
 )
 
+from localsgd.arrays import weight_of_finite
 from localsgd.averagers import Companion, ModelAverager
 from localsgd.checks import agreed_among
 from localsgd.comm import NON_MEMBER
@@ -32,7 +33,16 @@ from localsgd.comm.contract import Array, Communicator
 from localsgd.torch.arrays import Form, Home, ModuleBuffers, local_of, move_home
 from localsgd.torch.averagers import names_in
 from localsgd.torch.comm import outside_modes
-from localsgd.torch.device import Download, hand_back, pin, upload
+from localsgd.torch.device import (
+    Download,
+    Link,
+    agreed_weights,
+    all_finite,
+    hand_back,
+    link_for,
+    pin,
+    upload,
+)
 from localsgd.training import (
     MeanState,
     State,
@@ -156,6 +166,11 @@ class ParamState:
         return [(local_of(self._state[self._key]), self._home.tensor)]
 
     @property
+    def tensors(self) -> tuple[Tensor, Tensor]:
+        """This rank's part of the state, which must exist, and that of its parameter."""
+        return local_of(self._state[self._key]), local_of(self._param)
+
+    @property
     def _home(self) -> Home:
         if self.place not in self._memory:
             self._memory[self.place] = np.zeros(self.size, self.form.array_dtype)
@@ -173,6 +188,8 @@ class TorchState(MeanState):
     # Defaults for objects that earlier versions have pickled.
     _flats: Sequence[Array] = ()
     _download = Download()
+    # From ``ready`` until ``join``, if the state is averaged on the devices.
+    _link: Link | None = None
 
     def __init__(self, optim: Optimizer, comm: Communicator, key: str | None = None) -> None:
         """Allocates shared memory for the state. Collective.
@@ -202,6 +219,10 @@ class TorchState(MeanState):
     def ready(self, group: Communicator, weight: float | None) -> None:
         """Also starts the copies from devices, so that the wait for the parameters covers them."""
         super().ready(group, weight)
+        params = (param for of in self._optim.param_groups for param in of["params"])
+        self._link = link_for(group, params)
+        if self._link is not None:
+            return
         copies = [pair for part in self._averaged() for pair in part.copies()]
         for device in {tensor.device for tensor, _ in copies}:
             for flat in self._flats:
@@ -209,6 +230,29 @@ class TorchState(MeanState):
         self._download = Download(copies)
 
     def join(self, group: Communicator, weight: float | None) -> None:
+        link, self._link = self._link, None
+        if link is None:
+            self._join_on_host(group, weight)
+        else:
+            self._join_on_devices(group, weight, link)
+        for removed in self._memory.keys() - {part.place for part in self._parts_now()}:
+            del self._memory[removed]
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Without the link that a failed round may have left."""
+        return {**vars(self), "_link": None}
+
+    def _join_on_devices(self, group: Communicator, weight: float | None, link: Link) -> None:
+        for part, steps in self._joining:
+            part.make()
+            part.steps = steps
+        pairs = [part.tensors for part in self._averaged()]
+        is_finite = weight == 0 or all_finite(state for state, _ in pairs)
+        weight = weight_of_finite(group, weight, is_finite, "optimizer state")
+        if self._joining:
+            link.average_tensors(pairs, agreed_weights(group, weight, label="state"))
+
+    def _join_on_host(self, group: Communicator, weight: float | None) -> None:
         averaged = self._averaged()
         missing = [part for part in averaged if not part.exists]
         for part in missing:
@@ -217,9 +261,6 @@ class TorchState(MeanState):
         self._download.wait()
         super().join(group, weight)
         upload(pair for part in averaged for pair in part.copies())
-        parts = self._parts_now()
-        for removed in self._memory.keys() - {part.place for part in parts}:
-            del self._memory[removed]
 
     def _averaged(self) -> list[ParamState]:
         """The parts that any worker has in this round."""
