@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
 from numpy.typing import DTypeLike
 
@@ -68,6 +68,14 @@ class ScalarRule:
     step: Callable[..., tuple[Any, ...]]
     kept: Sequence[Array]
     numbers: Sequence[float] = ()
+
+
+@runtime_checkable
+class HasRule(Protocol):
+    """An update that may also have a rule for single elements."""
+
+    @property
+    def rule(self) -> ScalarRule | None: ...
 
 
 class Request(Protocol):

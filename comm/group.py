@@ -8,8 +8,8 @@ and so the bits, are the same in all cases.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache
 from typing import Any, NoReturn, TypeVar
 
@@ -186,7 +186,12 @@ class Group(Messages):
             weights = between.enter(call, buffer, local, self._handshake, self._board)
             job = _weighted(job, weights)
             between.weigh(job.weights)
-        self._run(work, job, buffer, local)
+        with self._running(work, job, buffer):
+            if local is not None:
+                work.run(local)
+            else:
+                staging = self._staging_blocks(buffer.dtype)
+                work.run_staged(buffer, staging, self._handshake.host_barrier)
 
     def _reduce_small(self, call: Header, job: Job, buffer: Array) -> None:
         """Reduces the values that all ranks exchange with their headers.
@@ -211,19 +216,12 @@ class Group(Messages):
             if not write(result, [buffer], job):
                 self._raise_not_finite(job, buffer)
 
-    def _run(self, work: Pass, job: Job, buffer: Array, local: Sequence[Array] | None) -> None:
-        """Runs a reduction that all ranks have entered; tells the others if it fails here.
-
-        Args:
-            local: the buffers of this host's ranks; None if they are private.
-        """
+    @contextmanager
+    def _running(self, work: Pass, job: Job, buffer: Array) -> Iterator[None]:
+        """Surrounds a reduction that all ranks have entered; tells the others if it fails here."""
         try:
             with np.errstate(all="ignore"):
-                if local is not None:
-                    work.run(local)
-                else:
-                    staging = self._staging_blocks(buffer.dtype)
-                    work.run_staged(buffer, staging, self._handshake.host_barrier)
+                yield
             if self.topology.most_neighbours > 1:
                 self._board.show_found(not work.is_finite)
                 self._handshake.host_barrier()

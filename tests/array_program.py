@@ -33,6 +33,9 @@ class ArrayReference(Reference):
         listed = {name for group in self.param_groups for name in group["params"]}
         return {name: values for name, values in self.arrays().items() if name in listed}
 
+    def with_state(self):
+        return self.stepped()
+
     def follow(self):
         self.mark_idle()
         # A plain mean does not move frozen parameters, so they stay in its rounds.

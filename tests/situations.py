@@ -151,16 +151,16 @@ class Reference:
         """Does to optimizer state and buffers what the last rounds do."""
         while self.averager.rounds:
             weights, is_finite = self.averager.rounds.pop(0)
+            if weights is not None and (self.resets or not is_finite):
+                self.optim.state.clear()
             self.average_state(weights)
             if self.buffers is not None:
                 found = self.averager.of_all(self.buffers)
                 self.buffers[...] = self.buffers if weights is None else mean(found, weights)
-            if weights is not None and (self.resets or not (is_finite or self.averaged)):
-                self.optim.state.clear()
 
     def average_state(self, weights):
         """Without weights, this worker only shows its state. Missing state counts as zeros."""
-        for param, values in self.stepped().items() if self.averaged else ():
+        for param, values in self.with_state().items() if self.averaged else ():
             own = self.optim.state.get(param, {})
             for key in self.averaged:
                 has = np.array(self.averager.comm.collect(own.get(key) is not None))

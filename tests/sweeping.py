@@ -38,7 +38,7 @@ def trial(kind, comm, method, folder):
     saves.save(5)
     saves.close()
     averager = getattr(training.averager, "averager", training.averager)
-    arenas = averager._parameters.whole
+    arenas = averager.engine.trained.known.whole
     return [ref(each) for each in (training, training.optim, averager, saves, *arenas)]
 
 

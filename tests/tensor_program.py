@@ -27,6 +27,10 @@ class TensorReference(Reference):
     def stepped(self):
         return {param: values for param, values in self.arrays().items() if param.requires_grad}
 
+    def with_state(self):
+        """Frozen parameters stay in their group."""
+        return self.arrays()
+
     def follow(self):
         self.mark_idle()
         self.averager.follow(self.stepped())

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+import localsgd
 from localsgd import (
     EASGD,
     SCAFFOLD,
@@ -146,3 +147,16 @@ def test_exactly_the_exceptions_of_the_page_are_refused(method: str) -> None:
     assert {c: not works(method, c) for c in COLUMNS} == {
         c: method in exceptions[c] for c in COLUMNS
     }
+
+
+def test_the_page_lists_what_each_averager_refuses() -> None:
+    kinds = [getattr(localsgd, name) for name in localsgd.__all__ if name.endswith("Averager")]
+    kinds += [getattr(gossip, name) for name in gossip.__all__ if name.endswith("Averager")]
+    rows: dict[str, list[str]] = {}
+    for kind in kinds:
+        rows.setdefault(", ".join(kind.supports.refused()), []).append(f"`{kind.__name__}`")
+    wanted = [f"| {', '.join(names)} | {refused} |" for refused, names in rows.items() if refused]
+    table = (
+        PAGE.read_text().partition("| averager | refuses |\n|---|---|\n")[2].partition("\n\n")[0]
+    )
+    assert table.splitlines() == wanted

@@ -23,7 +23,7 @@ import numpy as np
 
 from ..codecs import Codec, PlacedCodec, check
 from ..compiled import LARGE_BYTES
-from ..contract import Array, Op, Update
+from ..contract import Array, HasRule, Op, Update
 from ..dtypes import FLOATS, OPS, all_finite, is_power_of_two, require_buffer, work_dtype
 from ..errors import NotFiniteError, NoWeight
 from ..topology import Topology, atoms
@@ -177,7 +177,7 @@ class Pass:
         self._wide = work_dtype(dtype) if job.op == "mean" and job.update is not None else dtype
         # A compiled loop that reduces, updates and writes back the whole shard.
         self._loop = None
-        rule = getattr(job.update, "rule", None)
+        rule = job.update.rule if isinstance(job.update, HasRule) else None
         is_plain = job.op == "mean" and job.spread and not job.mix
         is_large = count * dtype.itemsize >= LARGE_BYTES
         if is_plain and is_large and len(topology.hosts) == 1 and (rule or job.update is None):
@@ -251,7 +251,9 @@ class Pass:
                 result = parts[self._me]
                 if job.op is not None:
                     result = self._scratch.combine(job.op, parts, job.weights, self._room(result))
-                self._write(self._updated(part, result, parts[self._me]), parts)
+                for update, here, values in self._updates(part, result):
+                    update(here, values)
+                self._write(self._rounded(result, parts[self._me]), parts)
 
     def _room(self, own: Array) -> Array:
         """The memory in which a chunk is reduced; ``own`` is this rank's part of the buffer."""
@@ -259,11 +261,15 @@ class Pass:
             return self._scratch.result(own.size, self._wide)
         return own
 
-    def _updated(self, part: slice, values: Array, own: Array) -> Array:
-        """Updates reduced values, except those that must be finite and are not; rounds them."""
-        if self._job.update is not None and values.size:
+    def _updates(self, part: slice, values: Array) -> Iterator[tuple[Update, slice, Array]]:
+        """The calls of the update: for all reduced values but those that should be finite."""
+        update = self._job.update
+        if update is not None and values.size:
             for run in finite_runs(values) if self._job.finite else [slice(0, values.size)]:
-                self._job.update(slice(part.start + run.start, part.start + run.stop), values[run])
+                yield update, slice(part.start + run.start, part.start + run.stop), values[run]
+
+    def _rounded(self, values: Array, own: Array) -> Array:
+        """The result in the buffer's dtype."""
         if values.dtype == self._dtype:
             return values
         rounded = np.empty_like(own) if self._apart else own

@@ -210,7 +210,9 @@ class PassBetweenHosts(Pass):
             result = parts[self._me]
             if job.op is not None:
                 result = self._sum_hosts(parts, part, i, atom, index)
-            message = result = self._updated(part, result, parts[self._me])
+            for update, here, values in self._updates(part, result):
+                update(here, values)
+            message = result = self._rounded(result, parts[self._me])
             if job.codec is not None and job.spread:
                 message = transfers.encoded(result, part, "result")
                 result[...] = transfers.decoded(message, part, "result")

@@ -1,6 +1,7 @@
 """Averagers: they decide when workers average, and how the parameters are combined."""
 
 from localsgd.averagers.averager import ModelAverager, agreed_schedule
+from localsgd.averagers.counting import Ledger
 from localsgd.averagers.direction import DirectionalAverager
 from localsgd.averagers.dynamic import DynamicAverager
 from localsgd.averagers.elastic import Ahead, ElasticAverager
@@ -15,7 +16,9 @@ from localsgd.averagers.hooks import (
     Round,
     Scheduled,
 )
+from localsgd.averagers.kept_arrays import KeptArrays
 from localsgd.averagers.low_rank import LowRankAverager
+from localsgd.averagers.mean import Mean
 from localsgd.averagers.model_averaging import (
     GroupSize,
     HierarchicalModelAverager,
@@ -30,9 +33,10 @@ from localsgd.averagers.moves import (
 from localsgd.averagers.oneshot import average_parameters
 from localsgd.averagers.participation import Participation
 from localsgd.averagers.proportional import ProportionalAverager
-from localsgd.averagers.rounds import Due, Ledger
+from localsgd.averagers.rounds import Due
 from localsgd.averagers.sparse_rounds import SparseAverager
 from localsgd.averagers.streaming import OverlappedAverager, StreamingAverager
+from localsgd.averagers.supports import Supports
 
 __all__ = [
     "RAISING",
@@ -47,9 +51,11 @@ __all__ = [
     "GroupSize",
     "Guard",
     "HierarchicalModelAverager",
+    "KeptArrays",
     "Kind",
     "Ledger",
     "LowRankAverager",
+    "Mean",
     "ModelAverager",
     "MovesAverager",
     "Noting",
@@ -62,6 +68,7 @@ __all__ = [
     "Scheduled",
     "SparseAverager",
     "StreamingAverager",
+    "Supports",
     "agreed_schedule",
     "average_parameters",
     "checked_codec",

@@ -9,30 +9,29 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, TypedDict, TypeVar
+from typing import Any, ClassVar, TypedDict, TypeVar
 
-from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas, without
+from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
 from localsgd.averagers.compressed_rounds import CompressedRounds
+from localsgd.averagers.counting import Counting
+from localsgd.averagers.engine import Engine
 from localsgd.averagers.guard import RAISING, Guard, Watch
-from localsgd.averagers.hooks import WATCHERS, Companion
-from localsgd.averagers.merges import Merges
-from localsgd.averagers.outer_steps import Counts, OuterSteps
+from localsgd.averagers.hooks import WATCHERS, Companion, Observer
+from localsgd.averagers.kept_arrays import KeptArrays
+from localsgd.averagers.mean import Mean
+from localsgd.averagers.merges import Merge, Merges, checked_merge
 from localsgd.averagers.participation import Participation, checked_participation
-from localsgd.averagers.rounds import Ledger, Rounds
-from localsgd.averagers.state import Hyperparameters
-from localsgd.checks import agreed_among, agreed_at_once, words_of, workers_of
+from localsgd.averagers.rounds import Rounds
+from localsgd.averagers.supports import Supports
+from localsgd.checks import agreed_among, agreed_at_once, checked_count, words_of, workers_of
 from localsgd.comm import NON_MEMBER, Codec
-from localsgd.comm.contract import Array, Communicator, Traffic
+from localsgd.comm.changes import Change
+from localsgd.comm.contract import Array, Communicator, Traffic, Update
 from localsgd.outer import OuterOptimizer
-from localsgd.schedules import DecidingSchedule, Schedule, every
-from localsgd.store import Kept, Owner, Parameter, Parameters
-
-if TYPE_CHECKING:
-    from localsgd.averagers.moves import MovesAverager
+from localsgd.resizing import SavedStates
+from localsgd.schedules import DecidingSchedule, Schedule
 
 S = TypeVar("S", bound=Schedule)
-# Makes a method, as ``merge(schedule, comm=comm)``.
-Merge: TypeAlias = "Callable[..., MovesAverager]"
 
 
 def agreed_schedule(comm: Communicator, prepare: Callable[[], S]) -> S:
@@ -50,22 +49,20 @@ class Options(TypedDict, total=False):
     merge: Merge | None
 
 
-class ModelAverager(Rounds):
+class ModelAverager:
     """Averages the parameters of all workers whenever a schedule says so.
 
     Attributes:
+        comm: the workers that take part.
+        supports: the options that this class works with.
         meets: whether all workers have a round after the same step.
         comes: whether this worker was started separately and joined the others.
+        engine: the parts that count steps, run rounds and keep the state.
     """
 
+    supports: ClassVar[Supports] = Supports()
     meets: ClassVar[bool] = True
-    # Whether rounds can average buffers and the state of optimizers, too.
-    _has_companions: ClassVar[bool] = True
-    # Whether a round computes the workers' mean, which ``update_of`` and outer steps can change.
-    _has_mean: ClassVar[bool] = True
-    _follows_any_schedule: ClassVar[bool] = True
-    # Counted steps that this worker did not take, so that they need no time in a simulation.
-    _skipped: int = 0
+    _arrays_type: ClassVar[type[KeptArrays]] = KeptArrays
 
     def __init__(
         self,
@@ -92,8 +89,9 @@ class ModelAverager(Rounds):
             participation: which workers contribute to a round of all; None: all of them. It does
                 not apply to ``mean_of`` and flushes.
             guard: what a round does about NaN and infinity; None ignores them.
-            merge: a subclass of ``MovesAverager`` whose ``merge`` replaces the mean in rounds of
-                all workers, with its arguments, as in ``partial(LowRankAverager, rank=2)``.
+            merge: replaces the mean in rounds of all workers: an object with ``merge``, and
+                ``keeps`` if it has arrays, as ``MovesAverager`` describes them; or such a class
+                with its arguments, as in ``partial(LowRankAverager, rank=2)``.
 
         Raises:
             TypeError: if ``schedule`` has no ``due``, ``outer`` is no outer optimizer, ``compress``
@@ -101,18 +99,20 @@ class ModelAverager(Rounds):
             ValueError: for an outer optimizer with a codec that sends few of the values.
             MismatchError: on every rank, if they differ.
         """
-        has_mean = self._has_mean and merge is None
-        if not has_mean and type(self).update_of is not ModelAverager.update_of:
+        name, supports = type(self).__name__, self.supports
+        has_mean = supports.update_of and merge is None
+        has_update = type(self).update_of is not ModelAverager.update_of
+        if has_update and not has_mean:
             raise TypeError(
-                f"{type(self).__name__} must not define update_of, which only works in averagers "
-                "whose rounds take the mean"
+                f"{name} must not define update_of, which only works in averagers whose rounds "
+                "take the mean"
             )
         self.comm = comm = workers_of(comm)
         self.comes = comm is not NON_MEMBER and comm.called is not None
         if self.comes and self.meets:
             raise ValueError(
                 "a worker can only join a running job that trains with DecoupledDiLoCo, got a "
-                f"{type(self).__name__}"
+                f"{name}"
             )
 
         def checked_schedule() -> Schedule:
@@ -126,202 +126,35 @@ class ModelAverager(Rounds):
                 raise TypeError(f"outer must be an optimizer of localsgd.outer, got {outer!r}")
             return outer
 
-        def checked_method() -> MovesAverager | None:
-            method = merge(every(1), comm=comm) if callable(merge) else None
-            if merge is not None and not hasattr(method, "merge"):
-                raise TypeError(
-                    "merge must be a subclass of MovesAverager, or one with its arguments as in "
-                    f"partial(LowRankAverager, rank=2), got {merge!r}"
-                )
-            if method is not None and (compress is not None or method.outer is not None):
-                raise ValueError(
-                    f"with merge={type(method).__name__}, pass a codec to that class and outer= to "
-                    f"{type(self).__name__}, got one of them at the other place"
-                )
-            return method
-
         def lines(made: object) -> list[str]:
-            return [repr(made)]
+            return [words_of(made)]
 
         with agreed_at_once(comm):
-            self._schedule = agreed_schedule(comm, checked_schedule)
-            self.participation = agreed_among(
+            schedule = agreed_schedule(comm, checked_schedule)
+            chosen = agreed_among(
                 comm, "participations", lambda: checked_participation(participation, comm), lines
             )
-            self._watch = Watch(guard, comm, equal=self._equal, leaves_out=self._leaves_out)
-            self._optimizer = agreed_among(comm, "outer optimizers", checked_outer, lines)
-            self._compressed = CompressedRounds(compress, comm, error_feedback=error_feedback)
-            self._compressed.agree(outer)
-            self._given_method = agreed_among(comm, "merges", checked_method, lines)
-        self._method = None if self._given_method is None else Owner(self._given_method)
-        self._initial_steps = max(
-            int(getattr(schedule, name, 0)) for name in ("synchronous_steps", "warmup_steps")
-        )
-        self.step = self.rounds = 0
-        self.traffic, self.observers = Traffic(), []
-        self._levels, self._ledger = [comm], Ledger(1)
-        self._counts, self._frozen, self._order = Counts(), [], []
-        self._outer = OuterSteps(outer if has_mean else None, comm, self._counts)
-        self._kept, self._entries, self._joining = Kept(comm), {}, {}
-        self._hyperparameters = {} if outer is None else {"outer": Hyperparameters(outer)}
-        if self._given_method is not None and self._has_mean:
-            self._merge_by(self._given_method)
-        for watch in WATCHERS:
-            watch(self)
-
-    def _merge_by(self, method: MovesAverager) -> None:
-        self._method, self._merges = Owner(method), Merges(method, self.outer, self._counts)
-        self._declare(method.key, self._merges.kept)
-
-    @property
-    def outer(self) -> OuterOptimizer | None:
-        """The outer optimizer for rounds of all workers; None takes their mean."""
-        return self._optimizer
-
-    @property
-    def schedule(self) -> Schedule:
-        """When rounds are due; you can replace it, equally on all ranks, as by ``every(8)``.
-
-        Raises:
-            ValueError: on assignment, if this averager cannot follow it.
-        """
-        return self._schedule
-
-    @schedule.setter
-    def schedule(self, schedule: Schedule) -> None:
-        self._check_schedule(schedule)
-        if not self._follows_any_schedule:
-            raise ValueError(
-                f"the schedule of {type(self).__name__} cannot be replaced, got {schedule!r}: "
-                "call flush() and continue with a new one"
+            watch = Watch(guard, comm, supports, name)
+            outer = agreed_among(comm, "outer optimizers", checked_outer, lambda it: [repr(it)])
+            compressed = CompressedRounds(compress, comm, error_feedback=error_feedback)
+            compressed.agree(outer)
+            method = agreed_among(
+                comm, "merges", lambda: checked_merge(merge, comm, compress, name), lines
             )
-        self._schedule = schedule
-        self._follow_schedule()
+        counting = Counting(comm, schedule, chosen)
+        rounds = Rounds(counting, watch, equal=supports.verify and not self.mix)
+        arrays = self._arrays_type(comm, rounds, outer, compressed, steps_in_mean=has_mean)
+        arrays.has_update = has_update
+        self.engine = Engine(counting, rounds, arrays)
+        self._rule: Mean[Any] = Mean(self)
+        if method is not None:
+            arrays.merges = Merges(comm, method, outer, arrays.counts)
+            if supports.update_of:
+                self.engine.state.declare(arrays.merges.key, arrays.merges.kept)
+        for watcher in WATCHERS:
+            watcher(self)
 
-    def _follow_schedule(self) -> None:
-        """Adapts to a schedule that has replaced another."""
-
-    def _check_schedule(self, schedule: object) -> None:
-        """Raises TypeError or ValueError unless this averager can follow the schedule."""
-        if not isinstance(schedule, Schedule):
-            raise TypeError(f"schedule must have due(step), as every(8) has, got {schedule!r}")
-
-    @property
-    def period(self) -> Any:
-        """Steps per round, if the schedule has a period; to change it, replace the schedule."""
-        return getattr(self.schedule, "period", None)
-
-    @period.setter
-    def period(self, period: Any) -> None:
-        raise AttributeError(
-            f"the period cannot be set, got {period!r}: set schedule = every({period!r}) "
-            "on all ranks"
-        )
-
-    @property
-    def takes_the_mean(self) -> bool:
-        """Whether it has no outer optimizer, no codec and no ``merge``."""
-        return self.outer is None and self._method is None and not self._compressed.wanted
-
-    @property
-    def begun(self) -> bool:
-        """Whether ``begin`` was called, if there is an outer optimizer or a codec."""
-        if self._merges is not None and not self._merges.kept.begun:
-            return False
-        return self._outer.kept.begun and self._compressed.kept.begun and self._kept.begun
-
-    def has_begun_with(self, params: Arenas, *, frozen: Collection[str] = ()) -> bool:
-        """Whether ``continue_with`` has nothing to do for these arguments."""
-        known, names = self._parameters, sorted(frozen) if self._leaves_out_frozen else []
-        if known is None or not self.begun:
-            return self.comm is NON_MEMBER
-        return known.whole == as_arenas(params) and known.frozen == self._frozen == names
-
-    @property
-    def _leaves_out_frozen(self) -> bool:
-        return self.keeps_arrays or type(self).update_of is not ModelAverager.update_of
-
-    def _trained(self, params: Arenas) -> tuple[Arena, ...]:
-        """The arenas, or their sections without frozen parameters, on which rounds work."""
-        arenas, known = as_arenas(params), self._parameters
-        if known is not None and known.whole == arenas and known.frozen == self._frozen:
-            return known.arenas
-        return without(arenas, self._frozen)
-
-    def begin(self, params: Arenas) -> None:
-        """Starts from these parameters, which must be equal on all workers.
-
-        Collective with an outer optimizer or a codec; otherwise it does nothing. The wrappers call
-        it before their first step. After ``load_state_dict``, the loaded values are used instead.
-        """
-        if self.comm is not NON_MEMBER:
-            parameters = Parameters(as_arenas(params), self._frozen)
-            if self._method is not None and self._parameters is None:
-                self._method().check_parameters(parameters.whole)
-            if self.begun:
-                self._counts.missed, self._order = {}, []
-            order = parameters.checked_order(self._order)
-            self._begin(parameters.arenas)
-            self._parameters, self._order = parameters, order
-
-    def _begin(self, arenas: Sequence[Arena]) -> None:
-        """Creates the initial arrays for every parameter. Collective."""
-        self._outer.kept.begin(arenas)
-        self._compressed.begin(arenas)
-        self._kept.begin(arenas)
-        if self._merges is not None:
-            self._merges.kept.begin(arenas)
-
-    def continue_with(
-        self, params: Arenas, *, frozen: Collection[str] = (), by_name: bool = True
-    ) -> None:
-        """Continues with other parameters, for example after a layer was unfrozen. Collective.
-
-        Call it before the first local step with them. Parameters that were there before keep their
-        outer state, new ones start without any, and removed ones are set to their mean. If training
-        has not begun, this begins it.
-
-        Args:
-            frozen: parameters in these arenas that are not trained. They count as removed, so that
-                no codec or outer step moves them. Rounds that only take the mean include them.
-            by_name: whether a parameter in other memory is the same if name and shape are.
-        """
-        if self.comm is NON_MEMBER or self.has_begun_with(params, frozen=frozen):
-            return
-        now = Parameters(as_arenas(params), sorted(frozen) if self._leaves_out_frozen else [])
-        before = self._parameters
-        if now.frozen and not (self.step or self.begun or self._order):
-            # No arrays are made for what is frozen from the start.
-            names = [name for arena in now.arenas for name in arena]
-            ModelAverager._mean(self, without(now.whole, names))
-            self._frozen = now.frozen
-        if before is None or not self.begun or not (before.whole or self.keeps_arrays):
-            self.begin(now.whole)
-        before = self._parameters
-        assert before is not None
-        if before.are_in(now.arenas):
-            self._parameters, self._frozen = now, now.frozen
-        else:
-            self._change(before, now, before.origins(now.arenas, by_name=by_name))
-
-    def _change(
-        self, before: Parameters, now: Parameters, origins: Mapping[Parameter, Parameter]
-    ) -> None:
-        """Moves the state of the parameters that have an origin to their new places. Collective."""
-        ModelAverager._mean(self, before.others(set(origins.values())))
-        missed, counted = self._counts.missed, self._outer_steps()
-        taken = {new: counted[old] - missed.get(old[1], 0) for new, old in origins.items()}
-        left: dict[str, dict[Any, Any]] = {}
-        for group in self._groups(before.arenas):
-            for name, kept in group.kept.items():
-                kept.leave(group.places, left.setdefault(name, {}))
-        self._order, self._frozen = [], now.frozen
-        self.begin(now.whole)
-        for group in self._groups(now.arenas):
-            for name, kept in group.kept.items():
-                kept.carry(group.places, origins, left[name])
-        ahead = {key[1]: steps - taken.get(key, 0) for key, steps in self._outer_steps().items()}
-        self._counts.missed = {name: steps for name, steps in ahead.items() if steps}
+    # Steps and rounds
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; if a round is due, sets all workers to their mean.
@@ -343,25 +176,19 @@ class ModelAverager(Rounds):
             NotFiniteError: on every rank, as ``guard`` says.
             RankFailure: if a worker died before the round.
         """
-        arenas, step = self._trained(params), self.step + 1
-        group = self.group_due(step)
-        held = False
-        if self.outer is not None and step > self._initial_steps:
+        engine, counting = self.engine, self.engine.counting
+        arenas, step = engine.trained.of(params), counting.step + 1
+        group, held = self.group_due(step), False
+        if self.outer is not None and step > counting.initial_steps:
             self.outer.count_step()
         # Ranks that wait for this one print it.
-        self.comm.progress[0] = step - self._skipped
+        self.comm.progress[0] = step - counting.jumped
         if group is not None:
-            self._announce(arenas, group, "round", step)
-            held = self._hold(arenas, group, along, step)
-        self.step = step
-        self._ledger.of_step = None
+            engine.rounds.announce(arenas, group, "round", step)
+            for due in self._rule.rounds_due(arenas, "round", step, group, along):
+                held = engine.rounds.run(self._rule, arenas, due)
+        counting.step, counting.ledger.of_step = step, None
         return held
-
-    def _hold(
-        self, arenas: Sequence[Arena], group: Communicator, along: Sequence[Companion], step: int
-    ) -> bool:
-        """Holds the rounds that are due after a step; returns whether there was one."""
-        return self._round(arenas, group, along, "round", step)
 
     def sit_out(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts a step of the other workers, which this one does not take since it is out of data.
@@ -369,7 +196,7 @@ class ModelAverager(Rounds):
         Otherwise like ``average_parameters``. In an ``uneven`` round, this worker's weight is that
         of its last steps, and 0 afterwards.
         """
-        self._ledger.sit_out(self.step)
+        self.engine.counting.ledger.sit_out(self.step)
         return self.average_parameters(params, along) if along else self.average_parameters(params)
 
     def flush(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
@@ -385,17 +212,15 @@ class ModelAverager(Rounds):
         Raises:
             MismatchError, RankFailure: as ``average_parameters``.
         """
-        arenas = self._trained(params)
+        arenas, rounds = self.engine.trained.of(params), self.engine.rounds
         if self.comm is NON_MEMBER:
             return False
         if not self.begun:
             self.begin(params)
-        self._announce(arenas, self.comm, "flush", self.step)
-        self._flush(arenas, along)
+        rounds.announce(arenas, self.comm, "flush", self.step)
+        for due in self._rule.rounds_due(arenas, "flush", self.step, self.comm, along):
+            rounds.run(self._rule, arenas, due)
         return True
-
-    def _flush(self, arenas: Sequence[Arena], along: Sequence[Companion]) -> None:
-        self._round(arenas, self.comm, along, "flush", self.step)
 
     def mean_of(self, params: Arenas) -> dict[str, Array]:
         """The weighted mean of the workers' parameters, for evaluation between rounds. Collective.
@@ -410,27 +235,22 @@ class ModelAverager(Rounds):
             A new array for every parameter, equal on every rank.
         """
         arenas, mean = as_arenas(params), dict[str, Array]()
-        names = [name for arena in arenas for name in arena]
+        parameters, names = self.engine.trained, [name for arena in arenas for name in arena]
         if twice := [name for name, times in Counter(names).items() if times > 1]:
             raise ValueError(f"arenas must have distinct names, got {min(twice)!r} in two")
-        if not self.begun and self.step and set(names).issuperset(self._order):
+        if not self.begun and self.step and set(names).issuperset(parameters.order):
             # The mean may depend on the state that was loaded.
             self.begin(arenas)
         # Methods find their own arrays by the number of an arena in training.
-        whole = self._parameters.whole if self._parameters else ()
-        trained = self._trained(whole if set(arenas) <= set(whole) else arenas)
+        whole = parameters.known.whole if parameters.known else ()
+        trained = parameters.of(whole if set(arenas) <= set(whole) else arenas)
         copies = [FlatArrays(arena.layout, arena.read().copy()) for arena in trained]
         if self.comm is not NON_MEMBER:
-            self._mean(copies)
+            self._rule.evaluate(copies)
         averaged = {name: values for copy in copies for name, values in copy.items()}
         for arena in arenas:
             mean.update({n: averaged[n] if n in averaged else arena[n].copy() for n in arena})
         return mean
-
-    def _mean(self, copies: Sequence[FlatArrays]) -> None:
-        """Sets copies of all arenas to the workers' mean. Collective."""
-        weight = self.comm.weight_of(self._ledger.weight(0, self.step))
-        self._average(self.comm, copies, weight, f"the mean after step {self.step}")
 
     def group_due(self, step: int) -> Communicator | None:
         """The workers that this one averages with after local step ``step``, or None.
@@ -440,7 +260,9 @@ class ModelAverager(Rounds):
         """
         if self.comm is NON_MEMBER:
             return None
-        return self.comm if self.schedule.due(step) or self._ends_synchrony(step) else None
+        # After the first steps, so that later rounds start from equal parameters.
+        is_last = step == self.engine.counting.initial_steps > 0 and not self.takes_the_mean
+        return self.comm if self.schedule.due(step) or is_last else None
 
     def next_group(self) -> Communicator | None:
         """The workers that this one averages with after its next step, or None."""
@@ -450,22 +272,298 @@ class ModelAverager(Rounds):
         """Whether there is a round after the next step."""
         return self.next_group() is not None
 
-    def _ends_synchrony(self, step: int) -> bool:
-        """Whether a round must follow this step, so that later ones start from equal parameters."""
-        return not self.takes_the_mean and step == self._initial_steps > 0
+    def update_of(self, index: int, arena: Arena) -> Update | None:
+        """Returns a function that changes the mean of arena number ``index``, or None.
+
+        It is called as ``update(part, mean)``, where ``mean`` has the averaged elements
+        ``arena.flat[part]``, and changes ``mean`` in place. Each element is passed once, on one
+        rank, which sends the result to the others; so do not read ``arena`` in it. An outer
+        optimizer then starts from the result. ``update_of`` is called once in every round, but not
+        in a flush.
+        """
+        return None
+
+    @property
+    def mix(self) -> float:
+        """The share of its own parameters that a worker keeps in a round, in [0, 1]."""
+        return 0.0
 
     def check_companions(self, along: Sequence[Companion]) -> None:
         """Raises ValueError if rounds cannot average these with the parameters."""
-        if along and not self._has_companions:
-            raise ValueError(
-                f"{type(self).__name__} can only average parameters, got "
-                f"{', '.join(entry.words for entry in along)}: leave out state= and buffers=, or "
-                "use a method with rounds of all workers, such as LocalSGD"
-            )
-
-    def set_off(self) -> None:
-        """Starts work in the background after a round that is complete on all workers."""
+        if along:
+            words = ", ".join(entry.words for entry in along)
+            self.supports.require("companions", type(self).__name__, words)
 
     def __repr__(self) -> str:
         outer = "" if self.outer is None else f", outer={self.outer!r}"
         return f"{type(self).__name__}({self.schedule!r}{outer})"
+
+    # The schedule
+
+    @property
+    def schedule(self) -> Schedule:
+        """When rounds are due; you can replace it, equally on all ranks, as by ``every(8)``.
+
+        Raises:
+            ValueError: on assignment, if this averager cannot follow it.
+        """
+        return self.engine.counting.schedule
+
+    @schedule.setter
+    def schedule(self, schedule: Schedule) -> None:
+        self._check_schedule(schedule)
+        self.supports.require("new_schedule", type(self).__name__, repr(schedule))
+        self.engine.counting.schedule = schedule
+        self._rule.follow_schedule()
+
+    def _check_schedule(self, schedule: object) -> None:
+        """Raises TypeError or ValueError unless this averager can follow the schedule."""
+        if not isinstance(schedule, Schedule):
+            raise TypeError(f"schedule must have due(step), as every(8) has, got {schedule!r}")
+
+    @property
+    def period(self) -> Any:
+        """Steps per round, if the schedule has a period; to change it, replace the schedule."""
+        return getattr(self.schedule, "period", None)
+
+    @period.setter
+    def period(self, period: Any) -> None:
+        raise AttributeError(
+            f"the period cannot be set, got {period!r}: set schedule = every({period!r}) "
+            "on all ranks"
+        )
+
+    # Counting
+
+    @property
+    def step(self) -> int:
+        """The number of local steps so far."""
+        return self.engine.counting.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self.engine.counting.step = step
+
+    @property
+    def participation(self) -> Participation | None:
+        """Which workers contribute to a round of all; None: all of them."""
+        return self.engine.counting.participation
+
+    @participation.setter
+    def participation(self, participation: Participation | None) -> None:
+        self.engine.counting.participation = participation
+
+    def gives_after(self, step: int) -> bool:
+        """Whether this worker contributes to a round of all after that step."""
+        return self.engine.counting.gives_after(step)
+
+    def record_samples(self, count: int) -> None:
+        """Adds to the samples since the last round, which are this worker's weight in the next one.
+
+        Between two rounds, all workers must record samples, or none; without samples, all weights
+        are equal. A worker with 0 samples gets the result but does not contribute. The same applies
+        to a worker that has skipped all its steps; if all have, there is no round. In a hierarchy,
+        a level's weights are the samples since the last round of that level or a larger one.
+        """
+        self.engine.counting.ledger.record(checked_count("count", count, at_least=0))
+
+    def take_back_samples(self) -> None:
+        """Removes the samples recorded since the last step, for a step that this worker skips."""
+        self.engine.counting.ledger.take_back()
+
+    def take_back_samples_if(self, skipped: Any) -> None:
+        """``take_back_samples`` if a boolean on a device is true, without waiting for it now."""
+        self.engine.counting.ledger.take_back_if(skipped)
+
+    def forget_samples(self) -> None:
+        """Resets all counts, as after a round of all workers at the end of the current step."""
+        self.engine.counting.ledger.settle(0, self.step + 1)
+
+    def start_period(self) -> None:
+        """Discards what was counted since the last round, after ``step`` was set."""
+        self.engine.counting.settle_all()
+        if self.outer is not None:
+            self.outer.begin_round()
+
+    def has_samples(self, group: Communicator) -> bool:
+        """Whether samples were recorded since the last round of this group, or of a larger one."""
+        return self.engine.counting.has_samples(group)
+
+    @property
+    def samples_of_step(self) -> int | None:
+        """The samples recorded since the last step; None if none were."""
+        return self.engine.counting.ledger.of_step
+
+    def allow_uneven(self, allowed: bool) -> None:
+        """Sets ``uneven``; from now on, this worker takes steps again."""
+        if allowed:
+            self.supports.require("uneven", type(self).__name__)
+        self.engine.counting.ledger.allow_uneven(allowed, self.step)
+
+    @property
+    def uneven(self) -> bool:
+        """Whether workers may run out of data (``allow_uneven``).
+
+        Then a worker that has taken no step since the last round has weight 0, and if all workers
+        of a group have weight 0, there is no round.
+        """
+        return self.engine.counting.ledger.uneven
+
+    # What rounds have done
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds since this averager was made."""
+        return self.engine.rounds.count
+
+    @rounds.setter
+    def rounds(self, count: int) -> None:
+        self.engine.rounds.count = count
+
+    @property
+    def traffic(self) -> Traffic:
+        """The bytes that this worker has sent and received in rounds."""
+        return self.engine.rounds.traffic
+
+    @traffic.setter
+    def traffic(self, traffic: Traffic) -> None:
+        self.engine.rounds.traffic = traffic
+
+    @property
+    def observers(self) -> list[Observer]:
+        """Objects that are called for every round, in this order; they change nothing."""
+        return self.engine.rounds.observers
+
+    @observers.setter
+    def observers(self, observers: list[Observer]) -> None:
+        self.engine.rounds.observers = observers
+
+    @property
+    def guard(self) -> Guard:
+        """The checks in rounds."""
+        return self.engine.rounds.watch.guard
+
+    @property
+    def left_out(self) -> bool:
+        """Whether the last round left out this worker because of NaN or infinity."""
+        return self.engine.rounds.watch.left_out
+
+    # Parameters, and the arrays for them
+
+    @property
+    def outer(self) -> OuterOptimizer | None:
+        """The outer optimizer for rounds of all workers; None takes their mean."""
+        return self.engine.arrays.optimizer
+
+    @property
+    def takes_the_mean(self) -> bool:
+        """Whether it has no outer optimizer, no codec and no ``merge``."""
+        return self.engine.arrays.are_plain
+
+    @property
+    def keeps_arrays(self) -> bool:
+        """Whether it has arrays for the parameters between rounds, such as an anchor."""
+        return self.engine.arrays.are_needed
+
+    @property
+    def begun(self) -> bool:
+        """Whether ``begin`` was called, if there is an outer optimizer or a codec."""
+        return self.engine.arrays.begun
+
+    def begin(self, params: Arenas) -> None:
+        """Starts from these parameters, which must be equal on all workers.
+
+        Collective with an outer optimizer or a codec; otherwise it does nothing. The wrappers call
+        it before their first step. After ``load_state_dict``, the loaded values are used instead.
+        """
+        self.engine.trained.begin(params)
+
+    def continue_with(
+        self, params: Arenas, *, frozen: Collection[str] = (), by_name: bool = True
+    ) -> None:
+        """Continues with other parameters, for example after a layer was unfrozen. Collective.
+
+        Call it before the first local step with them. Parameters that were there before keep their
+        outer state, new ones start without any, and removed ones are set to their mean. If training
+        has not begun, this begins it.
+
+        Args:
+            frozen: parameters in these arenas that are not trained. They count as removed, so that
+                no codec or outer step moves them. Rounds that only take the mean include them.
+            by_name: whether a parameter in other memory is the same if name and shape are.
+        """
+        self.engine.trained.continue_with(params, frozen, self.begin, by_name=by_name)
+
+    def reset(self) -> None:
+        """Discards anchor, outer momentum and running rounds; ``begin`` must follow.
+
+        Not collective. The step count stays.
+        """
+        self.engine.trained.reset()
+
+    def has_begun_with(self, params: Arenas, *, frozen: Collection[str] = ()) -> bool:
+        """Whether ``continue_with`` has nothing to do for these arguments."""
+        return self.engine.trained.are(params, frozen)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether it has counted a step, or has a state that belongs to certain parameters."""
+        return self.engine.trained.has_started
+
+    @property
+    def moves_unchanged(self) -> bool:
+        """Whether a codec or weight decay may move a parameter that no worker has changed."""
+        arrays = self.engine.arrays
+        method = self if arrays.merges is None else arrays.merges.method
+        has_codec = arrays.compressed.acts or getattr(method, "codec", None) is not None
+        return has_codec or bool(getattr(self.outer, "hyperparameters", {}).get("weight_decay"))
+
+    # The state
+
+    @property
+    def shares_optimizer(self) -> bool:
+        """Whether each rank also has only a part of the optimizer's state."""
+        return self.engine.state.shares_optimizer
+
+    @shares_optimizer.setter
+    def shares_optimizer(self, shares: bool) -> None:
+        self.engine.state.shares_optimizer = shares
+
+    def state_dict(self) -> dict[str, Any]:
+        """Everything that this rank needs to resume: JSON values, and arrays of outer steps.
+
+        This includes the step, the schedule and its decisions, and for every level, the largest
+        first, the samples and the step of its last round. It waits for running rounds.
+        """
+        return self.engine.state.saved()
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Loads a ``state_dict`` and discards running rounds; not collective.
+
+        Warns:
+            UserWarning: if it was saved with another schedule; this averager keeps its own.
+
+        Raises:
+            TypeError, ValueError: if it does not fit; nothing has changed then.
+        """
+        self.engine.state.load(state_dict)
+
+    def resized_state(self, saved: SavedStates) -> dict[str, Any]:
+        """This rank's state, from one that a group of another size or layout has saved. Collective.
+
+        Outer state is divided again, with the same values. If the number of ranks has changed, all
+        start from the mean, and samples recorded since the last round are dropped.
+        """
+        return self.engine.state.resized(saved)
+
+    def words(self) -> list[str]:
+        """Descriptions that must be equal on a worker that joins."""
+        return self.engine.state.words(self)
+
+    def regroup(self, change: Change) -> None:
+        """Continues with the current workers of the group. Collective.
+
+        If more workers are lost, it is called again with all changes since the last complete one.
+        """
+        self.engine.state.regroup(change)
+        self._rule.follow_group(change)

@@ -12,8 +12,8 @@ import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.guard import RAISING, Guard
+from localsgd.averagers.merges import Merged
 from localsgd.averagers.moves import (
-    Merged,
     Messages,
     MovesAverager,
     checked_codec,

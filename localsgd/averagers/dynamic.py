@@ -13,6 +13,7 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.averagers.averager import ModelAverager, Options
+from localsgd.averagers.mean import Mean
 from localsgd.averagers.rounds import Due
 from localsgd.checks import agreed_among, checked_number, workers_of
 from localsgd.comm.contract import Array, Communicator
@@ -60,26 +61,31 @@ class DynamicAverager(ModelAverager):
             lambda made: [repr(made)],
         )
         super().__init__(schedule, comm, **options)
-        self._keep_numbers("threshold")
-        self.looks = 0
-        self._keep("references", lambda: {"reference": Keep("values", wide=False)})
+        self.looks, self._rule = 0, WhenFar(self)
+        state, keeps = self.engine.state, {"reference": Keep("values", wide=False)}
+        state.declare_numbers(self, "threshold")
+        state.declare("references", self.engine.arrays.keep(keeps.copy))
 
-    def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        self._kept.set("reference", arenas)
 
-    def _needs_round(self, arenas: Sequence[Arena], due: Due) -> bool:
-        """Whether a worker is beyond the threshold, or has NaN or infinity. Collective."""
-        self._kept.require_begun()
+class WhenFar(Mean[DynamicAverager]):
+    """The mean, if a worker is beyond the threshold, or has NaN or infinity."""
+
+    def needs_round(self, arenas: Sequence[Arena], due: Due) -> bool:
+        averager, comm, references = self.averager, due.group, self.engine.arrays.own
+        references.require_begun()
         moved = sum(
             _squared(arena.read(), kept["reference"])
-            for arena, kept in zip(arenas, self._kept.arrays, strict=True)
+            for arena, kept in zip(arenas, references.arrays, strict=True)
         )
-        moved, before = sum(self.comm.within(moved)), self.comm.traffic
+        moved, before = sum(comm.within(moved)), comm.traffic
         # Comparisons with NaN are false, so this counts as too far.
-        beyond = self.comm.collect(not moved <= self.threshold, label=due.label("distance check"))
-        self.traffic += self.comm.traffic - before
-        self.looks += 1
+        beyond = comm.collect(not moved <= averager.threshold, label=due.label("distance check"))
+        averager.traffic += comm.traffic - before
+        averager.looks += 1
         return any(beyond)
+
+    def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
+        self.engine.arrays.own.set("reference", arenas)
 
 
 def _squared(values: Array, reference: Array) -> float:

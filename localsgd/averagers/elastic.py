@@ -14,7 +14,9 @@ from typing import TypeAlias
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.averager import ModelAverager
 from localsgd.averagers.guard import RAISING, Guard
+from localsgd.averagers.mean import Mean
 from localsgd.averagers.rounds import Due
+from localsgd.averagers.supports import Supports
 from localsgd.checks import agreed_among, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, NotFiniteError
 from localsgd.comm.contract import Array, Communicator, Update
@@ -40,7 +42,7 @@ class ElasticAverager(ModelAverager):
         alpha, beta: the moving rates of the workers and of the center.
     """
 
-    _equal = _leaves_out = False
+    supports = Supports(leaving_out=False, verify=False)
 
     def __init__(
         self,
@@ -73,27 +75,39 @@ class ElasticAverager(ModelAverager):
         places = "ahead" if ahead is not None else "in place"
         rates = agreed_among(comm, "moving rates", prepare, lambda made: [repr(made), places])
         self.alpha, self.beta = rates
-        self._ahead = ahead
         super().__init__(schedule, comm, outer=SGD(self.beta), guard=guard)
-        self._keep_numbers("alpha")
+        self._rule = Elastic(self, ahead)
+        self.engine.state.declare_numbers(self, "alpha")
         # The default rate depends on the number of workers at the start.
-        self._joining["alpha"] = Value(self, "alpha")
+        self.engine.state.for_joining["alpha"] = Value(self, "alpha")
 
-    def _mean(self, copies: Sequence[FlatArrays]) -> None:
-        if not self.begun and not self.step:
-            super()._mean(copies)
+    @property
+    def mix(self) -> float:
+        return 1 - self.alpha
+
+
+class Elastic(Mean[ElasticAverager]):
+    """The center is the anchor of an outer SGD, and workers mix its former value into theirs."""
+
+    def __init__(self, averager: ElasticAverager, ahead: Ahead | None) -> None:
+        super().__init__(averager)
+        self._ahead = ahead
+
+    def evaluate(self, copies: Sequence[FlatArrays]) -> None:
+        if not self.averager.begun and not self.averager.step:
+            super().evaluate(copies)
             return
-        self._outer.kept.require_begun()
+        self.engine.arrays.outer.kept.require_begun()
         for index, copy in enumerate(copies):
-            copy.flat[...] = self._outer.kept.whole(index, "anchor")
+            copy.flat[...] = self.engine.arrays.outer.kept.whole(index, "anchor")
 
-    def _combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
+    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
         if not self._looks_ahead(due):
-            return super()._combine(arenas, due, weight)
+            return super().combine(arenas, due, weight)
         before = [arena.flat.copy() for arena in arenas]
         try:
             self._shift(arenas, -1)
-            return super()._combine(arenas, due, weight)
+            return super().combine(arenas, due, weight)
         except NotFiniteError:
             # The finite values were already averaged.
             self._shift(arenas, 1)
@@ -103,7 +117,7 @@ class ElasticAverager(ModelAverager):
                 arena.flat[...] = values
             raise
 
-    def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
+    def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
         if self._looks_ahead(due):
             self._shift(arenas, 1)
 
@@ -116,12 +130,8 @@ class ElasticAverager(ModelAverager):
         for arena, lead in zip(arenas, self._ahead(arenas), strict=True):
             arena.flat[...] += sign * lead
 
-    @property
-    def mix(self) -> float:
-        return 1 - self.alpha
-
-    def _updates(self, arenas: Sequence[Arena], due: Due) -> tuple[Sequence[Update | None], str]:
-        updates, words = super()._updates(arenas, due)
+    def updates(self, arenas: Sequence[Arena], due: Due) -> tuple[Sequence[Update | None], str]:
+        updates, words = super().updates(arenas, due)
         if not due.takes_the_mean:
             updates = list(map(self._pulling, range(len(arenas)), arenas, updates))
         return updates, words
@@ -131,7 +141,7 @@ class ElasticAverager(ModelAverager):
         assert update is not None
 
         def pull(part: slice, mean: Array) -> None:
-            before = self._outer.anchor(index, part, arena.flat.size).copy()
+            before = self.engine.arrays.outer.anchor(index, part, arena.flat.size).copy()
             update(part, mean)
             mean[...] = before
 

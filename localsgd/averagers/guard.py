@@ -8,13 +8,13 @@ another way.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from localsgd.arrays import Arena
 from localsgd.averagers.hooks import has_come_due
+from localsgd.averagers.supports import Supports
 from localsgd.checks import (
     agreed_among,
     caller_level,
@@ -22,9 +22,8 @@ from localsgd.checks import (
     lines_of_values,
     words_of,
 )
-from localsgd.comm import Codec, MismatchError, NotFiniteError
-from localsgd.comm.codecs import PlacedCodec
-from localsgd.comm.contract import Communicator, Update
+from localsgd.comm import MismatchError, NotFiniteError
+from localsgd.comm.contract import Communicator
 from localsgd.comm.errors import name_ranks
 from localsgd.schedules import Schedule, is_fixed
 from localsgd.store import Flat
@@ -75,29 +74,18 @@ class Watch:
     """
 
     def __init__(
-        self, guard: Guard | None, comm: Communicator, *, equal: bool, leaves_out: bool
+        self, guard: Guard | None, comm: Communicator, supports: Supports, name: str
     ) -> None:
-        """Collective: the guard must be equal on all ranks.
-
-        Args:
-            equal: whether workers are equal after the averager's rounds.
-            leaves_out: whether a round can leave a worker out.
-        """
+        """Collective: the guard must be equal on all ranks, and suit the averager of this name."""
 
         def prepare() -> Guard:
             if guard is not None and not isinstance(guard, Guard):
                 raise TypeError(f"guard must be a Guard or None, got {guard!r}")
             made = Guard(None) if guard is None else guard
-            if made.not_finite == "leave out" and not leaves_out:
-                raise ValueError(
-                    "guard must be Guard('raise') or None with this averager, which cannot leave "
-                    f"workers out, got {made!r}"
-                )
-            if made.verify is not None and not equal:
-                raise ValueError(
-                    "guard must not have verify with this averager, whose workers differ after a "
-                    f"round, got {made!r}"
-                )
+            if made.not_finite == "leave out":
+                supports.require("leaving_out", name, made)
+            if made.verify is not None:
+                supports.require("verify", name, made)
             return made
 
         def lines(made: Guard) -> list[str]:
@@ -136,45 +124,6 @@ class Watch:
             # Only workers without weight remain, such as those whose data has ended.
             weight = None
         return self._without(group, error.ranks, weight, error)
-
-    def average(
-        self,
-        group: Communicator,
-        buffers: Sequence[Flat],
-        weight: float | None,
-        *,
-        codecs: Sequence[Codec | PlacedCodec | None] = (),
-        updates: Sequence[Update | None] = (),
-        mix: float = 0.0,
-        ready: Callable[[float | None], object] = lambda weight: None,
-        label: str,
-    ) -> float | None:
-        """Averages buffers, with a codec and an update for each if there are any. Collective.
-
-        Args:
-            ready: called with this worker's weight before anything changes.
-
-        Returns:
-            This worker's weight from now on.
-        """
-        if self.guard.not_finite == "leave out" or len(group.ranks_of(0)) > 1:
-            # A worker is left out with all its numbers and ranks, also the finite ones.
-            weight = self.look(group, buffers, weight, label)
-        ready(weight)
-        looks = self.guard.not_finite is not None
-        for index, buffer in enumerate(buffers):
-            codec = codecs[index] if codecs else None
-            update = updates[index] if updates else None
-            # Parameters on a GPU or another device are averaged in their own way.
-            own = getattr(buffer, "average", None)
-            average = partial(own, group) if own else partial(group.allreduce, buffer.flat, "mean")
-            try:
-                average(
-                    weight=weight, codec=codec, update=update, mix=mix, finite=looks, label=label
-                )
-            except NotFiniteError as found:
-                raise named_error(found, buffer, label) from None
-        return weight
 
     def verify(self, arenas: Sequence[Arena], due: Due) -> None:
         """After rounds chosen by the guard, compares the parameters of the workers. Collective.

@@ -12,7 +12,8 @@ import numpy as np
 
 from localsgd.arrays import FlatArrays
 from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.moves import Merged, MovesAverager, room_of
+from localsgd.averagers.merges import Merged
+from localsgd.averagers.moves import MovesAverager, room_of
 from localsgd.checks import agreed_among, checked_count, workers_of
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype

@@ -6,20 +6,62 @@ outer step for the whole model: this costs memory, but sends nothing more.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import numpy as np
 
-from localsgd.arrays import FlatArrays
+from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.outer_steps import Counts
-from localsgd.comm.contract import Array
+from localsgd.comm.contract import Array, Communicator
 from localsgd.outer import Anchor, OuterOptimizer
+from localsgd.schedules import every
 from localsgd.store import Keep, Kept, Owner
 
 if TYPE_CHECKING:
-    from localsgd.averagers.moves import Merged, MovesAverager
     from localsgd.averagers.rounds import Due
+
+# The change for all workers, and new values of this rank's arrays, by name.
+Merged: TypeAlias = "tuple[Array | Callable[[], Array], Mapping[str, Array]]"
+
+
+class Method(Protocol):
+    """Combines the workers' changes; ``keeps`` and ``check_parameters`` are optional."""
+
+    def merge(
+        self,
+        index: int,
+        arena: FlatArrays,
+        kept: Mapping[str, Array],
+        group: Communicator,
+        weight: float | None,
+        label: str,
+    ) -> Merged:
+        """As ``MovesAverager.merge``."""
+
+
+# A method, or a class of averagers that is called as ``merge(schedule, comm=comm)``.
+Merge: TypeAlias = "Method | Callable[..., Method]"
+
+
+def checked_merge(merge: Any, comm: Communicator, codec: object, name: str) -> Method | None:
+    """The method that the averager with this name and codec got as ``merge=``."""
+    if merge is None:
+        return None
+    is_class = isinstance(merge, type) or (callable(merge) and not hasattr(merge, "merge"))
+    method: Method = merge(every(1), comm=comm) if is_class else merge
+    if not hasattr(method, "merge"):
+        raise TypeError(
+            "merge must be an object with a method merge, or a subclass of MovesAverager with its "
+            f"arguments as in partial(LowRankAverager, rank=2), got {merge!r}"
+        )
+    if codec is not None or getattr(method, "outer", None) is not None:
+        raise ValueError(
+            f"with merge={type(method).__name__}, pass a codec to that class and outer= to "
+            f"{name}, got one of them at the other place"
+        )
+    return method
 
 
 class Merges:
@@ -27,13 +69,33 @@ class Merges:
 
     Attributes:
         kept: the anchor, and the arrays of the outer optimizer and of the method.
+        key: their name in a state.
     """
 
-    def __init__(self, method: MovesAverager, outer: OuterOptimizer | None, counts: Counts) -> None:
-        self._method, self._outer, self._counts = Owner(method), outer, counts
+    def __init__(
+        self,
+        comm: Communicator,
+        method: Method,
+        outer: OuterOptimizer | None,
+        counts: Counts,
+        *,
+        is_owner: bool = False,
+    ) -> None:
+        """``is_owner`` says that the method is the averager that has this object."""
+        self._method = Owner(method) if is_owner else partial(_itself, method)
+        self._outer, self._counts, self.key = outer, counts, getattr(method, "key", "merges")
         # Numbers may be set to 0 during training, and back, so the state stays complete.
         self._outer_keys = () if outer is None else outer.kept
-        self.kept = Kept(method.comm, self._keeps)
+        self.kept = Kept(comm, self._keeps)
+
+    @property
+    def method(self) -> Any:
+        return self._method()
+
+    def check_parameters(self, arenas: Sequence[Arena]) -> None:
+        """Lets the method refuse these parameters. Collective."""
+        if hasattr(self.method, "check_parameters"):
+            self.method.check_parameters(arenas)
 
     def run(
         self,
@@ -48,9 +110,10 @@ class Merges:
         Args:
             outer: the outer optimizer as it was when the round began.
         """
-        method, merged = self._method(), []
-        # A method in the rounds of another averager does not count steps itself.
-        method.step, method.last_round = due.step - 1, due.before
+        method, merged = self.method, []
+        if hasattr(method, "last_round"):
+            # A ``MovesAverager`` in the rounds of another averager does not count steps itself.
+            method.step, method.last_round = due.step - 1, due.before
         pairs = list(zip(buffers, self.kept.next_arrays, strict=True))
         for index, (buffer, kept) in enumerate(pairs):
             merged.append(method.merge(index, buffer, kept, due.group, weight, label))
@@ -71,7 +134,8 @@ class Merges:
         if self._outer is not None:
             found["outer steps"] = Keep(lambda _: np.zeros((), np.int64))
             found.update(dict.fromkeys([*self._outer_keys, *self._outer.kept], Keep()))
-        own, name = self._method().keeps(), type(self._method()).__name__
+        own: Mapping[str, Keep] = self.method.keeps() if hasattr(self.method, "keeps") else {}
+        name = type(self.method).__name__
         if taken := sorted(found.keys() & own.keys()):
             raise ValueError(
                 f"keeps of {name} must not use the names {sorted(found)}, which are "
@@ -86,7 +150,7 @@ class Merges:
 
     def _require_fitting(self, kept: Mapping[str, Array], merged: Merged) -> None:
         """Raises for results of ``merge`` that numpy would broadcast, or that nothing declares."""
-        must = f"merge of {type(self._method()).__name__} must return"
+        must = f"merge of {type(self.method).__name__} must return"
         if not isinstance(merged, tuple) or len(merged) != 2:
             raise TypeError(f"{must} the change and a dict of new arrays, got {merged!r}")
         moved, later = merged
@@ -99,3 +163,7 @@ class Merges:
                 raise ValueError(
                     f"{must} {what} of shape {kept[name].shape}, got {np.shape(values)}"
                 )
+
+
+def _itself(method: Method) -> Method:
+    return method

@@ -15,7 +15,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from localsgd.averagers.averager import ModelAverager, Options, agreed_schedule
-from localsgd.averagers.rounds import Ledger
+from localsgd.averagers.counting import Ledger
+from localsgd.averagers.mean import Mean
+from localsgd.averagers.supports import Supports
 from localsgd.checks import caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
@@ -112,7 +114,7 @@ class HierarchicalModelAverager(ModelAverager):
         warmup_steps: steps before the first round.
     """
 
-    _follows_any_schedule = False
+    supports = Supports(new_schedule=False)
 
     def __init__(
         self,
@@ -155,8 +157,9 @@ class HierarchicalModelAverager(ModelAverager):
             )
         super().__init__(hierarchy, comm, **options)
         self._hierarchy = hierarchy
-        self._levels = self._groups_of_levels()
-        self._ledger = Ledger(len(self._levels))
+        self._rule, counting = InLevels(self), self.engine.counting
+        counting.levels = _groups(comm, hierarchy)
+        counting.ledger = Ledger(len(counting.levels))
 
     @property
     def period_group_size_dict(self) -> dict[int, GroupSize]:
@@ -170,24 +173,33 @@ class HierarchicalModelAverager(ModelAverager):
     def groups(self) -> dict[int, Communicator]:
         """This worker's group for every period, the smallest first."""
         periods = [period for period, _ in self._hierarchy.levels]
-        return dict(reversed(list(zip(periods, self._levels, strict=True))))
-
-    def _follow(self, change: Change) -> None:
-        """Creates the groups of all levels again, if their sizes still divide the workers."""
-        _checked_levels(self.period_group_size_dict, self.comm.topology)
-        self._levels = self._groups_of_levels()
-
-    def _groups_of_levels(self) -> list[Communicator]:
-        """This worker's group at every level, the largest first. Collective."""
-        # The first level has all workers, also if it is given as those of a job's only host.
-        smaller = self._hierarchy.levels[1:]
-        return [self.comm, *(_group(self.comm, size) for _, size in smaller)]
+        return dict(reversed(list(zip(periods, self.engine.counting.levels, strict=True))))
 
     def group_due(self, step: int) -> Communicator | None:
-        if self._ends_synchrony(step) and self.comm is not NON_MEMBER:
+        counting = self.engine.counting
+        if self.comm is NON_MEMBER:
+            return None
+        if step == counting.initial_steps > 0 and not self.takes_the_mean:
             return self.comm
         level = self._hierarchy.level_due(step)
-        return None if level is None or self.comm is NON_MEMBER else self._levels[level]
+        return None if level is None else counting.levels[level]
+
+
+class InLevels(Mean[HierarchicalModelAverager]):
+    """The mean of the group that is due."""
+
+    def follow_group(self, change: Change) -> None:
+        """Creates the groups of all levels again, if their sizes still divide the workers."""
+        counting = self.engine.counting
+        assert isinstance(counting.schedule, Hierarchy)
+        _checked_levels(self.averager.period_group_size_dict, counting.comm.topology)
+        counting.levels = _groups(counting.comm, counting.schedule)
+
+
+def _groups(comm: Communicator, hierarchy: Hierarchy) -> list[Communicator]:
+    """This worker's group at every level, the largest first. Collective."""
+    # The first level has all workers, also if it is given as those of a job's only host.
+    return [comm, *(_group(comm, size) for _, size in hierarchy.levels[1:])]
 
 
 def _checked_levels(given: object, topology: Topology | None) -> tuple[tuple[int, GroupSize], ...]:

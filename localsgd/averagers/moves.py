@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeAlias
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.averager import ModelAverager
 from localsgd.averagers.guard import RAISING, Guard
+from localsgd.averagers.merges import Merged, Merges
+from localsgd.averagers.supports import Supports
 from localsgd.checks import agreed_among
 from localsgd.comm import Codec, NoWeight
 from localsgd.comm.codecs import check, keyed_at
@@ -19,9 +20,6 @@ from localsgd.comm.dtypes import work_dtype
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Schedule
 from localsgd.store import Keep
-
-# The change for all workers, and new values of this rank's arrays, by name.
-Merged: TypeAlias = "tuple[Array | Callable[[], Array], Mapping[str, Array]]"
 
 
 class MovesAverager(ModelAverager):
@@ -41,7 +39,7 @@ class MovesAverager(ModelAverager):
         last_round: in ``merge``, the step after which these parameters had their last round.
     """
 
-    _has_mean = False
+    supports = Supports(update_of=False)
 
     def __init__(
         self,
@@ -65,7 +63,9 @@ class MovesAverager(ModelAverager):
         """
         super().__init__(schedule, comm, outer=outer, guard=guard)
         self.key, self.last_round = key, 0
-        self._merge_by(self)
+        arrays = self.engine.arrays
+        arrays.merges = Merges(self.comm, self, outer, arrays.counts, is_owner=True)
+        self.engine.state.declare(key, arrays.merges.kept)
 
     def check_parameters(self, arenas: Sequence[Arena]) -> None:
         """Raises on every rank if a round does not work with these parameters. Collective."""

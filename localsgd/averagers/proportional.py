@@ -7,7 +7,8 @@ Source: the idea is that of Hop (Luo et al., arXiv 1902.01064) and of FedNova's 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,7 +16,9 @@ from typing import TYPE_CHECKING
 from localsgd.arrays import Arena, Arenas
 from localsgd.averagers.averager import ModelAverager, Options, agreed_schedule
 from localsgd.averagers.hooks import Companion
+from localsgd.averagers.mean import Mean
 from localsgd.averagers.rounds import Due
+from localsgd.averagers.supports import Supports
 from localsgd.checks import checked_count, workers_of
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator, Update
@@ -42,6 +45,8 @@ class ProportionalAverager(ModelAverager):
         share: steps of this worker in this round.
     """
 
+    supports = Supports(uneven=False)
+
     def __init__(
         self,
         period: int,
@@ -58,15 +63,12 @@ class ProportionalAverager(ModelAverager):
         """
         comm = workers_of(comm)
         super().__init__(agreed_schedule(comm, lambda: every(period)), comm, **options)
-        self.share, self._taken, self._by_steps = self.period, 0, False
-        self._entries |= {
-            "share": Value(self, "share", partial(checked_count, at_least=1)),
-            "taken": Value(self, "_steps_so_far", count),
-        }
         if clock is time.monotonic and comm is not NON_MEMBER:
             clock = comm.computed  # which may be simulated
-        self._clock = clock
-        self._since = self._clock()
+        self.share = self.period
+        self._rule = self._by_speed = BySpeed(self, clock)
+        self.engine.state.declare("share", Value(self, "share", partial(checked_count, at_least=1)))
+        self.engine.state.declare("taken", Value(self._by_speed, "steps_so_far", count))
 
     def _check_schedule(self, schedule: object) -> None:
         super()._check_schedule(schedule)
@@ -76,77 +78,82 @@ class ProportionalAverager(ModelAverager):
                 f"the schedule of a ProportionalAverager must be every(period), got {schedule!r}"
             )
 
-    def _follow_schedule(self) -> None:
-        self.share, self._steps_so_far = self.period, self.step % self.period
-
     def next_group(self) -> Communicator | None:
-        has_share = self._taken + 1 >= self.share and self.comm is not NON_MEMBER
+        has_share = self._by_speed.taken + 1 >= self.share and self.comm is not NON_MEMBER
         return self.comm if has_share else super().next_group()
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; after this worker's last step of a round, averages."""
-        group, taken = self.next_group(), self._taken + 1
-        if group is None:
+        if self.next_group() is None:
             held = super().average_parameters(params, along)
-            self._taken = taken
+            self._by_speed.taken += 1
             return held
-        # With it, a simulation knows how long the last step took.
-        self.comm.progress[0] = self.step + 1 - self._skipped
-        elapsed_s = self._clock() - self._since
-        before, skipped, ledger = self.step, self._skipped, deepcopy(self._ledger)
-        self.step = (before // self.period + 1) * self.period - 1
-        if self.comm.simulated:
-            self._skipped += self.step - before
-        self._by_steps = self._ledger.samples[0] is None
-        if self._by_steps:
-            self._ledger.record(taken)
-        try:
-            held = super().average_parameters(params, along)
-        except BaseException:
-            self.step, self._skipped, self._ledger = before, skipped, ledger
-            raise
-        self._set_share(elapsed_s / taken)
-        self._steps_so_far = 0
-        return held
-
-    @property
-    def _steps_so_far(self) -> int:
-        """This worker's steps in this round; setting it restarts the time measurement."""
-        return self._taken
-
-    @_steps_so_far.setter
-    def _steps_so_far(self, steps: int) -> None:
-        self._taken, self._since = steps, self._clock()
+        with self._by_speed.last_step():
+            return super().average_parameters(params, along)
 
     def start_period(self) -> None:
         super().start_period()
-        self._steps_so_far = 0
+        self._by_speed.steps_so_far = 0
 
-    def allow_uneven(self, allowed: bool) -> None:
-        """
-        Raises:
-            ValueError: if workers may run out of data, which requires equal steps.
-        """
-        if allowed:
-            raise ValueError(
-                "uneven() needs workers that take equally many steps per round, got a "
-                "ProportionalAverager"
-            )
 
-    def _begin_round(self, due: Due) -> str:
-        if isinstance(self.outer, SlowMo):
+class BySpeed(Mean[ProportionalAverager]):
+    """The mean by steps, after which each worker gets its share of the next period.
+
+    Attributes:
+        taken: this worker's steps in this round.
+    """
+
+    def __init__(self, averager: ProportionalAverager, clock: Callable[[], float]) -> None:
+        super().__init__(averager)
+        self._clock, self._by_steps, self.steps_so_far = clock, False, 0
+
+    @property
+    def steps_so_far(self) -> int:
+        """As ``taken``; setting it restarts the time measurement."""
+        return self.taken
+
+    @steps_so_far.setter
+    def steps_so_far(self, steps: int) -> None:
+        self.taken, self._since = steps, self._clock()
+
+    @contextmanager
+    def last_step(self) -> Iterator[None]:
+        """Jumps to the last step of the period, which the ``with`` block counts. Collective."""
+        counting, period, taken = self.engine.counting, self.averager.period, self.taken + 1
+        comm = counting.comm
+        # With it, a simulation knows how long the last step took.
+        comm.progress[0] = counting.step + 1 - counting.jumped
+        elapsed_s = self._clock() - self._since
+        before = counting.step, counting.jumped, deepcopy(counting.ledger)
+        counting.step = (counting.step // period + 1) * period - 1
+        if comm.simulated:
+            counting.jumped += counting.step - before[0]
+        self._by_steps = counting.ledger.samples[0] is None
+        if self._by_steps:
+            counting.ledger.record(taken)
+        try:
+            yield
+        except BaseException:
+            counting.step, counting.jumped, counting.ledger = before
+            raise
+        mine = max(1e-9, *comm.within(elapsed_s / taken))
+        fastest = min(float(seconds) for seconds in comm.collect(mine))
+        self.averager.share, self.steps_so_far = max(1, int(period * (fastest / mine))), 0
+
+    def follow_schedule(self) -> None:
+        averager = self.averager
+        averager.share, self.steps_so_far = averager.period, averager.step % averager.period
+
+    def begin_round(self, due: Due) -> str:
+        outer = self.averager.outer
+        if isinstance(outer, SlowMo):
             # Workers take different steps, but the outer step needs one mean rate.
-            rates = due.group.collect([float(number) for number in self.outer.rates])
+            rates = due.group.collect([float(number) for number in outer.rates])
             steps, totals, least, most = zip(*rates, strict=True)
-            self.outer.rates = int(sum(steps)), sum(totals), min(least), max(most)
-        return super()._begin_round(due)
+            outer.rates = int(sum(steps)), sum(totals), min(least), max(most)
+        return super().begin_round(due)
 
-    def _updates(self, arenas: Sequence[Arena], due: Due) -> tuple[Sequence[Update | None], str]:
-        updates, words = super()._updates(arenas, due)
+    def updates(self, arenas: Sequence[Arena], due: Due) -> tuple[Sequence[Update | None], str]:
+        updates, words = super().updates(arenas, due)
         weighed = "weighted by steps" if self._by_steps else ""
         return updates, ", ".join(word for word in (words, weighed) if word)
-
-    def _set_share(self, seconds_a_step: float) -> None:
-        mine = max(1e-9, *self.comm.within(seconds_a_step))
-        fastest = min(float(seconds) for seconds in self.comm.collect(mine))
-        self.share = max(1, int(self.period * (fastest / mine)))

@@ -15,8 +15,8 @@ import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.guard import RAISING, Guard
+from localsgd.averagers.merges import Merged
 from localsgd.averagers.moves import (
-    Merged,
     Messages,
     MovesAverager,
     checked_codec,
@@ -82,7 +82,7 @@ class SparseAverager(MovesAverager):
         )
         self.codec = codec
         super().__init__(schedule, comm, "sparse", outer=outer, guard=guard)
-        self._keep_numbers("lr", "decay")
+        self.engine.state.declare_numbers(self, "lr", "decay")
 
     def check_parameters(self, arenas: Sequence[Arena]) -> None:
         require_carried(self.comm, self.codec, arenas)

@@ -18,10 +18,9 @@ import numpy as np
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.averagers.compressed_rounds import CompressedRounds
 from localsgd.averagers.fragment import Fragment
-from localsgd.averagers.guard import Watch
 from localsgd.averagers.merges import Merges
 from localsgd.averagers.outer_steps import OuterSteps
-from localsgd.averagers.rounds import Due
+from localsgd.averagers.rounds import Due, Rounds
 from localsgd.comm import NotFiniteError, NoWeight, RankFailure
 from localsgd.comm.contract import Communicator, Request, Traffic
 from localsgd.outer import OuterOptimizer
@@ -46,16 +45,16 @@ class Stream:
         outer: OuterSteps,
         compressed: CompressedRounds,
         merges: Merges | None,
-        watch: Watch,
+        rounds: Rounds,
     ) -> None:
         """
         Args:
             outer: takes the outer steps after a mean, if there is an outer optimizer.
             compressed: compresses rounds, if there is a codec.
             merges: replaces both, if a method has its own merge.
-            watch: raises an error for NaN and infinity.
+            rounds: takes the mean, and applies the guard.
         """
-        self._comm, self._compressed, self._watch = comm, compressed, watch
+        self._comm, self._compressed, self._rounds = comm, compressed, rounds
         self._outer, self._merges = outer, merges
         # The outer optimizer as it was when the current round started.
         self._outer_at_start: OuterOptimizer | None = None
@@ -147,12 +146,12 @@ class Stream:
                 kept.open()
             with group.as_one():
                 if self._merges is None:
-                    self._watch.average(
-                        group, parts, weight, codecs=codecs, updates=updates, label=label
+                    self._rounds.average(
+                        group, parts, weight, label, needed=False, codecs=codecs, updates=updates
                     )
                     self._outer.share_means(group)
                 else:
-                    self._watch.look(group, parts, weight, label)
+                    self._rounds.watch.look(group, parts, weight, label)
                     self._merges.run(parts, replace(due, group=group), weight, label, outer)
             for kept in self._kept.values():
                 kept.close()
@@ -256,7 +255,7 @@ class Stream:
         self.fragment = fragment
 
     def entries(self, use: str) -> dict[str, Entries]:
-        """The entries of the state, for ``AveragerState``."""
+        """The entries of the state, for ``State``."""
         way = Value(self, "on_its_way", self._checked, resized=_resized_way)
         kept = {} if self._merges is None else {"merges": self._merges.kept}
         if use == "joining":

@@ -12,28 +12,27 @@ added to the result.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
-from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, checked_plan, fragments_of
-from localsgd.averagers.averager import Merge, ModelAverager, Options
-from localsgd.averagers.compressed_rounds import CompressedRounds
+from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, fragments_of
+from localsgd.averagers.averager import ModelAverager, Options
+from localsgd.averagers.counting import Ledger
 from localsgd.averagers.fragment import Fragment
 from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.hooks import Companion
-from localsgd.averagers.merges import Merges
-from localsgd.averagers.outer_steps import OuterSteps
-from localsgd.averagers.rounds import Due, Ledger
-from localsgd.averagers.state import Use
+from localsgd.averagers.hooks import Companion, Kind
+from localsgd.averagers.mean import Mean
+from localsgd.averagers.merges import Merge
+from localsgd.averagers.rounds import Due
 from localsgd.averagers.stream import Stream
+from localsgd.averagers.streams import Streams
+from localsgd.averagers.supports import Supports
 from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, Codec
-from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Streaming
-from localsgd.store import Entries, Group, Parameter, Parameters, Pool
+from localsgd.store import weakly
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -47,7 +46,8 @@ class StreamingAverager(ModelAverager):
     first fragment starts. A worker's weight is its samples since the last round of the fragment.
     """
 
-    _equal = _leaves_out = _has_mean = _follows_any_schedule = False
+    supports = Supports(update_of=False, leaving_out=False, verify=False, new_schedule=False)
+    _arrays_type = Streams
 
     def __init__(
         self,
@@ -96,8 +96,7 @@ class StreamingAverager(ModelAverager):
             return [repr(made), f"mixing={mixing}", f"keep_progress={keep_progress}", *plan]
 
         self.streaming = agreed_among(comm, "fragments", prepare, words, by_part=True)
-        self._plan = fragments
-        self.mixing, self._keeps_progress = float(mixing), keep_progress and delay > 0
+        self.mixing = float(mixing)
         super().__init__(
             self.streaming,
             comm,
@@ -108,73 +107,14 @@ class StreamingAverager(ModelAverager):
             guard=guard,
             merge=merge,
         )
-        self._keep_numbers("mixing")
-        self._ledger = Ledger(self.streaming.fragments, nested=False)
-        method = self._given_method
-        self._streams = [
-            Stream(
-                comm,
-                OuterSteps(outer if method is None else None, comm, self._counts),
-                CompressedRounds(compress, comm, error_feedback=error_feedback),
-                None if method is None else Merges(method, outer, self._counts),
-                self._watch,
-            )
-            for _ in range(self.streaming.fragments)
-        ]
-
-    @property
-    def keeps_arrays(self) -> bool:
-        return True
-
-    @property
-    def begun(self) -> bool:
-        """Whether the model is divided into fragments."""
-        return all(stream.begun for stream in self._streams)
-
-    def _begin(self, arenas: Sequence[Arena]) -> None:
-        """Divides the model into fragments, with the current parameters as anchors. Collective.
-
-        Raises:
-            ValueError: on every rank, if the fragments do not fit the parameters.
-        """
-        plan = agreed_among(
-            self.comm,
-            "fragments",
-            lambda: self._plan_for(arenas),
-            lambda made: [repr(names) for names in made],
-            by_part=True,
-        )
-        for stream, fragment in zip(self._streams, self._shared(plan, arenas), strict=True):
-            stream.begin(fragment, arenas)
-
-    def _shared(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
-        """Fragments in memory that workers average in place. Collective."""
-        pool = Pool(self.comm, [each for names in plan for each in Fragment.lengths(names, arenas)])
-        return [Fragment(names, arenas, pool.allocate) for names in plan]
-
-    def _begin_alone(self, arenas: Sequence[Arena]) -> None:
-        for stream, names in zip(self._streams, self._plan_for(arenas), strict=True):
-            stream.fragment = Fragment(names, arenas)
-        super()._begin_alone(arenas)
-
-    def _plan_for(self, arenas: Sequence[Arena]) -> list[list[str]]:
-        """The names in every fragment; all may be frozen."""
-        return checked_plan(arenas, self._plan) if arenas else [[] for _ in self._streams]
-
-    def _groups(self, arenas: Sequence[Arena]) -> Sequence[Group]:
-        return [stream.group for stream in self._streams]
-
-    def _change(
-        self, before: Parameters, now: Parameters, origins: Mapping[Parameter, Parameter]
-    ) -> None:
-        # Running rounds belong to the former parameters.
-        self._land(before.arenas)
-        super()._change(before, now, origins)
-
-    def reset(self) -> None:
-        for stream in self._streams:
-            stream.reset()
-        super().reset()
+        engine = self.engine
+        engine.state.declare_numbers(self, "mixing")
+        engine.counting.ledger = Ledger(self.streaming.fragments, nested=False)
+        assert isinstance(engine.arrays, Streams)
+        self._streams = engine.arrays
+        self._streams.divide(fragments, engine.counting, compress, error_feedback=error_feedback)
+        self._rule = self._in_turn = InTurn(self, self._streams, keep_progress and delay > 0)
+        self._streams.land = weakly(self._in_turn.land)
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; applies results that are due, and starts rounds that are due.
@@ -187,41 +127,109 @@ class StreamingAverager(ModelAverager):
         """
         if self.comm is not NON_MEMBER and not self.begun:
             self.begin(params)
-        return super().average_parameters(params, along)
+        is_due = self.is_due()
+        super().average_parameters(params, along)
+        return is_due
 
-    def _hold(
-        self, arenas: Sequence[Arena], group: Communicator, along: Sequence[Companion], step: int
-    ) -> bool:
-        if self.streaming.of_all(step):
-            self._round(arenas, group, along, "round", step)
-        for index in self.streaming.arriving(step) if self.streaming.delay else ():
-            self._arrive(self._streams[index], arenas, step)
-        for index in self.streaming.leaving(step):
-            own = along if index == 0 else ()
-            self._round(arenas, group, own, "round", step, fragment=index)
-        return True
+    def land(self, params: Arenas) -> None:
+        """Waits for all running rounds, and applies their results now.
 
-    def _flush(self, arenas: Sequence[Arena], along: Sequence[Companion]) -> None:
-        """Waits for all running rounds, and then averages every fragment.
-
-        Its mean is weighted by the samples since its last round started.
+        Not collective, except between ``load_state_dict`` and the first step.
         """
-        self._land(arenas)
-        for index in range(len(self._streams)):
-            own = along if index == 0 else ()
-            self._round(arenas, self.comm, own, "flush", self.step, fragment=index)
+        if not self.begun and any(stream.away for stream in self._streams.streams):
+            self.begin(params)
+        self._in_turn.land(self.engine.trained.of(params))
 
-    def _mean(self, copies: Sequence[FlatArrays]) -> None:
-        if not self.begun:
-            super()._mean(copies)
+    def words(self) -> list[str]:
+        plan = self._streams.plan
+        plan = plan if isinstance(plan, int) else [list(names) for names in plan]
+        own = f"mixing={self.mixing}, keep_progress={self._in_turn.keeps_progress}"
+        return [*super().words(), f"fragments {plan!r}, {own}"]
+
+
+class InTurn(Mean[StreamingAverager]):
+    """Starts the round of one fragment after the other, and applies results when they are due."""
+
+    def __init__(self, averager: StreamingAverager, streams: Streams, keeps_progress: bool) -> None:
+        super().__init__(averager)
+        self._streams, self.keeps_progress = streams.streams, keeps_progress
+
+    def rounds_due(
+        self,
+        arenas: Sequence[Arena],
+        kind: Kind,
+        step: int,
+        group: Communicator,
+        along: Sequence[Companion],
+    ) -> Iterator[Due]:
+        """A flush waits for all running rounds, and then averages every fragment."""
+        schedule, rounds = self.averager.streaming, self.engine.rounds
+        if kind == "flush":
+            self.land(arenas)
+        else:
+            if schedule.of_all(step):
+                yield rounds.due(kind, step, group, along)
+            for index in schedule.arriving(step) if schedule.delay else ():
+                self._arrive(self._streams[index], arenas, step)
+        for index in range(len(self._streams)) if kind == "flush" else schedule.leaving(step):
+            yield rounds.due(kind, step, group, along if index == 0 else (), index)
+
+    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
+        """Starts the round of a fragment; before streaming begins, averages everything."""
+        if due.fragment is None:
+            return super().combine(arenas, due, weight)
+        stream, outer = self._streams[due.fragment], self.averager.outer
+        if due.kind == "flush":
+            return self._average(stream.fragment, arenas, weight, due.label(), due.ready)
+        label = due.label(self.begin_round(due))
+        if due.along:
+            # Now, since all later communication would wait for the round.
+            with due.group.as_one():
+                due.ready(weight)
+                due.join(weight)
+            due.along = []
+        stream.samples, due.done = self.engine.counting.ledger.samples[due.fragment], False
+        in_background = self.averager.streaming.delay > 0
+        stream.leave(
+            arenas,
+            due,
+            None if outer is None else outer.snapshot(),
+            weight,
+            label,
+            in_background=in_background,
+            keep_progress=self.keeps_progress,
+        )
+        if not in_background:
+            self._arrive(stream, arenas, due.step)
+        return weight
+
+    def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
+        if due.fragment is None:
+            for index, stream in enumerate(self._streams):
+                self.engine.counting.ledger.settle(index, due.step)
+                stream.set_anchor(arenas)
+
+    def evaluate(self, copies: Sequence[FlatArrays]) -> None:
+        """The mean of a fragment is weighted by the samples since its last round started."""
+        counting = self.engine.counting
+        if not self.engine.arrays.begun:
+            super().evaluate(copies)
             return
         for index, stream in enumerate(self._streams):
             names = [name for part in stream.fragment.parts for name in part.names]
-            weight = self.comm.weight_of(self._ledger.weight(index, self.step))
-            label = f"the mean of fragment {index} after step {self.step}"
-            self._average_now(Fragment(names, copies), copies, weight, label)
+            label = f"the mean of fragment {index} after step {counting.step}"
+            self._average(Fragment(names, copies), copies, counting.weight(index), label)
 
-    def _average_now(
+    def land(self, arenas: Sequence[Arena]) -> None:
+        """Waits for all running rounds, and applies their results."""
+        for stream in self._streams:
+            self._arrive(stream, arenas, self.engine.counting.step)
+
+    def _arrive(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
+        if stream.arrive(arenas, self.averager.mixing):
+            self.engine.rounds.complete(arenas, self.averager.comm, "round", step, stream.traffic)
+
+    def _average(
         self,
         fragment: Fragment,
         arenas: Sequence[FlatArrays],
@@ -231,116 +239,10 @@ class StreamingAverager(ModelAverager):
     ) -> float | None:
         """Sets a fragment to its mean; the anchor does not change. Collective."""
         fragment.take(arenas)
-        weight = self._average(self.comm, fragment.parts, weight, label, ready=ready)
+        comm = self.averager.comm
+        weight = self.engine.rounds.average(comm, fragment.parts, weight, label, ready=ready)
         fragment.give(arenas)
         return weight
-
-    def land(self, params: Arenas) -> None:
-        """Waits for all running rounds, and applies their results now.
-
-        Not collective, except between ``load_state_dict`` and the first step.
-        """
-        if not self.begun and any(stream.away for stream in self._streams):
-            self.begin(params)
-        self._land(self._trained(params))
-
-    def _land(self, arenas: Sequence[Arena]) -> None:
-        for stream in self._streams:
-            self._arrive(stream, arenas, self.step)
-
-    def _arrive(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
-        if stream.arrive(arenas, self.mixing):
-            self._count_round(arenas, self.comm, "round", step, stream.traffic)
-
-    def be_held(self) -> None:
-        for stream in self._streams:
-            stream.wait()
-        super().be_held()
-
-    def set_off(self) -> None:
-        for stream in self._streams:
-            stream.set_off()
-
-    def regroup(self, params: Sequence[Arena], change: Change) -> None:
-        """Like ``ModelAverager.regroup``; running rounds are canceled as if they had not started.
-
-        The same happens if a worker joins, since it took no part in these rounds.
-        """
-        for index, stream in enumerate(self._streams):
-            if stream.give_up() and stream.samples is not None:
-                samples = self._ledger.samples
-                samples[index] = stream.samples + (samples[index] or 0)
-        if self._parameters is not None and self.begun:
-            arenas = self._parameters.arenas
-            fragments = [stream.fragment for stream in self._streams]
-            if change.grown:
-                fragments = self._shared(self._plan_for(arenas), arenas)
-            for stream, fragment in zip(self._streams, fragments, strict=True):
-                stream.move_to(fragment, arenas)
-        super().regroup(params, change)
-
-    def words(self) -> list[str]:
-        plan = self._plan if isinstance(self._plan, int) else [list(names) for names in self._plan]
-        own = f"fragments {plan!r}, mixing={self.mixing}, keep_progress={self._keeps_progress}"
-        return [*super().words(), own]
-
-    def state_dict(self) -> dict[str, Any]:
-        """Like ``ModelAverager.state_dict``, with the fragments; waits for running rounds."""
-        with ExitStack() as stack:
-            for stream in self._streams:
-                stack.enter_context(stream.ended())
-            return super().state_dict()
-
-    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Like ``ModelAverager.load_state_dict``; running rounds are discarded."""
-        for stream in self._streams:
-            stream.finish()
-        super().load_state_dict(state_dict)
-
-    def _all_entries(self, use: Use) -> dict[str, Entries]:
-        fragments = [stream.entries(use) for stream in self._streams]
-        return {**super()._all_entries(use), "fragments": fragments}
-
-    def _shares_state(self) -> bool:
-        return self.outer is not None or super()._shares_state()
-
-    def _combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
-        """Starts the round of a fragment; before streaming begins, averages everything."""
-        if due.fragment is None:
-            return super()._combine(arenas, due, weight)
-        stream, outer, words = self._streams[due.fragment], None, ""
-        if due.kind == "round" and self.outer is not None:
-            words = self.outer.begin_round()
-            outer = self.outer.snapshot()
-        label = due.label(words)
-        if due.kind == "flush":
-            return self._average_now(stream.fragment, arenas, weight, label, due.ready)
-        if due.along:
-            # Now, since all later communication would wait for the round.
-            with due.group.as_one():
-                due.ready(weight)
-                due.join(weight)
-            due.along = []
-        stream.samples, due.done = self._ledger.samples[due.fragment], False
-        in_background = self.streaming.delay > 0
-        stream.leave(
-            arenas,
-            due,
-            outer,
-            weight,
-            label,
-            in_background=in_background,
-            keep_progress=self._keeps_progress,
-        )
-        if not in_background:
-            self._arrive(stream, arenas, due.step)
-        return weight
-
-    def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        if due.fragment is None:
-            for index, stream in enumerate(self._streams):
-                self._ledger.settle(index, due.step)
-                stream.set_anchor(arenas)
 
 
 class OverlappedAverager(StreamingAverager):

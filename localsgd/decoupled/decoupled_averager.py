@@ -12,20 +12,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, checked_plan, fragments_of
-from localsgd.averagers import Companion, Guard, Kind, Ledger, ModelAverager, Noting
+from localsgd.arrays import Arena, Arenas, Plan, checked_plan, fragments_of
+from localsgd.averagers import Companion, Guard, Kind, Ledger, ModelAverager, Noting, Supports
 from localsgd.checks import agreed_among, as_plain, workers_of
 from localsgd.comm import NON_MEMBER, all_ranks
 from localsgd.comm.contract import Array, Communicator, Traffic
 from localsgd.data import mark_asynchronous
 from localsgd.decoupled.buffers import FlushedBuffers, is_buffers
+from localsgd.decoupled.engine_parts import OwnedFragments, Unweighted
 from localsgd.decoupled.exchange import Now
-from localsgd.decoupled.history import chosen_folders, leaves_out_frozen
+from localsgd.decoupled.history import chosen_folders
 from localsgd.decoupled.invitation import DOOR
 from localsgd.decoupled.participant import Participant
 from localsgd.decoupled.pauses import Pauses
@@ -34,7 +34,7 @@ from localsgd.folder_lock import folder_at
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Streaming
-from localsgd.store import Parameter, Parameters
+from localsgd.store import Parameters
 
 
 class DecoupledAverager(ModelAverager):
@@ -48,7 +48,10 @@ class DecoupledAverager(ModelAverager):
         pauses: lets checkpoints interrupt the training.
     """
 
-    _equal = meets = _has_mean = _follows_any_schedule = False
+    supports = Supports(
+        update_of=False, companions=False, verify=False, new_schedule=False, survival=False
+    )
+    meets, _arrays_type = False, OwnedFragments
 
     def __init__(
         self,
@@ -137,11 +140,16 @@ class DecoupledAverager(ModelAverager):
         self._plan = fragments
         # Numbers may be set to 0 during training, and back, so the state stays complete.
         self._keys = () if outer is None else outer.kept
-        self._ledger = Ledger(self.settings.streaming.fragments, nested=False)
+        self.engine.counting.ledger = self._ledger = Ledger(
+            self.settings.streaming.fragments, nested=False
+        )
         self._part: Participant | None = None
         self._loaded: Mapping[str, Any] | None = None
         self._rests, self._buffers, self.pauses = True, FlushedBuffers(), Pauses()
         mark_asynchronous(comm, self)
+        assert isinstance(self.engine.arrays, OwnedFragments)
+        self.engine.arrays.attach(self._begin, self._change, self._replay)
+        self._rule = Unweighted(self)
 
     def _check_several_ranks(self, everybody: Communicator, *, on_time: bool) -> None:
         """Refuses what does not work if workers are several ranks.
@@ -162,11 +170,6 @@ class DecoupledAverager(ModelAverager):
                 "workers of several ranks cannot join a running job, got one with --respawn or "
                 "--door: start it without, and the others continue if one is lost"
             )
-
-    @property
-    def begun(self) -> bool:
-        """Whether training has begun, so that there are fragments."""
-        return self._part is not None
 
     @property
     def worker(self) -> int:
@@ -219,7 +222,8 @@ class DecoupledAverager(ModelAverager):
     @property
     def arenas(self) -> Sequence[Arena]:
         """The parameters with which it trains; empty before training has begun."""
-        return () if self._parameters is None else self._parameters.whole
+        known = self.engine.trained.known
+        return () if known is None else known.whole
 
     @property
     def is_flushed(self) -> bool:
@@ -230,10 +234,6 @@ class DecoupledAverager(ModelAverager):
     def is_reproducible(self) -> bool:
         """Whether the run is recorded or replayed, or does not depend on timing."""
         return bool(self.settings.on_time or self._log or self._replay)
-
-    @property
-    def keeps_arrays(self) -> bool:
-        return True
 
     def meet_for_change(self) -> None:
         """Waits for the remaining workers, before they change their parameters. Collective.
@@ -251,17 +251,8 @@ class DecoupledAverager(ModelAverager):
         self.pauses.pause(self._part, "a change of parameters")
         self._part.meetings.together("a change of parameters", lambda: None)
 
-    @cached_property
-    def _leaves_out_frozen(self) -> bool:
-        # A missing record is reported on all ranks when training begins.
-        with suppress(OSError, ValueError):
-            return self._replay is None or leaves_out_frozen(self._replay)
-        return True
-
-    def _change(
-        self, before: Parameters, now: Parameters, origins: Mapping[Parameter, Parameter]
-    ) -> None:
-        """Flushes, and begins again without outer momentum. Collective, at any steps.
+    def _change(self, before: Parameters, now: Parameters) -> None:
+        """Flushes, and prepares to begin again without outer momentum. Collective, at any steps.
 
         Raises:
             ValueError: if the run is recorded, or workers may join it.
@@ -274,12 +265,8 @@ class DecoupledAverager(ModelAverager):
             self.flush(before.whole)
         if samples is not None:
             self.record_samples(samples)
-        self._mean(now.arenas)
-        # Until all workers have begun again, none must take another for lost.
-        former = self.part
-        self._loaded = _restarted([offer.seen for offer in former.offers])
-        self._frozen, self._order = now.frozen, []
-        self.begin(now.whole)
+        self._rule.evaluate(now.arenas)
+        self._loaded = _restarted([offer.seen for offer in self.part.offers])
 
     def reset(self) -> None:
         """Discards the loaded outer state; raises ValueError once training has begun."""
@@ -322,11 +309,13 @@ class DecoupledAverager(ModelAverager):
             lambda made: [repr(names) for names in made],
             by_part=True,
         )
+        # Until all workers have begun again, none must take another for lost.
+        former = self._part
         self._part = Participant(
             arenas,
             plan,
             self.comm,
-            self._optimizer,
+            self.outer,
             self._keys,
             self.settings,
             self.words(),
@@ -341,7 +330,8 @@ class DecoupledAverager(ModelAverager):
             for index in range(self.settings.streaming.fragments):
                 self._ledger.settle(index, self.step)
         # Observers start now, since all workers take part.
-        self._announce(arenas, self.comm, "round", self.step + 1)
+        self.engine.rounds.announce(arenas, self.comm, "round", self.step + 1)
+        del former
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts a local step, applies merges that have arrived, and publishes due copies.
@@ -359,12 +349,12 @@ class DecoupledAverager(ModelAverager):
             UserWarning: once for each fragment whose last merge is too long ago.
         """
         self.check_companions(along)
-        now = Now(self._trained(params), self.step + 1, self._ledger)
-        self._watch.left_out = False
+        now = Now(self.engine.trained.of(params), self.step + 1, self._ledger)
+        self.engine.rounds.watch.left_out = False
         if self.comm is not NON_MEMBER:
             part = self.part
             self.comm.progress[0], self._rests = now.step, False
-            self._announce(now.arenas, self.comm, "round", now.step)
+            self.engine.rounds.announce(now.arenas, self.comm, "round", now.step)
             if self.outer is not None:
                 self.outer.count_step()
             own = self.samples_of_step
@@ -393,12 +383,12 @@ class DecoupledAverager(ModelAverager):
         self.check_companions(along)
         if self.comm is NON_MEMBER:
             return False
-        arenas = self._trained(params)
+        arenas = self.engine.trained.of(params)
         if not self.begun:
             self.begin(params)
         self.pauses.pause(self.part, "flush()")
-        self._announce(arenas, self.comm, "flush", self.step)
-        self._watch.left_out = False
+        self.engine.rounds.announce(arenas, self.comm, "flush", self.step)
+        self.engine.rounds.watch.left_out = False
         now = Now(arenas, self.step, self._ledger)
         self.part.flush(now)
         if along and not self.comes:
@@ -425,12 +415,6 @@ class DecoupledAverager(ModelAverager):
                 "uneven() does not work with on_time=True, with which workers wait for each "
                 "other's steps: leave it out, or use StreamingDiLoCo"
             )
-
-    def be_held(self) -> None:
-        raise ValueError(
-            "a Survival does not work with a DecoupledAverager, which itself continues without "
-            "lost workers, got one"
-        )
 
     def words(self) -> list[str]:
         plan = self._plan if isinstance(self._plan, int) else [list(names) for names in self._plan]
@@ -475,23 +459,15 @@ class DecoupledAverager(ModelAverager):
         super().load_state_dict(state_dict)
         self._loaded = saved
 
-    def _mean(self, copies: Sequence[FlatArrays]) -> None:
-        # Unweighted, because the samples since the last merge differ between fragments.
-        self._watch.average(self.comm, copies, None, label="the mean of all workers")
-
-    def _shares_state(self) -> bool:
-        # Each fragment's state is on the worker that merges it.
-        return True
-
     def _tell(self, kind: Kind, now: Now) -> None:
         noting = [observer for observer in self.observers if isinstance(observer, Noting)]
         for line in self.part.new_events() if noting else ():
             for observer in noting:
                 observer.note(line)
-        self._watch.left_out = now.left_out
+        self.engine.rounds.watch.left_out = now.left_out
         if now.taken:
             moved = Traffic(calls=now.taken, host_read=now.nbytes)
-            self._count_round(now.arenas, self.comm, kind, now.step, moved)
+            self.engine.rounds.complete(now.arenas, self.comm, kind, now.step, moved)
 
 
 def _restarted(seen: Sequence[int]) -> dict[str, Any]:

@@ -80,9 +80,11 @@ class Survival:
                 "--respawn: start it without, and the others continue"
             )
         self._parts = Parts(parts, [comm, everybody, training, training.optim])
+        trained.averager.supports.require("survival", type(trained.averager).__name__)
         if trained.is_resuming:
             trained.begin()
-        trained.averager.be_held()
+        self._arrays = trained.averager.engine.arrays
+        self._arrays.prepare_for_losses()
         if comm.growable or comm.joining:
             trained.check_growing(parts)
         self.lost = 0
@@ -125,7 +127,7 @@ class Survival:
                 if not self._change(None, failure, done=bool(found)):
                     continue
             self._own.held += 1
-            self._averager.set_off()
+            self._arrays.start_rounds()
             return found[0]
 
     def _run(self, work: Callable[[], T]) -> T:
@@ -133,7 +135,7 @@ class Survival:
         self._is_holding = True
         try:
             found = work()
-            if self._trained.is_resuming and not self._averager.starts_from_mean:
+            if self._trained.is_resuming and not any(it.starts_from_mean for it in self._arrays):
                 self._trained.begin()
             return found
         finally:
@@ -264,7 +266,7 @@ class Survival:
                         self._trained.put_back()
                 if regrouped and now is not None and known.recoveries > own.recoveries:
                     # All ranks had completed this recovery.
-                    self._averager.settle_regrouping()
+                    self._settle()
                     self.lost += len(change.lost)
                     own.recoveries, change = known.recoveries, now
                 self._regroup(change)
@@ -274,12 +276,17 @@ class Survival:
                 failure = another
                 continue
             own.recoveries += 1
-            self._averager.settle_regrouping()
+            self._settle()
             self.lost += len(change.lost)
             if comm.rank == comm.part == 0:
                 self._tell(lost, reason, comm.size - len(change.numbers))
             self._summon_missing()
             return bool(done)
+
+    def _settle(self) -> None:
+        """Records that all workers have completed ``_regroup``."""
+        for kept in self._arrays:
+            kept.settle_regrouping()
 
     def _ask(self, comm: Communicator) -> None:
         """Learns how far the others are, and what they know of lost ranks. Collective."""
@@ -297,7 +304,7 @@ class Survival:
                 comm.map_again(array)
         if comm.size > len(change.numbers):
             self._hand_over(len(change.numbers))
-        self._averager.regroup(trained.arenas, change)
+        self._averager.regroup(change)
         trained.regroup()
         self._parts.regroup()
 

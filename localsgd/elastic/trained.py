@@ -110,14 +110,14 @@ class Trained:
         """The state that a new worker takes over from this one, besides ``arrays``."""
         return {
             "optim": self._training.optim.state_dict(),
-            "averager": self.averager.state_for_new(),
+            "averager": self.averager.engine.state.for_new(),
             "buffers": [buffers.state_dict() for buffers in self.buffers],
         }
 
     def take_over(self, state: Mapping[str, Any]) -> None:
         """Loads the ``state_for_new`` of another worker; not collective."""
         self._training.optim.load_state_dict(state["optim"])
-        self.averager.take_over(state["averager"])
+        self.averager.engine.state.take_over(state["averager"])
         for buffers, values in zip(self.buffers, state["buffers"], strict=True):
             buffers.load_state_dict(values)
 
@@ -129,7 +129,10 @@ class Trained:
             self._copies = [array.copy() for array in arrays]
         for copy, array in zip(self._copies, arrays, strict=True):
             copy[...] = array
-        self._copied_from, self._of_averager = (arenas, gradients), self.averager.snapshot()
+        self._copied_from, self._of_averager = (
+            (arenas, gradients),
+            self.averager.engine.state.snapshot(),
+        )
         self._parameters = self._which_parameters()
         self._states = [self._copied(part) for part in self.parts]
 
@@ -143,6 +146,6 @@ class Trained:
         arrays = [*(arena.flat for arena in arenas), *gradients]
         for copy, array in zip(self._copies, arrays, strict=True):
             array[...] = copy
-        self.averager.put_back(self._of_averager)
+        self.averager.engine.state.put_back(self._of_averager)
         for part, state in zip(self.parts, self._states, strict=True):
             part.load_state_dict(state)

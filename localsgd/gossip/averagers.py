@@ -12,12 +12,12 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
-from localsgd.arrays import Arena, Arenas, FlatArrays
-from localsgd.averagers import Due, ModelAverager, checked_codec, require_carried
+from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
+from localsgd.averagers import Due, Mean, ModelAverager, Supports, checked_codec, require_carried
 from localsgd.checks import agreed_among, checked_number, workers_of
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
@@ -45,7 +45,14 @@ class Gossip(ModelAverager):
 
     # Whether the rows of the matrix must sum to 1, too.
     _doubly = True
-    _equal = _leaves_out = _has_mean = _has_companions = False
+    supports = Supports(
+        update_of=False,
+        companions=False,
+        samples=False,
+        uneven=False,
+        leaving_out=False,
+        verify=False,
+    )
 
     def __init__(self, schedule: Schedule, graph: Graph, comm: Communicator | None = None) -> None:
         """Collective: schedule and graph must be equal on all ranks.
@@ -73,68 +80,11 @@ class Gossip(ModelAverager):
 
         self.graph = agreed_among(comm, "graphs", prepare, lambda made: [repr(made)])
         super().__init__(schedule, comm)
-        self.mixed = 0
-        self._entries["mixed"] = Value(self, "mixed", count)
-
-    def allow_uneven(self, allowed: bool) -> None:
-        if allowed:
-            raise ValueError(
-                "uneven() does not work with gossip, which takes all weights from its graph: let "
-                "all workers take equally many steps, as with a ShardSampler"
-            )
+        self.mixed, self._rule = 0, WithNeighbors(self)
+        self.engine.state.declare("mixed", Value(self, "mixed", count))
 
     def words(self) -> list[str]:
         return [*super().words(), f"graph {self.graph!r}"]
-
-    def _follow(self, change: Change) -> None:
-        """Uses the graph for the current workers, who keep their parameters. Collective.
-
-        A new worker counts like the one whose state it has.
-
-        Raises:
-            ValueError: on every rank, if the graph has no weights for this number of workers.
-        """
-        size = self.comm.size
-        try:
-            check_stochastic(self.graph.matrix(size), rows=self._doubly)
-        except ValueError as error:
-            raise ValueError(
-                f"gossip must have a graph for the remaining {size} of {change.before.size} "
-                f"workers, got {self.graph!r}: {error}"
-            ) from error
-
-    def _combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
-        if due.takes_the_mean:
-            return super()._combine(arenas, due, weight)
-        self.check_companions(due.along)
-        if weight is not None:
-            raise ValueError(
-                "gossip takes all weights from its graph, got others from record_samples()"
-            )
-        group = due.group
-        neighbours = Neighbours(group, self.graph.matrix(group.size, self.mixed))
-        layouts = [(arena.names, arena.flat.size, arena.dtype.name) for arena in arenas]
-        words = f"{self!r} of {layouts} in round {self.mixed}"
-        finite = all(group.within(all(all_finite(arena.flat) for arena in arenas)))
-        error = neighbours.compare(words, due.step, finite=finite)
-        if error is not None:
-            self._serve(arenas, neighbours)
-            raise error
-        for index, arena in enumerate(arenas):
-            self._mix(index, arena, neighbours)
-        self.mixed += 1
-        return None
-
-    def _serve(self, arenas: Sequence[Arena], neighbours: Neighbours) -> None:
-        """Sends waiting neighbors the values that they need, and changes nothing."""
-        state, values = self.state_dict(), [arena.flat.copy() for arena in arenas]
-        try:
-            for index, arena in enumerate(arenas):
-                self._mix(index, arena, neighbours)
-        finally:
-            for arena, before in zip(arenas, values, strict=True):
-                arena.flat[...] = before
-            self.load_state_dict(state)
 
     @abstractmethod
     def _mix(self, index: int, arena: Arena, neighbours: Neighbours) -> None:
@@ -142,6 +92,64 @@ class Gossip(ModelAverager):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.schedule!r}, {self.graph!r})"
+
+
+G = TypeVar("G", bound=Gossip)
+
+
+class WithNeighbors(Mean[G]):
+    """The rounds of gossip."""
+
+    def follow_group(self, change: Change) -> None:
+        """Uses the graph for the current workers, who keep their parameters. Collective.
+
+        A new worker counts like the one whose state it has.
+
+        Raises:
+            ValueError: on every rank, if the graph has no weights for this number of workers.
+        """
+        averager = self.averager
+        size = averager.comm.size
+        try:
+            check_stochastic(averager.graph.matrix(size), rows=averager._doubly)
+        except ValueError as error:
+            raise ValueError(
+                f"gossip must have a graph for the remaining {size} of {change.before.size} "
+                f"workers, got {averager.graph!r}: {error}"
+            ) from error
+
+    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
+        if due.takes_the_mean:
+            return super().combine(arenas, due, weight)
+        averager = self.averager
+        averager.check_companions(due.along)
+        if weight is not None:
+            averager.supports.require("samples", "gossip")
+        group = due.group
+        neighbours = Neighbours(group, averager.graph.matrix(group.size, averager.mixed))
+        layouts = [(arena.names, arena.flat.size, arena.dtype.name) for arena in arenas]
+        words = f"{averager!r} of {layouts} in round {averager.mixed}"
+        finite = all(group.within(all(all_finite(arena.flat) for arena in arenas)))
+        error = neighbours.compare(words, due.step, finite=finite)
+        if error is not None:
+            self._serve(arenas, neighbours)
+            raise error
+        for index, arena in enumerate(arenas):
+            averager._mix(index, arena, neighbours)
+        averager.mixed += 1
+        return None
+
+    def _serve(self, arenas: Sequence[Arena], neighbours: Neighbours) -> None:
+        """Sends waiting neighbors the values that they need, and changes nothing."""
+        averager = self.averager
+        state, values = averager.state_dict(), [arena.flat.copy() for arena in arenas]
+        try:
+            for index, arena in enumerate(arenas):
+                averager._mix(index, arena, neighbours)
+        finally:
+            for arena, before in zip(arenas, values, strict=True):
+                arena.flat[...] = before
+            averager.load_state_dict(state)
 
 
 class GossipAverager(Gossip):
@@ -179,10 +187,10 @@ class PushSumAverager(Gossip):
         super().__init__(*args, **kwargs)
         self.weight = self._next = 1.0
         # All workers continue from the mean with weight 1.
-        self._entries["weight"] = Value(
-            self, "weight", partial(checked_number, above=0), resized=lambda _: 1.0
-        )
-        self._keep("numerators", self._keeps)
+        weight = Value(self, "weight", partial(checked_number, above=0), resized=lambda _: 1.0)
+        self.engine.state.declare("weight", weight)
+        self.engine.state.declare("numerators", self.engine.arrays.keep(self._keeps))
+        self._rule = PushSum(self)
 
     def _keeps(self) -> dict[str, Keep]:
         return {"numerator": Keep(weakly(self._first_numerator))}
@@ -198,27 +206,8 @@ class PushSumAverager(Gossip):
             self.begin(params)
         return super().mean_of(params)
 
-    def _mean(self, copies: Sequence[FlatArrays]) -> None:
-        self._take_numerators(copies)
-        for copy in copies:
-            self.comm.allreduce(copy.flat, "mean")
-
-    def _combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
-        if not self.begun:
-            self.begin(arenas)
-        self._next = self.weight
-        if due.kind == "flush":
-            self._take_numerators(arenas)
-        return super()._combine(arenas, due, weight)
-
-    def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        if due.takes_the_mean:
-            self._next = 1.0
-            self._kept.set("numerator", arenas)
-        self.weight = self._next
-
     def _mix(self, index: int, arena: Arena, neighbours: Neighbours) -> None:
-        numerator = self._kept.arrays[index]["numerator"]
+        numerator = self.engine.arrays.own.arrays[index]["numerator"]
         numerator[...] = self._moved(index, arena)
         if index == 0:
             weights = neighbours.gather(np.array([self.weight]))
@@ -238,11 +227,36 @@ class PushSumAverager(Gossip):
 
     def _moved(self, index: int, arena: FlatArrays) -> Array:
         """The numerator plus the changes of the parameters since the last round."""
-        numerator = self._kept.arrays[index]["numerator"]
+        numerator = self.engine.arrays.own.arrays[index]["numerator"]
         if self.weight == 1:
             return arena.flat.astype(numerator.dtype)
         moved: Array = numerator + (arena.flat - numerator / numerator.dtype.type(self.weight))
         return moved
+
+
+class PushSum(WithNeighbors[PushSumAverager]):
+    """Means are those of the numerators, and start them again with weight 1."""
+
+    def evaluate(self, copies: Sequence[FlatArrays]) -> None:
+        self.averager._take_numerators(copies)
+        for copy in copies:
+            self.averager.comm.allreduce(copy.flat, "mean")
+
+    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
+        averager = self.averager
+        if not averager.begun:
+            averager.begin(arenas)
+        averager._next = averager.weight
+        if due.kind == "flush":
+            averager._take_numerators(arenas)
+        return super().combine(arenas, due, weight)
+
+    def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
+        averager = self.averager
+        if due.takes_the_mean:
+            averager._next = 1.0
+            self.engine.arrays.own.set("numerator", arenas)
+        averager.weight = averager._next
 
 
 class NoLoCoAverager(Gossip):
@@ -290,18 +304,16 @@ class NoLoCoAverager(Gossip):
         numbers = agreed_among(comm, "numbers of NoLoCo", prepare, lambda made: [repr(made)])
         self.lr, self.momentum, self.pull = numbers
         super().__init__(schedule, random_pairs(seed), comm)
-        self._keep_numbers("lr", "momentum", "pull")
-        self._keep("slow weights", lambda: {"slow": Keep("values"), "momentum": Keep()})
-
-    def _follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        if due.initial:
-            if not self.begun:
-                self.begin(arenas)
-            self._kept.set("slow", arenas)
+        self._rule, state = NoLoCo(self), self.engine.state
+        state.declare_numbers(self, "lr", "momentum", "pull")
+        keeps = {"slow": Keep("values"), "momentum": Keep()}
+        state.declare("slow weights", self.engine.arrays.keep(keeps.copy))
 
     def _mix(self, index: int, arena: Arena, neighbours: Neighbours) -> None:
-        self._kept.require_begun()
-        slow, momenta = (self._kept.arrays[index][name] for name in ("slow", "momentum"))
+        self.engine.arrays.own.require_begun()
+        slow, momenta = (
+            self.engine.arrays.own.arrays[index][name] for name in ("slow", "momentum")
+        )
         number = slow.dtype.type
         for place, parts in neighbours.windows(arena.flat - slow, slow):
             moves, slows = (weighted_mean(part, neighbours.weights) for part in parts)
@@ -311,6 +323,16 @@ class NoLoCoAverager(Gossip):
             momentum += number(self.pull) * (slows - own)
             own += momentum
             arena.flat[place] = own
+
+
+class NoLoCo(WithNeighbors[NoLoCoAverager]):
+    """The slow weights start from the mean after the first steps."""
+
+    def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
+        if due.initial:
+            if not self.averager.begun:
+                self.averager.begin(arenas)
+            self.engine.arrays.own.set("slow", arenas)
 
 
 class ChocoAverager(Gossip):
@@ -355,30 +377,20 @@ class ChocoAverager(Gossip):
         agreed_among(comm, "codecs", prepare, lambda words: words)
         self.codec, self.gamma = codec, float(gamma)
         super().__init__(schedule, graph, comm)
-        self._keep_numbers("gamma")
-        self._keep(
-            "copies", lambda: {"public": Keep("values"), "sum": Keep("values", mean_of="public")}
-        )
-
-    def _begin(self, arenas: Sequence[Arena]) -> None:
-        require_carried(self.comm, self.codec, arenas)
-        super()._begin(arenas)
-
-    def _follow(self, change: Change) -> None:
-        """Like ``Gossip``; neighbors also send each other their copies, uncompressed."""
-        super()._follow(change)
-        neighbours = Neighbours(self.comm, self.graph.matrix(self.comm.size))
-        for kept in self._kept.arrays:
-            for place, (parts,) in neighbours.windows(kept["public"]):
-                kept["sum"][place] = weighted_mean(parts, neighbours.weights)
-
-    def _shares_state(self) -> bool:
+        self._rule, state, arrays = Choco(self), self.engine.state, self.engine.arrays
+        state.declare_numbers(self, "gamma")
+        keeps = {"public": Keep("values"), "sum": Keep("values", mean_of="public")}
+        state.declare("copies", arrays.keep(keeps.copy))
         # The stored sums contain the copies of other workers.
-        return True
+        arrays.is_always_divided = True
+
+    def begin(self, params: Arenas) -> None:
+        require_carried(self.comm, self.codec, as_arenas(params))
+        super().begin(params)
 
     def _mix(self, index: int, arena: Arena, neighbours: Neighbours) -> None:
-        self._kept.require_begun()
-        public, sums = (self._kept.arrays[index][name] for name in ("public", "sum"))
+        self.engine.arrays.own.require_begun()
+        public, sums = (self.engine.arrays.own.arrays[index][name] for name in ("public", "sum"))
         wide = arena.flat.astype(public.dtype)
         wide += public.dtype.type(self.gamma) * (sums - public)
         arena.flat[...] = wide
@@ -391,3 +403,15 @@ class ChocoAverager(Gossip):
             sums += moved * public.dtype.type(neighbours.weights.get(rank, 0.0))
             if rank == self.comm.rank:
                 public += moved
+
+
+class Choco(WithNeighbors[ChocoAverager]):
+    """In a changed group, neighbors send each other their copies once, uncompressed."""
+
+    def follow_group(self, change: Change) -> None:
+        super().follow_group(change)
+        comm = self.averager.comm
+        neighbours = Neighbours(comm, self.averager.graph.matrix(comm.size))
+        for kept in self.engine.arrays.own.arrays:
+            for place, (parts,) in neighbours.windows(kept["public"]):
+                kept["sum"][place] = weighted_mean(parts, neighbours.weights)

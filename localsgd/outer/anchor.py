@@ -107,24 +107,26 @@ class Anchor:
         return ScalarRule(scalar[0], [self.arrays[name] for name in self.names], scalar[1])
 
     def __call__(self, part: slice, mean: Array) -> None:
+        for here, values, number in self._blocks(part, mean):
+            wide, anchor = work_dtype(values.dtype), self.arrays[ANCHOR][here]
+            if self._outer is not None:
+                new, old = values.astype(wide, copy=False), anchor.astype(wide, copy=False)
+                if self._room.shape[1] < values.size:
+                    self._room = np.empty((2, values.size), wide)
+                delta, scratch = self._room[:, : values.size]
+                np.subtract(old, new, out=delta)
+                state = {key: self.arrays[key][here] for key in self._keys}
+                self._outer.update(Block(new, old, delta, scratch, state, number))
+                if new is not values:
+                    values[...] = new
+            anchor[...] = values.astype(self._dtype, copy=False)
+
+    def _blocks(self, part: slice, mean: Array) -> Iterator[tuple[slice, Array, int]]:
+        """Blocks of a mean, each with its place in the arrays and the number of its step."""
         for place, number in self._numbers:
             start, stop = max(place.start, part.start), min(place.stop, part.stop)
             if start >= stop:
                 continue
             values, begin = mean[start - part.start : stop - part.start], start - self._start
             for block in [slice(0, values.size)] if self._by_parameter else blocks(values.size):
-                self._step(slice(begin + block.start, begin + block.stop), values[block], number)
-
-    def _step(self, here: slice, values: Array, number: int) -> None:
-        wide, anchor = work_dtype(values.dtype), self.arrays[ANCHOR][here]
-        if self._outer is not None:
-            mean, old = values.astype(wide, copy=False), anchor.astype(wide, copy=False)
-            if self._room.shape[1] < values.size:
-                self._room = np.empty((2, values.size), wide)
-            delta, scratch = self._room[:, : values.size]
-            np.subtract(old, mean, out=delta)
-            state = {key: self.arrays[key][here] for key in self._keys}
-            self._outer.update(Block(mean, old, delta, scratch, state, number))
-            if mean is not values:
-                values[...] = mean
-        anchor[...] = values.astype(self._dtype, copy=False)
+                yield slice(begin + block.start, begin + block.stop), values[block], number

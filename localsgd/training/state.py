@@ -71,6 +71,9 @@ class MeanState:
     no state yet. If no worker has any state, none is created.
     """
 
+    # Resets the optimizer's state.
+    reset: Callable[[], None] | None = None
+
     def __init__(self, parts: Callable[[], Sequence[StatePart]]) -> None:
         """
         Args:
@@ -95,6 +98,11 @@ class MeanState:
             for part, (exists, steps) in zip(parts, found.tolist(), strict=True)
             if exists == 1
         ]
+
+    def withdraw(self) -> None:
+        """A worker that is left out must also lose the state that the others do not have."""
+        if self.reset is not None:
+            self.reset()
 
     def join(self, group: Communicator, weight: float | None) -> None:
         buffers: list[Array] = []
@@ -276,7 +284,7 @@ def may_reset(policy: State, guard: Guard) -> bool:
 
 
 def state_companions(
-    policy: State, mean: Callable[[str | None], Companion], reset: Callable[[], None]
+    policy: State, mean: Callable[[str | None], MeanState], reset: Callable[[], None]
 ) -> list[Companion]:
     """What a valid policy adds to a round; nothing for "local".
 
@@ -287,7 +295,9 @@ def state_companions(
     if isinstance(policy, Mapping):
         return [Scheduled(mean(key), policy[key]) for key in sorted(policy)]
     if policy == "mean":
-        return [mean(None)]
+        whole = mean(None)
+        whole.reset = reset
+        return [whole]
     return [ResetState(reset)] if policy == "reset" else []
 
 

@@ -27,6 +27,7 @@ from localsgd import (
 )
 from localsgd.averagers.hooks import has_come_due
 from localsgd.comm import Update, solo
+from localsgd.store import Keep
 
 
 def test_what_low_rank_has_not_merged_counts_in_full_under_other_weights() -> None:
@@ -187,9 +188,43 @@ def test_a_lossy_merge_has_the_same_bits_in_the_rounds_of_other_averagers(merge)
     run_threads(3, work, hosts="2+1")
 
 
-def test_a_merge_must_be_a_class_and_gets_its_codec_itself() -> None:
+def test_a_merge_must_have_that_method_and_gets_its_codec_itself() -> None:
     comm = solo()
-    with pytest.raises(TypeError, match="merge must be a subclass of MovesAverager"):
-        StreamingAverager(4, 2, comm, merge=DirectionalAverager(every(4), comm))
+    with pytest.raises(TypeError, match="merge must be an object with a method merge"):
+        StreamingAverager(4, 2, comm, merge="median")
     with pytest.raises(ValueError, match="pass a codec to that class"):
         StreamingAverager(4, 2, comm, merge=DirectionalAverager, compress=codecs.Int8())
+
+
+class Smooth:
+    def keeps(self):
+        return {"running": Keep("zeros")}
+
+    def merge(self, index, arena, kept, group, weight, label):
+        delta = kept["anchor"] - arena.flat
+        group.allreduce(delta, "mean", weight=weight, label=label)
+        running = (delta + kept["running"]) / 2
+        return running, {"running": running}
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_a_plain_object_merges_and_its_arrays_are_saved(streams) -> None:
+    """The mean change is 4 in each round: half of it counts, then a half and a quarter."""
+
+    def work(comm: Communicator) -> list[float]:
+        params, saved = Arena({"w": np.zeros(1)}, comm), None
+        for _ in range(2):
+            averager = (
+                StreamingAverager(1, 1, comm, merge=Smooth())
+                if streams
+                else ModelAverager(every(1), comm, merge=Smooth())
+            )
+            if saved:
+                averager.load_state_dict(saved)
+            averager.begin(params)
+            params["w"] += 8 * comm.rank
+            averager.average_parameters(params)
+            saved = averager.state_dict()
+        return params["w"].tolist()
+
+    assert run_threads(2, work) == [[5.0]] * 2

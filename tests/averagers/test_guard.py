@@ -371,11 +371,11 @@ def test_workers_are_compared_after_the_rounds_that_a_schedule_names() -> None:
         ),
         (
             lambda comm: ElasticAverager(every(1), comm, guard=LEAVES),
-            "or None with this averager, which cannot leave workers out",
+            "or None with ElasticAverager, which cannot leave workers out",
         ),
         (
             lambda comm: StreamingAverager(2, 1, comm, guard=Guard(verify=every(2))),
-            "guard must not have verify with this averager",
+            "guard must not have verify with StreamingAverager",
         ),
     ],
 )

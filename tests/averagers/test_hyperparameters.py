@@ -85,7 +85,7 @@ def test_a_worker_that_joins_is_as_the_others_whatever_was_set_since() -> None:
     averager, joining = make(0.5), make(0.5)
     numbers_of(averager)["lr"] = 0.25
     assert joining.words() == averager.words()
-    joining.take_over(averager.state_for_new())
+    joining.engine.state.take_over(averager.engine.state.for_new())
     assert numbers_of(joining)["lr"] == numbers_of(averager)["lr"] == 0.25
 
 

@@ -105,8 +105,8 @@ def test_the_mean_is_that_of_the_remaining_workers() -> None:
 class LostAtTheStart(ModelAverager):
     """Rank 1 of it is lost when the others have begun, or are about to."""
 
-    def _begin(self, arenas: Any) -> None:
-        super()._begin(arenas)
+    def begin(self, params: Any) -> None:
+        super().begin(params)
         if self.comm.size == 3 and self.comm.rank == 1:
             raise KeyError
 

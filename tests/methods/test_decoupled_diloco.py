@@ -48,7 +48,7 @@ def test_it_is_its_averager_to_the_bit() -> None:
     run_threads(3, body, deadline_s=WAIT_S)
 
 
-@pytest.mark.parametrize("name", ["compress", "gradients", "buffers", "synchronous_steps"])
+@pytest.mark.parametrize("name", ["compress", "gradients", "synchronous_steps"])
 def test_what_it_cannot_do_is_no_argument_of_it(name: str) -> None:
     arena = Arena({"a": np.ones(2)}, solo())
     given: dict[str, Any] = {name: None}

@@ -117,3 +117,18 @@ def test_workers_are_equal_after_uneven_data_with_buffers_and_running_rounds(met
 
     first, second = run_threads(2, work)
     assert first == second
+
+
+def test_a_worker_that_is_left_out_loses_state_that_no_other_has():
+    """Worker 0 has skipped its only step, so it has no momentum to replace that of worker 1."""
+
+    def work(comm):
+        params = Arena({"w": np.zeros(1)}, comm)
+        training = LocalSGD(optim.SGD(params, lr=1.0, momentum=0.5), 1, guard=LEAVES, state="mean")
+        params.grad["w"][...] = np.nan
+        training.step() if comm.rank else training.skip_step()
+        params.grad["w"][...] = -1 - 2 * comm.rank
+        training.step()
+        return params["w"].item()
+
+    assert run_threads(2, work) == [2, 2]

@@ -1,0 +1,26 @@
+"""``Engine``: the parts that every averager has."""
+
+from __future__ import annotations
+
+from localsgd.averagers.counting import Counting
+from localsgd.averagers.kept_arrays import KeptArrays
+from localsgd.averagers.rounds import Rounds
+from localsgd.averagers.state import State
+from localsgd.averagers.trained import TrainedParameters
+
+
+class Engine:
+    """The parts of an averager; each uses only those before it.
+
+    Attributes:
+        counting: steps, schedule and samples.
+        rounds: runs a round, and tells observers.
+        arrays: anchor, outer momentum and other arrays for the parameters.
+        trained: the parameters to which these belong.
+        state: saves and restores all of them.
+    """
+
+    def __init__(self, counting: Counting, rounds: Rounds, arrays: KeptArrays) -> None:
+        self.counting, self.rounds, self.arrays = counting, rounds, arrays
+        self.trained = TrainedParameters(counting, arrays, rounds)
+        self.state = State(counting, arrays, self.trained)

@@ -1,0 +1,145 @@
+"""``Streams``: the arrays of streaming, which belong to fragments instead of the whole model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+
+from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
+from localsgd.averagers.compressed_rounds import CompressedRounds
+from localsgd.averagers.counting import Counting
+from localsgd.averagers.fragment import Fragment
+from localsgd.averagers.kept_arrays import KeptArrays, Use
+from localsgd.averagers.merges import Merges
+from localsgd.averagers.outer_steps import OuterSteps
+from localsgd.averagers.stream import Stream
+from localsgd.checks import agreed_among
+from localsgd.comm import Codec
+from localsgd.comm.changes import Change
+from localsgd.store import Entries, Group, Parameter, Parameters, Pool
+
+
+class Streams(KeptArrays):
+    """A ``Stream`` for every fragment.
+
+    Attributes:
+        plan: the names in every fragment, or their number.
+        land: applies the results of all running rounds to these arenas.
+    """
+
+    are_of_fragments = True
+    streams: Sequence[Stream] = ()
+    land: Callable[[Sequence[Arena]], None]
+
+    def divide(
+        self, plan: int | Plan, counting: Counting, codec: Codec | None, *, error_feedback: bool
+    ) -> None:
+        """Creates the streams, each with its own anchor, compression and arrays of a method."""
+        comm, outer, merges = self._comm, self.optimizer, self.merges
+        self.plan, self._counting, self.is_always_divided = plan, counting, outer is not None
+        self.streams = [
+            Stream(
+                comm,
+                OuterSteps(outer if merges is None else None, comm, self.counts),
+                CompressedRounds(codec, comm, error_feedback=error_feedback),
+                None if merges is None else Merges(comm, merges.method, outer, self.counts),
+                self._rounds,
+            )
+            for _ in range(fragments_of(plan))
+        ]
+
+    def groups(self, parameters: Parameters | None) -> Sequence[Group]:
+        return [stream.group for stream in self.streams]
+
+    @property
+    def are_needed(self) -> bool:
+        return True
+
+    @property
+    def begun(self) -> bool:
+        return all(stream.begun for stream in self.streams)
+
+    def begin(self, arenas: Sequence[Arena]) -> None:
+        """Divides the model into fragments, with the current parameters as anchors. Collective.
+
+        Raises:
+            ValueError: on every rank, if the fragments do not fit the parameters.
+        """
+        plan = agreed_among(
+            self._comm,
+            "fragments",
+            lambda: _names(self.plan, arenas),
+            lambda made: [repr(names) for names in made],
+            by_part=True,
+        )
+        for stream, fragment in zip(self.streams, self._shared(plan, arenas), strict=True):
+            stream.begin(fragment, arenas)
+
+    def _shared(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
+        """Fragments in memory that workers average in place. Collective."""
+        lengths = [each for names in plan for each in Fragment.lengths(names, arenas)]
+        pool = Pool(self._comm, lengths)
+        return [Fragment(names, arenas, pool.allocate) for names in plan]
+
+    def begin_alone(self, parameters: Parameters) -> None:
+        for stream, names in zip(self.streams, _names(self.plan, parameters.arenas), strict=True):
+            stream.fragment = Fragment(names, parameters.arenas)
+        super().begin_alone(parameters)
+
+    def clear(self) -> None:
+        for stream in self.streams:
+            stream.reset()
+        super().clear()
+
+    def change(
+        self,
+        before: Parameters,
+        now: Parameters,
+        origins: Mapping[Parameter, Parameter],
+        begin: Callable[[], None],
+    ) -> None:
+        # Running rounds belong to the former parameters.
+        self.land(before.arenas)
+        super().change(before, now, origins, begin)
+
+    def entries(self, use: Use) -> dict[str, Entries]:
+        return {**super().entries(use), "fragments": [each.entries(use) for each in self.streams]}
+
+    def prepare_for_losses(self) -> None:
+        for stream in self.streams:
+            stream.wait()
+        super().prepare_for_losses()
+
+    def regroup(self, parameters: Parameters | None, change: Change) -> None:
+        """Running rounds are canceled as if they had not started, also if a worker joins."""
+        samples = self._counting.ledger.samples
+        for index, stream in enumerate(self.streams):
+            if stream.give_up() and stream.samples is not None:
+                samples[index] = stream.samples + (samples[index] or 0)
+        if parameters is not None and self.begun:
+            arenas, fragments = parameters.arenas, [stream.fragment for stream in self.streams]
+            if change.grown:
+                fragments = self._shared(_names(self.plan, arenas), arenas)
+            for stream, fragment in zip(self.streams, fragments, strict=True):
+                stream.move_to(fragment, arenas)
+        super().regroup(parameters, change)
+
+    def start_rounds(self) -> None:
+        for stream in self.streams:
+            stream.set_off()
+
+    def finish_rounds(self) -> None:
+        for stream in self.streams:
+            stream.finish()
+
+    @contextmanager
+    def at_rest(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for stream in self.streams:
+                stack.enter_context(stream.ended())
+            yield
+
+
+def _names(plan: int | Plan, arenas: Sequence[Arena]) -> list[list[str]]:
+    """The names in every fragment; all parameters may be frozen."""
+    return checked_plan(arenas, plan) if arenas else [[] for _ in range(fragments_of(plan))]

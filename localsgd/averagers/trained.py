@@ -1,0 +1,123 @@
+"""``TrainedParameters``: the parameters of rounds, which the program may freeze or replace."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+
+from localsgd.arrays import Arena, Arenas, as_arenas, without
+from localsgd.averagers.counting import Counting
+from localsgd.averagers.kept_arrays import KeptArrays, Use
+from localsgd.averagers.rounds import Rounds
+from localsgd.comm import NON_MEMBER
+from localsgd.store import Entries, Parameters, Value
+
+
+class TrainedParameters:
+    """The parameters to which an averager's arrays belong.
+
+    Attributes:
+        known: the parameters; None before training begins.
+        frozen: the names in their arenas that rounds leave out, sorted.
+        order: the names for which there are arrays, or for which a state was loaded.
+    """
+
+    def __init__(self, counting: Counting, arrays: KeptArrays, rounds: Rounds) -> None:
+        self._counting, self._arrays, self._rounds = counting, arrays, rounds
+        self.known: Parameters | None = None
+        self.frozen, self.order = list[str](), list[str]()
+
+    @property
+    def has_started(self) -> bool:
+        """Whether a step was counted, or there is a state that belongs to certain parameters."""
+        return bool(self._counting.step or self.order)
+
+    def of(self, params: Arenas) -> tuple[Arena, ...]:
+        """The arenas, or their sections without frozen parameters."""
+        arenas, known = as_arenas(params), self.known
+        if known is not None and known.whole == arenas and known.frozen == self.frozen:
+            return known.arenas
+        return without(arenas, self.frozen)
+
+    def are(self, params: Arenas, frozen: Collection[str] = ()) -> bool:
+        """Whether training has begun with exactly these parameters."""
+        known = self.known
+        if known is None or not self._arrays.begun:
+            return self._counting.comm is NON_MEMBER
+        return known.whole == as_arenas(params) and known.frozen == self.frozen == self._left_out(
+            frozen
+        )
+
+    def _left_out(self, frozen: Collection[str]) -> list[str]:
+        return sorted(frozen) if frozen and self._arrays.leaves_out_frozen else []
+
+    def begin(self, params: Arenas) -> None:
+        """As ``ModelAverager.begin``."""
+        if self._counting.comm is not NON_MEMBER:
+            parameters, arrays = Parameters(as_arenas(params), self.frozen), self._arrays
+            if arrays.merges is not None and self.known is None:
+                arrays.merges.check_parameters(parameters.whole)
+            if arrays.begun:
+                arrays.counts.missed, self.order = {}, []
+            order = parameters.checked_order(self.order)
+            arrays.begin(parameters.arenas)
+            self.known, self.order = parameters, order
+
+    def begin_alone(self, frozen: list[str]) -> None:
+        """In a joining worker, leaves out what the others have frozen."""
+        if self.known is not None and frozen != self.known.frozen:
+            self.known = Parameters(self.known.whole, frozen)
+            self._arrays.begin_alone(self.known)
+
+    def reset(self) -> None:
+        """As ``ModelAverager.reset``."""
+        self._arrays.clear()
+        self.order = []
+        if not self._arrays.are_needed:
+            self.known = None
+
+    def continue_with(
+        self,
+        params: Arenas,
+        frozen: Collection[str],
+        begin: Callable[[Sequence[Arena]], None],
+        *,
+        by_name: bool,
+    ) -> None:
+        """As ``ModelAverager.continue_with``; ``begin`` is that of the averager."""
+        if self._counting.comm is NON_MEMBER or self.are(params, frozen):
+            return
+        now, arrays = Parameters(as_arenas(params), self._left_out(frozen)), self._arrays
+        if now.frozen and not (self.has_started or arrays.begun):
+            # No arrays are made for what is frozen from the start.
+            self._rounds.average_now(without(now.whole, [n for each in now.arenas for n in each]))
+            self.frozen = now.frozen
+        if self.known is None or not arrays.begun or not (self.known.whole or arrays.are_needed):
+            begin(now.whole)
+        before = self.known
+        assert before is not None
+        if before.are_in(now.arenas):
+            self.known, self.frozen = now, now.frozen
+            return
+
+        def begin_now() -> None:
+            self.order, self.frozen = [], now.frozen
+            begin(now.whole)
+
+        arrays.change(before, now, before.origins(now.arenas, by_name=by_name), begin_now)
+
+    def entries(self, use: Use) -> dict[str, Entries]:
+        """The entries of the state."""
+        found: dict[str, Entries] = {}
+        if self._arrays.leaves_out_frozen:
+            found["frozen"] = Value(self, "frozen", missing=[])
+        if self._arrays.are_needed:
+            found["order"] = Value(self, "order", self._checked_order, missing=[])
+            found["missed"] = Value(self._arrays.counts, "missed", missing={})
+        if use == "running":
+            found.update(parameters=Value(self, "known"), order=Value(self, "order"))
+        return found
+
+    def _checked_order(self, name: str, saved: list[str]) -> list[str]:
+        if self.known is not None and any(kept.arrays for kept in self._arrays):
+            return self.known.checked_order(saved)
+        return saved
