@@ -22,5 +22,5 @@ class Engine:
 
     def __init__(self, counting: Counting, rounds: Rounds, arrays: KeptArrays) -> None:
         self.counting, self.rounds, self.arrays = counting, rounds, arrays
-        self.trained = TrainedParameters(counting, arrays, rounds)
+        self.trained = TrainedParameters(counting, arrays)
         self.state = State(counting, arrays, self.trained)

@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection, Sequence
 from localsgd.arrays import Arena, Arenas, as_arenas, without
 from localsgd.averagers.counting import Counting
 from localsgd.averagers.kept_arrays import KeptArrays, Use
-from localsgd.averagers.rounds import Rounds
 from localsgd.comm import NON_MEMBER
 from localsgd.store import Entries, Parameters, Value
 
@@ -21,8 +20,8 @@ class TrainedParameters:
         order: the names for which there are arrays, or for which a state was loaded.
     """
 
-    def __init__(self, counting: Counting, arrays: KeptArrays, rounds: Rounds) -> None:
-        self._counting, self._arrays, self._rounds = counting, arrays, rounds
+    def __init__(self, counting: Counting, arrays: KeptArrays) -> None:
+        self._counting, self._arrays = counting, arrays
         self.known: Parameters | None = None
         self.frozen, self.order = list[str](), list[str]()
 
@@ -87,9 +86,8 @@ class TrainedParameters:
         if self._counting.comm is NON_MEMBER or self.are(params, frozen):
             return
         now, arrays = Parameters(as_arenas(params), self._left_out(frozen)), self._arrays
-        if now.frozen and not (self.has_started or arrays.begun):
-            # No arrays are made for what is frozen from the start.
-            self._rounds.average_now(without(now.whole, [n for each in now.arenas for n in each]))
+        if not self.has_started:
+            # What is frozen from the start needs neither arrays nor a mean.
             self.frozen = now.frozen
         if self.known is None or not arrays.begun or not (self.known.whole or arrays.are_needed):
             begin(now.whole)

@@ -14,6 +14,7 @@ from localsgd import (
     SparseAverager,
     StreamingAverager,
     Survival,
+    Workers,
     codecs,
     every,
     gossip,
@@ -159,3 +160,15 @@ def test_a_parameter_without_an_optimizer_is_reported_if_rounds_would_move_it(na
 
     with pytest.warns(UserWarning, match="no optimizer trains 'body'.* another Arena"):
         run_threads(2, work, hosts="1+1")
+
+
+def test_only_one_part_of_a_worker_has_a_frozen_parameter_from_the_start():
+    def work(comm, ranks):
+        workers = Workers.of(ranks, comm)
+        params, training = made(workers, "weight decay")
+        if workers.part == 0:
+            training.param_groups[0]["params"] = ["head", "bias"]
+        train(params, training, 4, workers.rank)
+        return params.flat.tolist()
+
+    assert run_threads(4, work, 2)[::2] == run_threads(2, work, 1)
