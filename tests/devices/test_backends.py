@@ -51,7 +51,11 @@ def values(model):
 
 def assert_as_on_cpu(size, work, hosts=""):
     def body(comm, device):
-        assert_same(work(comm, device), work(comm, CPU))
+        found = work(comm, device)
+        with pytest.MonkeyPatch.context() as patch:
+            # A real device rounds in its own way, so it is compared with itself through the host.
+            patch.setenv("LOCALSGD_DEVICE_BACKEND", "none")
+            assert_same(found, work(comm, CPU if SIM else device))
 
     on_connected_devices(size, body, hosts)
 
@@ -132,7 +136,7 @@ def test_sharded_workers_average_each_shard_on_its_devices(kind):
         model = fully_shard(network(device), mesh=mesh["shard"])
         optimizer = kind(AdamW(model.parameters(), 0.1, foreach=False), 2, state="mean")
         if SIM and device != CPU:
-            assert cost(model, optimizer, comm)[:2] == (0, 0)
+            assert cost(model, optimizer, comm) == (0, 0, 3 if kind is ours.LocalSGD else 4)
         else:
             train(model, optimizer, comm.rank, range(8))
         return values(model)
@@ -182,6 +186,17 @@ def test_gradients_may_be_missing_skipped_or_weighted():
         return found
 
     assert_as_on_cpu(3, work)
+
+
+@pytest.mark.parametrize("kind", [ours.DiLoCo, partial(ours.StreamingDiLoCo, fragments=2)])
+def test_state_is_averaged_on_the_devices_while_outer_steps_use_the_host(kind):
+    def work(comm, device):
+        model, optimizer = method(kind, 4, inner=AdamW, state="mean")(network(device))
+        train(model, optimizer, comm.rank, range(9))
+        optimizer.flush()
+        return values(model)
+
+    assert_as_on_cpu(2, work)
 
 
 def test_state_that_is_missing_or_not_finite_comes_from_the_others():
@@ -240,6 +255,7 @@ def mean_of_ranks(comm, device):
     return param[0].item(), link_for(comm, [param]) is not None
 
 
+@simulated
 @pytest.mark.parametrize("failing", [[0, 1], [1]], ids=["all ranks", "one rank"])
 def test_a_backend_that_fails_is_tried_once_and_all_ranks_use_the_host(failing):
     def refuse(*arguments):
@@ -256,6 +272,26 @@ def test_a_backend_that_fails_is_tried_once_and_all_ranks_use_the_host(failing):
     (first, (warning,)), second = on_connected_devices(2, body)
     assert first == [(0.5, False)] * 2 and second == (first, [])
     assert f"the backend {BACKEND!r} failed on rank" in warning and "no all-to-all" in warning
+
+
+@simulated
+@pytest.mark.parametrize("name", ["extended", "unknown"])
+def test_the_variable_names_another_backend(name):
+    """Vendors register theirs in two ways; newer releases of torch use the second for NCCL, too."""
+
+    def create(given, options):
+        return dist.ProcessGroupGloo(given.store, given.group_rank, given.group_size, given.timeout)
+
+    def body(comm, device):
+        with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as said:
+            warnings.simplefilter("always")
+            if name == "extended":
+                dist.Backend.register_backend(name, create, extended_api=True, devices=[KIND])
+            patch.setenv("LOCALSGD_DEVICE_BACKEND", name)
+            return mean_of_ranks(comm, device), ["no backend" in str(it.message) for it in said]
+
+    works = name == "extended"
+    assert on_connected_devices(2, body)[0] == ((0.5, works), [] if works else [True])
 
 
 def test_a_backend_that_never_connects_is_given_up():

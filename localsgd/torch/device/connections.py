@@ -69,7 +69,7 @@ def link_for(comm: Communicator, tensors: Iterable[Tensor]) -> Link | None:
     if device.type != "cpu" and not others:
         name = os.environ.get(BACKEND) or chosen_backend(comm, device.type)
     found = comm.collect_ranks([name, str(device)], label="devices of the workers")
-    if name is None or any(other != name for other, _ in found):
+    if name is None or name == "none" or any(other != name for other, _ in found):
         return None
     links, key = _KNOWN[comm], repr(found)
     assert links is not None
