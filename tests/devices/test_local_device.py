@@ -10,28 +10,34 @@ from pathlib import Path
 import pytest
 import torch
 
-from accelerator import KIND
+from accelerator import BACKEND, KIND
 from localsgd import run_threads
 from localsgd.torch import local_device
 from watchdog import JOB_S
 
 PROGRAM = """
-import os, sys
+import sys
 import torch, torch.distributed as dist
 import accelerator
 import localsgd.torch as ours
+from localsgd.torch.device import link_for
 
 device = ours.local_device()
-if "TORCHELASTIC_RUN_ID" in os.environ:
-    dist.init_process_group("gloo")
-found = ours.world().collect([str(device), str(torch.ones(1, device=device.type).device)])
-if ours.world().rank == 0:
-    print(found)
+if sys.argv[1:]:
+    dist.init_process_group(sys.argv[1], init_method="localsgd://")
+comm = ours.world()
+found = comm.collect([str(device), str(torch.ones(1, device=device.type).device)])
+param = torch.nn.Parameter(torch.full((3,), 2.0 * comm.rank, device=device))
+ours.average_parameters([param], None)
+result = [found, param.tolist(), link_for(comm, [param]) is not None]
+if comm.rank == 0:
+    print(result)
 if dist.is_initialized():
     dist.destroy_process_group()
 """
 RUN = [sys.executable, "-m", "localsgd.cli", "run", "-n", "2"]
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--nnodes", "1", "--nproc-per-node", "2"]
+TORCHRUN += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
 
 
 def in_turn(ranks):
@@ -47,21 +53,19 @@ def test_threads_take_the_devices_in_turn(hosts):
 
 
 @pytest.mark.parametrize(
-    ("launch", "hosts"),
-    [
-        (RUN, ""),
-        (RUN, "1+1"),
-        ([*TORCHRUN, "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"], ""),
-    ],
-    ids=["MPI", "MPI with a layout", "torchrun"],
+    ("launch", "hosts", "backend"),
+    [(RUN, "", []), (RUN, "1+1", [BACKEND]), (TORCHRUN, "", []), (TORCHRUN, "", ["gloo"])],
+    ids=["MPI", "MPI with a layout and a group", "torchrun", "torchrun with gloo"],
 )
-def test_processes_get_their_own(launch, hosts, tmp_path):
+def test_processes_get_their_own_and_average_there(launch, hosts, backend, tmp_path):
     (tmp_path / "job.py").write_text(PROGRAM)
     ended = subprocess.run(
-        [*launch, str(tmp_path / "job.py")],
+        [*launch, str(tmp_path / "job.py"), *backend],
         env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[1]), "LOCALSGD_HOSTS": hosts},
         capture_output=True,
         text=True,
         timeout=JOB_S,
     )
-    assert (ended.returncode, ended.stdout.strip()) == (0, str(in_turn(2))), ended.stderr
+    is_linked = backend != ["gloo"] and torch.accelerator.device_count() > 1
+    wanted = str([in_turn(2), [1.0] * 3, is_linked])
+    assert (ended.returncode, ended.stdout.strip()) == (0, wanted), ended.stderr
