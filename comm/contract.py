@@ -130,6 +130,10 @@ class Communicator(Protocol):
     progress: memoryview
 
     @property
+    def local_rank(self) -> int:
+        """This rank's number among those of the group on its host, from 0; not collective."""
+
+    @property
     def traffic(self) -> Traffic:
         """The bytes and seconds of this rank's collectives in this group so far; not collective.
 

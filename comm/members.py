@@ -237,6 +237,10 @@ class Members(Communicator):
         self._collective.closed, self.progress = True, NON_MEMBER.progress
         self._collective.forked_from = f"rank {self.rank} of {self.size}"
 
+    @property
+    def local_rank(self) -> int:
+        return self.topology.neighbours(self.rank).index(self.rank)
+
     def _warn_of_private_memory(self, reason: Exception) -> None:
         if self.rank == 0 and not self._has_warned:
             self._has_warned = True

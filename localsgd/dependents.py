@@ -6,6 +6,7 @@ depend on an optimizer.
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 from weakref import ref
 
@@ -23,3 +24,12 @@ def dependents(*owners: object) -> list[Any]:
     wanted = {id(owner) for owner in owners}
     found = [part() for part, owner in list(_OWNERS.items()) if owner in wanted]
     return [part for part in found if part is not None]
+
+
+class _Activity(threading.local):
+    """Counts the training steps of this thread, so that a sampler knows if a batch was used."""
+
+    steps = 0
+
+
+ACTIVITY = _Activity()

@@ -22,10 +22,11 @@ LAYERS = (
         "data",
         "optim",
     ),
-    *("outer", "store", "averagers", "gossip", "decoupled", "gradients", "training", "methods"),
+    *("outer", "store", "averagers", "gossip", "decoupled", "gradients", "training"),
     *(
         "checkpoint",
         "elastic",
+        "methods",
         "telemetry",
         "cli",
         "moved",

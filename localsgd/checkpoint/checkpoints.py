@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -30,6 +30,9 @@ from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
 from localsgd.schedules import Schedule, is_fixed
 from localsgd.store.tree import Arrays, flattened
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 
 class Checkpoints:
@@ -328,6 +331,14 @@ class Checkpoints:
         finally:
             self._folder.release()
             self._writers.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *error: object) -> None:
+        """Calls ``close``; not after an exception, since the other ranks may be elsewhere."""
+        if kind is None:
+            self.close()
 
     @property
     def _saver(self) -> AsynchronousSaver | None:

@@ -12,8 +12,8 @@ from localsgd.checks.agreement import (
     workers_of,
 )
 from localsgd.checks.files import MOST_LEVELS, parse_json, read_json_lines, read_text
+from localsgd.checks.introspection import caller_level, instances_of, is_called_by, loader_prefetch
 from localsgd.checks.values import (
-    caller_level,
     check_turns,
     checked_count,
     checked_flag,
@@ -41,8 +41,11 @@ __all__ = [
     "difference",
     "difference_of",
     "digest_of",
+    "instances_of",
+    "is_called_by",
     "later_uses",
     "lines_of_values",
+    "loader_prefetch",
     "make_fields_plain",
     "name_of",
     "parse_json",

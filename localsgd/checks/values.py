@@ -8,7 +8,6 @@ contain addresses in memory.
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from difflib import get_close_matches
 from functools import partial
@@ -76,23 +75,6 @@ def make_fields_plain(settings: object) -> None:
     """
     for name, value in list(vars(settings).items()):
         object.__setattr__(settings, name, as_plain(value))
-
-
-def caller_level() -> int:
-    """The ``stacklevel`` with which a warning points to the user's code.
-
-    The function that warns may have been called by others of this package.
-    """
-    level = 1
-    frame = sys._getframe(1)
-    while frame.f_back is not None and _is_ours(frame.f_globals.get("__name__", "")):
-        frame, level = frame.f_back, level + 1
-    return level
-
-
-def _is_ours(module: str) -> bool:
-    # torch._dynamo calls the steps of the PyTorch wrapper, which it must not compile.
-    return module.split(".")[0] == "localsgd" or module == "torch._dynamo.eval_frame"
 
 
 def refuse_options(made: object, unknown: Iterable[str], options: Iterable[str]) -> None:

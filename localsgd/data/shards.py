@@ -7,7 +7,6 @@ of workers.
 
 from __future__ import annotations
 
-import sys
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -17,18 +16,21 @@ from weakref import ref
 import numpy as np
 from numpy.typing import NDArray
 
-from localsgd.checks import agreed, checked_count, checked_flag, workers_of
+from localsgd.checks import agreed, checked_count, checked_flag, loader_prefetch, workers_of
 from localsgd.comm import solo
 from localsgd.comm.contract import Communicator
 from localsgd.data.asynchronous import catch_up, is_asynchronous
 from localsgd.data.streams import Seed, checked_seed, require_keys, stream
-from localsgd.dependents import register
+from localsgd.dependents import ACTIVITY, register
 from localsgd.resizing import SavedStates
 
 Indices: TypeAlias = NDArray[np.int64]
 
 _FIRST_ORDER = "order of epoch 0"
 _READ_AHEAD = "read ahead"
+# How often a program can look at the same batch. Without a limit, one that takes all its batches by
+# ``next(iter(loader))`` and does not train with localsgd would never get another.
+_MOST_LOOKS = 3
 
 
 class ShardSampler:
@@ -69,6 +71,11 @@ class ShardSampler:
 
     # How far ahead in the order a worker reads that has joined in addition to those with a shard.
     _offset = 0
+    # The epoch and position that were last loaded.
+    _loaded = (0, 0)
+    # After the first batch since then or of an epoch: its position, and ``_progress`` after it.
+    _first: tuple[int, tuple[int, ...]] = (0, ())
+    _looks = 0
 
     def __init__(
         self,
@@ -143,14 +150,27 @@ class ShardSampler:
     def __iter__(self) -> Iterator[Indices]:
         """This worker's batches in the rest of the epoch; then the next epoch begins.
 
-        If you leave the loop early, the next loop continues at the same position.
+        If you leave the loop early, the next loop continues at the same position. But if you only
+        looked at the first batch, as by ``next(iter(loader))``, and took no step, a data loader
+        gives that batch again.
         """
-        previous = self._loop()
+        previous, ahead = self._loop(), loader_prefetch()
         if previous is not None:
             previous.leave()
-        loop = _Loop(self, _loader_reads_ahead())
+        if ahead is not None and self._first[1] == self._progress() and self._looks < _MOST_LOOKS:
+            self.position, self._looks = self._first[0], self._looks + 1
+        loop = _Loop(self, ahead or 0)
         self._loop = ref(loop)
         return loop
+
+    def set_epoch(self, epoch: int) -> None:
+        """Continues at the start of an epoch, unless it is the current one; not collective.
+
+        Epochs follow each other without it. It is for loops written for ``DistributedSampler``.
+        """
+        epoch = checked_count("epoch", epoch, at_least=0)
+        if epoch != self.epoch:
+            self.epoch, self.position = epoch, 0
 
     def regroup(self) -> None:
         """Divides the rest of the epoch among the current workers; not collective.
@@ -231,12 +251,24 @@ class ShardSampler:
             lambda at: [] if may_differ else [f"epoch {at[0]}, sample {at[1]}"],
         )
         self.epoch, self.position = self._comm.collect(at)[0] if is_old else at
+        self._loaded, self._first = (self.epoch, self.position), (0, ())
 
     def __repr__(self) -> str:
         return (
             f"ShardSampler({self.samples} samples in batches of {self.batch_size}, shard "
             f"{self.rank} of {self.size}, epoch {self.epoch} from sample {self.position})"
         )
+
+    def _progress(self) -> tuple[int, ...]:
+        return self.epoch, self.position, ACTIVITY.steps
+
+    def _advance(self, end: int) -> None:
+        """Moves behind a batch that the program has received."""
+        start, self.position = self.position, end
+        if start == 0 or (self.epoch, start) == self._loaded:
+            self._first = start, self._progress()
+        else:
+            self._looks = 0
 
     def _has_group_from(self, position: int) -> bool:
         """Whether another group of batches starts at this position."""
@@ -369,13 +401,24 @@ class _Loop(Iterator[Indices]):
         batch = self._read()
         self._asked += 1
         if self._coming and self._asked > self._ahead:
-            sampler.position = self._coming.popleft()
+            sampler._advance(self._coming.popleft())
         if batch is None and not self._coming:
             self._begin_epoch()
         self._at = sampler.epoch, sampler.position
         if batch is None:
             raise StopIteration
         return batch
+
+    def state_dict(self) -> dict[str, int]:
+        """The position after the last batch that was read.
+
+        torchdata's ``StatefulDataLoader`` keeps it with that batch until the program gets it.
+        """
+        ends = self.read_ahead or [self._sampler.position]
+        return {"epoch": self._sampler.epoch, "position": ends[-1]}
+
+    def load_state_dict(self, state_dict: Mapping[str, int]) -> None:
+        self._sampler.epoch, self._sampler.position = state_dict["epoch"], state_dict["position"]
 
     def __del__(self) -> None:
         self.leave()
@@ -407,12 +450,3 @@ class _Loop(Iterator[Indices]):
     def _begin_epoch(self) -> None:
         if self._epoch == self._sampler.epoch:
             self._sampler.epoch, self._sampler.position = self._epoch + 1, 0
-
-
-def _loader_reads_ahead() -> int:
-    """The number of batches that torch's loader reads ahead, if it is the caller."""
-    frame = sys._getframe(2)
-    if frame.f_globals.get("__name__") != "torch.utils.data.dataloader":
-        return 0
-    loader = frame.f_locals.get("loader")
-    return getattr(loader, "num_workers", 0) * (getattr(loader, "prefetch_factor", None) or 0)

@@ -116,7 +116,13 @@ class Owner:
 
     def start(self, comm: Communicator) -> None:
         """Starts the background work, which ends with the training thread or this object."""
-        comm.beside(_turn_of(ref(self), self._roster.page, self._links))
+        self._turns = comm.beside(_turn_of(ref(self), self._roster.page, self._links))
+
+    def close(self) -> None:
+        """Ends the background work now."""
+        self._turns.close()
+        self._roster.page[GONE] = 1
+        self._links.stop()
 
     def check(self) -> None:
         """Raises the error that has ended the background work, if there is one.

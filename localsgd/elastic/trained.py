@@ -9,8 +9,7 @@ from weakref import proxy
 from localsgd.arrays import Arena
 from localsgd.averagers import ModelAverager
 from localsgd.comm.contract import Array
-from localsgd.methods import Controlled
-from localsgd.training import Holder, Stateful
+from localsgd.training import Correcting, Holder, Stateful
 
 
 class Trained:
@@ -65,7 +64,7 @@ class Trained:
         """Adapts gradients and their corrections to the current workers. Collective."""
         if self._training.gradients is not None:
             self._training.gradients.regroup()
-        if isinstance(self._training.optim, Controlled) and self.begun:
+        if isinstance(self._training.optim, Correcting) and self.begun:
             self._training.optim.center(self.averager.comm)
 
     def check_growing(self, parts: Sequence[object]) -> None:

@@ -3,7 +3,14 @@
 from localsgd.methods.control_variates import Controlled, check_plain
 from localsgd.methods.diloco import DecoupledDiLoCo, DiLoCo, StreamingDiLoCo
 from localsgd.methods.easgd import EASGD, Momenta
-from localsgd.methods.front_door import FrontDoor, Options, Recipe, periodic
+from localsgd.methods.front_door import (
+    FrontDoor,
+    Options,
+    Recipe,
+    add_observers,
+    periodic,
+    round_options,
+)
 from localsgd.methods.local_sgd import LocalSGD, OverlappedSGD, SlowMo
 from localsgd.methods.scaffold import SCAFFOLD
 
@@ -21,6 +28,8 @@ __all__ = [
     "Recipe",
     "SlowMo",
     "StreamingDiLoCo",
+    "add_observers",
     "check_plain",
     "periodic",
+    "round_options",
 ]

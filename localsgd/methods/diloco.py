@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from localsgd.arrays import Plan
 from localsgd.averagers import StreamingAverager
@@ -15,20 +15,22 @@ from localsgd.methods.front_door import (
     FrontDoor,
     LocalOptimizer,
     Options,
-    agreed_outer,
     nesterov,
     periodic,
+    with_outer,
 )
+from localsgd.training import counter
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-_OF_TRAINING = ("buffers", "comm", "rate", "process_group")
+_OF_TRAINING = ("buffers", "comm", "rate", "process_group", "model")
 
 
 class DecoupledOptions(TypedDict, total=False):
     """The options of ``DecoupledDiLoCo``, which explains them."""
 
+    outer: Any
     quorum: Quorum | None
     merging: Merging | None
     delay: int
@@ -42,6 +44,7 @@ class DecoupledOptions(TypedDict, total=False):
     comm: Communicator | None
     rate: Rate | None
     # Only in localsgd.torch.
+    model: Any
     process_group: Any
 
 
@@ -51,6 +54,8 @@ class DiLoCo(FrontDoor):
     The paper uses AdamW with learning rate 4e-4 and weight decay 0.1 as inner optimizer, and keeps
     its state on each worker. Source: Douillard et al., DiLoCo (arXiv 2311.08105).
     """
+
+    _round_options = ("outer", "merge", "participation")
 
     def __init__(
         self,
@@ -73,7 +78,8 @@ class DiLoCo(FrontDoor):
         Raises:
             TypeError, ValueError, MismatchError: as ``LocalSGD``.
         """
-        super().__init__(optim, periodic(period, nesterov(outer_lr, outer_momentum)), **options)
+        outer = nesterov(outer_lr, outer_momentum, options)
+        super().__init__(optim, periodic(period, outer), **options)
 
 
 class StreamingDiLoCo(FrontDoor):
@@ -82,6 +88,8 @@ class StreamingDiLoCo(FrontDoor):
     Compared with DiLoCo, it sends less at a time, and a round may take as long as ``delay`` steps.
     Source: Douillard et al., Streaming DiLoCo (arXiv 2501.18512).
     """
+
+    _round_options = ("outer", "merge")
 
     def __init__(
         self,
@@ -112,17 +120,18 @@ class StreamingDiLoCo(FrontDoor):
         Raises:
             TypeError, ValueError, MismatchError: as ``LocalSGD``.
         """
+        optim = self._as_one(optim)
+        outer = nesterov(outer_lr, outer_momentum, options, default_lr=0.4)
         super().__init__(
             optim,
             lambda comm, steps, rounds: StreamingAverager(
                 period,
                 _fitting(fragments, optim),
                 comm,
-                outer=agreed_outer(comm, nesterov(outer_lr, outer_momentum)),
                 delay=delay,
                 mixing=mixing,
                 **steps,
-                **rounds,
+                **with_outer(comm, rounds, outer),
             ),
             **options,
         )
@@ -153,8 +162,8 @@ class DecoupledDiLoCo(FrontDoor):
             fragments: as in ``StreamingDiLoCo``.
             outer_lr, outer_momentum: learning rate and Nesterov momentum of the outer step. With 1
                 and 0 the merged parameters are used as they are.
-            options: ``comm``, ``rate`` and ``process_group`` as in ``LocalSGD``, and ``buffers``,
-                which every flush averages; the others as in ``DecoupledAverager``.
+            options: ``model``, ``comm``, ``rate`` and ``outer`` as in ``LocalSGD``, and
+                ``buffers``, which every flush averages; the others as in ``DecoupledAverager``.
 
         Raises:
             TypeError, ValueError, MismatchError: as ``DecoupledAverager``.
@@ -163,17 +172,22 @@ class DecoupledDiLoCo(FrontDoor):
         of_training = {name: given.pop(name) for name in _OF_TRAINING if name in given}
         known = [name for name in DecoupledOptions.__annotations__ if name not in _OF_TRAINING]
         refuse_options(self, given.keys() - set(known), known)
+        optim, outer = self._as_one(optim), nesterov(outer_lr, outer_momentum, options)
         super().__init__(
             optim,
             lambda comm, steps, rounds: DecoupledAverager(
                 period,
                 _fitting(fragments, optim),
                 comm,
-                outer=agreed_outer(comm, nesterov(outer_lr, outer_momentum)),
-                **given,
+                **with_outer(comm, given, outer),
             ),
             **of_training,
         )
+
+    @counter
+    def merged_samples(self) -> int:
+        """The samples, or steps, that all workers have contributed to this worker's model."""
+        return cast(DecoupledAverager, self._sync.core).merged_samples
 
 
 def _fitting(fragments: int | Plan, optim: Any) -> int | Plan:

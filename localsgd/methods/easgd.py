@@ -94,7 +94,7 @@ class EASGD(FrontDoor):
             if not checked_flag("look_ahead", look_ahead):
                 return None
             momenta = self._momenta_of(optim)
-            for group in optim.param_groups:
+            for group in self._as_one(optim).param_groups:
                 if not group["nesterov"]:
                     raise ValueError(
                         "look_ahead must have SGD with nesterov=True in every group, got momentum "

@@ -2,33 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias, TypedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, ClassVar, TypeAlias, TypedDict
 
 from localsgd.arrays import Buffers
-from localsgd.averagers import RAISING, Guard, ModelAverager, agreed_schedule
+from localsgd.averagers import RAISING, Guard, ModelAverager, Participation, agreed_schedule
 from localsgd.checks import agreed_among, agreed_at_once, refuse_options, workers_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
+from localsgd.elastic import Survival
 from localsgd.gradients import GradientStage
 from localsgd.lr import Rate
-from localsgd.outer import SGD, HasGroups, OuterOptimizer
-from localsgd.schedules import every
-from localsgd.training import InnerOptimizer, PostLocalSGDOptimizer, State
+from localsgd.outer import SGD, HasGroups, OuterOptimizer, using
+from localsgd.schedules import Schedule, every
+from localsgd.training import InnerOptimizer, PostLocalSGDOptimizer, Shared, Spread, State, as_one
 
 # An optimizer of localsgd or JAX. The classes of localsgd.torch, which derive from those here, take
 # one of torch.
-LocalOptimizer: TypeAlias = "InnerOptimizer | HasGroups"
+LocalOptimizer: TypeAlias = "InnerOptimizer | HasGroups | Sequence[InnerOptimizer | HasGroups]"
 Keywords: TypeAlias = "Mapping[str, Any]"
 # Creates the averager of a method; collective. It gets the workers, the options of ``every``, and
-# the options ``compress``, ``error_feedback`` and ``guard`` of ``ModelAverager``.
+# the options ``compress``, ``error_feedback`` and ``guard`` of ``ModelAverager``, and those of
+# ``FrontDoor._round_options`` that were given.
 Recipe: TypeAlias = Callable[[Communicator, Keywords, Keywords], ModelAverager]
 
 
 class Options(TypedDict, total=False):
-    """The options of every method; ``LocalSGD`` explains them."""
+    """The options of the methods; ``LocalSGD`` explains them."""
 
-    synchronous_steps: int
+    warmup_steps: int
     state: State
     buffers: Any
     compress: Codec | None
@@ -37,22 +40,32 @@ class Options(TypedDict, total=False):
     comm: Communicator | None
     gradients: Any
     rate: Rate | None
+    outer: Any
+    merge: Any
+    participation: Participation | None
+    spread: Schedule | None
+    fault_tolerant: bool
+    synchronous_steps: int
     # Only in localsgd.torch.
     process_group: Any
-    warmup_steps: int
+    model: Any
     outer_on_device: bool
 
 
 class FrontDoor(PostLocalSGDOptimizer):
     """The base class of the methods."""
 
-    averager: ModelAverager
+    averager: Shared[ModelAverager]
+    # Which of the options ``outer``, ``merge`` and ``participation`` a method has.
+    _round_options: ClassVar[tuple[str, ...]] = ()
+    _as_one = staticmethod(as_one)
 
     def __init__(
         self,
         optim: LocalOptimizer,
         recipe: Recipe,
         *,
+        warmup_steps: int = 0,
         synchronous_steps: int = 0,
         comm: Communicator | None = None,
         gradients: GradientStage | None = None,
@@ -62,31 +75,36 @@ class FrontDoor(PostLocalSGDOptimizer):
         compress: Codec | None = None,
         error_feedback: bool = True,
         guard: Guard | None = RAISING,
-        **unknown: object,
+        spread: Schedule | None = None,
+        fault_tolerant: bool = False,
+        **unknown: Any,
     ) -> None:
         """Collective; arguments and errors as in ``LocalSGD``."""
-        refuse_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
-        if not isinstance(optim, InnerOptimizer):
-            raise TypeError(f"optim must be an optimizer of localsgd.optim, got {optim!r}")
-        if comm is None and optim.arenas:
-            comm = optim.arenas[0].comm
-        comm = workers_of(comm)
-        steps = {"synchronous_steps" if gradients is None else "warmup_steps": synchronous_steps}
-        rounds = {"compress": compress, "error_feedback": error_feedback, "guard": guard}
+        rounds = round_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
+        rounds.update(compress=compress, error_feedback=error_feedback, guard=guard)
+        inner = as_one(optim)
+        comm = workers_of(inner.arenas[0].comm if comm is None and inner.arenas else comm)
+        if warmup_steps and synchronous_steps:
+            raise TypeError("pass warmup_steps or synchronous_steps, got both")
+        if warmup_steps and gradients is None:
+            gradients = GradientStage("none", comm)
+        name = "synchronous_steps" if gradients is None else "warmup_steps"
         with agreed_at_once(comm):
-            averager = recipe(comm, steps, rounds)
+            averager = recipe(comm, {name: warmup_steps or synchronous_steps}, rounds)
         super().__init__(
-            optim, averager, gradients=gradients, state=state, buffers=buffers, rate=rate
+            inner, averager, gradients=gradients, state=state, buffers=buffers, rate=rate
         )
+
+        add_observers(self, averager, spread, Survival if fault_tolerant else None)
 
     @property
     def period(self) -> Any:
         """Steps per round; to change it, set ``averager.schedule = every(…)`` on all workers."""
-        return self._core_for("period").period
+        return self._sync.core_for("period").period
 
     @period.setter
     def period(self, period: Any) -> None:
-        self._core_for("period").period = period
+        self._sync.core_for("period").period = period
 
     def record_samples(self, count: int) -> None:
         """Adds to the samples seen since the last round (``ModelAverager.record_samples``)."""
@@ -98,8 +116,34 @@ class FrontDoor(PostLocalSGDOptimizer):
         Returns:
             An array for the name of every parameter; with torch, a tensor for every one trained.
         """
-        self._tell("mean")
-        return self._held(lambda: self.averager.mean_of(self._params))
+        return self._sync.mean()
+
+
+def round_options(
+    method: FrontDoor, given: Mapping[str, Any], others: Iterable[str]
+) -> dict[str, Any]:
+    """The options of rounds that were given; raises TypeError for one that the method lacks."""
+    own = method._round_options
+    refuse_options(method, [name for name in given if name not in own], [*others, *own])
+    return {name: value for name, value in given.items() if value is not None}
+
+
+def add_observers(
+    training: FrontDoor,
+    averager: ModelAverager,
+    spread: Schedule | None,
+    survival: type[Survival] | None,
+) -> None:
+    """Applies the options ``spread`` and ``fault_tolerant`` to a new training. Collective."""
+    if spread is not None:
+        averager.observers.append(Spread(averager, spread))
+    if survival is not None:
+        if averager.comm.growable or averager.comm.joining:
+            raise ValueError(
+                "fault_tolerant=True does not work with --respawn, since a replacement must take "
+                "over what the program creates later: call Survival(training, ...) before the loop"
+            )
+        survival(training)
 
 
 def periodic(period: int, outer: Callable[[], OuterOptimizer] | None = None) -> Recipe:
@@ -107,19 +151,39 @@ def periodic(period: int, outer: Callable[[], OuterOptimizer] | None = None) -> 
 
     def make(comm: Communicator, steps: Keywords, rounds: Keywords) -> ModelAverager:
         schedule = agreed_schedule(comm, lambda: every(period, **steps))
-        made = None if outer is None else agreed_outer(comm, outer)
-        return ModelAverager(schedule, comm, outer=made, **rounds)
+        return ModelAverager(schedule, comm, **with_outer(comm, rounds, outer))
 
     return make
 
 
-def agreed_outer(comm: Communicator, make: Callable[[], OuterOptimizer]) -> OuterOptimizer:
-    """An outer optimizer that is valid and equal on all ranks. Collective."""
-    return agreed_among(comm, "outer optimizers", make, lambda made: [repr(made)])
+def with_outer(
+    comm: Communicator, rounds: Keywords, default: Callable[[], OuterOptimizer] | None = None
+) -> Keywords:
+    """The options of rounds, with an outer optimizer that is equal on all ranks. Collective.
+
+    Args:
+        default: makes the outer optimizer, unless the options have one or its class.
+    """
+
+    def make() -> Any:
+        given = rounds.get("outer")
+        if isinstance(given, partial):
+            return using(given.func, *given.args, **given.keywords)  # type: ignore[arg-type]
+        if isinstance(given, type):
+            return using(given)
+        return default() if given is None and default is not None else given
+
+    if default is None and "outer" not in rounds:
+        return rounds
+    return {**rounds, "outer": agreed_among(comm, "outer optimizers", make, lambda it: [repr(it)])}
 
 
-def nesterov(lr: float, momentum: float) -> Callable[[], OuterOptimizer]:
+def nesterov(
+    lr: float, momentum: float, options: Keywords, *, default_lr: float = 0.7
+) -> Callable[[], OuterOptimizer]:
     """Makes the outer optimizer of DiLoCo; with 1 and 0 it is plain averaging."""
+    if options.get("outer") is not None and (lr, momentum) != (default_lr, 0.9):
+        raise TypeError("outer replaces outer_lr and outer_momentum, got both")
     return lambda: SGD(lr, momentum=momentum, nesterov=bool(momentum))
 
 

@@ -5,14 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from localsgd import outer
-from localsgd.arrays import Buffers
-from localsgd.averagers import RAISING, Guard, OverlappedAverager
-from localsgd.comm import Codec
-from localsgd.comm.contract import Communicator
-from localsgd.gradients import GradientStage
-from localsgd.lr import Rate
-from localsgd.methods.front_door import FrontDoor, LocalOptimizer, Options, periodic
-from localsgd.training import InnerOptimizer, State
+from localsgd.averagers import OverlappedAverager
+from localsgd.methods.front_door import FrontDoor, LocalOptimizer, Options, periodic, with_outer
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -31,50 +25,33 @@ class LocalSGD(FrontDoor):
     array([-0.5, -1. , -1.5])
     """
 
-    def __init__(
-        self,
-        optim: InnerOptimizer,
-        period: int,
-        *,
-        synchronous_steps: int = 0,
-        comm: Communicator | None = None,
-        gradients: GradientStage | None = None,
-        state: State = "local",
-        buffers: Buffers | None = None,
-        rate: Rate | None = None,
-        compress: Codec | None = None,
-        error_feedback: bool = True,
-        guard: Guard | None = RAISING,
-    ) -> None:
+    _round_options = ("outer", "merge", "participation")
+
+    def __init__(self, optim: LocalOptimizer, period: int, **options: Unpack[Options]) -> None:
         """Collective: numbers and options must be equal on all ranks.
 
         Args:
-            optim: takes the local steps.
+            optim: takes the local steps; or a list of optimizers with different parameters.
             period: steps per round, at least 1; rounds follow steps p, 2p, 3p, ….
-            synchronous_steps: the number of first steps in which workers stay equal. They average
-                gradients if ``gradients`` is given (post-local SGD), and otherwise parameters.
+            warmup_steps: the number of first steps in which workers average their gradients.
             comm: the workers that take part; None means those of the parameters.
             gradients, state, buffers, rate: as in ``PostLocalSGDOptimizer``.
-            compress, error_feedback, guard: as in ``ModelAverager``.
+            compress, error_feedback, guard, merge, participation: as in ``ModelAverager``.
+            outer: an optimizer of ``localsgd.outer``, or a class for ``outer.using``, as in
+                ``partial(optim.Adam, lr=0.1)``.
+            spread: the rounds before which the distance in ``metrics`` is measured; ``every(10)``
+                means every tenth. It costs another average and two copies of the parameters.
+            fault_tolerant: whether to continue without lost workers, by a ``Survival`` that
+                becomes the attribute ``survival``.
+            synchronous_steps: like ``warmup_steps``, but without ``gradients`` these steps average
+                parameters.
 
         Raises:
             TypeError, ValueError: for an invalid argument.
             MismatchError: on every rank, if the numbers differ or those of another rank are
                 invalid.
         """
-        super().__init__(
-            optim,
-            periodic(period),
-            synchronous_steps=synchronous_steps,
-            comm=comm,
-            gradients=gradients,
-            state=state,
-            buffers=buffers,
-            rate=rate,
-            compress=compress,
-            error_feedback=error_feedback,
-            guard=guard,
-        )
+        super().__init__(optim, periodic(period), **options)
 
 
 class OverlappedSGD(FrontDoor):
@@ -82,6 +59,8 @@ class OverlappedSGD(FrontDoor):
 
     No step is lost. Source: Zhu et al., DaSGD (arXiv 2006.00441).
     """
+
+    _round_options = ("outer", "merge")
 
     def __init__(
         self,
@@ -103,7 +82,9 @@ class OverlappedSGD(FrontDoor):
         """
         super().__init__(
             optim,
-            lambda comm, steps, rounds: OverlappedAverager(period, delay, comm, **steps, **rounds),
+            lambda comm, steps, rounds: OverlappedAverager(
+                period, delay, comm, **steps, **with_outer(comm, rounds)
+            ),
             **options,
         )
 
@@ -114,6 +95,8 @@ class SlowMo(FrontDoor):
     The paper resets the momentum of SGD in each round (``state="reset"``) and keeps the state of
     Adam (``"local"``). Source: Wang et al., SlowMo (arXiv 1910.00643).
     """
+
+    _round_options = ("merge", "participation")
 
     def __init__(
         self,
@@ -136,5 +119,6 @@ class SlowMo(FrontDoor):
         Raises:
             TypeError, ValueError, MismatchError: as ``LocalSGD``.
         """
-        recipe = periodic(period, lambda: outer.SlowMo(optim, alpha=alpha, beta=beta))
-        super().__init__(optim, recipe, **options)
+        inner = self._as_one(optim)
+        recipe = periodic(period, lambda: outer.SlowMo(inner, alpha=alpha, beta=beta))
+        super().__init__(inner, recipe, **options)

@@ -169,7 +169,7 @@ class SCAFFOLD(FrontDoor):
                 raise ValueError(f"SCAFFOLD cannot leave workers out of a round, got {guard=}")
 
         super().__init__(controlled, make, **options)
-        self._along = [*self._along, controlled]
+        self.along = [*self.along, controlled]
 
     def uneven(self) -> NoReturn:
         """Raises ValueError, since the control variates need equal weights."""
@@ -177,8 +177,3 @@ class SCAFFOLD(FrontDoor):
             "uneven() does not work with SCAFFOLD, whose workers must have equal weights: let all "
             "take equally many steps, as with a ShardSampler"
         )
-
-    def _count(self) -> None:
-        assert isinstance(self.optim, Controlled)
-        self.optim.count(self._core_for("SCAFFOLD"))
-        super()._count()

@@ -13,6 +13,8 @@ from localsgd.comm import solo
 from localsgd.optim import Block as InnerBlock
 from localsgd.outer.outer_optimizer import Block, OuterOptimizer
 
+_OF_TORCH = ("SGD", "Adam", "AdamW", "Adagrad", "RMSprop")
+
 
 class _Using(OuterOptimizer):
     def __init__(self, rule: optim.Optimizer) -> None:
@@ -58,7 +60,7 @@ class _Using(OuterOptimizer):
         return f"outer.using({type(self._rule).__name__}, {listed})"
 
 
-def using(kind: type[optim.Optimizer], **hyperparameters: Any) -> OuterOptimizer:
+def using(kind: type, **hyperparameters: Any) -> OuterOptimizer:
     """Use an optimizer of ``localsgd.optim`` as outer optimizer.
 
         outer = using(optim.AdamW, lr=0.1, eps=0.1)
@@ -66,12 +68,20 @@ def using(kind: type[optim.Optimizer], **hyperparameters: Any) -> OuterOptimizer
     It takes a step from the anchor with ``delta = anchor - mean`` as gradient.
 
     Args:
-        kind: a class of ``localsgd.optim`` that updates each number separately, so not Muon.
+        kind: a class of ``localsgd.optim`` that updates each number separately, so not Muon. One
+            of ``torch.optim`` stands for the class of the same name, which computes the same.
         hyperparameters: those of the class.
 
     Raises:
         TypeError, ValueError: for another class, or invalid hyperparameters.
     """
+    if isinstance(kind, type) and kind.__module__.startswith("torch.optim."):
+        if kind.__name__ not in _OF_TORCH:
+            raise TypeError(
+                f"an outer optimizer of torch.optim must be one of {', '.join(_OF_TORCH)}, got "
+                f"{kind.__name__}: write it as a subclass of outer.OuterOptimizer"
+            )
+        kind = getattr(optim, kind.__name__)
     if not (isinstance(kind, type) and issubclass(kind, optim.Optimizer)):
         raise TypeError(f"kind must be a class of localsgd.optim, got {kind!r}")
     if kind.by_parameter:

@@ -19,13 +19,14 @@ from typing import Any, Protocol
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.averagers import WATCHERS, Kind, ModelAverager, Round, StreamingAverager
-from localsgd.checks import agreed, agreed_among, caller_level, words_of
+from localsgd.averagers import WATCHERS, Kind, ModelAverager, Round
+from localsgd.checks import agreed, caller_level
 from localsgd.comm import NON_MEMBER, Communicator, Traffic, all_ranks
 from localsgd.folder_lock import folder_at, hold_folder
-from localsgd.schedules import Schedule, is_fixed
+from localsgd.schedules import Schedule
 from localsgd.telemetry.live import Progress
 from localsgd.telemetry.recorder import Recorder
+from localsgd.training import Spread
 
 # The variable with a folder for telemetry of programs that do not start it themselves.
 FOLDER = "LOCALSGD_TELEMETRY"
@@ -86,10 +87,9 @@ class Telemetry:
         """
         self.averager = _averager_of(training)
         self._comm = self.averager.comm
-        self._spread, self._recorder = spread, None
+        self._recorder = None
         # The traffic of other groups since the beginning, minus this group's before it.
         self._elsewhere = Traffic()
-        self._anchor: list[np.ndarray[Any, Any]] | None = None
         self._measured: dict[str, float] = {}
         self._waited_s = 0.0
         self._progress: Progress | None = None
@@ -97,7 +97,7 @@ class Telemetry:
         if self._comm is NON_MEMBER:
             return
         self._clock = clock = self._comm.computed if clock is None else clock
-        self._agree(spread)
+        self._spread = Spread(self.averager, spread)
         ranks = all_ranks(self._comm)
         alignment = aligned(ranks, clock)
         topology, rank, place = ranks.topology, ranks.rank, folder_at(folder)
@@ -158,11 +158,11 @@ class Telemetry:
     def before(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
         """Called by the averager before a round."""
         self._mark, self._measured, self._waited_s = self._clock(), {}, 0.0
-        due = self._spread is not None and self._spread.due(self.averager.rounds + 1)
-        if due and group.size == self._comm.size:
+        if self._spread.is_due(group):
             # This average already waits for the slowest worker.
             before = self._comm.traffic.waited_s
-            self._measure(arenas)
+            self._spread.before(arenas, group, kind, step)
+            self._measured = self._spread.measured
             self._waited_s = self._comm.traffic.waited_s - before
 
     def after(self, arenas: Sequence[Arena], held: Round) -> None:
@@ -190,8 +190,7 @@ class Telemetry:
         self._mark, self._measured, self._waited_s = now, {}, 0.0
         if held.group is not self._comm:
             self._elsewhere += traffic
-        if held.group.size == self._comm.size and self._spread is not None:
-            self._anchor = [arena.read().copy() for arena in arenas] if held.equal else None
+        self._spread.after(arenas, held)
 
     def note(self, line: Mapping[str, Any]) -> None:
         """Called by the averager for events other than rounds."""
@@ -222,40 +221,6 @@ class Telemetry:
 
     def __exit__(self, *error: object) -> None:
         self.close()
-
-    def _agree(self, spread: Schedule | None) -> None:
-        def prepare() -> Schedule | None:
-            if spread is not None and not is_fixed(spread):
-                raise TypeError(f"spread must be a schedule such as every(10), got {spread!r}")
-            if spread is not None and isinstance(self.averager, StreamingAverager):
-                raise ValueError(f"spread must be None with fragments, got {spread!r}")
-            if spread is not None and not self.averager.meets:
-                raise ValueError(f"spread must be None with asynchronous training, got {spread!r}")
-            return spread
-
-        agreed_among(self._comm, "spread", prepare, lambda made: [words_of(made)])
-
-    def _measure(self, arenas: Sequence[Arena]) -> None:
-        """Measures this worker's distance from the mean, and compares their changes.
-
-        ``distance2`` is ‖x_i − mean‖². ``cosine`` is that between ``anchor − x_i`` and ``anchor −
-        mean``, where the anchor is the common result of the last round. Collective.
-        """
-        mean = self.averager.mean_of(arenas)
-        distance2 = own2 = all2 = product = 0.0
-        for index, arena in enumerate(arenas):
-            for name, values in arena.layout.views(arena.read()).items():
-                value, centre = values.astype(np.float64), mean[name].astype(np.float64)
-                distance2 += float(np.vdot(value - centre, value - centre))
-                if self._anchor is not None:
-                    anchor = arena.layout.views(self._anchor[index])[name].astype(np.float64)
-                    own, of_all = anchor - value, anchor - centre
-                    own2 += float(np.vdot(own, own))
-                    all2 += float(np.vdot(of_all, of_all))
-                    product += float(np.vdot(own, of_all))
-        self._measured = {"distance2": distance2}
-        if own2 > 0 and all2 > 0:
-            self._measured |= {"cosine": product / (own2 * all2) ** 0.5, "moved2": own2}
 
 
 def _averager_of(training: Any) -> ModelAverager:

@@ -1,5 +1,17 @@
 """Local SGD for PyTorch, on MPI or a torch.distributed group, with the names of torch."""
 
+from localsgd import (
+    Guard,
+    Merging,
+    Participation,
+    Preempted,
+    Quorum,
+    Telemetry,
+    Workers,
+    every,
+    lr,
+    outer,
+)
 from localsgd.comm import codecs
 from localsgd.torch.arrays import adopt, workers
 from localsgd.torch.averagers import (
@@ -13,6 +25,7 @@ from localsgd.torch.averagers import (
 )
 from localsgd.torch.checkpoint import Checkpoints
 from localsgd.torch.comm import communicator, world
+from localsgd.torch.data import ShardSampler
 from localsgd.torch.device import local_device
 from localsgd.torch.elastic import Survival
 from localsgd.torch.gradients import GradientStage, PostLocalSGDState, post_localSGD_hook
@@ -36,23 +49,34 @@ __all__ = [
     "DecoupledDiLoCo",
     "DiLoCo",
     "GradientStage",
+    "Guard",
     "HierarchicalModelAverager",
     "LocalSGD",
+    "Merging",
     "ModelAverager",
     "OverlappedSGD",
+    "Participation",
     "PeriodicModelAverager",
     "PostLocalSGDOptimizer",
     "PostLocalSGDState",
+    "Preempted",
+    "Quorum",
+    "ShardSampler",
     "SlowMo",
     "StreamingDiLoCo",
     "Survival",
+    "Telemetry",
+    "Workers",
     "adopt",
     "average_parameters",
     "average_parameters_or_parameter_groups",
     "codecs",
     "communicator",
+    "every",
     "get_params_to_average",
     "local_device",
+    "lr",
+    "outer",
     "post_localSGD_hook",
     "workers",
     "world",

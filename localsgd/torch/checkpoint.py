@@ -19,7 +19,7 @@ from localsgd.comm.contract import Array, Json
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import buffer_rules, sharded_like, with_arrays, with_shards, with_tensors
-from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
+from localsgd.torch.comm import ProcessGroup, communicator, either, outside_modes
 from localsgd.torch.device import default_generators
 
 # The prefix that ``torch.compile`` adds to the names of parameters.
@@ -47,13 +47,14 @@ class Checkpoints(core.Checkpoints):
         keep: int = 2,
         configuration: Json = None,
         preemption: Schedule | None = None,
+        comm: ProcessGroup = None,
     ) -> None:
         """Collective.
 
         Args:
             parts: as in ``localsgd.Checkpoints``, and torch's objects with ``state_dict`` and
                 ``load_state_dict``, and ``torch.Generator``.
-            process_group: the workers; None for all.
+            comm, process_group: two names for the workers; None for all.
             folder, when, keep, configuration, preemption: as in ``localsgd.Checkpoints``.
 
         Raises:
@@ -64,7 +65,7 @@ class Checkpoints(core.Checkpoints):
         super().__init__(
             folder,
             parts,
-            communicator(process_group),
+            communicator(either(comm, process_group)),
             when=when,
             keep=keep,
             configuration=configuration,

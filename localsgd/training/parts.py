@@ -67,6 +67,17 @@ class Stateful(Protocol):
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> object: ...
 
 
+@runtime_checkable
+class Correcting(Protocol):
+    """An inner optimizer that corrects its steps by what it learns in rounds, as SCAFFOLD's."""
+
+    def count(self, averager: Any) -> None:
+        """Called before the averager counts a step."""
+
+    def center(self, comm: Communicator) -> None:
+        """Called after the workers have changed. Collective."""
+
+
 class Holder(Protocol):
     """Repeats rounds in which a worker was lost (``localsgd.elastic``)."""
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
 import pytest
 from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
 
-from localsgd import ShardSampler
+from localsgd import Arena, LocalSGD, ShardSampler, optim, solo
 from watchdog import WAIT_S
 from workers import Seat
 
@@ -99,3 +101,58 @@ def test_a_worker_that_joins_keeps_step_with_loaders_that_have_read_ahead() -> N
     assert {(sampler.epoch, sampler.position) for sampler in samplers} == {(1, 0)}
     # It gets samples of the two batches that the others had read.
     assert set(seen) == set(range(101)) and len(seen) <= 101 + 2 * 4
+
+
+def twelve():
+    return ShardSampler(12, 2, seed=0, rank=0, size=1, shuffle=False)
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_looks_at_the_first_batch_lose_no_sample(workers):
+    sampler = twelve()
+    batches = loader(sampler, num_workers=workers)
+    for _ in range(2):
+        assert [next(iter(batches)).tolist() for _ in range(2)] == [[0, 1], [0, 1]]
+        assert np.concatenate([*batches]).tolist() == [*range(12)]
+    sampler.load_state_dict({**sampler.state_dict(), "position": 6})
+    next(iter(batches))
+    assert np.concatenate([*batches]).tolist() == [*range(6, 12)]
+
+
+def test_a_program_that_takes_each_batch_from_a_new_loop_gets_them_all():
+    batches, seen = loader(twelve()), []
+    training = LocalSGD(optim.SGD(Arena({"w": np.zeros(1)}, solo()), lr=0.1), 2)
+    for _ in range(6):
+        seen += next(iter(batches)).tolist()
+        training.step()
+    assert seen == [*range(12)]
+    assert [next(iter(batches))[0] for _ in range(6)] == [0, 0, 0, 0, 2, 4]
+
+
+def test_set_epoch_starts_an_epoch_but_does_not_undo_a_resume():
+    sampler, plain = (ShardSampler(12, 2, seed=0, rank=0, size=1) for _ in range(2))
+    epochs = [np.concatenate([*plain]).tolist() for _ in range(3)]
+    sampler.set_epoch(2)
+    assert np.concatenate([*sampler]).tolist() == epochs[2]
+    sampler.load_state_dict({**sampler.state_dict(), "epoch": 1, "position": 4})
+    sampler.set_epoch(1)
+    assert np.concatenate([*sampler]).tolist() == epochs[1][4:]
+
+
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.long)])
+def test_a_stateful_loader_resumes_after_any_batch(workers):
+    def made():
+        sampler = ShardSampler(12, 2, seed=0, rank=0, size=1)
+        options = {"collate_fn": np.array, "num_workers": workers}
+        return StatefulDataLoader(range(12), batch_sampler=sampler, **options)
+
+    first, whole, states = made(), [], []
+    for _ in range(2):
+        for batch in first:
+            whole.append(batch.tolist())
+            states.append(deepcopy(first.state_dict()))
+    for count in (1, 3, 5, 6):
+        second = made()
+        second.load_state_dict(states[count - 1])
+        assert [batch.tolist() for _ in range(2) for batch in second] == whole[count:]

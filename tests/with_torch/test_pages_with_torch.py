@@ -102,3 +102,36 @@ def test_the_diff_for_models_larger_than_one_device_trains_and_saves(tmp_path: P
     output(*MPI[:-1], "4", str(script), cwd=tmp_path)
     saved = torch.load(tmp_path / "model.pt")
     assert {name: tensor.shape for name, tensor in saved.items()} == {"layers.0.weight": (4, 4)}
+
+
+FIRST = """
+import sys
+import torch
+from torch import nn
+from torch.optim import AdamW
+from torch.utils.data import DataLoader
+
+class Model(nn.Sequential):
+    def loss(self, batch):
+        return self(batch).square().mean()
+
+torch.manual_seed(0)
+dataset, epochs = torch.randn(64 * 30, 2), int(sys.argv[1])
+model = Model(nn.Linear(2, 2), nn.BatchNorm1d(2))
+{changed}
+torch.save(model.state_dict(), f"{{sys.argv[2]}}-{{optimizer.worker}}.pt")
+"""
+
+
+@pytest.mark.long
+def test_the_first_diff_has_nine_lines_and_resumes_bit_for_bit(tmp_path: Path) -> None:
+    lines = blocks(ROOT / "docs/pytorch.md", "diff")[0].splitlines()
+    assert sum(line[0] == "+" for line in lines) == 9
+    changed = "\n".join(line[1:] for line in lines if line[0] != "-")
+    (tmp_path / "train.py").write_text(FIRST.format(changed=changed.replace("1000", "10")))
+    output(*MPI, "train.py", "5", "whole", cwd=tmp_path)
+    output(*TORCHRUN, "train.py", "5", "resumed", cwd=tmp_path)
+    first, *others = (torch.load(path) for path in tmp_path.glob("*.pt"))
+    assert len(others) == 3
+    for other in others:
+        torch.testing.assert_close(other, first, rtol=0, atol=0)

@@ -399,3 +399,22 @@ def test_what_cannot_train_is_refused_on_every_rank() -> None:
                 make()
 
     run_ranks(4, body)
+
+
+@pytest.mark.long
+def test_a_sharded_model_needs_no_search_and_warms_up_by_its_parameters():
+    def body(rank):
+        torch.manual_seed(rank // 2)
+        model = sharded(nn.Sequential(nn.Linear(5, 7), nn.Linear(7, 3)), 2)
+        history = []
+        with pytest.MonkeyPatch.context() as patch:
+            patch.delattr("gc.get_objects")
+            optimizer = ours.LocalSGD(SGD(model.parameters(), 0.1), 8, model=model, warmup_steps=2)
+            for _ in range(3):
+                model(torch.randn(2, 5)).square().mean().backward()
+                optimizer.step()
+                history.append(whole(model))
+        return history
+
+    first, _, second, _ = run_ranks(4, body)
+    assert [a == b for a, b in zip(first, second, strict=True)] == [True, True, False]

@@ -1,6 +1,6 @@
 """Torch tensors that share the memory of ``localsgd.arrays``, without copies."""
 
-from localsgd.torch.arrays.adoption import adopt, buffer_rules
+from localsgd.torch.arrays.adoption import adopt, adopt_whole, adopted_models, buffer_rules
 from localsgd.torch.arrays.arrangement import (
     Arrangement,
     are_same,
@@ -41,6 +41,8 @@ __all__ = [
     "Place",
     "Placed",
     "adopt",
+    "adopt_whole",
+    "adopted_models",
     "are_same",
     "arranged",
     "buffer_rules",

@@ -19,10 +19,10 @@ from localsgd.comm import NON_MEMBER, all_ranks
 from localsgd.comm.contract import Communicator
 from localsgd.torch.arrays.buffers import ModuleBuffers, kept_by, names_of, settled_rules
 from localsgd.torch.arrays.places import Placed, placed
-from localsgd.torch.arrays.shards import reshard_modules
+from localsgd.torch.arrays.shards import name_model, reshard_modules
 from localsgd.torch.arrays.starting import start_equal
 from localsgd.torch.arrays.workers import workers_of
-from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
+from localsgd.torch.comm import ProcessGroup, communicator, either, outside_modes
 from localsgd.torch.device import host_access
 
 Start = Literal["broadcast", "keep"]
@@ -50,10 +50,13 @@ def adopt(
     model: nn.Module,
     process_group: ProcessGroup = None,
     *,
+    comm: ProcessGroup = None,
     start: Start = "broadcast",
     rules: Mapping[str, Rule] | None = None,
 ) -> Adopted:
     """Copies the model of rank 0 to all workers, and moves its parameters to shared memory.
+
+    A method does this for its ``model=``; call it before only to choose ``rules``.
 
     Collective. Parameters stay the same objects, with the same memory format and tied weights. Only
     those that require a gradient are moved. A second call for the same model returns the same
@@ -62,8 +65,8 @@ def adopt(
 
     Args:
         model: the model; names, shapes, dtypes and memory formats must be equal on all ranks.
-        process_group: the workers that train it; None for all. On other ranks nothing changes, and
-            the result has neither params nor buffers.
+        comm, process_group: two names for the workers that train it; None for all. On other ranks
+            nothing changes, and the result has neither params nor buffers.
         start: "broadcast" copies all values of rank 0, like DDP: parameters, frozen ones included,
             buffers, and extra state that is a tensor. It does not copy buffers whose rule is
             "keep". "keep" copies nothing.
@@ -82,7 +85,7 @@ def adopt(
         raise TypeError(f"model must be a module of torch, got {model!r}")
     if start not in get_args(Start):
         raise ValueError(f"start must be one of {get_args(Start)}, got {start!r}")
-    comm = communicator(process_group)
+    comm = communicator(either(comm, process_group))
     if comm is NON_MEMBER:
         return Adopted(comm, Placed({}), None)
     reshard_modules(model)
@@ -117,13 +120,33 @@ def adopt(
     return _ADOPTED[model]
 
 
-def adopted_buffers(params: Iterable[Tensor]) -> list[ModuleBuffers]:
-    """The buffers of the adopted models that have any of these parameters."""
+@outside_modes()
+def adopt_whole(model: nn.Module, comm: Communicator) -> Adopted:
+    """``adopt`` for a training's whole model; also an adopted one gets the values of rank 0."""
+    name_model(model)
+    known, adopted = model in _ADOPTED, adopt(model, comm)
+    if known:
+        with host_access():
+            for arena, _ in adopted.params.slots():
+                adopted.comm.broadcast(arena.flat, 0)
+        adopted.params.reshard()
+        own = [name for name, rule in buffer_rules(model).items() if rule == "keep"]
+        start_equal(model, adopted.comm, own=own)
+    return adopted
+
+
+def adopted_models(params: Iterable[Tensor]) -> list[nn.Module]:
+    """The adopted models that have any of these parameters."""
     wanted = {id(param) for param in params}
     # Workers that are threads may adopt their models meanwhile.
-    models = filter(None, (model() for model in _ADOPTED.keyrefs()))
-    found = (_ADOPTED[model] for model in models if wanted & {*map(id, model.parameters())})
-    return [adopted.buffers for adopted in found if adopted.buffers is not None]
+    models = (model() for model in _ADOPTED.keyrefs())
+    return [it for it in models if it is not None and wanted & {*map(id, it.parameters())}]
+
+
+def adopted_buffers(params: Iterable[Tensor]) -> list[ModuleBuffers]:
+    """The buffers of ``adopted_models``."""
+    found = (_ADOPTED[model].buffers for model in adopted_models(params))
+    return [buffers for buffers in found if buffers is not None]
 
 
 def buffer_rules(model: nn.Module) -> dict[str, Rule]:

@@ -9,18 +9,19 @@ needs are in this file.
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from secrets import token_hex
 from typing import Any, cast
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn import Parameter
 from torch.utils.weak import WeakIdKeyDictionary
+
+from localsgd.checks import instances_of
 
 _GROUPS = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
 _NEEDED = (
@@ -41,6 +42,7 @@ class _Managed:
 
 # Of each parameter that was looked up; None if FSDP2 does not manage it.
 _MANAGED: Any = WeakIdKeyDictionary()
+_MODELS: WeakKeyDictionary[nn.Module, None] = WeakKeyDictionary()
 
 
 def is_sharded(tensor: object) -> bool:
@@ -72,7 +74,7 @@ def gathered_by_fsdp(tensors: Iterable[Tensor]) -> set[int]:
     new = {id(tensor): tensor for tensor in tensors if handle_of(tensor) not in _MANAGED}
     if not new or _GROUPS not in sys.modules or not dist.is_initialized():
         return set()
-    records = [record for group in _groups() for record in group.fsdp_params]
+    records = [record for group in _groups(new.keys()) for record in group.fsdp_params]
     found = new.keys() & {id(getattr(record, "_unsharded_param", None)) for record in records}
     for key, tensor in new.items():
         if key not in found and not is_sharded(tensor):
@@ -80,16 +82,27 @@ def gathered_by_fsdp(tensors: Iterable[Tensor]) -> set[int]:
     return found
 
 
-def _groups() -> list[Any]:
-    """All groups of parameters of FSDP2."""
-    # Neither parameters nor optimizers refer to them. Check the type, since objects can fake their
-    # class.
-    kind = cast(Any, sys.modules[_GROUPS]).FSDPParamGroup
-    return [each for each in gc.get_objects() if type(each) is kind]
+def name_model(model: nn.Module) -> None:
+    """Notes that this is a whole model, so that its groups of FSDP2 need no search."""
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    # Otherwise a module around it has the group.
+    if isinstance(model, kind) or not getattr(model, "_is_fsdp_managed_module", False):
+        _MODELS[model] = None
+
+
+def _groups(wanted: Set[int]) -> list[Any]:
+    """Groups of FSDP2, including those of the parameters with these ids."""
+    # Workers that are threads may name their models meanwhile.
+    for model in (model() for model in _MODELS.keyrefs()):
+        if model is not None and wanted <= {*map(id, model.parameters())}:
+            modules: list[Any] = [it for it in model.modules() if hasattr(it, "_get_fsdp_state")]
+            return [group for it in modules for group in it._get_fsdp_state()._fsdp_param_groups]
+    # Neither parameters nor optimizers refer to them.
+    return instances_of(cast(Any, sys.modules[_GROUPS]).FSDPParamGroup)
 
 
 def find_managed(tensors: Iterable[Tensor]) -> None:
-    """Finds out which of these parameters FSDP2 manages, in one search of the process's objects.
+    """Finds out which of these parameters FSDP2 manages, all at once.
 
     Raises:
         NotImplementedError: if this release of torch has other private names.
@@ -101,7 +114,7 @@ def find_managed(tensors: Iterable[Tensor]) -> None:
     module: Any = sys.modules.get(_GROUPS)
     if module is None and hasattr(sys.modules.get("torch.distributed.fsdp"), "fully_shard"):
         raise _unknown()
-    for group in () if module is None else _groups():
+    for group in () if module is None else _groups(new.keys()):
         for record in group.fsdp_params:
             if not all(hasattr(record, name) for name in _NEEDED):
                 raise _unknown()
@@ -253,9 +266,8 @@ def pipelines_of(tensors: Iterable[Tensor]) -> dict[tuple[int, ...], int]:
     if module is None or not dist.is_initialized():
         return {}
     found, wanted = dict[tuple[int, ...], int](), {id(tensor) for tensor in tensors}
-    kinds = _kinds_of(module._PipelineStageBase)
-    # Parameters do not refer to their stage. Objects can fake their class, but not their type.
-    for stage in [each for each in gc.get_objects() if type(each) in kinds]:
+    # Neither parameters nor modules refer to their stage.
+    for stage in instances_of(module._PipelineStageBase):
         if any(id(param) in wanted for param in stage.submod.parameters()):
             found[tuple(dist.get_process_group_ranks(stage.group))] = stage.group_rank
     return found
@@ -265,9 +277,9 @@ def frozen_shards_beside(tensors: Iterable[Tensor]) -> dict[str, Tensor]:
     """The frozen sharded parameters of the largest module that has any of these, by name."""
     if "torch.distributed.tensor" not in sys.modules or not dist.is_initialized():
         return {}
-    wanted, kinds = {id(tensor) for tensor in tensors}, _kinds_of(nn.Module)
+    wanted = {id(tensor) for tensor in tensors}
     # Parameters do not refer to their module, and the constructor of one may have failed.
-    modules = [it for it in gc.get_objects() if type(it) in kinds and "_modules" in vars(it)]
+    modules = [it for it in instances_of(nn.Module) if "_modules" in vars(it)]
     found = [
         {name: p for name, p in module.named_parameters() if is_sharded(p) and not p.requires_grad}
         for module in modules
@@ -276,8 +288,3 @@ def frozen_shards_beside(tensors: Iterable[Tensor]) -> dict[str, Tensor]:
     largest: dict[str, Any] = max(found, key=len, default={})
     find_managed(largest.values())
     return largest
-
-
-def _kinds_of(base: type) -> set[type]:
-    """A class and all that derive from it."""
-    return {base}.union(*map(_kinds_of, base.__subclasses__()))

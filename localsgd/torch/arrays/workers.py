@@ -27,7 +27,7 @@ from localsgd.torch.arrays.shards import (
     reshard_modules,
     torch_world,
 )
-from localsgd.torch.comm import ProcessGroup, communicator, world
+from localsgd.torch.comm import ProcessGroup, communicator, either, world
 
 _EXAMPLE = (
     'give fully_shard the mesh of one worker, as in init_device_mesh("cpu", (2, 2), '
@@ -35,14 +35,16 @@ _EXAMPLE = (
 )
 
 
-def workers(model: nn.Module, process_group: ProcessGroup = None) -> Communicator:
+def workers(
+    model: nn.Module, process_group: ProcessGroup = None, *, comm: ProcessGroup = None
+) -> Communicator:
     """The workers that train a model, each of which may be several ranks. Collective.
 
-    Pass them as ``process_group`` to an averager that is made without an optimizer.
+    Pass them as ``comm`` to an averager that is made without an optimizer.
 
     Args:
         model: the model, after ``fully_shard`` or ``parallelize_module``.
-        process_group: all ranks that train it; None for all.
+        comm, process_group: two names for all ranks that train it; None for all.
 
     Returns:
         The workers as members of one group; the group of all ranks if nothing is sharded.
@@ -52,7 +54,7 @@ def workers(model: nn.Module, process_group: ProcessGroup = None) -> Communicato
         MismatchError: on every rank, if parameters are sharded differently.
     """
     reshard_modules(model)
-    return workers_of(dict(model.named_parameters()), communicator(process_group))
+    return workers_of(dict(model.named_parameters()), communicator(either(comm, process_group)))
 
 
 def workers_of(params: Mapping[str, Tensor], ranks: Communicator) -> Communicator:

@@ -7,11 +7,13 @@ counts steps and averages. So each of its averagers also works in PyTorch.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any
 
 from torch import Tensor
+from torch.profiler import record_function
 
 from localsgd import averagers as core
 from localsgd.arrays import Arena
@@ -186,11 +188,11 @@ class CoreAverager(ModelAverager):
             RankFailure: if a worker died before the round.
             NotImplementedError, TypeError, ValueError: for parameters that cannot be averaged.
         """
-        return self._count_step(self.averager.average_parameters, params, along)
+        return self._count_step(params, along, sits_out=False)
 
     def sit_out(self, params: Params, along: Sequence[Companion] = ()) -> bool:
         """Counts a step that this worker does not take because it has no data left."""
-        return self._count_step(self.averager.sit_out, params, along)
+        return self._count_step(params, along, sits_out=True)
 
     @property
     def begun(self) -> bool:
@@ -304,7 +306,11 @@ class CoreAverager(ModelAverager):
             self.begin(params)
             home = self._home
         assert home is not None
-        return self._run(home, self.averager.comm, self.averager.flush, along)
+        arenas = self._arenas_in(home, self.averager.comm)
+        with record_function("localsgd.flush"), host_access():
+            held = self.averager.flush(arenas, along)
+        home.reshard()
+        return held
 
     def mean(self, params: Params) -> dict[Tensor, Tensor]:
         """The workers' mean of each trained parameter, in new tensors. Collective.
@@ -401,39 +407,37 @@ class CoreAverager(ModelAverager):
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._arguments, self._saved = state["arguments"], state["saved"]
 
-    def _count_step(
-        self, count: Callable[..., bool], params: Params, along: Sequence[Companion]
-    ) -> bool:
-        """Calls ``count``, a method of the averager, with the arenas of the parameters."""
-        averager = self.averager
+    def _count_step(self, params: Params, along: Sequence[Companion], *, sits_out: bool) -> bool:
+        """Lets the averager count a step, with the arenas of the parameters."""
+        averager, home = self.averager, self._home
         if averager.comm is NON_MEMBER:
             averager.step += 1
             return False
-        if self._home is not None:
-            check_turns(self, self._home.names, takes_means=self.takes_the_mean)
+        if home is not None:
+            check_turns(self, home.names, takes_means=self.takes_the_mean)
         due = averager.group_due(averager.step + 1)
-        if due is None and self._home is not None:
-            if not averager.meets:
-                self._home.check_forms()
-            return self._run(self._home, None, count, along)
-        with outside_modes():
-            return self._run(self._place(params, in_round=True), due, count, along)
+        with nullcontext() if due is None and home is not None else outside_modes():
+            if due is not None or home is None:
+                home = self._place(params, in_round=True)
+            elif not averager.meets:
+                home.check_forms()
+            arenas = self._arenas_in(home, due)
+            name = "localsgd.round" if averager.meets else "localsgd.exchange"
+            is_idle = due is None and averager.meets
+            with nullcontext() if is_idle else record_function(name), host_access():
+                if sits_out:
+                    held = averager.sit_out(arenas, along)
+                else:
+                    held = averager.average_parameters(arenas, along)
+            if held:
+                home.reshard()
+        return held
 
-    def _run(
-        self,
-        home: Placed,
-        group: Communicator | None,
-        call: Callable[..., bool],
-        along: Sequence[Companion],
-    ) -> bool:
-        """Calls the averager; a round of ``group`` averages on the devices if that is possible."""
+    def _arenas_in(self, home: Placed, group: Communicator | None) -> Sequence[Arena]:
+        """The arenas for a round of ``group``, which average on the devices if that is possible."""
         stays = group is not None and (self._outer_on_device or self.takes_the_mean)
         arenas = home.on_devices(group) if group is not None and stays else None
-        with host_access():
-            held = call(home.arenas if arenas is None else arenas, along)
-        if held:
-            home.reshard()
-        return held
+        return home.arenas if arenas is None else arenas
 
     def _place(
         self, params: Params, *, in_round: bool = False, compare_trained: bool = False

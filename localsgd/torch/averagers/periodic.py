@@ -13,7 +13,7 @@ from localsgd.averagers import GroupSize
 from localsgd.comm import Communicator
 from localsgd.schedules import post_local
 from localsgd.torch.averagers.adapting import CoreAverager
-from localsgd.torch.comm import ProcessGroup, communicator
+from localsgd.torch.comm import ProcessGroup, communicator, either
 
 
 class PeriodicModelAverager(CoreAverager):
@@ -27,14 +27,19 @@ class PeriodicModelAverager(CoreAverager):
     """
 
     def __init__(
-        self, period: int, warmup_steps: int = 0, process_group: ProcessGroup = None
+        self,
+        period: int,
+        warmup_steps: int = 0,
+        process_group: ProcessGroup = None,
+        *,
+        comm: ProcessGroup = None,
     ) -> None:
         """Collective; both numbers must be equal on all ranks.
 
         Args:
             period: steps per round, at least 1.
             warmup_steps: steps before the first round, at least 0.
-            process_group: the workers; None for all.
+            comm, process_group: two names for the workers; None for all.
 
         Warns:
             UserWarning: for a period of 1, which saves no communication.
@@ -43,6 +48,7 @@ class PeriodicModelAverager(CoreAverager):
             TypeError, ValueError: for an invalid number; ``warmup_steps`` is checked first.
             MismatchError: on every rank, if the numbers differ between ranks.
         """
+        process_group = either(comm, process_group)
         comm = communicator(process_group)
         super().__init__(core.PeriodicModelAverager(period, warmup_steps, comm))
         self._process_group = process_group
@@ -82,6 +88,8 @@ class HierarchicalModelAverager(CoreAverager):
         period_group_size_dict: Mapping[int, GroupSize] | None = None,
         warmup_steps: int = 0,
         process_group: ProcessGroup = None,
+        *,
+        comm: ProcessGroup = None,
     ) -> None:
         """Collective.
 
@@ -89,7 +97,7 @@ class HierarchicalModelAverager(CoreAverager):
             period_group_size_dict: the group size for each period, in any order: a number of
                 consecutive ranks, ``"host"``, or ``"world"``. One level must have all workers.
             warmup_steps: steps before the first round, at least 0.
-            process_group: the workers; None for all.
+            comm, process_group: two names for the workers; None for all.
 
         Warns:
             UserWarning: for a period of 1 at the level of all workers.
@@ -98,6 +106,7 @@ class HierarchicalModelAverager(CoreAverager):
             TypeError, ValueError: for an invalid number or size.
             MismatchError: on every rank, if the arguments differ between ranks.
         """
+        process_group = either(comm, process_group)
         comm = communicator(process_group)
         super().__init__(core.HierarchicalModelAverager(period_group_size_dict, warmup_steps, comm))
         self._process_group = process_group

@@ -74,6 +74,13 @@ def communicator(process_group: ProcessGroup) -> Communicator:
     return workers_of(world() if process_group is None else cast(Communicator, process_group))
 
 
+def either(comm: ProcessGroup, process_group: ProcessGroup) -> ProcessGroup:
+    """The argument that was given; raises TypeError if both were."""
+    if comm is not None and process_group is not None:
+        raise TypeError("comm and process_group are two names for the workers, got both")
+    return process_group if comm is None else comm
+
+
 def has_this_rank(process_group: ProcessGroup) -> bool:
     """Whether this rank is in a ``process_group``; not collective.
 

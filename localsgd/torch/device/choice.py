@@ -41,7 +41,7 @@ def local_rank() -> int:
     if is_thread or os.environ.get("LOCALSGD_HOSTS"):
         # Several hosts of this layout may be one machine.
         return comm.rank
-    return comm.topology.neighbours(comm.rank).index(comm.rank)
+    return comm.local_rank
 
 
 @cache

@@ -107,14 +107,14 @@ class GradientStage:
         """Moves the model to shared memory, like ``adopt``, and starts averaging. Collective.
 
         Args:
-            model: the model, as in ``adopt``; it can have only one stage.
+            model: the model, as in ``adopt``; this stage replaces one that it has.
             averager: the averager, whose workers average and whose step decides when the warm-up
                 ends.
             after: what to average after the warm-up: "host" within each host, "none" nothing.
             block_bytes: the approximate size of the blocks that are reduced together.
 
         Raises:
-            TypeError, ValueError: for an invalid argument, or if the model already has a stage.
+            TypeError, ValueError: for an invalid argument, or a sharded model.
             MismatchError: on every rank, if arguments or models differ.
         """
         averager = averager.averager if isinstance(averager, CoreAverager) else averager
@@ -133,11 +133,7 @@ class GradientStage:
                     f"numbers of steps, got {after=}"
                 )
             checked_count("block_bytes", block_bytes, at_least=1)
-            if model in _STAGES:
-                raise ValueError("the model already has a GradientStage")
-            # The ranks of a worker do not compute gradients at the same time in a pipeline.
-            in_turns = isinstance(comm, Workers) and pipelines_of(model.parameters())
-            if in_turns or any(map(is_sharded, model.parameters())):
+            if not can_average_gradients(model, comm):
                 raise ValueError(
                     "a GradientStage must have a whole model, got one that is sharded or a stage "
                     "of a pipeline: to keep the workers equal at first, use synchronous_steps= of "
@@ -165,7 +161,8 @@ class GradientStage:
         self._pass: int | None = None
         self._begun, self._weight, self._label = 0, 1.0, ""
         self._linked: LinkedPass | None = None
-        _STAGES[model] = self
+        close_stage_of(model)
+        _STAGES[model], self._is_closed = self, False
         # Weak references, since the garbage collector cannot follow torch's hooks.
         myself = ref(self)
 
@@ -174,9 +171,16 @@ class GradientStage:
             if stage is not None:
                 stage._completed(param)
 
-        for param, _ in params:
-            # type: torch does not annotate it
-            param.register_post_accumulate_grad_hook(completed)  # type: ignore[no-untyped-call]
+        # type: torch does not annotate it
+        self._hooks = [param.register_post_accumulate_grad_hook(completed) for param, _ in params]  # type: ignore[no-untyped-call]
+
+    def close(self) -> None:
+        """Stops averaging gradients; not collective."""
+        self._is_closed, model = True, self._model()
+        for hook in self._hooks:
+            hook.remove()
+        if model is not None and _STAGES.get(model) is self:
+            del _STAGES[model]
 
     def regroup(self) -> None:
         """Makes the group of this host again after workers were lost. Collective."""
@@ -287,6 +291,11 @@ class GradientStage:
         Raises:
             ValueError: if a parameter requires a gradient that did not when the stage was made.
         """
+        if self.group is not None and self._is_closed:
+            raise ValueError(
+                "only the newest training of a model can average its gradients, got a step of an "
+                "earlier one: give trainings that take turns their own modules as model="
+            )
         if self.group is not None and not self._averaged:
             self._check_trainable()
         self._averaged = False
@@ -384,6 +393,18 @@ class GradientStage:
                     f"parameter {name!r} must require a gradient when the stage is made, got one "
                     "that came to require it later"
                 )
+
+
+def can_average_gradients(model: nn.Module, comm: Communicator) -> bool:
+    """Whether a model is neither sharded nor a stage, whose ranks compute gradients in turn."""
+    in_turns = isinstance(comm, Workers) and pipelines_of(model.parameters())
+    return not in_turns and not any(map(is_sharded, model.parameters()))
+
+
+def close_stage_of(model: nn.Module) -> None:
+    """Closes the stage of an earlier training of this model, if there is one."""
+    if model in _STAGES:
+        _STAGES[model].close()
 
 
 def _give(param: Tensor, home: Tensor | None) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
@@ -25,18 +25,26 @@ if TYPE_CHECKING:
 class LocalSGD(FrontDoor):
     """Local SGD: averages the parameters every ``period`` steps; like ``localsgd.LocalSGD``."""
 
-    def __init__(self, optim: Optimizer, period: int, **options: Unpack[Options]) -> None:
+    _round_options = ("outer", "merge", "participation")
+
+    def __init__(
+        self, optim: Optimizer | Sequence[Optimizer], period: int, **options: Unpack[Options]
+    ) -> None:
         """Collective. Numbers and options must be equal on all ranks.
 
         Args:
-            optim: the torch optimizer that takes the local steps.
+            optim: the torch optimizer that takes the local steps, or a list of them.
             period: steps per round, at least 1; rounds follow steps p, 2p, 3p, ….
-            synchronous_steps: the number of steps at the start that average parameters each time.
-            warmup_steps: the number of steps at the start that do not average parameters, because a
-                ``GradientStage`` or DDP's hook averages gradients instead.
-            gradients: the model, to average its gradients instead of parameters in these first
-                steps; the ``GradientStage`` for it becomes the attribute ``gradients``.
-            process_group, comm: two names for the workers; None means all.
+            model: the whole model. All workers get its values from rank 0, rounds also average its
+                buffers, and the warm-up its gradients.
+            warmup_steps: the number of first steps in which workers average gradients, as with DDP.
+                They average parameters instead if the model is sharded, and with ``--respawn``.
+            comm: the workers; None means all.
+            outer, merge, participation, spread, fault_tolerant: as in ``localsgd.LocalSGD``;
+                ``outer`` may also be a class of torch, as in ``partial(torch.optim.Adam, lr=0.1)``.
+            synchronous_steps: the number of first steps that each average parameters.
+            gradients: a model of which only the gradients are averaged, in the warm-up.
+            process_group: another name for ``comm``.
             outer_on_device: as in ``CoreAverager``; for ``DiLoCo`` and ``SlowMo``.
             state, buffers, rate: as in ``PostLocalSGDOptimizer``.
             compress, error_feedback, guard: as in ``localsgd.ModelAverager``.
@@ -67,13 +75,13 @@ class StreamingDiLoCo(methods.StreamingDiLoCo, FrontDoor):
 class DecoupledDiLoCo(methods.DecoupledDiLoCo, FrontDoor):
     """Asynchronous DiLoCo; like ``localsgd.DecoupledDiLoCo``, usually with ``torch.optim.AdamW``.
 
-    Every flush averages the buffers of a model that was passed to ``adopt``, unless you pass
-    ``buffers=None``.
+    Every flush averages the buffers of ``model``; without it those of a model that was passed to
+    ``adopt``, unless you pass ``buffers=None``.
     """
 
     def __init__(
         self,
-        optim: Optimizer,
+        optim: Optimizer | Sequence[Optimizer],
         period: int = 100,
         fragments: int | Plan = 4,
         *,
@@ -85,8 +93,8 @@ class DecoupledDiLoCo(methods.DecoupledDiLoCo, FrontDoor):
         super().__init__(
             optim, period, fragments, outer_lr=outer_lr, outer_momentum=outer_momentum, **options
         )
-        if "buffers" not in options:
-            self._along = [*self._along, AdoptedBuffers(optim)]
+        if "buffers" not in options and options.get("model") is None:
+            self.along = [*self.along, AdoptedBuffers(self.optim)]
 
 
 class SlowMo(methods.SlowMo, FrontDoor):

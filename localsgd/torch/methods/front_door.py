@@ -2,34 +2,43 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from torch import Tensor
 from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from localsgd import methods
 from localsgd.averagers import RAISING, Guard
-from localsgd.checks import agreed_at_once, refuse_options
-from localsgd.comm import Codec
+from localsgd.checks import agreed_at_once
+from localsgd.comm import NON_MEMBER, Codec
 from localsgd.lr import Rate
-from localsgd.methods import Recipe
-from localsgd.torch.arrays import ModuleBuffers, workers_training
+from localsgd.methods import Recipe, add_observers, round_options
+from localsgd.schedules import Schedule
+from localsgd.torch.arrays import ModuleBuffers, adopt_whole, workers_training
 from localsgd.torch.averagers import CoreAverager, params_in
-from localsgd.torch.comm import ProcessGroup, communicator
-from localsgd.torch.gradients import GradientStage
-from localsgd.torch.training import PostLocalSGDOptimizer
-from localsgd.training import State
+from localsgd.torch.comm import ProcessGroup, communicator, either
+from localsgd.torch.elastic import Survival
+from localsgd.torch.gradients import GradientStage, can_average_gradients, close_stage_of
+from localsgd.torch.training import PostLocalSGDOptimizer, as_one
+from localsgd.training import Shared, State
 
 
 class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
     """The base class of the methods."""
 
     # type: it has the averager of ``localsgd``
-    averager: CoreAverager  # type: ignore[assignment]
+    averager: Shared[CoreAverager]  # type: ignore[assignment]
+    _as_one = staticmethod(as_one)
 
     def __init__(
         self,
-        optim: Optimizer,
+        optim: Optimizer | Sequence[Optimizer],
         recipe: Recipe,
         *,
+        model: Module | None = None,
         synchronous_steps: int = 0,
         warmup_steps: int = 0,
         process_group: ProcessGroup = None,
@@ -42,12 +51,14 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
         error_feedback: bool = True,
         guard: Guard | None = RAISING,
         outer_on_device: bool = False,
-        **unknown: object,
+        spread: Schedule | None = None,
+        fault_tolerant: bool = False,
+        **unknown: Any,
     ) -> None:
         """Collective. Arguments and errors are as in ``LocalSGD``."""
-        refuse_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
-        if comm is not None and process_group is not None:
-            raise TypeError("comm and process_group are two names for the workers, got both")
+        rounds = round_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
+        rounds.update(compress=compress, error_feedback=error_feedback, guard=guard)
+        inner, comm = as_one(optim), communicator(either(comm, process_group))
         if gradients is not None:
             if not isinstance(gradients, Module):
                 raise TypeError(
@@ -55,15 +66,43 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
                 )
             if not warmup_steps:
                 synchronous_steps, warmup_steps = 0, synchronous_steps
-        params = params_in(getattr(optim, "param_groups", ()))
-        comm = workers_training(params, communicator(process_group if comm is None else comm))
+        params = params_in(getattr(inner, "param_groups", ()))
+        if model is None:
+            comm = workers_training(params, comm)
+        else:
+            _check_model(model, params.values())
+            close_stage_of(model)
+            adopted = adopt_whole(model, comm)
+            comm, buffers = adopted.comm, adopted.buffers if buffers is None else buffers
+            if warmup_steps and gradients is None and comm is not NON_MEMBER:
+                if can_average_gradients(model, comm) and not (comm.growable or comm.joining):
+                    gradients = model
+                elif not synchronous_steps:
+                    synchronous_steps, warmup_steps = warmup_steps, 0
         steps = {"synchronous_steps": synchronous_steps, "warmup_steps": warmup_steps}
-        rounds = {"compress": compress, "error_feedback": error_feedback, "guard": guard}
         with agreed_at_once(comm):
             made = recipe(comm, steps, rounds)
         averager = CoreAverager(made, outer_on_device=outer_on_device)
         PostLocalSGDOptimizer.__init__(
-            self, optim, averager, state=state, buffers=buffers, rate=rate
+            self, inner, averager, state=state, buffers=buffers, rate=rate
         )
         if gradients is not None:
             self.gradients = GradientStage(gradients, averager)
+        if model is not None:
+            self._sync.replicas.watch(model)
+        add_observers(self, made, spread, Survival if fault_tolerant else None)
+
+
+def _check_model(model: object, params: Collection[Tensor]) -> None:
+    if not isinstance(model, Module):
+        raise TypeError(f"model must be a torch.nn.Module, got {model!r}")
+    if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
+        raise TypeError(
+            "model must not be wrapped in DistributedDataParallel, which would average gradients "
+            "in every step: pass the module itself, and train without DDP"
+        )
+    if params and {*model.parameters()}.isdisjoint(params):
+        raise ValueError(
+            "model must have the optimizer's parameters, got one with none of them: create the "
+            "optimizer after you move, convert or shard the model"
+        )

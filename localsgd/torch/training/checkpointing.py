@@ -7,15 +7,13 @@ and gradients 0, which must not count as a training step.
 
 from __future__ import annotations
 
-import sys
 import warnings
 from collections.abc import Mapping, Sequence
-from types import FrameType
 from typing import Any
 
 from torch import Tensor
 
-from localsgd.checks import caller_level
+from localsgd.checks import caller_level, is_called_by
 
 _STEP = "averager_step"
 _CHECKPOINT = "torch.distributed.checkpoint.state_dict"
@@ -32,7 +30,7 @@ def with_mark(state_dict: dict[str, Any], step: int, *, complete: bool) -> dict[
     Warns:
         UserWarning: if it is not, since the rest is not saved.
     """
-    if not _called_by_checkpoint(sys._getframe(2)):
+    if not is_called_by(_CHECKPOINT):
         return state_dict
     if not complete:
         warnings.warn(
@@ -62,10 +60,4 @@ def makes_state(param_groups: Sequence[Mapping[str, Any]]) -> bool:
     # Reading a rate on a device would make every step wait for it.
     if any(getattr(rate, "is_cpu", True) and rate != 0 for rate in rates):
         return False
-    return _called_by_checkpoint(sys._getframe(2))
-
-
-def _called_by_checkpoint(frame: FrameType | None) -> bool:
-    while frame is not None and frame.f_globals.get("__name__") != _CHECKPOINT:
-        frame = frame.f_back
-    return frame is not None
+    return is_called_by(_CHECKPOINT)

@@ -1,62 +1,131 @@
-"""Detects whether gradients are averaged, by DDP or in the warm-up, as the method expects.
-
-Neither parameters nor optimizers refer to DDP, so it is searched for once among all objects of the
-process, if torch.distributed has more than one rank.
-"""
+"""Warns of mistakes after which workers train, but do not average what the program intends."""
 
 from __future__ import annotations
 
-import gc
 import warnings
-from collections.abc import Collection, Mapping, Sequence
 from typing import Any
+from weakref import WeakSet
 
+import torch
 import torch.distributed as dist
+from torch import Tensor
+from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
-from localsgd.checks import caller_level
+from localsgd.checks import caller_level, instances_of
 from localsgd.comm import Communicator
+from localsgd.torch.arrays import adopted_models
+
+_ALL: WeakSet[Replicas] = WeakSet()
 
 
-def warn_of_gradients(
-    param_groups: Sequence[Mapping[str, Any]], comm: Communicator, *, warmup: int
-) -> None:
-    """Warns on rank 0 if DDP averages gradients, or if nothing does in the warm-up.
+class Replicas:
+    """Checks one training at its start; rank 0 warns."""
 
-    Call it at the first step. DDP may average gradients inside ``no_sync()``, or with a
-    communication hook.
+    def __init__(self, optim: Any) -> None:
+        self._optim = optim
+        # The model's parameters that this optimizer does not have, and their versions at its start.
+        self._others: list[tuple[str, Tensor, int]] = []
+        self._steps = 0
+        self._wrappers: _Wrappers | None = None
+        _ALL.add(self)
 
-    Args:
-        warmup: the last step of a warm-up in which only DDP could average gradients, or 0.
-    """
-    if comm.rank or comm.size == 1:
-        return
-    modules = _ddp_of({id(tensor) for group in param_groups for tensor in group["params"]})
-    for module, count in modules:
-        averages = module.require_backward_grad_sync and not module._comm_hooks
-        if averages and dist.get_world_size(module.process_group) >= comm.size:
+    def watch(self, model: Module) -> None:
+        """Learns from the next forward pass whether DDP wraps the model, instead of searching."""
+        self._wrappers = _Wrappers(model)
+
+    def close(self) -> list[Any] | None:
+        """Stops watching; returns the DDP modules that were seen, or None without ``watch``."""
+        return None if self._wrappers is None else self._wrappers.take()
+
+    def check_gradients(self, comm: Communicator, *, warmup: int) -> None:
+        """Warns if DDP averages gradients, or if nothing does in the warm-up.
+
+        Call it at the first step. DDP may average gradients inside ``no_sync()``, or with a
+        communication hook.
+
+        Args:
+            warmup: the last step of a warm-up in which only DDP could average gradients, or 0.
+        """
+        found = self.close()
+        if comm.rank or comm.size == 1:
+            return
+        own = self._parameters()
+        self._steps, self._others = (
+            0,
+            [
+                (name, param, param._version)
+                for model in adopted_models(own)
+                for name, param in model.named_parameters()
+                if param.requires_grad and param not in own
+            ],
+        )
+        if found is None:
+            found = instances_of(DistributedDataParallel) if _has_group() else []
+        counts = {module: len(own.intersection(module.parameters())) for module in found}
+        for module, count in counts.items():
+            averages = count and module.require_backward_grad_sync and not module._comm_hooks
+            if averages and dist.get_world_size(module.process_group) >= comm.size:
+                warnings.warn(
+                    f"DistributedDataParallel averages the gradients of {count} parameters among "
+                    f"all {comm.size} workers in every step, which keeps them equal, so that "
+                    "averaging parameters changes nothing: train the module without DDP, or "
+                    "register_comm_hook(PostLocalSGDState(...), post_localSGD_hook)",
+                    stacklevel=caller_level(),
+                )
+                return
+        if warmup and not any(counts.values()):
             warnings.warn(
-                f"DistributedDataParallel averages the gradients of {count} parameters among "
-                f"all {comm.size} workers in every step, which keeps them equal, so that "
-                "averaging parameters changes nothing: train the module without DDP, or "
-                "register_comm_hook(PostLocalSGDState(...), post_localSGD_hook)",
+                f"gradients are not averaged in the warm-up, which ends at step {warmup}: pass "
+                "model=model to the method, or use a GradientStage",
                 stacklevel=caller_level(),
             )
+
+    def check_others(self, *, after_round: bool) -> None:
+        """Warns of parameters that have changed by the first round, but that no training averages.
+
+        Another optimizer may step after this one, so the check waits for the second step.
+        """
+        self._steps += 1
+        if not self._others or not after_round or self._steps < 2:
             return
-    if warmup and not modules:
-        warnings.warn(
-            f"gradients are not averaged in the warm-up, which ends at step {warmup}: pass "
-            "gradients=model to the method, use a GradientStage, or pass "
-            "synchronous_steps instead of warmup_steps",
-            stacklevel=caller_level(),
-        )
+        others, self._others = self._others, []
+        # Workers that are threads may create their trainings meanwhile.
+        trainings = filter(None, (entry() for entry in _ALL.data.copy()))  # type: ignore[attr-defined]
+        averaged = set().union(*(each._parameters() for each in trainings))
+        names = [name for name, it, then in others if it._version != then and it not in averaged]
+        if names:
+            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            warnings.warn(
+                f"parameter {names[0]!r}{more} changed during training, but no round averages it, "
+                "so workers drift apart: pass all optimizers, as in DiLoCo([muon, adamw], ...)",
+                stacklevel=caller_level(),
+            )
+
+    def _parameters(self) -> set[Tensor]:
+        return {param for group in self._optim.param_groups for param in group["params"]}
 
 
-def _ddp_of(params: Collection[int]) -> list[tuple[DistributedDataParallel, int]]:
-    """The DDP modules with any of the parameters with these ids, and how many they have."""
-    if not dist.is_available() or not dist.is_initialized():
-        return []
-    # Check the type, since objects can fake their class.
-    modules = [it for it in gc.get_objects() if issubclass(type(it), DistributedDataParallel)]
-    counts = [sum(id(param) in params for param in module.parameters()) for module in modules]
-    return [(module, count) for module, count in zip(modules, counts, strict=True) if count]
+class _Wrappers:
+    """A hook that records the DDP modules in which a model runs, until the first step."""
+
+    def __init__(self, model: Module) -> None:
+        self._found: list[Any] = []
+        self._hook: RemovableHandle | None = None
+        if _has_group() and not isinstance(model, torch.jit.ScriptModule):
+            self._hook = model.register_forward_pre_hook(self)
+
+    def __call__(self, model: Module, inputs: object) -> None:
+        if not torch.compiler.is_compiling():
+            self._found = [*filter(None, [DistributedDataParallel._active_ddp_module])]
+
+    def take(self) -> list[Any]:
+        if self._hook is not None:
+            self._hook.remove()
+        found, self._found = self._found, []
+        return found
+
+
+def _has_group() -> bool:
+    return dist.is_available() and dist.is_initialized()

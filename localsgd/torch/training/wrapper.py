@@ -3,36 +3,32 @@
 For torch and its libraries it is an ``Optimizer`` with hooks and closures, which can be copied and
 pickled. Everything else is as in ``localsgd``, but that gradients are averaged in backward passes.
 
-Source: torch.distributed.optim.PostLocalSGDOptimizer and torch.amp.GradScaler.step (PyTorch 2.13).
+Source: torch.distributed.optim.PostLocalSGDOptimizer (PyTorch 2.13).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from inspect import signature
-from typing import Any, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import torch
-from torch import Tensor
 from torch.optim import Optimizer
 
 from localsgd import training
 from localsgd.averagers import ModelAverager
-from localsgd.checks import checked_count, later_uses
-from localsgd.comm import NON_MEMBER, Workers
-from localsgd.gradients import warmup_of
+from localsgd.checks import checked_count
+from localsgd.comm import NON_MEMBER
 from localsgd.lr import Rate, begin_rate
 from localsgd.torch.arrays import ModuleBuffers, check_no_masters, check_optimizer, check_workers
 from localsgd.torch.averagers import CoreAverager, params_in
-from localsgd.torch.device import host_access
 from localsgd.torch.gradients import GradientStage
 from localsgd.torch.training.checkpointing import makes_state, with_mark, without_mark
-from localsgd.torch.training.replicas import warn_of_gradients
-from localsgd.torch.training.state import companions, is_schedule_free, reset_state
-from localsgd.training import Averager, State
-
-T = TypeVar("T")
+from localsgd.torch.training.combined import as_one
+from localsgd.torch.training.local_step import check_not_captured, local_step
+from localsgd.torch.training.state import companions, is_schedule_free
+from localsgd.torch.training.synchronizer import TensorSynchronizer
+from localsgd.training import Averager, Shared, State, load_together, optimizers_in
 
 
 class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
@@ -46,16 +42,15 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     """
 
     # type: torch's optimizers have tensors instead of arenas
-    optim: Optimizer  # type: ignore[assignment]
-    gradients: GradientStage | None = None  # type: ignore[assignment]
-    # The last step that was announced within ``uneven()`` before its gradients were averaged.
-    _announced: int = 0
+    optim: Shared[Optimizer] = Shared()  # type: ignore[assignment]
+    gradients: Shared[GradientStage | None] = Shared()  # type: ignore[assignment]
+    _sync: TensorSynchronizer
     # Whether the inner optimizer has had state, which shows if it has master weights.
     _state_checked = False
 
     def __init__(
         self,
-        optim: Optimizer,
+        optim: Optimizer | Sequence[Optimizer],
         averager: Averager | ModelAverager,
         *,
         gradients: GradientStage | None = None,
@@ -66,7 +61,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         """Collective with ``state`` or ``buffers``.
 
         Args:
-            optim: the torch optimizer that takes the local steps.
+            optim: the torch optimizer that takes the local steps, or a list of them.
             averager: an averager of ``localsgd.torch``, of ``localsgd`` or of torch, or any object
                 with ``step`` and ``average_parameters(params)``.
             gradients: the ``GradientStage`` of the model, if there is one.
@@ -82,7 +77,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             ValueError: if the optimizer does not support the policy, or does not have the key.
             MismatchError: on every rank, if options differ or those of another rank are invalid.
         """
-        check_optimizer(optim)
+        inner = as_one(optim)
+        check_optimizer(inner)
         if isinstance(averager, ModelAverager):
             averager = CoreAverager(averager)
         if not isinstance(averager, Averager):
@@ -90,21 +86,23 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
                 f"averager must have step and average_parameters(params), got {averager!r}"
             )
         # The constructor of ``Optimizer`` needs parameters; this only makes its tables of hooks.
-        self.__setstate__({"optim": optim, "averager": averager})
+        self.__setstate__({"optim": inner, "averager": averager})
         self.gradients, self.rate = gradients, rate
         if rate is not None:
             if not isinstance(rate, Rate):
                 raise TypeError(f"rate must be one of localsgd.lr, as cosine(900), got {rate!r}")
-            begin_rate(optim.param_groups)
-        if self._core is not None:
-            check_workers(params_in(optim.param_groups).values(), self._core.comm)
-        if state != "local" or buffers is not None or is_schedule_free(optim):
-            core = self._core_for("state and buffers")
-            self._along = companions(optim, core, state, buffers)
-            core.check_companions(self._along)
-        if self._core is not None and self._core.comes:
+            begin_rate(inner.param_groups)
+        if self._sync.core is not None:
+            check_workers(params_in(inner.param_groups).values(), self._sync.core.comm)
+        if state != "local" or buffers is not None or is_schedule_free(inner):
+            core = self._sync.core_for("state and buffers")
+            *others, last = optimizers_in(inner)
+            along = [entry for each in others for entry in companions(each, core, state, None)]
+            self.along = along + companions(last, core, state, buffers)
+            core.check_companions(self.along)
+        if self._sync.core is not None and self._sync.core.comes:
             # A worker that joins gets the state and the step of the others before its first step.
-            self._begin()
+            self._sync.begin()
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -146,7 +144,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
                 has not counted it.
             RuntimeError: while a CUDA graph is being captured.
         """
-        _check_not_captured(self.optim)
+        self._sync.check_open()
+        check_not_captured(self.optim)
         arguments: tuple[Any, ...] = (self,) if closure is None else (self, closure)
         named: dict[str, Any] = {}
         for hook in self._optimizer_step_pre_hooks.values():
@@ -162,24 +161,28 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             """Follows the closure, which may initialize, freeze or unfreeze parameters."""
             loss = None if closure is None else closure()
             if counts:
-                self._begin()
+                self._sync.begin()
             if micro_batches != 1:
-                self._divide_gradients(micro_batches)
+                _divide_gradients(self.optim, micro_batches)
             return loss
 
         if counts:
-            self._set_rate()
+            self._sync.set_rate()
         if closure is None:
             prepared()
-        elif counts and self._core is not None and not self._core.begun:
+        elif counts and self._sync.core is not None and not self._sync.core.begun:
             # Optimizers such as SAM move the parameters before they call the closure.
-            self._begin()
-        loss = self._local_step(() if closure is None else (prepared,))
+            self._sync.begin()
+        # A ``GradScaler`` sets these attributes while it calls this method.
+        found_inf, grad_scale = vars(self).get("found_inf"), vars(self).get("grad_scale")
+        given = () if closure is None else (prepared,)
+        loss = local_step(self.optim, self._sync.core, given, found_inf, grad_scale)
         if not self._state_checked and getattr(self.optim, "state", None):
             check_no_masters(self.optim)
             self._state_checked = True
         if counts:
-            self._count()
+            self._sync.announce_checked(skips=False)
+            self._sync.count_step()
         for post_hook in self._optimizer_step_post_hooks.values():
             post_hook(self, arguments, named)
         return loss
@@ -196,37 +199,21 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         Samples recorded for the step are discarded. Steps that a ``GradScaler`` skips are counted
         already.
         """
+        self._sync.check_open()
         self.optim.zero_grad()
         takes_step = self.gradients is not None and self.gradients.average(skip=True)
-        self._begin()
-        self._set_rate()
+        self._sync.begin()
+        self._sync.set_rate()
         if takes_step:
             self.optim.step()
-        if self._core is not None:
-            self._core.take_back_samples()
-        self._count()
+        if self._sync.core is not None:
+            self._sync.core.take_back_samples()
+        self._sync.announce_checked(skips=True)
+        self._sync.count_step()
 
-    @contextmanager
-    def uneven(self) -> Iterator[None]:
-        """Lets workers take different numbers of steps; at the end all have equal parameters.
-
-            with optimizer.uneven():
-                for batch in batches:      # the number may differ between workers, or be 0
-                    …
-                    optimizer.step()
-
-        Collective. Conditions and errors are as in ``localsgd.PostLocalSGDOptimizer``. Does not
-        work with DDP.
-        """
-        stage, self._announced = self.gradients, 0
-        with super().uneven():
-            if stage is not None:
-                stage.on_begin = self._announce_gradients
-            try:
-                yield
-            finally:
-                if stage is not None:
-                    stage.on_begin = None
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Accumulates gradients without averaging them in the warm-up, like DDP's ``no_sync``."""
+        return nullcontext() if self.gradients is None else self.gradients.no_sync()
 
     def add_param_group(self, param_group: Any) -> None:
         """Adds parameters to train and average; call it on all workers after the same step."""
@@ -274,22 +261,30 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             changed = hook(self, state)
             state = state if changed is None else changed
         # Each rank by itself, as torch's optimizers; rounds find ranks that loaded other steps.
-        self._load(without_mark(state), NON_MEMBER)
+        parts: Any = {"": self.optim}
+        load_together(NON_MEMBER, without_mark(state), self.averager, parts, lambda work: work())
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 
     def __getstate__(self) -> dict[str, Any]:
         """Everything but hooks, as in torch."""
-        if self.gradients is not None or any(isinstance(it, ModuleBuffers) for it in self._along):
+        if self.gradients is not None or any(isinstance(it, ModuleBuffers) for it in self.along):
             raise TypeError(
                 "an optimizer with gradients or buffers cannot be copied or pickled: make a new "
                 "one and load the state_dict()"
             )
-        state = {name: getattr(self, name) for name in ("optim", "averager", "rate", "_along")}
+        state = {
+            "optim": self.optim,
+            "averager": self.averager,
+            "rate": self.rate,
+            "_along": self.along,
+        }
         return {**state, "arrangement": getattr(self.averager, "arrangement", None)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         arrangement = state.pop("arrangement", None)
+        self._sync = TensorSynchronizer(state.pop("optim"), state.pop("averager"))
+        self.rate, self.along = state.pop("rate", None), state.pop("_along", ())
         super().__setstate__(state)
         if isinstance(self.averager, CoreAverager):
             self.averager.attach(self.optim, arrangement)
@@ -302,128 +297,9 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         """Makes a ``GradScaler`` call ``step`` even if it found infinities."""
         return True
 
-    @property
-    def _core(self) -> ModelAverager | None:
-        return self.averager.averager if isinstance(self.averager, CoreAverager) else None
 
-    @property
-    def _params(self) -> Any:
-        return self.param_groups
-
-    def _begin(self) -> None:
-        averager, groups, core = self.averager, self.param_groups, self._core
-        if core is None or averager.has_begun_with(groups):
-            return
-        if core.keeps_arrays and any(later_uses(core, self, True)):
-            raise ValueError(
-                f"each optimizer must have its own averager, got one for two of them: {core!r}"
-            )
-        averager.attach(self.optim)
-
-        def begin() -> None:
-            if core.comm is not NON_MEMBER:
-                warmup = warmup_of(core)
-                is_alone = self.gradients is None and core.step < warmup
-                warn_of_gradients(groups, core.comm, warmup=warmup if is_alone else 0)
-            averager.begin(groups)
-
-        self._held(begin)
-
-    def _held(self, work: Callable[[], T], *, due: bool = True) -> T:
-        if self.survival is None or not due:
-            return work()
-        # The copy that undoes a round is also the one that the round works on.
-        with host_access():
-            return self.survival.hold(work)
-
-    def _divide_gradients(self, count: int) -> None:
-        checked_count("micro_batches", count, at_least=1)
-        for param in set(params_in(self.param_groups).values()):
-            if param.grad is not None:
-                param.grad.div_(count)
-
-    def _local_step(self, closure: tuple[Callable[[], Any], ...]) -> Any:
-        """Takes a local step, unless a ``GradScaler`` has found infinite gradients.
-
-        While a scaler calls ``step``, this object has two more attributes: ``found_inf``, which is
-        0 if there are no gradients, and ``grad_scale``, which is None if they have been unscaled.
-        """
-        found_inf = vars(self).get("found_inf")
-        if found_inf is None:
-            return self.optim.step(*closure)
-        grad_scale = vars(self).get("grad_scale")
-        if isinstance(found_inf, Tensor) and self._skips_on_device(found_inf):
-            if self._core is not None:
-                self._core.take_back_samples_if(found_inf > 0)
-        elif found_inf:
-            if self._core is not None:
-                self._core.take_back_samples()
-            return None
-        if not isinstance(found_inf, Tensor):
-            return self.optim.step(*closure)
-        if _unscales(self.optim):
-            vars(self.optim).update(found_inf=found_inf, grad_scale=grad_scale)
-            try:
-                return self.optim.step(*closure)
-            finally:
-                del self.optim.found_inf, self.optim.grad_scale  # type: ignore[attr-defined]
-        if grad_scale is not None:
-            # Another scaler with this scale unscales the gradients in torch's way. It gets its
-            # device from the first call of scale().
-            scaler = torch.amp.GradScaler(grad_scale.device.type)
-            scaler.scale(found_inf)
-            scaler.update(grad_scale)
-            scaler.unscale_(self.optim)
-        return self.optim.step(*closure)
-
-    def _skips_on_device(self, found_inf: Tensor) -> bool:
-        """Whether a fused optimizer can skip the step, so that the host need not wait to know."""
-        if found_inf.is_cpu or not _unscales(self.optim):
-            return False
-        # If SGD skips its first step, its momentum starts with memory that was never written.
-        if not self.optim.state and any(group.get("momentum") for group in self.param_groups):
-            return False
-        # The ranks of an asynchronous worker exchange their samples in every step.
-        core = self._core
-        return core is None or core.meets or not isinstance(core.comm, Workers)
-
-    def _announce_gradients(self) -> None:
-        """Within ``uneven()``, announces a step before its gradients are averaged."""
-        step = self.averager.step + 1
-        if self._announced == step:
-            raise ValueError(
-                "inside uneven(), gradients must be averaged only once per step: use no_sync() for "
-                "all backward passes of a step except the last"
-            )
-        self._announced = step
-        self._tell("step", by_gradient=True)
-
-    def _count(self) -> None:
-        if self._announced != self.averager.step + 1:
-            self._tell("step")
-        super()._count()
-
-    def _take_step_of_others(self) -> None:
-        self.optim.zero_grad()
-        if self.gradients is not None and self.gradients.average(skip=True):
-            self.optim.step()
-
-    def _reset_state(self) -> None:
-        reset_state(self.optim)
-
-
-def _check_not_captured(optim: Optimizer) -> None:
-    first = next((param for group in optim.param_groups for param in group["params"]), None)
-    if first is None or first.is_cpu or first.is_meta:
-        return
-    if getattr(torch.get_device_module(first.device), "is_current_stream_capturing", bool)():
-        raise RuntimeError(
-            "step() must not be captured in a graph, whose replays would neither count steps nor "
-            "average: capture the forward and backward pass, and call step() after each replay"
-        )
-
-
-def _unscales(optim: Optimizer) -> bool:
-    """Whether its step reads ``grad_scale`` and ``found_inf``; older ones want the scaler."""
-    supports = getattr(optim, "_step_supports_amp_scaling", False)
-    return supports and "grad_scaler" not in signature(optim.step).parameters
+def _divide_gradients(optim: Optimizer, count: int) -> None:
+    checked_count("micro_batches", count, at_least=1)
+    for param in set(params_in(optim.param_groups).values()):
+        if param.grad is not None:
+            param.grad.div_(count)

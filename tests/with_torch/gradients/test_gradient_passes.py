@@ -132,12 +132,10 @@ def test_gradients_that_are_not_dense_are_refused() -> None:
         model(torch.tensor([1])).sum().backward()
 
 
-def test_a_model_has_one_stage_and_takes_it_along_when_it_goes() -> None:
+def test_a_model_takes_its_stage_along_when_it_goes() -> None:
     model = Scaled()
     stage = weakref.ref(ours.GradientStage(model, averager_of(solo())))
     assert stage() is not None
-    with pytest.raises(ValueError, match="already has a GradientStage"):
-        ours.GradientStage(model, averager_of(solo()))
     del model
     gc.collect()
     assert stage() is None

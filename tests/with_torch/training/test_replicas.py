@@ -89,3 +89,20 @@ def test_a_warm_up_in_which_nothing_averages_gradients_is_said_once(way: str) ->
         assert len(first) == 1 and "warm-up, which ends at step 5" in first[0]
     else:
         assert first == []
+
+
+def test_with_the_model_ddp_is_found_without_a_search():
+    def body(rank):
+        model = nn.Linear(3, 1)
+        wrapped, inner = DistributedDataParallel(model), torch.optim.SGD(model.parameters(), 0.1)
+        with pytest.raises(TypeError, match="must not be wrapped in DistributedDataParallel"):
+            ours.LocalSGD(inner, 2, model=wrapped)
+        with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as caught:
+            patch.delattr("gc.get_objects")
+            warnings.simplefilter("always")
+            optimizer = ours.LocalSGD(inner, 2, model=model)
+            wrapped(torch.ones(1, 3)).sum().backward()
+            optimizer.step()
+        return [str(it.message)[:32] for it in caught], len(model._forward_pre_hooks)
+
+    assert run_ranks(2, body) == [(["DistributedDataParallel averages"], 0), ([], 0)]

@@ -1,0 +1,69 @@
+"""All code that looks at the call stack or searches the objects of the process.
+
+It is the last resort for what neither the model nor a hook can tell: where the user's code is, how
+far a data loader reads ahead, whether torch.distributed.checkpoint is the caller, and which objects
+of torch manage parameters.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterator
+from itertools import islice, takewhile
+from types import FrameType
+from typing import Any
+
+_LOADERS = ("torch.utils.data.dataloader", "torchdata.stateful_dataloader.stateful_dataloader")
+
+
+def caller_level() -> int:
+    """The ``stacklevel`` with which a warning points to the user's code.
+
+    The function that warns may have been called by others of this package.
+    """
+    return 1 + len([*takewhile(lambda frame: frame.f_back and _is_ours(frame), _callers())])
+
+
+def is_called_by(module: str) -> bool:
+    """Whether a function of this module is on the call stack."""
+    return any(_module_of(frame) == module for frame in _callers())
+
+
+def loader_prefetch() -> int | None:
+    """How many batches a data loader reads ahead, if one has called the caller; else None."""
+    for frame in islice(_callers(), 1, 2):
+        if _module_of(frame) in _LOADERS:
+            loop = frame.f_locals.get("self")
+            return getattr(loop, "_num_workers", 0) * (getattr(loop, "_prefetch_factor", 0) or 0)
+    return None
+
+
+def instances_of(kind: type) -> list[Any]:
+    """All objects of a class and its subclasses in this process."""
+    kinds = _subclasses(kind)
+    # Objects can fake their class, but not their type.
+    return [each for each in gc.get_objects() if type(each) in kinds]
+
+
+def _subclasses(kind: type) -> set[type]:
+    return {kind}.union(*map(_subclasses, kind.__subclasses__()))
+
+
+def _callers() -> Iterator[FrameType]:
+    """The frames outside of this file, the innermost first."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if _module_of(frame) != __name__:
+            yield frame
+        frame = frame.f_back
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def _is_ours(frame: FrameType) -> bool:
+    # torch._dynamo calls the steps of the PyTorch wrapper, which it must not compile.
+    module = _module_of(frame)
+    return module.split(".")[0] == "localsgd" or module == "torch._dynamo.eval_frame"

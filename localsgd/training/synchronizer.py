@@ -1,0 +1,246 @@
+"""``Synchronizer``: the part of a training that calls the averager.
+
+It announces each call to workers that are out of data (``uneven()``), and lets a ``Survival``
+repeat it if a worker is lost.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeVar
+
+from localsgd.averagers import Companion, ModelAverager
+from localsgd.checks import caller_level, check_turns, later_uses
+from localsgd.comm import NON_MEMBER, Workers
+from localsgd.decoupled import DecoupledAverager
+from localsgd.dependents import ACTIVITY
+from localsgd.lr import Rate, apply_rate
+from localsgd.training.parts import Correcting, Holder, InnerOptimizer, trained_by
+from localsgd.training.state import MeanState
+from localsgd.training.uneven import Kind, UnevenEnds
+
+T = TypeVar("T")
+
+
+class Synchronizer:
+    """Runs the rounds of one training. Its attributes are those of ``PostLocalSGDOptimizer``."""
+
+    averager: ModelAverager
+    gradients: Any = None
+    rate: Rate | None = None
+    survival: Holder | None = None
+    along: Sequence[Companion] = ()
+    is_closed = False
+    _ends: UnevenEnds | None = None
+
+    def __init__(self, optim: Any, averager: Any) -> None:
+        """``averager`` may also be one that the program has written."""
+        self.optim, self.averager = optim, averager
+        self._takes_means = not isinstance(averager, ModelAverager) or averager.begun
+        self._corrects = isinstance(optim, Correcting)
+
+    @property
+    def core(self) -> ModelAverager | None:
+        """The averager of ``localsgd.averagers``; None if the program has its own."""
+        return self.averager if isinstance(self.averager, ModelAverager) else None
+
+    def core_for(self, option: str) -> ModelAverager:
+        """As ``core``; raises TypeError if the program has its own, without this option."""
+        if self.core is None:
+            raise TypeError(
+                f"{option} must have an averager of localsgd.averagers, got {self.averager!r}"
+            )
+        return self.core
+
+    @property
+    def params(self) -> Any:
+        """The parameters as the averager needs them."""
+        return self.optim.arenas
+
+    def prepare_step(self, *, skips: bool) -> bool:
+        """Prepares for a local step; returns whether a rank of this worker skips it."""
+        arenas, averager, core = self.optim.arenas, self.averager, self.core
+        self.check_open()
+        check_turns(self, {arena: arena for arena in arenas}, takes_means=self._takes_means)
+        if core is not None:
+            for others in later_uses(core, self, arenas):
+                if others != arenas and core.period != 1:
+                    raise ValueError(
+                        "each training must have its own averager, which counts its steps, got one "
+                        f"for two models: {averager!r}"
+                    )
+        self.begin()
+        self.set_rate()
+        comm = getattr(averager, "comm", None)
+        if not isinstance(comm, Workers):
+            return skips
+        return any(comm.within(skips, label=f"step {averager.step + 1}"))
+
+    def check_open(self) -> None:
+        if self.is_closed:
+            raise ValueError("the training has ended with close(): create another one")
+
+    def begin(self) -> None:
+        """Shows the averager the parameters before a local step changes them."""
+        core, arenas, frozen = self.core, self.optim.arenas, getattr(self.optim, "frozen", ())
+        if core is not None and not core.has_begun_with(arenas, frozen=frozen):
+            if not core.has_started:
+                _warn_of_untrained(self.optim, core)
+            self.hold(partial(core.continue_with, arenas, frozen=frozen))
+
+    def follow_parameters(self) -> None:
+        """As ``begin``, but a training that has not begun may still get its first values."""
+        if self.core is not None and self.core.has_started:
+            self.begin()
+
+    def set_rate(self) -> None:
+        if self.rate is not None:
+            apply_rate(self.rate, self.averager.step, self.optim.param_groups)
+
+    def announce_checked(self, *, skips: bool) -> None:
+        """Raises the errors that the step would raise before anything changes, or announces it."""
+        if self.gradients is not None or not skips:
+            getattr(self.optim, "checked_groups", list)()
+        self.announce("step", by_gradient=self._averages_gradients())
+
+    def _averages_gradients(self) -> bool:
+        """Whether gradients are averaged in the next step."""
+        stage = self.gradients
+        return stage is not None and stage.group_due(self.core_for("gradients")) is not None
+
+    def step_averaged(self, *, skip: bool) -> None:
+        """Takes a step with the averaged gradient, or none if there is no gradient."""
+        steps = not skip
+        if self.gradients is not None:
+            core, trained = self.core_for("gradients"), trained_by(self.optim)
+            average = partial(self.gradients.average, self.params, core, skip=skip, trained=trained)
+            steps = self.hold(average, due=self._averages_gradients())
+        elif skip and self.core is not None:
+            self.core.take_back_samples()
+        if steps:
+            self.optim.step()
+        else:
+            self.optim.zero_grad()
+
+    def count_step(self) -> None:
+        """Lets the averager count the step, and average if due."""
+        ACTIVITY.steps += 1
+        if self._corrects:
+            self.optim.count(self.core)
+        if self.survival is None:
+            self._after_round(self.averager.average_parameters(*self._arguments()))
+            return
+        core = self.core_for("survival")
+        due, of_all = core.is_due() or not self.averager.begun, core.next_group() is core.comm
+        average = partial(self.averager.average_parameters, *self._arguments())
+        self._after_round(self.hold(average, due=due))
+        if of_all:
+            self.survival.welcome()
+
+    def flush(self) -> None:
+        if not hasattr(self.averager, "flush"):
+            raise TypeError(f"averager must have flush(params), got {self.averager!r}")
+        if self.is_closed:
+            return
+        self.announce("flush")
+        # In asynchronous training, a change is a flush of its own.
+        if self.core is not None and self.core.meets:
+            self.follow_parameters()
+        self._after_round(self.hold(partial(self.averager.flush, *self._arguments())))
+
+    def mean(self) -> dict[Any, Any]:
+        self.check_open()
+        self.announce("mean")
+        return self.hold(partial(self.averager.mean_of, self.params))
+
+    def restart(self) -> None:
+        core = self.core_for("restart()")
+
+        def begin_again() -> None:
+            if core.keeps_arrays:
+                core.reset()
+            self.begin()
+
+        self.hold(begin_again)
+
+    def close(self) -> None:
+        """Ends the work in the background; not collective."""
+        if not self.is_closed and isinstance(self.core, DecoupledAverager) and self.core.begun:
+            self.core.part.owner.close()
+        self.is_closed = True
+
+    @contextmanager
+    def uneven(self) -> Iterator[None]:
+        core = self.core_for("uneven()")
+        if self._ends is not None:
+            raise ValueError("uneven() must not be nested, got a second one")
+        if self.survival is not None:
+            raise ValueError("uneven() does not work together with a Survival, got one")
+        if core.comm is NON_MEMBER:
+            yield
+            return
+        self.begin()
+        if not core.meets:
+            core.allow_uneven(True)
+            yield
+            self.flush()
+            return
+        self._ends = UnevenEnds(core, self._take_part)
+        try:
+            with self._ends.until_all_are_done():
+                yield
+        finally:
+            self._ends = None
+
+    def announce(self, kind: Kind, *, by_gradient: bool = False) -> None:
+        """Within ``uneven()``, announces an operation that needs the workers without data."""
+        if self._ends is not None:
+            self._ends.tell(kind, by_gradient=by_gradient)
+
+    def hold(self, work: Callable[[], T], *, due: bool = True) -> T:
+        """Runs ``work``; if it is ``due`` to communicate, again when a worker is lost in it."""
+        return work() if self.survival is None or not due else self.survival.hold(work)
+
+    def _take_part(self, kind: Kind | None) -> None:
+        """Within ``uneven()``, takes part in what workers with data do, without contributing."""
+        if kind == "mean":
+            self.averager.mean_of(self.params)
+            return
+        if kind != "flush":
+            self.set_rate()
+        if kind == "step" and self.gradients is not None:
+            self.step_averaged(skip=True)
+        call = self.averager.flush if kind == "flush" else self.averager.sit_out
+        self._after_round(call(*self._arguments()))
+
+    def _arguments(self) -> tuple[Any, ...]:
+        """Those of a round; an averager that the program has written takes only parameters."""
+        return (self.params, self.along) if self.along else (self.params,)
+
+    def _after_round(self, held: object) -> None:
+        """If a round left this worker out, resets its optimizer, unless it got the mean state."""
+        left_out = held and self.core is not None and self.core.left_out
+        if left_out and not any(isinstance(entry, MeanState) for entry in self.along):
+            self._reset_state()
+
+    def _reset_state(self) -> None:
+        self.optim.reset_state()
+
+
+def _warn_of_untrained(optim: InnerOptimizer, averager: ModelAverager) -> None:
+    """Warns on rank 0 of parameters without an optimizer, which the program may think frozen."""
+    if not averager.moves_unchanged or averager.comm.rank:
+        return
+    listed = {name for subset in trained_by(optim) for name in subset.names}
+    untrained = [
+        n for arena in optim.arenas for n in arena if n not in arena.trainers and n not in listed
+    ]
+    if untrained:
+        warnings.warn(
+            f"no optimizer trains {untrained[0]!r}, but the codec or weight decay of rounds will "
+            "change it: if it is frozen, put it into another Arena",
+            stacklevel=caller_level(),
+        )
