@@ -40,6 +40,19 @@ INTERNAL = re.findall(
     arrangement attach check_companions keeps_arrays load_model_state_dict start_period
     """,
 )
+# What most programs need; the reference begins with it.
+COMMON = {
+    "localsgd.torch.DiLoCo": "wraps an optimizer, for periods of hundreds of steps",
+    "localsgd.torch.LocalSGD": "plain averaging; it explains the options of all methods",
+    "localsgd.torch.StreamingDiLoCo": "DiLoCo in the background, one fragment at a time",
+    "localsgd.torch.DecoupledDiLoCo": "asynchronous DiLoCo",
+    "localsgd.torch.ShardSampler": "gives each worker its samples",
+    "localsgd.torch.Checkpoints": "saves and resumes a job",
+    "localsgd.every": "a schedule, as for checkpoints",
+    "localsgd.torch.local_device": "this worker's GPU",
+    "localsgd.torch.world": "the workers: rank, size and collectives",
+    "localsgd.Arena": "the parameters of a numpy program",
+}
 FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 
 
@@ -125,8 +138,21 @@ def reference_page(module: str, described: Collection[str]) -> str:
     The names of the two main modules are grouped by package.
     """
     page = [f"# {titled(module)}", documentation(module)]
+    if module == FIRST:
+        rows = (
+            f"| [`{name.rpartition('.')[2]}`]({name.rpartition('.')[0]}.md#{name}) | {purpose} |"
+            for name, purpose in COMMON.items()
+        )
+        page += [
+            "## What most programs need",
+            "A PyTorch program imports from `localsgd.torch`, a numpy program from `localsgd`.",
+            "\n".join(["| name | purpose |", "|---|---|", *rows]),
+        ]
     if module in CUT:
         for package, names in taken(module).items():
+            if package == FIRST:
+                page.append(f"Also here, from [`localsgd`](localsgd.md): {', '.join(names)}.")
+                continue
             title = package.rpartition(".")[2].replace("_", " ").capitalize()
             page += [f"## {title}", documentation(package), *shown(module, names, level=3)]
         return "\n\n".join(page) + "\n"
