@@ -181,7 +181,7 @@ def load_together(
             )
         )
     except BaseException:
-        for put_back in undo:
+        for put_back in reversed(undo):
             put_back()
         raise
     if "averager" not in state_dict:
