@@ -9,12 +9,12 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-import sys
 from pathlib import Path
 from typing import Any, cast
 
 from .contract import Transport
 from .group import Group
+from .log import log
 from .members import Setting
 from .memory import CannotMap, Regions, why_not_shared
 from .placement import Placement
@@ -55,7 +55,7 @@ def connect(
         return Group(transport, placement.topology, world, 0, setting, placement)
     except CannotMap as error:
         if transport.rank == 0:
-            print(f"localsgd: each rank is treated as its own host: {error}", file=sys.stderr)
+            log.warning(f"each rank is treated as its own host: {error}")
         alone = Topology.of([[rank] for rank in world])
         return Group(transport, alone, world, 0, setting, Placement.of(alone))
 

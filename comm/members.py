@@ -7,7 +7,6 @@ a group are in ``group.py``.
 from __future__ import annotations
 
 import math
-import sys
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
@@ -17,6 +16,7 @@ from functools import lru_cache
 from .changes import Change
 from .contract import Array, Call, Communicator, Json, Traffic, Transport
 from .errors import RankFailure, name_ranks
+from .log import log
 from .meeting import (
     PAGE_BYTES,
     Board,
@@ -245,7 +245,7 @@ class Members(Communicator):
         if self.rank == 0 and not self._has_warned:
             self._has_warned = True
             words = "memory is not shared, which makes averaging slower"
-            print(f"localsgd: {words}: {reason}", file=sys.stderr)
+            log.warning(f"{words}: {reason}")
 
     def shrink(self, *, silent: Sequence[int] = ()) -> Change:
         self._collective.require_open()
@@ -304,7 +304,7 @@ class Members(Communicator):
             if not reason:
                 return [ticket, identity]
             self.transport.refuse(ticket, reason)
-            print(f"localsgd: a worker cannot join: {reason}", file=sys.stderr, flush=True)
+            log.warning(f"a worker cannot join: {reason}")
         return None
 
     def _enlarged(self, transport: Transport, facts: Json) -> Change:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+from .log import log
 
 # After this many failures in a row, others would fail as well.
 _MOST_IN_VAIN = 3
@@ -39,4 +39,4 @@ class Respawn:
     def give_up(self, reason: str) -> None:
         """Starts no more workers, and prints why."""
         self._has_given_up = True
-        print(f"localsgd: {reason}; no more are started", file=sys.stderr, flush=True)
+        log.warning(f"{reason}; no more are started")

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import sys
 from typing import Literal
 
 from .bootstrap import connect, shown
 from .contract import Transport
 from .group import Group
+from .log import log
 from .topology import HostsLike
 from .transports import alone, current_group
 from .waiting import OnLate, Patience, is_in_pool, launcher, started_by_rank, take_rank, unconnected
@@ -73,7 +73,7 @@ def world(
         elif transport.size == 1 and hosts is None and not _WORLDS:
             is_joining = transport.joins or transport.called is not None
             if not is_joining and (warning := unconnected()):
-                print(f"localsgd: {warning}", file=sys.stderr)
+                log.warning(warning)
         group = connect(
             transport,
             # A worker that joins a job gets its host from the others.

@@ -18,6 +18,7 @@ from types import TracebackType
 
 from ..contract import Call, Json
 from ..errors import RankFailure
+from ..log import log
 from .threads import SoloTransport
 
 CALLED = "LOCALSGD_CALLED"
@@ -91,7 +92,7 @@ def _say_briefly(
 ) -> None:
     """Prints no traceback if the others have ended, since that is no error of the program."""
     if isinstance(error, RankFailure):
-        sys.stderr.write(f"localsgd: a worker that joined later ends: {error}\n")
+        log.warning(f"a worker that joined later ends: {error}")
     else:
         sys.__excepthook__(kind, error, trace)
 

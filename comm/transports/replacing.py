@@ -21,6 +21,7 @@ import numpy as np
 
 from ..contract import Json
 from ..errors import MismatchError, RankFailure
+from ..log import log
 from .calling import FOLDER
 from .mpi_library import MPI
 from .parent import PARENT, with_parent
@@ -146,7 +147,7 @@ class Summons:
             try:
                 line = _Line(_spawn())
             except MPI.Exception as error:
-                print(f"localsgd: a worker could not be started: {error}", file=sys.stderr)
+                log.warning(f"a worker could not be started: {error}")
                 with self._lock:
                     self._wanted = 0
                 return

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 import os
-import sys
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
@@ -20,6 +19,7 @@ from typing import NamedTuple, Protocol
 
 from ..contract import Repeated, Traffic, Turn
 from ..errors import RankFailure, RankSilent, name_ranks
+from ..log import log
 from .patience import Patience, Usual
 
 _SPINS, _NAP_S = 2_000, 50e-6
@@ -314,7 +314,7 @@ class _LongWait:
         """Prints that the wait is over, if a message was printed before."""
         if self._has_reported:
             seconds = f"{self.waited_s:.0f} s"
-            _print(f"localsgd: {self._monitor.name} continues after {seconds}")
+            log.warning(f"{self._monitor.name} continues after {seconds}")
 
     def _look(self, done: Callable[[], bool]) -> None:
         """Raises if a missing rank has failed or ended, unless it had done its part before."""
@@ -339,11 +339,5 @@ class _LongWait:
             self._has_reported = True
             late, name = self._monitor.late(absent), self._monitor.name
             then = f" (until {self._fail_after_s:g} s)" if math.isfinite(self._fail_after_s) else ""
-            head = f"localsgd: {name} has waited {self.waited_s:.0f} s {late}{then}:"
-            _print("\n  ".join([head, *late.lines]))
-
-
-def _print(text: str) -> None:
-    # In one call, so that the output of other ranks does not mix with it.
-    sys.stderr.write(f"{text}\n")
-    sys.stderr.flush()
+            head = f"{name} has waited {self.waited_s:.0f} s {late}{then}:"
+            log.warning("\n  ".join([head, *late.lines]))

@@ -13,10 +13,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import proxy
 
-from localsgd.checkpoint.folder import say
 from localsgd.checkpoint.preemption import Notice, Preempted
 from localsgd.comm import RankFailure, all_ranks
 from localsgd.comm.contract import Communicator
+from localsgd.comm.log import log
 from localsgd.data import ShardSampler
 from localsgd.decoupled import DecoupledAverager
 
@@ -152,7 +152,7 @@ class AsynchronousSaver:
         """Says that a lost worker has prevented a checkpoint; raises if it ends the job."""
         self._comm.continue_without(failure.ranks)
         if self.averager.leads:
-            say(
+            log.warning(
                 f"a worker was lost while a checkpoint was written, which may be missing: {failure}"
             )
 

@@ -21,13 +21,14 @@ import numpy as np
 from localsgd.arrays import Arena
 from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.checkpoint.files import Manifest, as_json, in_words
-from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all, say
+from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
 from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
 from localsgd.checkpoint.savable import Part, part_of
 from localsgd.checks import agreed, as_plain, caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
+from localsgd.comm.log import log
 from localsgd.schedules import Schedule, is_fixed
 from localsgd.store.tree import Arrays, flattened
 
@@ -450,4 +451,4 @@ def _workers_in(values: Iterable[object]) -> Workers | None:
 
 def _tell(failures: Sequence[str]) -> None:
     for text in failures:
-        say(text)
+        log.warning(text)

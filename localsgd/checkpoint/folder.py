@@ -16,7 +16,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -34,6 +33,7 @@ from localsgd.checkpoint.files import (
     write,
 )
 from localsgd.comm.contract import Communicator, Json
+from localsgd.comm.log import log
 from localsgd.folder_lock import FolderLock, folder_at
 from localsgd.store.tree import Arrays
 
@@ -204,9 +204,9 @@ class CheckpointFolder:
         self._discard(replaced)
         if "LOCALSGD_RESTART" in os.environ:
             # Tells the launcher, which may be on another host.
-            say(f"saved step {step}")
+            log.info(f"saved step {step}")
         if abandoned:
-            say(
+            log.warning(
                 f"set aside the checkpoints of step {', '.join(map(str, abandoned))} in "
                 f"{self.path}, from which this run does not continue: they are now named "
                 "step-….set-aside"
@@ -253,8 +253,3 @@ def on_all(comm: Communicator, what: str, work: Callable[[], Json]) -> list[Json
         if text:
             raise CheckpointError(f"{what}: rank {rank}: {text}")
     return [one for one, _ in found]
-
-
-def say(text: str) -> None:
-    """Prints a line to standard error."""
-    print(f"localsgd: {text}", file=sys.stderr, flush=True)

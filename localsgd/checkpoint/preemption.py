@@ -26,6 +26,7 @@ from types import FrameType
 from typing import Any
 
 from localsgd.comm.contract import Communicator
+from localsgd.comm.log import log
 
 # EX_TEMPFAIL of sysexits.h: a temporary failure, try again later.
 EXIT_CODE = 75
@@ -80,7 +81,7 @@ class Notice:
         if self.ends and comm.rank == 0:
             told = [f"rank {rank} by {name}" for rank, (name, _) in enumerate(found) if name]
             words = ", ".join(told) or "by a signal to another worker"
-            print(f"localsgd: asked to stop ({words}): saving", file=sys.stderr, flush=True)
+            log.warning(f"asked to stop ({words}): saving")
         return self.ends
 
     def forget(self) -> None:

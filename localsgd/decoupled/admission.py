@@ -10,7 +10,6 @@ worker starts those that joined the recorded run.
 from __future__ import annotations
 
 import math
-import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count
@@ -19,6 +18,7 @@ from typing import Any
 from localsgd.checks import difference
 from localsgd.comm import RankFailure
 from localsgd.comm.contract import Json
+from localsgd.comm.log import log
 from localsgd.comm.respawn import Respawn
 from localsgd.decoupled.handshake import Secret
 from localsgd.decoupled.history import Line
@@ -137,7 +137,7 @@ class Admission:
         return shard
 
     def _refuse(self, why: str) -> dict[str, Any]:
-        print(f"localsgd: a worker cannot join: {why}", file=sys.stderr, flush=True)
+        log.warning(f"a worker cannot join: {why}")
         return {"kind": "refused", "why": why}
 
 

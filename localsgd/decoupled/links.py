@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import sys
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -18,6 +17,7 @@ import numpy as np
 
 from localsgd.comm import RankFailure
 from localsgd.comm.contract import Array, Arrival
+from localsgd.comm.log import log
 from localsgd.comm.transports import ThreadTransport
 from localsgd.decoupled.admission import Admission
 from localsgd.decoupled.frames import LONGEST_HEAD, FrameError, decode, encode, receive
@@ -317,8 +317,8 @@ class TcpLinks(Links):
         for error in found:
             if isinstance(error, Exception) and not isinstance(error, (OSError, EOFError)):
                 who = f"{self._roster.kind} {worker}"
-                text = f"localsgd: the connection to {who} is broken: {error}"
-                print(text, file=sys.stderr, flush=True)
+                text = f"the connection to {who} is broken: {error}"
+                log.warning(text)
         roster = self._roster
         if worker in roster.founders or self._stopped:
             return

@@ -7,7 +7,6 @@ state is stored with the merged fragment, so another worker can take over.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from localsgd.comm import MismatchError, RankFailure
+from localsgd.comm.log import log
 from localsgd.decoupled.merge import Copy, Gathering, Merged
 from localsgd.decoupled.merge_log import MergeLog
 from localsgd.decoupled.mirror import Mirror
@@ -77,11 +77,9 @@ class OwnedFragment:
         if words[WHOLE] < self.number and len(record.arrays) > len(self.state.anchor):
             at = round_of(words[WHOLE])
             kept = f"that of merge {at}" if words[WHOLE] >= 0 else "new"
-            print(
-                f"localsgd: fragment {self._index} continues from merge {round_of(self.number)}; "
-                f"its outer optimizer's state is {kept}, because workers with a newer one are lost",
-                file=sys.stderr,
-                flush=True,
+            log.warning(
+                f"fragment {self._index} continues from merge {round_of(self.number)}; "
+                f"its outer optimizer's state is {kept}, because workers with a newer one are lost"
             )
 
     def last_state(self) -> dict[str, Any]:
@@ -254,7 +252,7 @@ class OwnedFragment:
         for rank, why in left_out.items():
             who = f"{self._roster.kind} {rank}"
             text = f"{who} is excluded from merge {round_of(number)} of fragment {index}: {why}"
-            print(f"localsgd: {text}", file=sys.stderr, flush=True)
+            log.warning(text)
         taken = [copy for copy in copies if copy.rank not in left_out]
         with self._twin.lock:
             # Others continue to read the last merge.

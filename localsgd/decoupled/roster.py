@@ -13,13 +13,13 @@ worker is left. Other joined workers are guests, whose view of the run does not 
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from zlib import crc32
 
 from localsgd.comm.contract import Array
 from localsgd.comm.errors import name_ranks
+from localsgd.comm.log import log
 from localsgd.comm.meeting import ConditionTimer, is_alive, kill, process_words
 from localsgd.comm.waiting import Late, UnknownRanks
 
@@ -205,8 +205,8 @@ class Roster:
         self.tell()
         live = self.live
         if live and live[0] == self.me and not (page is not None and page[RESTS]):
-            text = f"localsgd: {self.kind} {worker} is lost: {why}; {len(live)} left"
-            print(text, file=sys.stderr, flush=True)
+            text = f"{self.kind} {worker} is lost: {why}; {len(live)} left"
+            log.warning(text)
 
     def _look_at(self, worker: int) -> None:
         page = self.pages[worker]
@@ -233,12 +233,10 @@ class Roster:
             return
         if not page[KILLED]:
             page[KILLED] = 1
-            print(
-                f"localsgd: {self.kind} {worker} is killed, since it gave no sign of life for "
+            log.warning(
+                f"{self.kind} {worker} is killed, since it gave no sign of life for "
                 f"{patience_s:g} s. If it was busy in one call that holds Python's GIL, such as a "
-                "solver or a compiled loop, raise lost_after_s",
-                file=sys.stderr,
-                flush=True,
+                "solver or a compiled loop, raise lost_after_s"
             )
         # Another worker may write in its place only after it is dead.
         kill(process)

@@ -8,7 +8,6 @@ nothing.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +20,7 @@ from localsgd.comm import RankFailure, RankSilent, all_ranks
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator, Json
 from localsgd.comm.errors import name_ranks
+from localsgd.comm.log import log
 from localsgd.comm.respawn import Respawn
 from localsgd.elastic.parts import Parts, Regrouping
 from localsgd.elastic.trained import Trained
@@ -342,4 +342,4 @@ class Survival:
             if reason
             else f"{joined} joined after step {step}; now {workers}"
         )
-        print(f"localsgd: {text}", file=sys.stderr, flush=True)
+        log.warning(text)

@@ -7,7 +7,6 @@ on its dtype. Rounds work on copies, since modules may resize and replace their 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from weakref import ref
@@ -27,6 +26,7 @@ from localsgd.arrays import (
 from localsgd.checks import agreed, digest_of
 from localsgd.comm import all_ranks, solo
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.log import log
 from localsgd.torch.arrays.forms import Form, as_array, copied, without_repeats
 from localsgd.torch.arrays.known_buffers import known_rules
 from localsgd.torch.arrays.sharded import check_memory
@@ -78,7 +78,7 @@ class ModuleBuffers:
         self._is_withdrawn = False
         unknown = self._undecided(model, rules)
         if unknown and comm.rank == 0:
-            print(_notice_of(unknown, self._members), file=sys.stderr)
+            log.warning(_notice_of(unknown, self._members))
 
     @property
     def rules(self) -> Mapping[str, Rule]:
@@ -277,7 +277,7 @@ def _notice_of(names: Sequence[str], members: Mapping[str, _Member]) -> str:
     kinds = sorted({type(members[name].module()).__name__ for name in names})
     line = ", ".join(f"{name!r}: 'mean'" for name in names)
     return (
-        f"localsgd: buffers of {', '.join(kinds)} are averaged by default; to confirm this, call "
+        f"buffers of {', '.join(kinds)} are averaged by default; to confirm this, call "
         f"adopt(model, rules={{{line}}}). Other rules: 'keep' leaves each worker its own, 'equal' "
         "checks that they are equal, 'max' and 'min' take the largest and smallest"
     )

@@ -7,7 +7,6 @@ and warns if they differ.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Iterator, Mapping
 
 import torch
@@ -16,6 +15,7 @@ from torch import Tensor, nn
 from localsgd.checks import agreed, difference_of, digest_of
 from localsgd.comm import all_ranks
 from localsgd.comm.contract import Communicator
+from localsgd.comm.log import log
 from localsgd.torch.arrays.forms import Form, copied, without_repeats
 from localsgd.torch.arrays.sharded import check_memory
 from localsgd.torch.arrays.shards import is_sharded, memory_of
@@ -103,7 +103,7 @@ def warn_of_other_rates(comm: Communicator, params: object) -> None:
 def _warn(comm: Communicator, lines: list[str], how: str, advice: str) -> None:
     difference = difference_of(comm, lines)
     if difference is not None and all_ranks(comm).rank == 0:
-        print(f"localsgd: the ranks start {how}: {difference}; {advice}", file=sys.stderr)
+        log.warning(f"the ranks start {how}: {difference}; {advice}")
 
 
 def _with_extra_state(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
