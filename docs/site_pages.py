@@ -202,7 +202,7 @@ def taken(module: str) -> dict[str, list[str]]:
     for node in source_of(module).body:
         if isinstance(node, ast.ImportFrom) and node.module not in (None, module):
             package = f"{module}.{node.module}" if node.level else node.module
-            found[package] = [alias.name for alias in node.names if alias.name != "codecs"]
+            found[package] = [it.name for it in node.names if it.name != "codecs" and not it.asname]
     return {package: names for package, names in found.items() if names}
 
 

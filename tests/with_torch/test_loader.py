@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import pytest
 from torch.utils.data import DataLoader
-from torchdata.stateful_dataloader import StatefulDataLoader
 
 from localsgd import Arena, LocalSGD, ShardSampler, optim, solo
 from watchdog import WAIT_S
@@ -142,10 +141,13 @@ def test_set_epoch_starts_an_epoch_but_does_not_undo_a_resume():
 @pytest.mark.filterwarnings("ignore:.*set_vital")
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.long)])
 def test_a_stateful_loader_resumes_after_any_batch(workers):
+    # The environments of make test-versions have only torch.
+    stateful = pytest.importorskip("torchdata.stateful_dataloader")
+
     def made():
         sampler = ShardSampler(12, 2, seed=0, rank=0, size=1)
         options = {"collate_fn": np.array, "num_workers": workers}
-        return StatefulDataLoader(range(12), batch_sampler=sampler, **options)
+        return stateful.StatefulDataLoader(range(12), batch_sampler=sampler, **options)
 
     first, whole, states = made(), [], []
     for _ in range(2):
