@@ -398,6 +398,15 @@ def back_to_the_best_weights(program):
     return program.finish(10)
 
 
+def restarting_after_freezing(program):
+    program.start()
+    program.train(6)
+    program.training.zero_grad()
+    program.freeze("body")
+    program.training.restart()
+    return program.finish(6)
+
+
 def back_to_before_unfreezing(program):
     program.freeze("body")
     program.start()
@@ -496,6 +505,7 @@ SITUATIONS = {
     back_to_a_plain_checkpoint: GOING_BACK,
     back_to_the_start: GOING_BACK,
     back_to_the_best_weights: GOING_BACK,
+    restarting_after_freezing: GOING_BACK,
     back_to_before_unfreezing: GOING_BACK,
     resuming_after_a_group_was_added: {},
     resuming_and_adding_a_group: {},

@@ -89,8 +89,12 @@ class TrainedParameters:
         if not self.has_started:
             # What is frozen from the start needs neither arrays nor a mean.
             self.frozen = now.frozen
-        if self.known is None or not arrays.begun or not (self.known.whole or arrays.are_needed):
+        if self.known is None or not (self.known.whole or arrays.are_needed):
             begin(now.whole)
+        elif not arrays.begun:
+            # After a reset, parameters that were removed since the last step still need their mean.
+            was_reset = not self.order and any(kept.starts_from_mean for kept in arrays)
+            begin(self.known.whole if was_reset and self.known.whole else now.whole)
         before = self.known
         assert before is not None
         if before.are_in(now.arenas):
