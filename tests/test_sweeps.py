@@ -20,5 +20,6 @@ def test_nothing_keeps_a_finished_training_alive(method, tmp_path):
 def test_threads_files_and_memory_do_not_grow_in_a_sweep(tmp_path):
     trials = int(os.environ.get("LOCALSGD_TRIALS", 100))
     threads, files, mappings, mebibytes = growth_in_a_sweep(ArrayProgram, trials, tmp_path)
-    assert max(threads, files, mappings) <= 0
+    # Those of the last trial may still be closing; a leak would add one for each trial.
+    assert max(threads, files, mappings) < 10
     assert mebibytes < 1

@@ -87,6 +87,11 @@ class KeptArrays:
         return self.is_always_divided or self.outer.outer is not None or self.compressed.acts
 
     @property
+    def are_loaded(self) -> bool:
+        """Whether the values of a saved state wait for ``begin``."""
+        return any(kept.is_loaded and not kept.starts_from_mean for kept in self)
+
+    @property
     def begun(self) -> bool:
         return all(kept.begun for kept in self)
 

@@ -120,8 +120,7 @@ class State:
                 parts of lost workers cannot be read.
         """
         arrays = self._arrays
-        is_loaded = any(kept.is_loaded and not kept.starts_from_mean for kept in arrays)
-        if is_loaded and arrays.are_divided:
+        if arrays.are_loaded and arrays.are_divided:
             self._trained.reset()
             warnings.warn(
                 "a worker was lost with its part of a state that was just loaded, so outer steps "

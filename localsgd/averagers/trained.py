@@ -93,7 +93,7 @@ class TrainedParameters:
             begin(now.whole)
         elif not arrays.begun:
             # After a reset, parameters that were removed since the last step still need their mean.
-            was_reset = not self.order and any(kept.starts_from_mean for kept in arrays)
+            was_reset = not self.order and not arrays.are_loaded
             begin(self.known.whole if was_reset and self.known.whole else now.whole)
         before = self.known
         assert before is not None

@@ -161,3 +161,22 @@ def test_workers_of_different_speed_survive_their_rounds():
 )
 def test_a_worker_may_be_lost_in_any_collective_of_a_call(method, call, tmp_path, pytestconfig):
     assert check_loss_in_every_collective(ArrayProgram, method, call, tmp_path, pytestconfig) > 1
+
+
+@pytest.mark.parametrize("survives", [False, True])
+def test_a_state_that_one_rank_cannot_load_changes_nothing_on_any(survives, tmp_path):
+    def work(job, loads=True):
+        if survives:
+            Survival(job.training, job.saves)
+        job.train_until(4)
+        saved = job.training.state_dict()
+        job.train_until(9)
+        if job.rank == 1:
+            saved["averager"]["fragments"].pop()
+        if loads:
+            with pytest.raises(ValueError, match="saved fragments must be 2, got 1"):
+                job.training.load_state_dict(saved)
+        return job.train_until(20)
+
+    wanted = run(lambda job: work(job, loads=False), tmp_path, "StreamingDiLoCo")
+    assert run(work, tmp_path, "StreamingDiLoCo") == wanted
