@@ -4,6 +4,10 @@ PYTHON ?= python3
 SIZES := 1 2 3 4 6
 LIMIT := timeout --kill-after=10 600
 JOBS := 2
+# Quick tests often wait for processes, so a third job keeps two cores busy.
+QUICK_JOBS := 3
+# About half of the time of test-single.
+WITH_PROCESSES := $(addprefix tests/,checkpoint cli comm decoupled integration)
 # Python compiles a module when it is first imported, which is a small part of what is installed.
 INSTALL := pip install --quiet --no-compile --editable
 # What takes long but is no job to which something happens.
@@ -14,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-single-long test-threads test-torch test-torch-long test-devices test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -27,7 +31,7 @@ demo-torch: .venv-bench/ready ## The same for a GPT in PyTorch, by every method:
 	.venv-bench/bin/localsgd run -n 4 examples/gpt.py --method all
 
 test: ## Test every fact once: one process, PyTorch, 2 and 3 MPI ranks
-	$(MAKE) --jobs=$(JOBS) --output-sync=target test-single test-torch test-2 test-3-mpich
+	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target test-torch test-processes test-numbers test-2 test-3-mpich
 
 test-long: ## Test what takes longer: whole trainings, 4 and 6 ranks, torchrun, the frameworks
 	$(MAKE) --jobs=$(JOBS) --output-sync=target test-single-long test-frameworks test-torch-long test-threads test-4 test-6
@@ -37,6 +41,12 @@ test-every: ## Test every combination of parameters, number of ranks and layout 
 
 test-single: .venv/ready .venv-mpich/ready
 	.venv/bin/pytest -q $(ALSO) --ignore=tests/conformance
+
+test-processes: .venv/ready .venv-mpich/ready
+	.venv/bin/pytest -q $(ALSO) $(WITH_PROCESSES)
+
+test-numbers: .venv/ready .venv-mpich/ready
+	.venv/bin/pytest -q $(ALSO) --ignore=tests/conformance $(WITH_PROCESSES:%=--ignore=%)
 
 test-single-long: .venv/ready .venv-mpich/ready
 	.venv/bin/pytest -q $(LONG) --ignore=tests/conformance

@@ -195,7 +195,7 @@ def two_rates(arena: Arena) -> optim.SGD:
         ),
         (
             lambda arena, comm: ProportionalAverager(2, comm).allow_uneven(True),
-            "equally many steps per round",
+            "does not work with ProportionalAverager",
         ),
     ],
 )

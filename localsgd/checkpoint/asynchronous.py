@@ -19,6 +19,7 @@ from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
 from localsgd.data import ShardSampler
 from localsgd.decoupled import DecoupledAverager
+from localsgd.training import PostLocalSGDOptimizer
 
 if TYPE_CHECKING:
     from localsgd.checkpoint.checkpoints import Checkpoints
@@ -110,9 +111,10 @@ class AsynchronousSaver:
         # After an error, the others may never come.
         if was_closed or sys.exc_info()[0] is not None:
             return
-        if self._is_uneven and not self.averager.begun:
+        training, is_behind = self._trainings[0][0], self._is_uneven and not self.averager.begun
+        if is_behind and isinstance(training, PostLocalSGDOptimizer):
             # This worker may have had no steps left, while others begin with their first one.
-            getattr(self._trainings[0][0], "_begin", lambda: None)()
+            training._sync.begin()
         pauses = self.averager.pauses
         while self.averager.begun and not pauses.pause(self.averager.part, "close()"):
             with pauses.paused():

@@ -69,6 +69,7 @@ def test_a_program_without_a_line_of_it_is_watched(
     assert len(named) == sum(len(found.rounds) for found in runs) > 2 * (4 + 3)
 
 
+@pytest.mark.long
 def test_decoupled_workers_are_watched_from_their_beginning(
     runs: list[Run], events: list[dict[str, Any]]
 ) -> None:

@@ -142,6 +142,7 @@ def test_a_lost_worker_trains_on_to_the_end(
     assert noted == [Replayed(str(log), 2, 2)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hosts", ["1+1", *faults("1", "2", "2+1")])
 def test_a_run_that_a_guest_came_to_is_done_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hosts: str

@@ -83,6 +83,7 @@ def test_training_is_the_papers_after_every_step(size: int, hosts: str) -> None:
             np.testing.assert_allclose(values, wanted[rank], rtol=1e-12, atol=1e-13)
 
 
+@pytest.mark.long
 def test_different_data_end_at_the_optimum_of_all() -> None:
     """It is (Σ A)^-1 Σ A b, where local SGD stays away from it."""
     ranks = range(3)

@@ -37,9 +37,8 @@ def output(*words: str, cwd: Path) -> str:
     return ended.stdout
 
 
-@pytest.mark.parametrize(
-    "launch", [pytest.param([], id="alone"), pytest.param(MPI, id="two", marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("launch", [[], MPI], ids=["alone", "two"])
 @pytest.mark.parametrize("page", PAGES_WITH_TORCH, ids=name_of)
 def test_program_runs(page: Path, launch: list[str], tmp_path: Path) -> None:
     script = tmp_path / "train.py"
