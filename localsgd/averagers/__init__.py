@@ -16,7 +16,7 @@ from localsgd.averagers.hooks import (
     Round,
     Scheduled,
 )
-from localsgd.averagers.kept_arrays import KeptArrays
+from localsgd.averagers.kept_arrays import KeptArrays, Use
 from localsgd.averagers.low_rank import LowRankAverager
 from localsgd.averagers.mean import Mean
 from localsgd.averagers.model_averaging import (
@@ -69,6 +69,7 @@ __all__ = [
     "SparseAverager",
     "StreamingAverager",
     "Supports",
+    "Use",
     "agreed_schedule",
     "average_parameters",
     "checked_codec",

@@ -148,7 +148,8 @@ class DecoupledAverager(ModelAverager):
         self._rests, self._buffers, self.pauses = True, FlushedBuffers(), Pauses()
         mark_asynchronous(comm, self)
         assert isinstance(self.engine.arrays, OwnedFragments)
-        self.engine.arrays.attach(self._begin, self._change, self._replay)
+        self._fragments = self.engine.arrays
+        self._fragments.attach(self._begin, self._change, self._replay)
         self._rule = Unweighted(self)
 
     def _check_several_ranks(self, everybody: Communicator, *, on_time: bool) -> None:
@@ -235,6 +236,12 @@ class DecoupledAverager(ModelAverager):
         """Whether the run is recorded or replayed, or does not depend on timing."""
         return bool(self.settings.on_time or self._log or self._replay)
 
+    @property
+    def _keeps_parameters(self) -> bool:
+        """Whether the run is recorded or may be joined, so that its fragments must not change."""
+        may_be_joined = self.comes or self.comm.growable or DOOR in os.environ
+        return bool(self._log or self._replay or may_be_joined)
+
     def meet_for_change(self) -> None:
         """Waits for the remaining workers, before they change their parameters. Collective.
 
@@ -243,7 +250,7 @@ class DecoupledAverager(ModelAverager):
         """
         if self._part is None:
             return
-        if self._log or self._replay or self.comes or self.comm.growable or DOOR in os.environ:
+        if self._keeps_parameters:
             raise ValueError(
                 "asynchronous training that is recorded, or that workers may join, must keep the "
                 "parameters with which it began, got others: call flush(), and create another one"
@@ -456,6 +463,10 @@ class DecoupledAverager(ModelAverager):
             raise ValueError(f"saved fragments must be {count}, got {len(saved['numbers'])}")
         if self.begun:
             self.reset()
+        # Earlier releases had frozen parameters in the fragments, which such a run cannot change.
+        frozen = sorted(set(state_dict.get("frozen", ())).intersection(state_dict.get("order", ())))
+        if frozen and self._keeps_parameters:
+            self._fragments.include_frozen(frozen)
         super().load_state_dict(state_dict)
         self._loaded = saved
 

@@ -8,15 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers import KeptArrays, Mean
+from localsgd.averagers import KeptArrays, Mean, Use
 from localsgd.decoupled.history import leaves_out_frozen
-from localsgd.store import Parameter, Parameters, weakly
+from localsgd.store import Entries, Parameter, Parameters, Value, weakly
 
 
 class OwnedFragments(KeptArrays):
     """Stands for the arrays of fragments, each of which is on the worker that merges it."""
 
     _has_begun, _leaves_out_frozen = False, True
+    included: Sequence[str] = ()
 
     def attach(
         self,
@@ -30,6 +31,13 @@ class OwnedFragments(KeptArrays):
         # A missing record is reported on all ranks when training begins.
         with suppress(OSError, ValueError):
             self._leaves_out_frozen = replay is None or leaves_out_frozen(replay)
+
+    def include_frozen(self, names: list[str]) -> None:
+        """Keeps these frozen parameters in the fragments, also after the next checkpoint."""
+        self._leaves_out_frozen, self.included = False, names
+
+    def entries(self, use: Use) -> dict[str, Entries]:
+        return {"frozen": Value(self, "included")} if self.included else {}
 
     @property
     def are_needed(self) -> bool:

@@ -5,7 +5,16 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from localsgd import Arena, DecoupledAverager, PostLocalSGDOptimizer, optim, outer, run_threads
+from localsgd import (
+    Arena,
+    DecoupledAverager,
+    DecoupledDiLoCo,
+    PostLocalSGDOptimizer,
+    Quorum,
+    optim,
+    outer,
+    run_threads,
+)
 from watchdog import WAIT_S
 
 
@@ -47,3 +56,26 @@ def test_the_samples_of_the_first_step_after_freezing_count():
         return averager.merged_samples
 
     assert run_threads(2, body, deadline_s=WAIT_S) == [220, 220]
+
+
+def test_a_recorded_run_resumes_from_a_state_with_frozen_parameters_in_its_fragments(tmp_path):
+    """Earlier releases saved such states. The result is that of a parameter with gradient 0."""
+
+    def work(comm, freezes):
+        params, saved = Arena({"a": np.ones(5), "b": np.ones(4), "c": np.ones(3)}, comm), None
+        for number in range(3):
+            options = {"on_time": True, "quorum": Quorum(2), "log": tmp_path / f"{freezes}{number}"}
+            training = DecoupledDiLoCo(optim.SGD(params, lr=0.05), 4, 2, **options)
+            if saved:
+                training.load_state_dict(saved)
+                training.param_groups[0]["params"] = ["b", "c"] if freezes else ["a", "b", "c"]
+            for _ in range(6):
+                params.grad.flat[5:] = params.flat[5:] - comm.rank
+                training.step()
+            training.flush()
+            saved = training.state_dict()
+            if freezes and not number:
+                saved["averager"]["frozen"] = ["a"]
+        return params.flat.tolist()
+
+    assert run_threads(2, work, True) == run_threads(2, work, False)
