@@ -85,6 +85,9 @@ def check_loss_in_every_collective(kind, method, call, folder, config):
         first = first or found[0]
         assert len(found) == 2, number
         assert all(map(np.array_equal, *found)), number
+        if outlived and (method, call) == ("NoLoCo", loading):
+            # A load on fewer workers gives all the mean of the slow weights; a later loss does not.
+            break
         for values, wanted in zip(found[0], first, strict=True):
             np.testing.assert_allclose(values, wanted, atol=1e-6, err_msg=f"collective {number}")
         if outlived:

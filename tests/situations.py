@@ -169,7 +169,7 @@ class Reference:
                 given = np.zeros_like(values) if own.get(key) is None else np.asarray(own[key])
                 found = self.averager.of_all(given)
                 if weights is not None and has[weights > 0].any():
-                    given[...] = found.max() if key == "step" else mean(found, weights)
+                    given[...] = found[weights > 0].max() if key == "step" else mean(found, weights)
                     if own.get(key) is None:
                         self.optim.state.setdefault(param, {})[key] = self.as_state(given)
 

@@ -11,7 +11,7 @@ from localsgd.decoupled.participant import Participant
 
 def is_buffers(companion: object) -> bool:
     """Whether a companion holds buffers, and not the state of an optimizer."""
-    return hasattr(companion, "withdraw")
+    return hasattr(companion, "withdraw") and hasattr(companion, "state_dict")
 
 
 class FlushedBuffers:

@@ -409,6 +409,8 @@ def test_a_sharded_model_needs_no_search_and_warms_up_by_its_parameters():
         history = []
         with pytest.MonkeyPatch.context() as patch:
             patch.delattr("gc.get_objects")
+            # Stages of pipelines are searched for once another test has imported them.
+            patch.delitem(sys.modules, "torch.distributed.pipelining.stage", raising=False)
             optimizer = ours.LocalSGD(SGD(model.parameters(), 0.1), 8, model=model, warmup_steps=2)
             for _ in range(3):
                 model(torch.randn(2, 5)).square().mean().backward()
