@@ -7,7 +7,7 @@ JOBS := 2
 # Quick tests often wait for processes, so a third job keeps two cores busy.
 QUICK_JOBS := 3
 # About half of the time of test-single.
-WITH_PROCESSES := $(addprefix tests/,checkpoint cli comm decoupled integration)
+WITH_PROCESSES := $(addprefix tests/,checkpoint cli comm decoupled integration released simulate telemetry)
 # Python compiles a module when it is first imported, which is a small part of what is installed.
 INSTALL := pip install --quiet --no-compile --editable
 # What takes long but is no job to which something happens.
