@@ -69,7 +69,7 @@ class RandomStreams:
     def state_dict(self) -> dict[str, Any]:
         """The state of both generators and the rank, as JSON values; every rank saves its own."""
         return {
-            # A worker that has joined asynchronous training saves alone.
+            # A worker that has joined asynchronous training saves without the others.
             "rank": self._comm.rank if self._comm.called is None else 0,
             "shared": dict(self.shared.bit_generator.state),
             "own": dict(self.own.bit_generator.state),

@@ -146,7 +146,7 @@ class Synchronizer:
         if self.is_closed:
             return
         self.announce("flush")
-        # In asynchronous training, a change is a flush of its own.
+        # In asynchronous training, following changed parameters is a separate flush.
         if self.core is not None and self.core.meets:
             self.follow_parameters()
         self._after_round(self.hold(partial(self.averager.flush, *self._arguments())))

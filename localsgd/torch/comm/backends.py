@@ -1,7 +1,7 @@
 """Makes groups of torch.distributed that torch does not know of.
 
 ``new_group`` needs a default group, and names a group by how many a rank has made before, so that
-ranks with different histories wait for each other forever. These groups meet through a store alone,
+ranks with different histories wait for each other forever. These groups only need a store to meet,
 and do not change the names of the program's groups.
 """
 
