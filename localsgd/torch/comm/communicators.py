@@ -5,6 +5,7 @@ It can be None for all workers, a communicator of localsgd, or a group of torch.
 
 from __future__ import annotations
 
+import atexit
 import os
 from typing import TypeAlias, cast
 from weakref import WeakSet
@@ -18,6 +19,7 @@ from localsgd.comm.group import Group
 from localsgd.comm.nonmember import NonMember
 from localsgd.comm.transports import current_group
 from localsgd.comm.waiting import end_copy_early, launcher, mark_copy, take_rank
+from localsgd.torch.comm.ending import wait_for_gloo
 from localsgd.torch.comm.rendezvous import choose_interface
 
 ProcessGroup: TypeAlias = "Communicator | dist.ProcessGroup | int | None"
@@ -164,5 +166,6 @@ def _forget_connections() -> None:
         mark_copy()
 
 
+atexit.register(wait_for_gloo)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_connections)
