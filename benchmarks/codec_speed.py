@@ -1,4 +1,4 @@
-"""On one core: how fast do codecs encode and decode?"""
+"""On one core: how fast do codecs encode and decode, with numba?"""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from localsgd.comm.codecs import BFLOAT16, E3M0, FLOAT16, Codec, Int8, RandomK, 
 COUNT = 4_000_000
 # What the passes of two hosts give a codec at a time.
 CHUNK = 32_768
-CODECS: dict[str, tuple[Codec, float | None]] = {
-    "float16": (FLOAT16, 1.0),
-    "bfloat16": (BFLOAT16, 4.0),
-    "int8": (Int8(), 2.5),
-    "4 bits (E3M0)": (E3M0(), 1.2),
-    "top 1 %": (TopK(41), 1.5),
-    "2 bits": (TwoBit(), None),
-    "sign": (Sign(), None),
-    "random 1 %": (RandomK(0.01), None),
+CODECS: dict[str, Codec] = {
+    "float16": FLOAT16,
+    "bfloat16": BFLOAT16,
+    "int8": Int8(),
+    "4 bits (E3M0)": E3M0(),
+    "top 1 %": TopK(41),
+    "2 bits": TwoBit(),
+    "sign": Sign(),
+    "random 1 %": RandomK(0.01),
 }
 
 
@@ -42,7 +42,7 @@ def worker(options: Mapping[str, Any]) -> dict[str, list[float]] | None:
 
         return run
 
-    ways = {name: both(codec) for name, (codec, _) in CODECS.items()}
+    ways = {name: both(codec) for name, codec in CODECS.items()}
     for way in ways.values():
         way()
     localsgd.world()
@@ -52,11 +52,10 @@ def worker(options: Mapping[str, Any]) -> dict[str, list[float]] | None:
 def measure(rounds: int) -> Report:
     report = Report("codec_speed", f"{__doc__} {COUNT / 1e6:g} M float32 in blocks of {CHUNK:,}.")
     times = run_here("benchmarks.codec_speed", 1, {"rounds": rounds})
-    spreads = report.add_times("encode and decode", times, baseline="float16")
-    for name, (_, least) in CODECS.items():
-        if least is not None:
-            speed = 4 * COUNT / spreads[name].median / 1e9
-            report.goals.append(Goal("codec-speed", name, speed, least, True, "GB/s"))
+    spreads = report.add_times("encode and decode", times, baseline="int8")
+    for name in ("2 bits", "sign"):
+        ratio = spreads[name].median / spreads["int8"].median
+        report.goals.append(Goal("codec-speed", name, ratio, 1.5, False, "times int8"))
     return report
 
 

@@ -6,10 +6,12 @@ its own message, too, so that every rank ends with the same bits.
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Literal, Protocol, TypeAlias, TypeGuard, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,8 +24,12 @@ Message: TypeAlias = NDArray[np.uint8]
 # What a message contains: a host's values for the owner of a part, or the result from the owner.
 Way: TypeAlias = Literal["values", "result"]
 
-# From this many values on, a compiled loop is worth loading.
-_LONG = 16_384
+# Fewer values than this are always left to numpy.
+_LONG = 4096
+# For this many values numpy takes about as long as loading numba and compiling a loop.
+_WORTH_COMPILING = 200_000_000
+# How many values each loop has been wanted for.
+_WANTED: Counter[Callable[..., None]] = Counter()
 
 
 @runtime_checkable
@@ -64,9 +70,14 @@ class PlacedCodec(Protocol):
         """Returns the codec for these elements of the buffer."""
 
 
+def is_placed(codec: object) -> TypeGuard[PlacedCodec]:
+    """Whether a codec has state; ``isinstance`` with a protocol takes as long as decoding."""
+    return hasattr(codec, "at")
+
+
 def at(codec: Codec | PlacedCodec, part: slice, way: Way) -> Codec:
     """The codec for these elements of a buffer."""
-    return codec.at(part, way) if isinstance(codec, PlacedCodec) else codec
+    return codec.at(part, way) if is_placed(codec) else cast(Codec, codec)
 
 
 def check(codec: Codec | PlacedCodec, dtype: np.dtype[Any], count: int) -> None:
@@ -97,15 +108,28 @@ def require_floats(name: str, dtype: np.dtype[Any]) -> None:
 
 def as_float32(values: Array) -> Array:
     """The values as float32; the same array if they already are."""
+    if values.dtype == np.float32:
+        return values
     with np.errstate(all="ignore"):
-        return values.astype(np.float32, copy=False)
+        return values.astype(np.float32)
 
 
-def loop_for(count: int, function: Callable[..., None]) -> Callable[..., None] | None:
-    """The function compiled, for ``count`` values; None for few values, and without numba."""
-    return _compiled(function) if count >= _LONG else None
+def loop_for(
+    count: int, function: Callable[..., None], *, any_order: bool = False
+) -> Callable[..., None] | None:
+    """The function compiled, for ``count`` values, as by ``compiled``.
+
+    Returns None without numba, for few values, and until compiling pays off: a small model never
+    waits for the compiler, and a large one in its first rounds.
+    """
+    if count < _LONG:
+        return None
+    _WANTED[function] += count
+    if _WANTED[function] < _WORTH_COMPILING and os.environ.get("LOCALSGD_COMPILE") != "first":
+        return None
+    return _compiled(function, any_order)
 
 
 @lru_cache
-def _compiled(function: Callable[..., None]) -> Callable[..., None] | None:
-    return compiled(function)
+def _compiled(function: Callable[..., None], any_order: bool) -> Callable[..., None] | None:
+    return compiled(function, any_order=any_order)

@@ -12,17 +12,26 @@ the scaled sign of Karimireddy et al. (arXiv 1901.09847).
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from copy import copy
 from typing import Any
 
 import numpy as np
 
 from ..dtypes import require_integer
+from . import scaled_loops as loops
 from .codec import Array, Message, as_float32, loop_for, require_floats
+from .scaled_loops import BORDER, LEAST, PACK, SMALLEST
 
 _BLOCK = 256
-# The smallest normal number.
-_LEAST = np.float32(np.finfo(np.float32).tiny)
+_POWERS = np.array([sign * power for sign in (1, -1) for power in (*2.0 ** -np.arange(7), 0)], "f4")
+_SIGN = np.uint32(1 << 31)
+# For each byte, a row with the meaning of its codes: two factors, eight signs, or four masks that
+# have the sign bit of a negative value, and all other bits of a large one.
+_BYTES = np.arange(256)[:, None]
+_PAIRS = _POWERS[_BYTES >> np.arange(0, 8, 4) & 15]
+_SIGNS = np.array([1, -1], np.float32)[_BYTES >> np.arange(8) & 1]
+_MASKS = np.array([0, _SIGN, ~_SIGN, 0xFFFF_FFFF], np.uint32)[_BYTES >> np.arange(0, 8, 2) & 3]
 
 
 class Scaled(ABC):
@@ -93,6 +102,21 @@ class Scaled(ABC):
             lengths[-1] = count % self.block
         return lengths
 
+    def _pieces(self, values: Array, scales: Array) -> list[tuple[Array, Array]]:
+        """The whole blocks and the shorter last one, each as a view of rows, with the scales."""
+        whole = values.size // self.block
+        end, scales = whole * self.block, scales.reshape(-1, self.scales)
+        pieces = [(values[:end].reshape(whole, self.block), scales[:whole])]
+        return pieces if end == values.size else [*pieces, (values[None, end:], scales[whole:])]
+
+    def _decode_by_table(self, table: Array, scales: Array, codes: Message, values: Array) -> None:
+        """Multiplies the scales by the factors that ``table`` has in the row of each byte."""
+        factors = table.take(codes, axis=0).reshape(-1)[: values.size]
+        with np.errstate(all="ignore"):
+            for rows, scale in self._pieces(factors, scales):
+                rows *= scale
+        values[...] = factors
+
     @abstractmethod
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """Fills the scales, shape ``(blocks * self.scales,)``, and the codes."""
@@ -125,14 +149,14 @@ class Int8(Scaled):
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """``scale = max |x| / 127``, ``code = round(x / scale)``; 1 if the scale is not finite."""
         steps = codes.view(np.int8)
-        loop = None if self._stochastic else loop_for(values.size, _encode_int8)
+        loop = None if self._stochastic else loop_for(values.size, loops.encode_int8)
         if loop is not None:
             loop(values, scales, steps, self.block)
             return
         with np.errstate(all="ignore"):
             scales[...] = np.abs(self._blocks(values)).max(axis=1) / np.float32(127)
             # Subnormal scales are too coarse.
-            scales[scales < _LEAST] = 0
+            scales[scales < LEAST] = 0
             spread = self._spread(scales, values.size)
             exact = values / spread
             if self._stochastic:
@@ -143,7 +167,7 @@ class Int8(Scaled):
             steps[...] = np.clip(np.rint(exact), -127, 127)
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        steps, loop = codes.view(np.int8), loop_for(values.size, _decode_int8)
+        steps, loop = codes.view(np.int8), loop_for(values.size, loops.decode_int8)
         if loop is not None:
             loop(scales, steps, values, self.block)
             return
@@ -165,7 +189,7 @@ class E3M0(Scaled):
         Each byte has two codes, the first in its lower half.
         """
         wide = np.zeros(values.size + values.size % 2, np.uint8)
-        loop = loop_for(values.size, _encode_e3m0)
+        loop = loop_for(values.size, loops.encode_e3m0)
         if loop is not None:
             loop(values, scales, wide[: values.size], self.block)
         else:
@@ -175,25 +199,52 @@ class E3M0(Scaled):
                 bits = (np.abs(values) / spread).view(np.int32)
             # The exponent, and the first mantissa bit, which tells whether it is above 1.5.
             power = 127 - (bits >> 23) - (bits >> 22 & 1)
-            power = np.where(bits >= _SMALLEST, np.minimum(power, 6), 7)
+            power = np.where(bits >= SMALLEST, np.minimum(power, 6), 7)
             power[spread == 0] = 7
             power[~np.isfinite(spread)] = 0
             wide[: values.size] = power | np.signbit(values) << 3
-        np.left_shift(wide[1::2], 4, out=codes)
-        codes |= wide[::2]
+        pairs = wide.view("<u2")
+        codes[...] = pairs | pairs >> 4
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        loop = loop_for(values.size, _decode_e3m0)
+        loop = loop_for(values.size, loops.decode_e3m0)
         if loop is not None:
             loop(scales, codes, values, self.block, _POWERS)
+        else:
+            self._decode_by_table(_PAIRS, scales, codes, values)
+
+
+class _OfMeans(Scaled):
+    """Base class of codecs whose scales are means, summed in float64 and rounded to float32.
+
+    A compiled loop sums in another order than numpy. It marks the rare blocks in which the order
+    could change a rounded mean, and numpy encodes those again, so the bits are always numpy's.
+    """
+
+    def _encode_with(
+        self, function: Callable[..., None], values: Array, scales: Array, codes: Message
+    ) -> None:
+        loop = loop_for(values.size, function, any_order=True)
+        if loop is None:
+            self._encode_in_numpy(values, scales, codes)
             return
-        pairs = np.stack([_POWERS[codes & 15], _POWERS[codes >> 4]], axis=1)
-        with np.errstate(all="ignore"):
-            spread = self._spread(scales, values.size)
-            np.multiply(pairs.reshape(-1)[: values.size], spread, out=values)
+        doubtful = np.empty(scales.size // self.scales, bool)
+        # Twice the largest relative difference between two orders of a sum of positive numbers.
+        margin = (self.block + 8) * 2.0**-51
+        loop(values, scales, codes, self.block, margin, doubtful)
+        if doubtful.any():
+            again = values[self._spread(doubtful, values.size)]
+            found = self._split(np.empty(self.encoded_bytes(again.size), np.uint8), again.size)
+            self._encode_in_numpy(again, *found)
+            scales[np.repeat(doubtful, self.scales)] = found[0]
+            codes[np.repeat(doubtful, self.block * self.bits // 8)[: codes.size]] = found[1]
+
+    @abstractmethod
+    def _encode_in_numpy(self, values: Array, scales: Array, codes: Message) -> None:
+        """As ``_encode``; it defines the result."""
 
 
-class TwoBit(Scaled):
+class TwoBit(_OfMeans):
     """2 bits per value: a sign, and whether the magnitude is small or large.
 
     Each class is decoded to its mean magnitude in the block:
@@ -209,11 +260,14 @@ class TwoBit(Scaled):
     scales = 2
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
+        self._encode_with(loops.encode_two_bits, values, scales, codes)
+
+    def _encode_in_numpy(self, values: Array, scales: Array, codes: Message) -> None:
         with np.errstate(all="ignore"):
             sizes = np.abs(self._blocks(values))
             lengths = self._lengths(values.size)
             squares = np.square(sizes, dtype=np.float64).sum(axis=1)
-            border = (_BORDER * np.sqrt(squares / lengths)).astype(np.float32)
+            border = (BORDER * np.sqrt(squares / lengths)).astype(np.float32)
             # If a value is not finite, none is above the border, and all share its scale.
             large = sizes > border[:, None]
             among = large.sum(axis=1, dtype=np.int32)
@@ -225,114 +279,40 @@ class TwoBit(Scaled):
             levels[:, 0] = small_sum / np.maximum(lengths - among, 1)
             levels[:, 1] = big.sum(axis=1, dtype=np.float64) / np.maximum(among, 1)
         wide = np.zeros(4 * codes.size, np.uint8)
-        wide[: values.size] = np.signbit(values)
-        wide[: values.size] |= large.reshape(-1)[: values.size].view(np.uint8) << 1
-        codes[...] = wide[::4] | wide[1::4] << 2 | wide[2::4] << 4 | wide[3::4] << 6
+        wide[: values.size] = large.reshape(-1)[: values.size]
+        wide += wide
+        wide[: values.size] |= np.signbit(values)
+        codes[...] = wide.view("<u4") * PACK >> 24
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        levels = np.stack([scales, -scales], axis=1).reshape(-1)
-        of_block = self._spread(np.arange(0, levels.size, 4), values.size)
-        of_block += _QUADS.take(codes).view(np.uint8)[: values.size]
-        np.take(levels, of_block, out=values, mode="clip")
+        loop = loop_for(values.size, loops.decode_two_bits)
+        if loop is not None:
+            loop(scales.view(np.uint32), codes, values.view(np.uint32), self.block)
+            return
+        bits = _MASKS.take(codes, axis=0).reshape(-1)[: values.size]
+        for rows, levels in self._pieces(bits, scales.view(np.uint32)):
+            rows &= levels[:, :1] ^ levels[:, 1:] | _SIGN
+            rows ^= levels[:, :1]
+        values[...] = bits.view(np.float32)
 
 
-class Sign(Scaled):
+class Sign(_OfMeans):
     """1 bit per value: its sign, with the mean magnitude of each block; zero counts as positive."""
 
     bits = 1
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
+        self._encode_with(loops.encode_sign, values, scales, codes)
+
+    def _encode_in_numpy(self, values: Array, scales: Array, codes: Message) -> None:
         with np.errstate(all="ignore"):
-            blocks = np.abs(self._blocks(values).astype(np.float64))
+            blocks = np.abs(self._blocks(values)).astype(np.float64)
             scales[...] = blocks.sum(axis=1) / self._lengths(values.size)
         codes[...] = np.packbits(values < 0, bitorder="little")
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        negative = np.unpackbits(codes, count=values.size, bitorder="little")
-        signs = 1 - 2 * negative.astype(np.float32)
-        with np.errstate(all="ignore"):
-            np.multiply(signs, self._spread(scales, values.size), out=values)
-
-
-def _encode_int8(values: Array, scales: Array, codes: Array, block: int) -> None:
-    for index in range(scales.size):
-        part = values[index * block : (index + 1) * block]
-        out = codes[index * block : (index + 1) * block]
-        most, odd = np.float32(0), False
-        for i in range(part.size):
-            magnitude = abs(part[i])
-            most = magnitude if magnitude > most else most
-            odd |= part[i] != part[i]
-        scale = most / np.float32(127)
-        scale = np.float32(0) if scale < _LEAST else scale
-        scale = np.float32(np.nan) if odd else scale
-        scales[index] = scale
-        if not (scale < np.float32(np.inf)):
-            for i in range(part.size):
-                out[i] = 1
-        elif scale > 0:
-            for i in range(part.size):
-                out[i] = np.int8(np.rint(part[i] / scale))
+        loop = loop_for(values.size, loops.decode_sign)
+        if loop is not None:
+            loop(scales, codes, values, self.block)
         else:
-            for i in range(part.size):
-                out[i] = 0
-
-
-def _decode_int8(scales: Array, codes: Array, values: Array, block: int) -> None:
-    for index in range(scales.size):
-        scale = scales[index]
-        part = codes[index * block : (index + 1) * block]
-        out = values[index * block : (index + 1) * block]
-        for i in range(part.size):
-            out[i] = np.float32(part[i]) * scale
-
-
-def _encode_e3m0(values: Array, scales: Array, codes: Array, block: int) -> None:
-    smallest: Any = _SMALLEST
-    for index in range(scales.size):
-        part = values[index * block : (index + 1) * block]
-        out = codes[index * block : (index + 1) * block]
-        most, odd = np.float32(0), False
-        for i in range(part.size):
-            magnitude = abs(part[i])
-            most = magnitude if magnitude > most else most
-            odd |= part[i] != part[i]
-        scales[index] = np.float32(np.nan) if odd else most
-        usual = most > 0 and most < np.float32(np.inf) and not odd
-        signs = part.view(np.int32)
-        rest = np.uint8(7) if most == 0 and not odd else np.uint8(0)
-        if usual:
-            ratios = np.empty(part.size, np.float32)
-            for i in range(part.size):
-                ratios[i] = abs(part[i]) / most
-            bits = ratios.view(np.int32)
-            for i in range(part.size):
-                power = 127 - (bits[i] >> 23) - (bits[i] >> 22 & 1)
-                power = power if power < 6 else 6
-                power = power if bits[i] >= smallest else 7
-                out[i] = np.uint8(power | (signs[i] >> 28 & 8))
-        else:
-            for i in range(part.size):
-                out[i] = rest | np.uint8(signs[i] >> 28 & 8)
-
-
-def _decode_e3m0(scales: Array, codes: Array, values: Array, block: int, powers: Array) -> None:
-    for index in range(scales.size):
-        scale = scales[index]
-        start = index * block
-        out = values[start : start + block]
-        part = codes[start // 2 : start // 2 + (out.size + 1) // 2]
-        for i in range(out.size // 2):
-            out[2 * i] = powers[part[i] & 15] * scale
-            out[2 * i + 1] = powers[part[i] >> 4] * scale
-        if out.size % 2:
-            out[out.size - 1] = powers[part[out.size // 2] & 15] * scale
-
-
-_POWERS = np.array([sign * power for sign in (1, -1) for power in (*2.0 ** -np.arange(7), 0)], "f4")
-# Below 2^-7, zero is nearer than 2^-6.
-_SMALLEST = int(np.float32(2.0**-7).view(np.int32))
-# The optimal threshold between small and large magnitudes for normal numbers of variance 1.
-_BORDER = 0.9816
-# For each byte, its four codes as the four bytes of one integer, for a single lookup.
-_QUADS = (np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3).astype(np.uint8).view(np.uint32)
+            self._decode_by_table(_SIGNS, scales, codes, values)

@@ -27,7 +27,7 @@ from typing import Any
 
 import numpy as np
 
-from ..codecs import Codec, PlacedCodec, Way, at
+from ..codecs import Codec, PlacedCodec, Way, at, is_placed
 from ..contract import Array, Pending
 from ..dtypes import is_power_of_two, not_finite
 from ..meeting import Board, Handshake, Header, Sent
@@ -235,7 +235,7 @@ class PassBetweenHosts(Pass):
                 values = self._sums.pop((i, index))
             else:
                 values = self._of_host(parts)
-                if isinstance(self._job.codec, PlacedCodec):
+                if is_placed(self._job.codec):
                     # Such a codec treats the values of all hosts alike.
                     message = transfers.encoded(values, part, "values")
                     values = transfers.decoded(message, part, "values")

@@ -23,6 +23,7 @@ from localsgd.comm.codecs import (
     check,
     keyed,
 )
+from localsgd.comm.codecs.codec import loop_for
 from oracle import same_bits
 
 
@@ -253,13 +254,19 @@ def test_an_unbiased_random_k_is_right_on_average() -> None:
     assert (np.abs(found - values) <= 6 * np.abs(values) * np.sqrt(3 / draws)).all()
 
 
-@pytest.mark.parametrize("name", ["int8", "E3M0", "top-k", "top-k, float16"])
+@pytest.mark.parametrize("name", ["int8", "E3M0", "2 bits", "sign", "top-k", "top-k, float16"])
 def test_compiled_loops_have_the_bits_of_numpy(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     values = normal(20_001)
     values[130:200] = 0
     values[300] = np.inf
     values[400] = np.nan
     values[500:600] = np.float32(np.finfo(np.float32).smallest_subnormal)
+    values[700:710] = -0.0
+    # Means that lie between two float32, and are rounded by where the small values are added.
+    ties = values[1024:7424].reshape(100, 64)
+    ties[...] = [2.0**-53] * 2 + [1, 2.0**-24] + [0] * 60
+    ties[50:, 32:] = 4
+    np.random.default_rng(0).permuted(ties, axis=1, out=ties)
     codec = CODECS[name][0]
     messages = []
     for shortest in (1, 1 << 30):
@@ -270,6 +277,16 @@ def test_compiled_loops_have_the_bits_of_numpy(name: str, monkeypatch: pytest.Mo
         codec.decode(message, found)
         messages.append(message.tobytes() + found.tobytes())
     assert messages[0] == messages[1]
+
+
+def test_a_loop_is_compiled_only_once_that_pays_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("numba")
+    monkeypatch.delenv("LOCALSGD_COMPILE")
+
+    def loop() -> None: ...
+
+    found = [loop_for(80_000_000, loop) is not None for _ in range(4)]
+    assert found == [False, False, True, True]
 
 
 @pytest.mark.parametrize(

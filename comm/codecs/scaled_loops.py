@@ -1,0 +1,176 @@
+"""The codecs of ``scaled.py`` as loops for numba, which give the same bits as numpy does there.
+
+Each inner loop does one simple thing, so that the compiler uses vector instructions for it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from .codec import Array
+
+# The smallest normal number.
+LEAST = np.float32(np.finfo(np.float32).tiny)
+# Below 2^-7, zero is nearer than 2^-6.
+SMALLEST = int(np.float32(2.0**-7).view(np.int32))
+# The optimal threshold between small and large magnitudes for normal numbers of variance 1.
+BORDER = 0.9816
+# A sum of float32 is exact in float64 if it is less than this many times its smallest term.
+_EXACT = 2.0**28
+# These factors move the codes in all bytes of an integer to its highest byte.
+PACK, _PACK_BITS = np.uint32(0x0104_1040), np.uint64(0x0102_0408_1020_4080)
+_EVERY_BYTE, _BIT_OF_BYTE = np.uint64(0x0101_0101_0101_0101), np.uint64(0x8040_2010_0804_0201)
+
+
+def encode_int8(values: Array, scales: Array, codes: Array, block: int) -> None:
+    for index in range(scales.size):
+        part = values[index * block : (index + 1) * block]
+        out = codes[index * block : (index + 1) * block]
+        most, odd = np.float32(0), False
+        for i in range(part.size):
+            magnitude = abs(part[i])
+            most = magnitude if magnitude > most else most
+            odd |= part[i] != part[i]
+        scale = most / np.float32(127)
+        scale = np.float32(0) if scale < LEAST else scale
+        scale = np.float32(np.nan) if odd else scale
+        scales[index] = scale
+        if not (scale < np.float32(np.inf)):
+            for i in range(part.size):
+                out[i] = 1
+        elif scale > 0:
+            for i in range(part.size):
+                out[i] = np.int8(np.rint(part[i] / scale))
+        else:
+            for i in range(part.size):
+                out[i] = 0
+
+
+def decode_int8(scales: Array, codes: Array, values: Array, block: int) -> None:
+    for index in range(scales.size):
+        scale = scales[index]
+        part = codes[index * block : (index + 1) * block]
+        out = values[index * block : (index + 1) * block]
+        for i in range(part.size):
+            out[i] = np.float32(part[i]) * scale
+
+
+def encode_e3m0(values: Array, scales: Array, codes: Array, block: int) -> None:
+    smallest: Any = np.int32(SMALLEST)
+    ratios = np.empty(block, np.float32)
+    bits, scale_bits = ratios.view(np.int32), scales.view(np.int32)
+    for index in range(scales.size):
+        part = values[index * block : (index + 1) * block]
+        out = codes[index * block : (index + 1) * block]
+        # The bits of magnitudes are ordered like the magnitudes, with NaN above infinity.
+        signs, highest = part.view(np.int32), np.int32(0)
+        for i in range(part.size):
+            highest = max(highest, np.int32(signs[i] & 0x7FFF_FFFF))
+        scale_bits[index] = highest if highest <= 0x7F80_0000 else 0x7FC0_0000
+        most = scales[index]
+        if 0 < most < np.inf:
+            for i in range(part.size):
+                ratios[i] = abs(part[i]) / most
+            for i in range(part.size):
+                power = min(np.int32(127 - np.int32(bits[i] + (1 << 22) >> 23)), np.int32(6))
+                power = power if bits[i] >= smallest else np.int32(7)
+                out[i] = np.uint8(power | (signs[i] >> 28 & 8))
+        else:
+            for i in range(part.size):
+                out[i] = (7 if most == 0 else 0) | signs[i] >> 28 & 8
+
+
+def decode_e3m0(scales: Array, codes: Array, values: Array, block: int, powers: Array) -> None:
+    for index in range(scales.size):
+        scale = scales[index]
+        start = index * block
+        out = values[start : start + block]
+        part = codes[start // 2 : start // 2 + (out.size + 1) // 2]
+        for i in range(out.size // 2):
+            out[2 * i] = powers[part[i] & 15] * scale
+            out[2 * i + 1] = powers[part[i] >> 4] * scale
+        if out.size % 2:
+            out[out.size - 1] = powers[part[out.size // 2] & 15] * scale
+
+
+def encode_two_bits(
+    values: Array, scales: Array, codes: Array, block: int, margin: float, doubtful: Array
+) -> None:
+    wide = np.zeros(4 * codes.size, np.uint8)
+    for index in range(doubtful.size):
+        part = values[index * block : (index + 1) * block]
+        out = wide[index * block : (index + 1) * block]
+        squares = 0.0
+        for i in range(part.size):
+            squares += np.float64(part[i]) * np.float64(part[i])
+        exact = BORDER * np.sqrt(squares / part.size)
+        border = np.float32(exact)
+        small, big, among = 0.0, 0.0, np.int32(0)
+        for i in range(part.size):
+            large = abs(part[i]) if abs(part[i]) > border else np.float32(0)
+            small += np.float64(abs(part[i]) - large)
+            # Exact in any order, since these values are of similar size.
+            big += np.float64(large)
+        for i in range(part.size):
+            out[i] = np.uint8(np.signbit(part[i])) | np.uint8(2 if abs(part[i]) > border else 0)
+            among = np.int32(among + (abs(part[i]) > border))
+        mean = small / max(part.size - int(among), 1)
+        scales[2 * index], scales[2 * index + 1] = mean, big / max(int(among), 1)
+        doubtful[index] = np.float32(exact * (1 - margin)) != np.float32(exact * (1 + margin))
+        if np.float32(mean * (1 - margin)) != np.float32(mean * (1 + margin)):
+            for value in part:
+                doubtful[index] |= value != 0 and not small < abs(value) * _EXACT
+    quads = wide.view(np.uint32)
+    for i in range(codes.size):
+        codes[i] = np.uint32(quads[i] * PACK) >> 24
+
+
+def decode_two_bits(levels: Array, codes: Array, values: Array, block: int) -> None:
+    """Levels and values are the bits of float32."""
+    quads = np.empty(codes.size, np.uint32)
+    for i in range(codes.size):
+        code = np.uint32(codes[i])
+        quads[i] = code | code << 6 | code << 12 | code << 18
+    wide = quads.view(np.uint8)
+    for index in range(levels.size // 2):
+        small, big = levels[2 * index], levels[2 * index + 1]
+        part = wide[index * block : (index + 1) * block]
+        out = values[index * block : (index + 1) * block]
+        for i in range(out.size):
+            out[i] = (big if part[i] & 2 else small) ^ np.uint32(np.uint32(part[i]) << 31)
+
+
+def encode_sign(
+    values: Array, scales: Array, codes: Array, block: int, margin: float, doubtful: Array
+) -> None:
+    for index in range(doubtful.size):
+        part = values[index * block : (index + 1) * block]
+        total = 0.0
+        for i in range(part.size):
+            total += np.float64(abs(part[i]))
+        scales[index] = mean = total / part.size
+        doubtful[index] = False
+        if np.float32(mean * (1 - margin)) != np.float32(mean * (1 + margin)):
+            for value in part:
+                doubtful[index] |= value != 0 and not total < abs(value) * _EXACT
+    wide = np.zeros(8 * codes.size, np.uint8)
+    for i in range(values.size):
+        wide[i] = values[i] < 0
+    octets = wide.view(np.uint64)
+    for i in range(codes.size):
+        codes[i] = octets[i] * _PACK_BITS >> np.uint64(56)
+
+
+def decode_sign(scales: Array, codes: Array, values: Array, block: int) -> None:
+    octets = np.empty(codes.size, np.uint64)
+    for i in range(codes.size):
+        octets[i] = codes[i] * _EVERY_BYTE & _BIT_OF_BYTE
+    wide = octets.view(np.uint8)
+    for index in range(scales.size):
+        scale = scales[index]
+        part = wide[index * block : (index + 1) * block]
+        out = values[index * block : (index + 1) * block]
+        for i in range(out.size):
+            out[i] = -scale if part[i] and scale == scale else scale
