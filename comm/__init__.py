@@ -8,7 +8,7 @@ from .errors import MismatchError, NotFiniteError, NoWeight, RankFailure, RankSi
 from .nonmember import NON_MEMBER, NonMember
 from .start import world
 from .topology import Topology
-from .transports import run_threads, solo
+from .transports import run_threads, solo, tcp_advice
 from .workers import Workers, all_ranks, same_part
 
 __all__ = [
@@ -36,5 +36,6 @@ __all__ = [
     "run_threads",
     "same_part",
     "solo",
+    "tcp_advice",
     "world",
 ]

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import product
 from pathlib import Path
 from types import TracebackType
 
@@ -40,6 +41,7 @@ class Hosts:
         rate_gbit: float | None = None,
         delay_s: float = 0.0,
         loss: float = 0.0,
+        burst_bytes: int | None = None,
     ) -> None:
         """
         Args:
@@ -48,12 +50,16 @@ class Hosts:
             delay_s: how long every packet takes on the link of a host; from one to another, and
                 back, there are four such ways.
             loss: the chance that a packet is lost there.
+            burst_bytes: how much passes at once after a pause, whatever the rate; at least a
+                packet. None means 512 KiB.
         """
         if not ranks or min(ranks) < 1:
             raise ValueError(f"every host must have at least 1 rank, got {list(ranks)}")
         self.ranks = tuple(ranks)
         bytes_per_s = None if rate_gbit is None else rate_gbit * 1e9 / 8
         self._link = {"bytes_per_s": bytes_per_s, "delay_s": delay_s, "loss": loss}
+        if burst_bytes is not None:
+            self._link["burst_bytes"] = burst_bytes
         self._process: subprocess.Popen[str] | None = None
         self.machine = 0
 
@@ -164,6 +170,12 @@ class Hosts:
             raise ValueError("the hosts must be up: use them within their with block")
         enter = [sys.executable, str(Path(__file__).with_name("enter.py"))]
         return [*enter, "--machine", str(self.machine), name, *command]
+
+    def configure(self, settings: Mapping[str, str]) -> None:
+        """Changes kernel settings below ``net.ipv4`` on all hosts; the machine keeps its own."""
+        for host, (name, value) in product(range(len(self.ranks)), settings.items()):
+            write = ["sh", "-c", 'echo "$1" > "/proc/sys/net/ipv4/$0"', name, value]
+            self.run_on(host, write, timeout_s=_ENDING_S).check_returncode()
 
     def cut(self, host: int) -> None:
         """Cuts a host's link: what it sends and is sent is lost, and nobody is told."""

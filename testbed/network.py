@@ -16,7 +16,7 @@ from testbed import far
 from testbed.launch import INTERFACE
 
 _BRIDGE, _PREFIX = "switch", 16
-_BURST_BYTES, _QUEUE_BYTES = 512 << 10, 4 << 20
+_QUEUE_BYTES = 4 << 20
 
 
 @dataclass(frozen=True)
@@ -27,11 +27,13 @@ class Link:
         bytes_per_s: how much the host can send, and receive; None for no limit.
         delay_s: how long every packet is on its way there, and as long back.
         loss: the chance that it is lost.
+        burst_bytes: how much passes at once after a pause.
     """
 
     bytes_per_s: float | None = None
     delay_s: float = 0.0
     loss: float = 0.0
+    burst_bytes: int = 512 << 10
 
 
 def address(host: int) -> str:
@@ -63,7 +65,7 @@ def make_host_end(host: int, machine: int, link: Link) -> None:
             peer = {"ifname": port, "net_ns_pid": machine}
             route.link("add", ifname=INTERFACE, kind="veth", peer=peer)
         route.addr("add", index=_index(route, INTERFACE), address=address(host), prefixlen=_PREFIX)
-        _limit(route, INTERFACE, link.bytes_per_s)
+        _limit(route, INTERFACE, link)
         _bring_up(route, INTERFACE)
         # As Docker makes it: the same address on every host, and no way to another.
         route.link("add", ifname="docker0", kind="bridge")
@@ -76,7 +78,7 @@ def plug_in(host: int, link: Link) -> None:
     name = f"port{host}"
     with IPRoute() as route:
         route.link("set", index=_index(route, name), master=_index(route, _BRIDGE))
-        _limit(route, name, link.bytes_per_s)
+        _limit(route, name, link)
         _bring_up(route, name)
 
 
@@ -86,14 +88,14 @@ def unplug(host: int) -> None:
         route.link("set", index=_index(route, f"port{host}"), master=0)
 
 
-def _limit(route: IPRoute, name: str, bytes_per_s: float | None) -> None:
-    if bytes_per_s is not None:
+def _limit(route: IPRoute, name: str, link: Link) -> None:
+    if link.bytes_per_s is not None:
         route.tc(
             "add",
             "tbf",
             index=_index(route, name),
-            rate=int(bytes_per_s),
-            burst=_BURST_BYTES,
+            rate=int(link.bytes_per_s),
+            burst=link.burst_bytes,
             limit=_QUEUE_BYTES,
         )
 

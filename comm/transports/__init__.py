@@ -7,6 +7,7 @@ from .calling import alone, told
 from .office import Key, Office
 from .parent import SUCCEEDED, with_parent
 from .settings import (
+    CONNECTIONS,
     DEFAULT_HOSTS,
     LINKS,
     NETWORKS,
@@ -17,6 +18,7 @@ from .settings import (
     set_folders,
     settings_in_files,
 )
+from .tcp import FOR_DISTANT_LINKS, WITHOUT_ROOT, tcp_advice
 from .threads import (
     SoloTransport,
     ThreadTransport,
@@ -27,12 +29,15 @@ from .threads import (
 )
 
 __all__ = [
+    "CONNECTIONS",
     "DEFAULT_HOSTS",
+    "FOR_DISTANT_LINKS",
     "LINKS",
     "NETWORKS",
     "NOT_NETWORKS",
     "OPEN_MPI",
     "SUCCEEDED",
+    "WITHOUT_ROOT",
     "Key",
     "Office",
     "SoloTransport",
@@ -46,6 +51,7 @@ __all__ = [
     "set_folders",
     "settings_in_files",
     "solo",
+    "tcp_advice",
     "told",
     "with_parent",
 ]

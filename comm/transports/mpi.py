@@ -19,6 +19,7 @@ from .mpi_ending import Ending, end_the_job_on_errors, end_together, vanish
 from .mpi_library import ANNOUNCED, FAULT_TOLERANT, GIVEN_UP, MPI, RESPAWN, is_of_lost
 from .parent import end_when_stopped
 from .replacing import SUMMONS, WAITING, Waiting, joined
+from .tcp import Connections
 
 T = TypeVar("T")
 
@@ -81,8 +82,12 @@ class MpiTransport(Transport):
         unknown = UnknownRanks(MPI.COMM_WORLD.Get_rank(), "no response yet", lambda _: None)
         waiter = Waiter(patience, unknown)
         if not _ALL:
-            comm, request = MPI.COMM_WORLD.Idup()
-            others = [rank for rank in range(comm.Get_size()) if rank != comm.Get_rank()]
+            everyone = MPI.COMM_WORLD
+            others = [rank for rank in range(everyone.Get_size()) if rank != everyone.Get_rank()]
+            if Connections.per_peer > 1:
+                opening = _open_connections(everyone)
+                waiter.until(lambda: MPI.Request.Testall(opening), lambda: others)
+            comm, request = everyone.Idup()
             waiter.until(request.Test, lambda: others)
             _ALL.append(cls(comm, range(comm.Get_size())))
             end_together(lambda: _ALL[0])
@@ -254,6 +259,23 @@ class MpiTransport(Transport):
         if not MPI.Is_finalized():
             self.sort_news()
         self._news.pop(self._number, None)
+
+
+def _open_connections(comm: MPI.Intracomm) -> list[MPI.Request]:
+    """Starts to send a byte to each higher rank, over each connection. Collective.
+
+    Open MPI connects at the first message. If both ends did that at once, it could mix up the
+    several connections between them.
+    """
+    ranks = np.arange(comm.Get_size())
+    higher, lower = (ranks > comm.Get_rank()).astype(int), (ranks < comm.Get_rank()).astype(int)
+    return [
+        comm.Ialltoallv(
+            [np.zeros(ranks.size, np.uint8), (higher, ranks), MPI.BYTE],
+            [np.zeros(ranks.size, np.uint8), (lower, ranks), MPI.BYTE],
+        )
+        for _ in range(Connections.per_peer)
+    ]
 
 
 def _has_ended(working: threading.Thread) -> bool:

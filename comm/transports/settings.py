@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
@@ -21,6 +22,9 @@ from pathlib import Path
 # several, Open MPI 5.0 hangs in MPI_Comm_disconnect, and so does a pool of mpi4py when it closes.
 # So a program that starts MPI itself keeps one.
 LINKS = "OMPI_MCA_btl_tcp_links"
+# The number of connections on which all messages take turns. It helps only on distant links: on
+# near ones, the connections compete.
+CONNECTIONS = "LOCALSGD_TCP_CONNECTIONS"
 OPEN_MPI = {
     # Longer messages take three latencies instead of one. localsgd sends pieces of up to 128 KiB.
     "OMPI_MCA_btl_tcp_eager_limit": "262144",
@@ -108,6 +112,32 @@ def set_defaults() -> None:
         if NETWORKS in given:
             missing.discard(NOT_NETWORKS)
         os.environ.update({name: usual[name] for name in missing - given.keys()})
+
+
+def spread_messages() -> int:
+    """Makes Open MPI use as many connections as the user asks for, before it starts.
+
+    Returns:
+        Their number; 1 without such a request.
+
+    Raises:
+        ValueError: for an invalid number, or if the program has started MPI itself.
+    """
+    given = os.environ.get(CONNECTIONS) or "1"
+    # Of an even number, Open MPI would use only every second one.
+    if not given.isdecimal() or int(given) not in range(1, 32, 2):
+        raise ValueError(f"{CONNECTIONS} must be an odd number from 1 to 31, got {given!r}")
+    if int(given) == 1:
+        return 1
+    if "mpi4py.MPI" in sys.modules:
+        raise ValueError(f"with {CONNECTIONS}, call localsgd.world() before importing mpi4py.MPI")
+    os.environ[LINKS] = given
+    # Short messages take only the connections with the lowest latency. By default that is 100 for
+    # the first of a network, and 200 for the others.
+    for _, network in socket.if_nameindex():
+        for link in range(1, int(given)):
+            os.environ[f"OMPI_MCA_btl_tcp_latency_{network}:{link}"] = "100"
+    return int(given)
 
 
 def _inner_networks() -> list[str]:

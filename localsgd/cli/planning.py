@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from localsgd.cli.messages import Misused
-from localsgd.comm import Communicator, world
+from localsgd.comm import Communicator, tcp_advice, world
 from localsgd.comm.units import rate_in_words, seconds_in_words, size_in_words
 from localsgd.simulate import (
     Cluster,
@@ -62,6 +62,11 @@ def show_machine(out: Path | None, largest_bytes: int) -> None:
     machine = measure(comm, largest_bytes=largest_bytes)
     if comm.rank == 0:
         _print(_machine_table(machine))
+        for level in machine.levels:
+            link, peers = level.link, level.ends - 1
+            advice = tcp_advice(2 * link.latency_s, link.bandwidth_bit_s, peers=peers)
+            if level.name == "between" and advice:
+                click.echo(advice)
         if out is not None:
             out.parent.mkdir(parents=True, exist_ok=True)
             machine.save(out)

@@ -153,3 +153,34 @@ def run_by_command(
     variables.pop("OMPI_MCA_btl_tcp_if_include", None)
     with hosts_up([2, 2]) as hosts:
         return hosts.run_on(0, [python, *words], timeout_s=JOB_S, env=variables)
+
+
+SPREAD = """
+import socket, struct
+from pathlib import Path
+import numpy as np
+import localsgd
+
+comm = localsgd.world()
+values = np.full(4_000_000, comm.rank, np.float32)
+comm.allreduce(values, "mean")
+assert (values == 1).all()
+received = []
+for path in Path("/proc/self/fd").iterdir():
+    try:
+        with socket.fromfd(int(path.name), socket.AF_INET, socket.SOCK_STREAM) as wire:
+            info = wire.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
+    except OSError:
+        continue
+    received += struct.unpack_from("Q", info, 128)
+busy = comm.collect(sum(count > 1_000_000 for count in received))
+if comm.rank == 0:
+    print(busy)
+"""
+
+
+def test_messages_take_turns_on_as_many_connections_as_are_asked_for() -> None:
+    with hosts_up([1, 1, 1]) as hosts:
+        command = [interpreter("openmpi"), "-c", SPREAD]
+        job = hosts.run(command, timeout_s=JOB_S, env={"LOCALSGD_TCP_CONNECTIONS": "3"})
+    assert "[6, 6, 6]" in job.stdout, job.stdout + job.stderr

@@ -12,7 +12,12 @@ import pytest
 
 from localsgd.cli.launcher import find_mpirun
 from localsgd.comm import solo, world
-from localsgd.comm.transports.settings import OPEN_MPI, set_defaults, settings_in_files
+from localsgd.comm.transports.settings import (
+    OPEN_MPI,
+    set_defaults,
+    settings_in_files,
+    spread_messages,
+)
 from watchdog import JOB_S, run_program
 
 PROGRAM = """
@@ -71,6 +76,13 @@ def test_a_file_of_the_user_stands(tmp_path: Path) -> None:
     found: dict[str, str] = json.loads(ended.stdout)
     assert "OMPI_MCA_btl" not in found
     assert found["OMPI_MCA_btl_tcp_links"] == "4"
+
+
+@pytest.mark.parametrize("given", ["4", "0", "many"])
+def test_a_number_of_connections_that_would_not_be_used_is_refused(given, monkeypatch):
+    monkeypatch.setattr(os, "environ", {"LOCALSGD_TCP_CONNECTIONS": given})
+    with pytest.raises(ValueError, match=f"must be an odd number from 1 to 31, got '{given}'"):
+        spread_messages()
 
 
 def test_a_program_that_has_started_mpi_keeps_one_tcp_connection(monkeypatch, tmp_path):
