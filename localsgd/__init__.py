@@ -44,6 +44,7 @@ from localsgd.methods import (
     DiLoCo,
     LocalSGD,
     OverlappedSGD,
+    SharedDiLoCo,
     SlowMo,
     StreamingDiLoCo,
 )
@@ -93,6 +94,7 @@ __all__ = [
     "RankFailure",
     "Schedule",
     "ShardSampler",
+    "SharedDiLoCo",
     "SlowMo",
     "SparseAverager",
     "StreamingAverager",

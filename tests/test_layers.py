@@ -26,6 +26,7 @@ LAYERS = (
     *(
         "checkpoint",
         "elastic",
+        "sites",
         "methods",
         "telemetry",
         "cli",

@@ -118,22 +118,56 @@ def join(door: Path, module: bool, command: tuple[str, ...]) -> None:
 
 @localsgd.command(
     cls=FirstWord,
-    params=[click.Option(["--run"], type=FOLDER, required=True, hidden=True), *PLACEMENT, *JOB],
+    params=[click.Option(["--run"], required=True, hidden=True), *PLACEMENT, *JOB],
     context_settings=_COMMAND_LAST,
 )
-def replay(run: Path, **given: Any) -> None:
-    """Replay a recorded run of DecoupledDiLoCo bit for bit.
+def replay(run: str, **given: Any) -> None:
+    """Replay a recorded run of DecoupledDiLoCo or SharedDiLoCo bit for bit.
 
     \b
     localsgd replay runs/a train.py
 
     RUN is the folder that the program names as log=, or a copy of it. COMMAND is the program that
     was run, unchanged. The parameters are compared after every flush. The number of workers is
-    that of RUN.
+    that of RUN. With SharedDiLoCo, RUN is its store, and the sites are replayed one by one.
     """
     from localsgd.cli.replay import replayed
+    from localsgd.cli.sites import is_shared, replay_sites
 
-    sys.exit(replayed(run, JobOptions(**given)))
+    if is_shared(run):
+        sys.exit(replay_sites(run, JobOptions(**given)))
+    sys.exit(replayed(Path(os.path.expanduser(run)), JobOptions(**given)))
+
+
+@localsgd.command(cls=OneLine)
+@click.argument("run")
+@click.option("--follow", is_flag=True, help="Print a line for each round until the run ends.")
+def status(run: str, follow: bool) -> None:
+    """Show progress, sites and loss of a run of SharedDiLoCo.
+
+    \b
+    localsgd status runs/a
+    localsgd status s3://bucket/run --follow
+    """
+    from localsgd.cli.sites import show_status
+
+    show_status(run, follow=follow)
+
+
+@localsgd.command(cls=OneLine)
+@click.argument("run")
+@click.argument("file", type=FILE)
+def export(run: str, file: Path) -> None:
+    """Write the current model of a run of SharedDiLoCo as safetensors.
+
+    \b
+    localsgd export s3://bucket/run model.safetensors
+
+    FILE gets the trained parameters and the buffers. The run may still be training.
+    """
+    from localsgd.cli.sites import export_model
+
+    export_model(run, file)
 
 
 @localsgd.command(cls=OneLine)

@@ -13,6 +13,7 @@ from localsgd.methods.front_door import (
 )
 from localsgd.methods.local_sgd import LocalSGD, OverlappedSGD, SlowMo
 from localsgd.methods.scaffold import SCAFFOLD
+from localsgd.methods.shared import SharedDiLoCo
 
 __all__ = [
     "EASGD",
@@ -26,6 +27,7 @@ __all__ = [
     "Options",
     "OverlappedSGD",
     "Recipe",
+    "SharedDiLoCo",
     "SlowMo",
     "StreamingDiLoCo",
     "add_observers",

@@ -36,6 +36,7 @@ from localsgd.torch.methods import (
     DiLoCo,
     LocalSGD,
     OverlappedSGD,
+    SharedDiLoCo,
     SlowMo,
     StreamingDiLoCo,
 )
@@ -62,6 +63,7 @@ __all__ = [
     "Preempted",
     "Quorum",
     "ShardSampler",
+    "SharedDiLoCo",
     "SlowMo",
     "StreamingDiLoCo",
     "Survival",

@@ -10,6 +10,7 @@ from localsgd.torch.methods.constructors import (
     StreamingDiLoCo,
 )
 from localsgd.torch.methods.scaffold import SCAFFOLD
+from localsgd.torch.methods.shared import SharedDiLoCo
 
 __all__ = [
     "EASGD",
@@ -18,6 +19,7 @@ __all__ = [
     "DiLoCo",
     "LocalSGD",
     "OverlappedSGD",
+    "SharedDiLoCo",
     "SlowMo",
     "StreamingDiLoCo",
 ]

@@ -1,0 +1,437 @@
+"""``SiteAverager``: the side of a site that trains. Only its rank 0 uses the store.
+
+The ranks of a site take local steps like the workers of other methods, and are averaged for each
+update.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import math
+import os
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+
+from localsgd.arrays import Arena, Arenas, Rule
+from localsgd.averagers import Companion, Fragment, KeptArrays, ModelAverager, Supports
+from localsgd.checkpoint import Preempted
+from localsgd.checkpoint.preemption import Notice
+from localsgd.checks import agreed_among, checked_flag, checked_number
+from localsgd.comm import Codec, Traffic
+from localsgd.comm.contract import Array, Communicator
+from localsgd.decoupled.buffers import is_buffers
+from localsgd.outer import OuterOptimizer
+from localsgd.schedules import every
+from localsgd.sites.client import Client
+from localsgd.sites.handover import Handover
+from localsgd.sites.lot import Data, Lot
+from localsgd.sites.pieces import codec_named, outer_named, unpacked
+from localsgd.sites.records import FORMAT, Job, Settings, Tensor, Update
+from localsgd.sites.replay import REPLAY, replayed
+from localsgd.sites.run import Run
+from localsgd.sites.site import Site
+from localsgd.sites.stores import Where, open_store
+
+T = TypeVar("T")
+BLOCK, PIECE = 65_536, 64
+
+
+@dataclass
+class Adapter:
+    """What differs between numpy and PyTorch.
+
+    Attributes:
+        reset_optimizer: called when the site has lost its steps.
+        frozen: a checksum of the values that are not trained.
+        rules, read, write: the rules of the buffers that rounds change, and their values.
+        exported: the other names of a parameter, and the order of its axes in memory.
+        access: a block in which the averager may use the parameters.
+    """
+
+    reset_optimizer: Callable[[], None]
+    frozen: int
+    rules: Mapping[str, Rule]
+    read: Callable[[], Mapping[str, Array]]
+    write: Callable[[Mapping[str, Array]], None]
+    exported: Mapping[str, tuple[list[str], list[int]]] = field(default_factory=dict)
+    access: Callable[[], AbstractContextManager[object]] = nullcontext
+
+
+class _InRun(KeptArrays):
+    """Stands for anchor and outer state, which belong to the run."""
+
+    are_needed = True
+    begun = False
+
+    def begin(self, arenas: Sequence[Arena]) -> None:
+        self.begun = True
+
+    def change(self, *_: object) -> None:
+        raise ValueError("SharedDiLoCo must keep the parameters with which it began, got others")
+
+    def clear(self) -> None:
+        if self.begun:
+            raise ValueError("SharedDiLoCo cannot restart from other values: use another store")
+
+
+class SiteAverager(ModelAverager):
+    """Takes part in the run in a store; ``SharedDiLoCo`` explains the arguments.
+
+    Attributes:
+        number: this site's; None while it has none.
+        has_ended: whether the run is finished, or this site has left it.
+    """
+
+    supports = Supports(
+        update_of=False, uneven=False, verify=False, new_schedule=False, survival=False
+    )
+    meets, _arrays_type = False, _InRun
+    data: Data | None = None
+    site: Site | None = None
+    number: int | None = None
+    has_ended = _has_looped = _is_leaving = False
+    _thread: threading.Thread | None = None
+    _notice: Notice | None = None
+    _script: Iterator[int] | None = None
+    _along: Sequence[Companion] = ()
+
+    def __init__(
+        self,
+        store: Where,
+        period: int,
+        comm: Communicator,
+        outer: OuterOptimizer,
+        compress: Codec | None,
+        lost_after_s: float,
+        keep: bool,
+    ) -> None:
+        def prepare() -> list[str]:
+            if len(comm.ranks_of(0)) > 1:
+                raise ValueError("SharedDiLoCo needs a whole model on each rank, got a sharded one")
+            self._replay = json.loads(os.environ.get(REPLAY, "null"))
+            self._store = open_store(self._replay[0] if self._replay else store)
+            name = "float32" if compress is None else getattr(compress, "name", repr(compress))
+            self._compress, self._outer = codec_named(name).name, repr(outer_named(repr(outer)))
+            self._lost_after_s = checked_number("lost_after_s", lost_after_s, above=0)
+            self._keep = checked_flag("keep", keep)
+            return [self._compress, self._outer, f"keep={keep}"]
+
+        agreed_among(comm, "settings", prepare, list)
+        super().__init__(every(period), comm, guard=None)
+        # The numbers of merges, of merged samples, of this site's among them, and of sites.
+        self._state, self._trained = [0, 0, 0, 1], 0
+
+    def check_companions(self, along: Sequence[Companion]) -> None:
+        if others := [entry.words for entry in along if not is_buffers(entry)]:
+            raise ValueError(f"SharedDiLoCo can only merge parameters and buffers, got {others[0]}")
+        self._along = along
+
+    @property
+    def moves_unchanged(self) -> bool:
+        return self._compress.startswith(("sign", "twobit"))
+
+    @property
+    def merged_samples(self) -> int:
+        """The samples of all sites that are in this site's model."""
+        return self._state[1]
+
+    @property
+    def samples(self) -> int:
+        """An estimate of the samples that all sites have trained, which a replay repeats."""
+        _, merged, own, sites = self._state
+        total = 0 if self.data is None else self.data.samples * self.data.epochs
+        return min(total, merged + (self._trained - own) * sites)
+
+    def prepare(self, data: Data, adapter: Adapter) -> None:
+        """Describes the model, and prepares to join; call it after ``begin``. Collective."""
+        assert self.engine.trained.known is not None
+        self.data, self._adapter, comm = data, adapter, self.comm
+        self._arenas = arenas = self.engine.trained.known.arenas
+        names = [name for arena in arenas for name in arena]
+        if len(set(names)) < len(names):
+            raise ValueError(f"arenas must have distinct names, got {sorted(names)}")
+
+        def described(name: str, dtype: np.dtype[Any], shape: Sequence[int]) -> Tensor:
+            others, order = adapter.exported.get(name, ([], []))
+            return Tensor([name, *others], dtype.name, [*shape], order)
+
+        with adapter.access():
+            self._handover = handover = Handover(Fragment(names, arenas), Fragment(names, arenas))
+            handover.model.take(arenas)
+        layouts = [arena.layout for arena in arenas]
+        self._buffers = [described(n, it.dtype, it.shape) for n, it in adapter.read().items()]
+        self._start_again(None)
+        if comm.rank:
+            return
+        tensors = [
+            [*map(described, it.names, [it.dtype] * len(names), it.shapes)] for it in layouts
+        ]
+        of_method = FORMAT, int(self.period), self._compress, self._outer
+        of_data = data.samples, data.epochs, data.seed, data.order
+        of_model = tensors, self._buffers, adapter.frozen, BLOCK, PIECE
+        settings = Settings(*of_method, *of_data, self._keep, *of_model, secrets.randbits(32))
+        run = Run(settings, Client(self._store), handover.anchors)
+        run.buffers = self._packed_buffers()
+        job = Job(socket.gethostname(), comm.size, self.lot.unit, self._lost_after_s)
+        self.site = Site(run, handover, job, adapter.rules)
+        if self._replay:
+            self._script = replayed(run, handover, self._replay[1], job.unit, Path(self._replay[2]))
+            self._news_step: int | None = None
+
+    def _start_again(self, number: int | None) -> None:
+        assert self.data is not None
+        self.number, self.lot = number, Lot(self.data, self.comm.rank, self.comm.size)
+        self._update, self._losses = Update(number or 0), list[Any]()
+        self._trained = self._steps = self._given = self._state[2] = 0
+
+    def _packed_buffers(self) -> bytes:
+        values = self._adapter.read()
+        for tensor in self._buffers:
+            name = tensor.names[0]
+            if [*values[name].shape] != tensor.shape or values[name].dtype != tensor.dtype:
+                raise ValueError(
+                    f"buffer {name!r} must stay {tensor.dtype}{tensor.shape} with SharedDiLoCo, "
+                    f"got {values[name].dtype}{[*values[name].shape]}: run a forward pass before"
+                )
+        return b"".join(array.tobytes() for array in values.values())
+
+    # The loop
+
+    def batches(self, load: Callable[[Lot], Iterable[T]]) -> Iterator[T]:
+        """Yields what ``load`` makes of this site's batches, until the run ends. Collective.
+
+        Raises:
+            Preempted: after ``SIGTERM`` or ``SIGUSR1`` on any rank, once the site has left.
+        """
+        assert self.data is not None
+        if self.site is not None and not (self._replay or self._has_looped):
+            self._thread = threading.Thread(
+                target=self.site.serve, name="localsgd-site", daemon=True
+            )
+            self._thread.start()
+            atexit.register(self.stop)
+        self._has_looped = True
+        is_main = threading.current_thread() is threading.main_thread()
+        self._notice = notice = Notice() if is_main else None
+        try:
+            while self._wait():
+                lot, self._given, self._step_began = self.lot, 0, time.monotonic()
+                for count, batch in enumerate(load(lot), 1):
+                    self._given += 1
+                    yield batch
+                    if count % self.data.accumulate:
+                        continue
+                    if self._given:
+                        raise ValueError(self._misuse("another batch was taken"))
+                    if self.lot is not lot or self.has_ended or self._is_leaving:
+                        break
+            if self._is_leaving and self.merged_samples < self.data.samples * self.data.epochs:
+                if notice is not None:
+                    notice.ends = True
+                raise Preempted(self.step)
+        finally:
+            if notice is not None:
+                notice.forget()
+
+    def _misuse(self, words: str) -> str:
+        count = 1 if self.data is None else self.data.accumulate
+        return (
+            f"step() or skip_step() must follow every {count} of the batches from batches(), but "
+            f"{words}: pass accumulate= for several batches in a step, and a DataLoader as the "
+            "first argument, since nothing else may read ahead"
+        )
+
+    def _wait(self) -> bool:
+        """Waits until there is data for a step, or the end; returns whether there is data."""
+        begin, has_begun = time.monotonic(), self.number is not None
+        while not self.has_ended and (self._is_leaving or not self.lot.steps):
+            if self.site is not None:
+                self.site.is_idle = True
+                self.site.wake.set()
+                # The other ranks wait in the next collective, but never for long.
+                self._handover.arrived.wait(0.0 if self._script else 0.25)
+            self._handover.arrived.clear()
+            self.exchange()
+        if self.site is not None:
+            self.site.is_idle = False
+        waited_s = (time.monotonic() - begin) * has_begun
+        self.traffic += Traffic(seconds=waited_s, waited_s=waited_s)
+        return not self.has_ended
+
+    def record_loss(self, loss: Any) -> None:
+        """Adds a loss to those of the next update; one on a device is only read then."""
+        if self.data is not None:
+            self._losses.append(loss.detach() if hasattr(loss, "detach") else loss)
+
+    def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
+        """Counts a step, applies merges that have arrived, and makes an update if one is due."""
+        if self.data is None or self._given != self.data.accumulate:
+            given = 0 if self.data is None else self._given
+            raise ValueError(self._misuse(f"a step followed {given}"))
+        samples, recorded = self.lot.finish_step(), self.samples_of_step
+        self.engine.counting.ledger.of_step, self._given = None, 0
+        self.step = self.comm.progress[0] = self.step + 1
+        self._steps, self._trained = self._steps + 1, self._trained + samples
+        self._update.steps, self._update.samples = (
+            self._update.steps + 1,
+            self._update.samples + samples,
+        )
+        own = max(1, len(range(self.comm.rank, samples, self.comm.size)))
+        self._update.weight += own if recorded is None else recorded
+        self.engine.rounds.announce(self._arenas, self.comm, "round", self.step)
+        if (site := self.site) is not None:
+            began, self._step_began = self._step_began, time.monotonic()
+            site.step_s += (self._step_began - began - site.step_s) / min(self._steps, 20)
+            site.steps, site.queued, site.has_news = site.steps + 1, len(self.lot.steps), True
+            site.ahead = max(site.ahead, self.lot.read)
+            if site.is_urgent:
+                site.wake.set()
+        return self.exchange()
+
+    def group_due(self, step: int) -> Communicator | None:
+        """Returns None, since no step is known to have a round."""
+        return None
+
+    def leave(self) -> None:
+        """Leaves the run, after this site's steps are merged. Collective."""
+        if self._has_looped:
+            self._is_leaving = True
+            self._wait()
+
+    def stop(self) -> None:
+        """Ends the background thread without a last update, as if the job were killed."""
+        if self.site is not None and self._thread is not None:
+            self.site.client.stopped.set()
+            self.site.wake.set()
+            self._thread.join(5.0)
+            atexit.unregister(self.stop)
+
+    # News from the background
+
+    def exchange(self) -> bool:
+        """Takes the news of the background thread; returns whether it had a merge. Collective."""
+        handover, rounds = self._handover, self.rounds
+        is_signaled = self._notice is not None and bool(self._notice.name)
+        is_free = handover.lock.acquire(blocking=False)
+        try:
+            while True:
+                news = self._news() if is_free else {}
+                if self.comm.size > 1:
+                    found = self.comm.collect([news, is_signaled], label="a step of SharedDiLoCo")
+                    news, is_signaled = found[0][0], any(it[1] for it in found)
+                self._is_leaving = self._is_leaving or is_signaled
+                if self.site is not None:
+                    self.site.is_leaving = self._is_leaving
+                if news:
+                    with self._adapter.access():
+                        self._take(news)
+                # Only a replay can have more.
+                if not (news and self._replay):
+                    return self.rounds > rounds
+        finally:
+            if is_free:
+                handover.lock.release()
+
+    def _news(self) -> dict[str, Any]:
+        handover = self._handover
+        if self._script is not None and self.site is not None:
+            try:
+                if self._news_step is None:
+                    self._news_step = next(self._script, None)
+            except (OSError, ValueError) as error:
+                self.site.error = error
+                return {"end": str(error)}
+            if self._news_step is None:
+                return {"end": ""}
+            if self._news_step > self._steps:
+                return {"end": "the program ends before the record"} if self.site.is_idle else {}
+            self._news_step = None
+        news, handover.news = handover.news, {}
+        return news
+
+    def _take(self, news: Mapping[str, Any]) -> None:
+        site, begin = self.site, time.monotonic()
+        if "end" in news:
+            self.has_ended = True
+            self.stop()
+            if news["end"]:
+                raise site.error if site and site.error else RuntimeError(f"rank 0: {news['end']}")
+            if self._replay:
+                # What follows the loop would overwrite the results of the recorded run.
+                raise SystemExit(0)
+        if "site" in news:
+            if self.number is not None:
+                self._adapter.reset_optimizer()
+            self._start_again(news["site"])
+        if "state" in news:
+            self._state = news["state"]
+            self._trained *= not self.has_ended
+            self._update.applied.append([self._steps, self._state[0]])
+        if news.get("load") or news.get("shift"):
+            self._receive(loads="load" in news)
+        for ranges in news["deals"]:
+            self.lot.add(ranges)
+        if "cut" in news and not self.has_ended:
+            self._cut()
+        moved = Traffic(seconds=time.monotonic() - begin)
+        if site is not None:
+            site.queued = len(self.lot.steps)
+            site.is_idle = site.is_idle and not site.queued
+            sent, received = site.client.sent, site.client.received
+            moved += Traffic(
+                sent=sent - self.traffic.sent, received=received - self.traffic.received
+            )
+            if "cut" in news or not news.get("site", True):
+                site.wake.set()
+        if "shift" in news:
+            moved += Traffic(calls=1)
+            self.engine.rounds.complete(self._arenas, self.comm, "round", self.step, moved)
+        else:
+            self.traffic += moved
+
+    def _receive(self, *, loads: bool) -> None:
+        """Sets the parameters to the run's model, or moves them by its change. Collective."""
+        handover, befores = self._handover, [part.flat for part in self._handover.scratch.parts]
+        size = sum(math.prod(it.shape) * np.dtype(it.dtype).itemsize for it in self._buffers)
+        buffers = np.frombuffer(handover.buffers or bytes(size), np.uint8).copy()
+        if self.comm.size > 1:
+            for flat in [*handover.anchors, *([] if loads else befores), *[buffers][:size]]:
+                self.comm.broadcast(flat, 0)
+        if loads:
+            handover.model.give(self._arenas)
+        else:
+            handover.model.shift(self._arenas, befores)
+        self._adapter.write(unpacked(self._buffers, buffers))
+
+    def _cut(self) -> None:
+        """Hands the steps since the last update to the background thread. Collective."""
+        update, comm, site = self._update, self.comm, self.site
+        loss = float(sum(self._losses)) / len(self._losses) if self._losses else math.nan
+        if comm.size > 1 and update.steps:
+            weight = float(update.weight)
+            found = comm.collect([update.weight, loss if math.isfinite(loss) else None])
+            update.weight, losses = sum(it[0] for it in found), [it[1] for it in found]
+            loss = math.nan if None in losses else sum(losses) / len(losses)
+            self.engine.rounds.average(comm, self._arenas, weight, "an update of SharedDiLoCo")
+            for buffers in self._along:
+                buffers.join(comm, weight if update.weight else None)
+        self._update, self._losses = Update(update.site), []
+        if site is None:
+            return
+        if update.steps:
+            self._handover.scratch.start_take(self._arenas)
+            site.pace = min(self.period, max(update.steps, site.pace // 2))
+        update.wants = (site.pace * 9 // 4 + 2 + site.ahead) * self.lot.unit
+        update.last, update.loss = self._is_leaving, loss if math.isfinite(loss) else None
+        self._handover.cut = update, self._packed_buffers() if update.steps else b""
+        site.has_news = False

@@ -1,0 +1,109 @@
+"""``Handover``: what the thread that trains and the thread that follows the log share.
+
+The site's parameters are the run's model plus the steps that no merge has taken yet. A *cut* copies
+all of them after one step, so a sample is in all parameters of an update or in none.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from localsgd.averagers import Fragment
+from localsgd.comm.contract import Array
+from localsgd.comm.dtypes import work_dtype
+from localsgd.sites.ledger import Ledger
+from localsgd.sites.pieces import Block, Payload
+from localsgd.sites.records import Merge, Update
+from localsgd.sites.run import Run
+
+
+class Handover:
+    """Passes models and data to the training thread, and updates back.
+
+    Attributes:
+        model: the run's model.
+        scratch: a cut until it is encoded; after a merge, the model that the parameters are from.
+        lock: held while either thread uses the arrays or the news. Training does not wait for it.
+        news: JSON values for the training thread, which empties it. ``site``: it has this new
+            number, and must discard its data. ``load``: set the parameters to the model. ``shift``:
+            move them by ``model - scratch``. ``state``: the numbers of merges, of merged samples,
+            of its own among them, and of sites. ``deals``: more data. ``cut``: make an update.
+            ``end``: stop, with this error if it is not empty.
+        cut: an update that is not encoded yet, and its buffers.
+        update: the encoded one that is not merged yet, and its pieces.
+    """
+
+    def __init__(self, model: Fragment, scratch: Fragment) -> None:
+        self.model, self.scratch = model, scratch
+        self.lock, self.arrived = threading.RLock(), threading.Event()
+        self.news: dict[str, Any] = {}
+        self.cut: tuple[Update, bytes] | None = None
+        self.update: tuple[Update, list[Payload]] | None = None
+        self.buffers = b""
+
+    @property
+    def anchors(self) -> list[Array]:
+        """The memory of ``model``, for a ``Run``."""
+        return [part.flat for part in self.model.parts]
+
+    def tell(self, **news: Any) -> None:
+        """Adds news; data is appended."""
+        with self.lock:
+            self.news.update(news, deals=[*self.news.get("deals", ()), *news.get("deals", ())])
+        self.arrived.set()
+
+    def tell_state(self, run: Run, ledger: Ledger, site: int, /, **news: Any) -> None:
+        """Adds news that come with a new model."""
+        member, sites = ledger.member(site), len(ledger.members)
+        with self.lock:
+            self.buffers = run.buffers
+            own = 0 if member is None else member.samples
+            self.tell(state=[ledger.merges, ledger.merged, own, sites], **news)
+
+    def clear(self) -> None:
+        """Discards news and updates, so that the training thread leaves the arrays alone."""
+        with self.lock:
+            self.news, self.cut, self.update = {}, None, None
+            self.scratch.finish_take()
+
+    def encode(self, run: Run) -> None:
+        """Turns a cut into an update. What the codec loses stays in the parameters."""
+        if self.cut is None:
+            return
+        (update, buffers), self.cut = self.cut, None
+        self.scratch.finish_take()
+
+        def delta(block: Block) -> Array:
+            anchor, own = (it.parts[block.arena].flat for it in (self.model, self.scratch))
+            wide = work_dtype(own.dtype)
+            found: Array = np.subtract(anchor[block.part], own[block.part], dtype=wide)
+            return found
+
+        with np.errstate(all="ignore"):
+            pieces = [run.pieces.encoded(it, delta, buffers) for it in run.pieces if update.steps]
+        self.update = update, [*pieces]
+
+    def absorb(
+        self, run: Run, ledger: Ledger, site: int, merge: Merge, payloads: Sequence[Payload]
+    ) -> None:
+        """Applies a merge that the ledger has to the model, and prepares the parameters' move."""
+        with self.lock:
+            self.encode(run)
+            befores = [part.flat for part in self.scratch.parts]
+            if payloads and "shift" not in self.news:
+                for before, anchor in zip(befores, self.anchors, strict=True):
+                    before[...] = anchor
+                self.news["shift"] = True
+            if self.update is not None and any(site == took[0] for took in merge.took):
+                # The parameters have this update already, and now get it as part of the mean.
+                own = self.update[1] if self.update[0].weight else []
+                for blocks, payload in zip(run.pieces.blocks, own, strict=False):
+                    for block in blocks:
+                        befores[block.arena][block.part] -= run.pieces.decoded(block, payload)
+                self.update = None
+            run.step(merge, payloads, ledger.outer_steps)
+            self.tell_state(run, ledger, site)

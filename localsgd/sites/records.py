@@ -1,0 +1,186 @@
+"""The format of a run: the keys of its objects, and the JSON records in them.
+
+    log/0000000000              Settings
+    log/N                       Entry
+    updates/SITE-NUMBER-PIECE   a site's compressed pseudo-gradient; Update is the header of piece 0
+    merges/MERGE-TAG-PIECE      the compressed mean of a round's updates
+    snapshots/MERGE-TAG-PIECE   anchor and outer state; the Ledger is the header of piece 0
+
+Piece 0 is written last, and ends with the model's buffers. Keys consist only of numbers, so no text
+from a store becomes a path.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import dataclass, field, fields, is_dataclass
+from functools import cache
+from types import UnionType
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+
+from localsgd.checks import parse_json
+from localsgd.sites.client import Damaged
+
+T = TypeVar("T")
+FORMAT = 1
+
+
+@dataclass
+class Tensor:
+    """A parameter or buffer. It is exported under each of ``names``, with its axes in ``order``."""
+
+    names: list[str]
+    dtype: str
+    shape: list[int]
+    order: list[int] = field(default_factory=list)
+
+
+@dataclass
+class Settings:
+    """What all sites of a run must agree on, and the ``tag`` of its first snapshot.
+
+    Attributes:
+        shuffle: a checksum of a permutation, which may depend on numpy's version; None: no shuffle.
+        arenas: the trained parameters.
+        frozen: a checksum of the values that are not trained.
+        block, piece: the values that are encoded at a time, and the blocks in an object.
+    """
+
+    format: int
+    period: int
+    compress: str
+    outer: str
+    samples: int
+    epochs: int
+    seed: int
+    shuffle: int | None
+    keep: bool
+    arenas: list[list[Tensor]]
+    buffers: list[Tensor]
+    frozen: int
+    block: int
+    piece: int
+    tag: int
+
+
+@dataclass
+class Job:
+    """A job that joins; ``unit`` is the number of samples in a step of all its ranks."""
+
+    host: str
+    ranks: int
+    unit: int
+    lost_after_s: float
+
+
+@dataclass
+class Update:
+    """What a site has trained since its last update.
+
+    Attributes:
+        wants: how many samples it wants to have after the merge.
+        last: whether it leaves.
+        applied: for replays, pairs of a step and the number of merges that the site then had.
+    """
+
+    site: int
+    steps: int = 0
+    samples: int = 0
+    weight: int = 0
+    wants: int = 0
+    last: bool = False
+    loss: float | None = None
+    applied: list[list[int]] = field(default_factory=list)
+
+
+@dataclass
+class Merge:
+    """The end of a round.
+
+    Attributes:
+        took: for each merged update its site, samples and ``wants``; in short, since all read it.
+        left: the sites whose last update this was.
+        refused: the reason for each site whose update must not reach the model.
+        outer: whether it takes an outer step, or only adds the mean.
+        model: a checksum of the model before it.
+        tag: that of its objects; None if no site has trained.
+        norm: the median norm of the updates.
+        round_s, work_s: seconds since the last merge, and of making this one.
+    """
+
+    took: list[list[int]]
+    left: list[int]
+    refused: dict[str, str]
+    outer: bool
+    model: int
+    tag: int | None
+    norm: float
+    loss: float | None
+    round_s: float
+    work_s: float
+
+
+@dataclass
+class Entry:
+    """An entry of the log: a join, a claim of more samples, a merge, or else the call of a round.
+
+    Attributes:
+        by: the site, whose number is that of the entry with which it joined.
+        previous: the checksum of the entry before.
+        tag: a random number, by which a site recognizes its own entry.
+    """
+
+    by: int
+    previous: int
+    tag: int
+    claim: int = 0
+    join: Job | None = None
+    merge: Merge | None = None
+
+
+def log_key(number: int) -> str:
+    """The key of an entry."""
+    return f"log/{number:010d}"
+
+
+def key_of(folder: str, first: int, second: int, piece: int) -> str:
+    """The key of a piece of an update, a merge or a snapshot."""
+    return f"{folder}/{first:010d}-{second}-{piece}"
+
+
+def dumped(record: object) -> bytes:
+    """A record as JSON."""
+    return json.dumps(record, default=vars, separators=(",", ":"), allow_nan=False).encode()
+
+
+def loaded(kind: type[T], data: bytes, key: str) -> T:
+    """The record in an object; raises ``Damaged`` unless every value has its declared type."""
+    try:
+        value = parse_json(data.decode())
+        if kind is not Settings or value["format"] == FORMAT:
+            made: T = _checked(kind, value)
+            return made
+    except (ValueError, TypeError, KeyError, AttributeError):
+        raise Damaged(f"{key} is truncated or damaged") from None
+    raise ValueError(f"a run must have format {FORMAT}, got {value['format']!r}: update localsgd")
+
+
+_hints = cache(get_type_hints)
+
+
+def _checked(kind: Any, value: Any) -> Any:
+    origin, inner = get_origin(kind), get_args(kind)
+    if origin is UnionType:
+        return None if value is None else _checked(inner[0], value)
+    if is_dataclass(kind) and isinstance(kind, type):
+        return kind(*(_checked(_hints(kind)[it.name], value[it.name]) for it in fields(kind)))
+    if origin is list and isinstance(value, list):
+        return [_checked(inner[0], each) for each in value]
+    if origin is dict:
+        return {_checked(str, name): _checked(inner[1], each) for name, each in value.items()}
+    if type(value) is not kind or (kind is int and not 0 <= value < 2**63):
+        raise TypeError
+    if (kind is float and not math.isfinite(value)) or (kind is str and not value.isprintable()):
+        raise ValueError
+    return value

@@ -1,0 +1,66 @@
+"""``Replay``: stands in for one site of a recorded run, and compares its updates with the log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from localsgd.sites.client import Damaged
+from localsgd.sites.handover import Handover
+from localsgd.sites.records import Update, key_of, loaded
+from localsgd.sites.run import Log, Run
+from localsgd.sites.site import check_settings
+
+# Set by ``localsgd replay``, as JSON: the store, the site, and a file for the number of updates.
+REPLAY = "LOCALSGD_REPLAY_SITE"
+
+
+def replayed(run: Run, handover: Handover, site: int, unit: int, note: Path) -> Iterator[int]:
+    """Prepares each piece of news for the site, and yields the step after which it must take it.
+
+    Raises:
+        ValueError: if the program or one of its updates differs from the record.
+    """
+    whole = Log(run.client)
+    check_settings(run.settings, whole.settings, run.client.store)
+    deals, updates = [], 0
+    for entry, dealt in whole:
+        deals += [dealt[site]] if site in dealt else []
+        updates += sum(took[0] == site for took in entry.merge.took) if entry.merge else 0
+        if entry.by == site and entry.join is not None and entry.join.unit != unit:
+            raise ValueError(f"site {site} had {entry.join.unit} samples in a step, got {unit}")
+    log = run.load(0, whole.settings.tag)
+    entries = iter(log)
+
+    def advance() -> None:
+        merge, ledger = next(entries)[0].merge, log.ledger
+        if merge is not None:
+            handover.absorb(run, ledger, site, merge, run.fetch(merge, ledger.merges))
+
+    while log.ledger.next <= site:
+        advance()
+    handover.clear()
+    handover.tell_state(run, log.ledger, site, site=site, load=True, deals=deals)
+    step = 0
+    for number in range(updates):
+        keys = [key_of("updates", site, number, piece) for piece in run.pieces]
+        found = run.client.read(keys[0], run.pieces.size(0))
+        if found is None:
+            raise Damaged(f"{keys[0]} is missing")
+        update = loaded(Update, found[0], keys[0])
+        for at, merges in update.applied:
+            while log.ledger.merges < merges:
+                advance()
+            yield at
+        step += update.steps
+        handover.tell(cut=True)
+        yield step
+        handover.encode(run)
+        assert handover.update is not None
+        for piece, own in enumerate(handover.update[1]):
+            if own != run.client.payload(keys[piece], run.pieces.size(piece)):
+                raise ValueError(
+                    f"update {number} of site {site} differs from the record: the program, its "
+                    "data or its random numbers are not the same"
+                )
+    note.write_text(str(updates))

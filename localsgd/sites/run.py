@@ -1,0 +1,206 @@
+"""``Run``: reads a run from its store. It has the ledger and the model after some entry."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from zlib import crc32
+
+import numpy as np
+
+from localsgd.comm.contract import Array, as_bytes
+from localsgd.comm.dtypes import work_dtype
+from localsgd.outer import ANCHOR, Anchor
+from localsgd.sites.client import Client, Damaged
+from localsgd.sites.ledger import Ledger, Ranges
+from localsgd.sites.pieces import Payload, Pieces, bytes_of, outer_named, unpacked
+from localsgd.sites.records import Entry, Merge, Settings, dumped, key_of, loaded, log_key
+
+_NUMBERS = re.compile(r"\w+/(\d+)-(\d+)-(\d+)(\.draft-\w+)?")
+
+
+class Log:
+    """Follows the log of a run.
+
+    Raises:
+        FileNotFoundError: if the store has no run.
+        ValueError: if it is damaged, or has a newer format.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self.client, key = client, log_key(0)
+        found = client.get(key, lambda data: (loaded(Settings, data, key), crc32(data)))
+        if found is None:
+            raise FileNotFoundError(f"{client.store} has no run of SharedDiLoCo")
+        self.settings, total = found[0], found[0].samples * found[0].epochs
+        self.ledger = Ledger(total, [[0, total]], found[1])
+
+    def peek(self) -> tuple[Entry, int] | None:
+        """The next entry and its checksum, if it exists."""
+        key = log_key(self.ledger.next)
+        found = self.client.get(key, lambda data: (loaded(Entry, data, key), crc32(data)))
+        if found is not None and not self.ledger.allows(found[0]):
+            raise Damaged(f"{key} does not follow from the entries before it")
+        return found
+
+    def __iter__(self) -> Iterator[tuple[Entry, dict[int, Ranges]]]:
+        """Applies the new entries to the ledger; yields each with the positions that it deals."""
+        while found := self.peek():
+            yield found[0], self.ledger.apply(*found)
+
+
+class Run:
+    """The model of a run, in the state after the entries that its log has read.
+
+    Attributes:
+        arrays: the anchor and the outer optimizer's state for each arena; changed in place.
+    """
+
+    def __init__(self, settings: Settings, client: Client, anchors: Sequence[Array] = ()) -> None:
+        """``anchors`` is the memory for the model; by default it is allocated."""
+        self.settings, self.client, self.outer = settings, client, outer_named(settings.outer)
+        size = sum(map(bytes_of, settings.arenas))
+        is_divided = 0 < settings.block <= 1 << 20 and 0 < settings.piece <= 1024
+        if not (size and is_divided and all(settings.arenas)) or size >> 23 > settings.block:
+            raise Damaged(f"{log_key(0)} is damaged")
+        self.pieces, self.buffers = Pieces(settings), b""
+        self.arrays: list[dict[str, Array]] = []
+        for index, count in enumerate(self.pieces.counts):
+            dtype = self.pieces.dtypes[index]
+            state = {key: np.zeros(count, work_dtype(dtype)) for key in self.outer.kept}
+            anchor = anchors[index] if anchors else np.zeros(count, dtype)
+            self.arrays.append({ANCHOR: anchor, **state})
+
+    def checksum(self) -> int:
+        """A checksum of the model: sums of its bits, which take a tenth of the time of a CRC."""
+        sums = []
+        for blocks in self.pieces.blocks:
+            for block in blocks:
+                values = self.arrays[block.arena][ANCHOR][block.part]
+                bits = values.view(f"<u{values.itemsize}")
+                sums.append(bits.sum(dtype=bits.dtype))
+        return crc32(np.array(sums, "<u8").data)
+
+    def tensors(self) -> dict[str, Array]:
+        """The trained parameters and the buffers, by all their names."""
+        groups = [*self.settings.arenas, self.settings.buffers]
+        found = {}
+        for index, tensors in enumerate(groups):
+            is_arena = index < len(self.arrays)
+            data = as_bytes(self.arrays[index][ANCHOR]) if is_arena else self.buffers
+            for tensor, array in zip(tensors, unpacked(tensors, data).values(), strict=True):
+                shown = array.transpose(np.argsort(tensor.order)) if tensor.order else array
+                found.update(dict.fromkeys(tensor.names, np.asarray(shown, order="C")))
+        return found
+
+    # Merges
+
+    def fetch(self, merge: Merge, number: int) -> list[Payload]:
+        """All pieces of a merge, so that a damaged one cannot leave the model half changed."""
+        if merge.tag is None:
+            return []
+        keys = [key_of("merges", number, merge.tag, piece) for piece in self.pieces]
+        return [self.client.payload(key, self.pieces.size(it)) for it, key in enumerate(keys)]
+
+    def step(self, merge: Merge, payloads: Sequence[Payload], outer_step: int) -> None:
+        """Applies a merge to the model, block by block."""
+        if not payloads:
+            return
+        if self.checksum() != merge.model:
+            raise RuntimeError(
+                f"the model here differs from that of the other sites of {self.client.store}: this "
+                "machine computes other bits, or its memory is faulty"
+            )
+        outer = self.outer if merge.outer else None
+        anchors = [Anchor(it, it[ANCHOR].dtype, outer, outer_step) for it in self.arrays]
+        for blocks, payload in zip(self.pieces.blocks, payloads, strict=True):
+            for block in blocks:
+                mean = self.pieces.decoded(block, payload)
+                np.subtract(self.arrays[block.arena][ANCHOR][block.part], mean, out=mean)
+                anchors[block.arena](block.part, mean)
+        self.buffers = self.pieces.buffers_in(payloads[0])
+
+    # Snapshots
+
+    def _views(self, piece: int) -> list[Array]:
+        blocks = self.pieces.blocks[piece]
+        return [as_bytes(a[it.part]) for it in blocks for a in self.arrays[it.arena].values()]
+
+    def save(self, ledger: Ledger | None, tag: int) -> None:
+        """Writes a snapshot; the first one has no ledger."""
+        for piece in reversed([*self.pieces]):
+            views = [view.data for view in self._views(piece)]
+            self.client.write(
+                key_of("snapshots", 0 if ledger is None else ledger.merges, tag, piece),
+                b"".join([*views, b"" if piece else self.buffers]),
+                b"" if piece or ledger is None else dumped(ledger),
+            )
+
+    def _snapshot_bytes(self, piece: int) -> int:
+        return sum(it.size for it in self._views(piece)) + self.pieces.buffer_bytes * (not piece)
+
+    def load(self, merges: int, tag: int, *, model: bool = True) -> Log:
+        """Loads a snapshot, or only its ledger; returns the log at its entry."""
+        log, key = Log(self.client), key_of("snapshots", merges, tag, 0)
+        found = self.client.read(key, self._snapshot_bytes(0))
+        if found is None or not found[1]:
+            raise Damaged(f"{key} is missing")
+        if merges:
+            log.ledger = loaded(Ledger, found[0], key)
+        self.buffers, payload = self.pieces.buffers_in(found[1]), found[1]
+        for piece in self.pieces if model else ():
+            if piece:
+                key = key_of("snapshots", merges, tag, piece)
+                payload = self.client.payload(key, self._snapshot_bytes(piece))
+            for view in self._views(piece):
+                view[...], payload = (
+                    np.frombuffer(payload, np.uint8, view.size),
+                    payload[view.size :],
+                )
+        return log
+
+    def snapshots(self) -> list[tuple[int, int]]:
+        """The number of merges and the tag of each complete snapshot, the newest first."""
+        found = [numbers for key, numbers in self._listed("snapshots") if key.endswith("-0")]
+        return [it for it in reversed(found) if it[0] or it[1] == self.settings.tag]
+
+    def load_newest(self, *, model: bool = True) -> Log:
+        """Loads the newest intact snapshot and applies all later entries.
+
+        Raises:
+            Damaged: if the current model cannot be computed from what is in the store.
+        """
+        tried, reason = set(), "no snapshot exists"
+        # A running site may meanwhile delete what this one needs, but only for a newer snapshot.
+        while others := [it for it in self.snapshots() if it not in tried]:
+            tried.add(others[0])
+            try:
+                log = self.load(*others[0], model=model)
+                for entry, _ in log:
+                    if model and entry.merge is not None:
+                        payloads = self.fetch(entry.merge, log.ledger.merges)
+                        self.step(entry.merge, payloads, log.ledger.outer_steps)
+            except Damaged as error:
+                reason = str(error)
+            else:
+                return log
+        raise Damaged(f"the run in {self.client.store} cannot be read: {reason}")
+
+    def delete_old(self, ledger: Ledger) -> None:
+        """Deletes what the last two snapshots make needless.
+
+        The log stays: a site that was frozen could otherwise create a deleted entry again.
+        """
+        old = []
+        for key, (site, number) in self._listed("updates"):
+            member = ledger.member(site)
+            if site < ledger.next and (member is None or number < member.updates):
+                old.append(key)
+        oldest = min((merges for merges, _ in self.snapshots()[:2]), default=0)
+        old += [key for key, (merges, _) in self._listed("snapshots") if merges < oldest]
+        old += [key for key, (merges, _) in self._listed("merges") if merges <= oldest]
+        self.client.delete(old)
+
+    def _listed(self, folder: str) -> list[tuple[str, tuple[int, int]]]:
+        matches = filter(None, map(_NUMBERS.fullmatch, self.client.keys(folder)))
+        return [(found[0], (int(found[1]), int(found[2]))) for found in matches]

@@ -1,0 +1,153 @@
+"""Stores: a folder or a bucket with objects that are created once and never changed."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Protocol, TypeAlias, runtime_checkable
+
+from localsgd.folder_lock import folder_at
+
+Where: TypeAlias = "str | os.PathLike[str] | Store"
+
+
+@runtime_checkable
+class Store(Protocol):
+    """Objects with keys like ``log/0000000001``. A call that raises OSError is repeated."""
+
+    def get(self, key: str, most_bytes: int) -> bytes | None:
+        """The object, or None; empty if it is larger than ``most_bytes``, without reading it."""
+
+    def create(self, key: str, data: bytes) -> bool:
+        """Creates the whole object at once, unless it exists; returns whether it did."""
+
+    def keys(self, folder: str) -> list[str]:
+        """All keys that begin with ``folder/``."""
+
+    def delete(self, keys: Sequence[str]) -> None:
+        """Deletes those of the objects that exist."""
+
+
+class Folder:
+    """A folder on a file system with hard links, such as ext4, NFS, Lustre or GPFS."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self._path = folder_at(path)
+
+    def __str__(self) -> str:
+        return str(self._path)
+
+    def get(self, key: str, most_bytes: int) -> bytes | None:
+        path = self._path / key
+        with suppress(FileNotFoundError):
+            # NFS remembers that a name was missing, until its folder is opened.
+            os.close(os.open(path.parent, os.O_RDONLY))
+            with path.open("rb") as file:
+                return file.read() if os.fstat(file.fileno()).st_size <= most_bytes else b""
+        return None
+
+    def create(self, key: str, data: bytes) -> bool:
+        path, draft = self._path / key, self._path / f"{key}.draft-{secrets.token_hex(8)}"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            with draft.open("xb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+            os.link(draft, path)
+        except FileExistsError:
+            return False
+        finally:
+            draft.unlink(missing_ok=True)
+        folder = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
+        return True
+
+    def keys(self, folder: str) -> list[str]:
+        with suppress(FileNotFoundError):
+            return [f"{folder}/{name}" for name in os.listdir(self._path / folder)]
+        return []
+
+    def delete(self, keys: Sequence[str]) -> None:
+        for key in keys:
+            (self._path / key).unlink(missing_ok=True)
+
+
+class Bucket:
+    """A prefix in S3, Google Cloud Storage or Azure; needs the extra ``bucket``."""
+
+    def __init__(self, url: str, **config: Any) -> None:
+        """
+        Args:
+            url: ``s3://bucket/run``, ``gs://bucket/run`` or ``az://container/run``.
+            config: for ``obstore.store.from_url``, which also reads the vendor's variables.
+        """
+        if not re.fullmatch(r"(s3|gs|az)://[\w.-]+(/[^?#@]*)?", url):
+            # It may contain a password, so it is not printed.
+            raise ValueError(
+                "a bucket must be s3://NAME/PATH, gs://NAME/PATH or az://NAME/PATH, got another "
+                "URL: set endpoint and credentials in the environment"
+            )
+        try:
+            from obstore import exceptions, store
+        except ImportError:
+            raise ImportError(f"{url} needs obstore: install localsgd[bucket]") from None
+        self._url, self._errors = url, exceptions
+        # The default of 30 seconds for a request is too short for a piece on a slow link.
+        config["client_options"] = {"timeout": "600s", **config.get("client_options", {})}
+        config.setdefault("retry_config", {"max_retries": 2})
+        with self._translated():
+            self._store = store.from_url(url, **config)
+
+    def __str__(self) -> str:
+        return self._url
+
+    @contextmanager
+    def _translated(self) -> Iterator[None]:
+        """Raises OSError without queries and response bodies, which may contain credentials."""
+        try:
+            yield
+        except (self._errors.BaseError, OSError) as error:
+            words = re.sub(r"\?\S+|(?<=//)\S+@", "", re.split(r"[<{\n]", str(error))[0])
+            raise OSError(words) from None
+
+    def get(self, key: str, most_bytes: int) -> bytes | None:
+        with self._translated(), suppress(FileNotFoundError):
+            found = self._store.get(key)
+            return bytes(found.bytes()) if found.meta["size"] <= most_bytes else b""
+        return None
+
+    def create(self, key: str, data: bytes) -> bool:
+        # Azure may answer with either error.
+        exists = self._errors.AlreadyExistsError, self._errors.PreconditionError
+        with self._translated(), suppress(*exists):
+            self._store.put(key, data, mode="create")
+            return True
+        return False
+
+    def keys(self, folder: str) -> list[str]:
+        with self._translated():
+            return [found["path"] for found in self._store.list(folder).collect()]
+
+    def delete(self, keys: Sequence[str]) -> None:
+        for key in keys:
+            with self._translated(), suppress(FileNotFoundError):
+                self._store.delete(key)
+
+
+def open_store(where: Where) -> Store:
+    """The store at a path or URL; a store itself is returned."""
+    if isinstance(where, Store):
+        return where
+    if not isinstance(where, str | os.PathLike) or where == "":
+        raise TypeError(f"store must be a folder or a URL such as s3://bucket/run, got {where!r}")
+    # A Path has turned the two slashes of a URL into one.
+    is_url = "://" in str(where) or re.match(r"(s3|gs|az):/", str(Path(where)))
+    return Bucket(re.sub(":/+", "://", str(where), count=1)) if is_url else Folder(where)

@@ -1,0 +1,66 @@
+"""Runs in a real S3 server. ``make test-bucket`` installs it, and runs these tests."""
+
+import os
+import sys
+from functools import partial
+
+import pytest
+
+from localsgd import solo
+from localsgd.sites import Client
+from site_jobs import assert_once_per_epoch, count_samples, in_threads
+from testbed.seaweed import BUCKET, seaweed
+from watchdog import run_program
+
+
+@pytest.fixture(scope="module")
+def server():
+    with seaweed() as started:
+        yield started
+
+
+def test_objects_are_created_once_and_listed_beyond_the_first_page(server):
+    store, keys = server.store("plain"), [f"many/{number:04d}" for number in range(1010)]
+    assert store.create("a/b", b"12345") and not store.create("a/b", b"6")
+    assert [store.get("a/b", 5), store.get("a/b", 4), store.get("a/c", 5)] == [b"12345", b"", None]
+    assert all(store.create(key, b"0") for key in keys)
+    assert sorted(store.keys("many")) == keys and store.keys("man") == []
+    store.delete(["a/b", "a/c"])
+    assert store.keys("a") == [] and server.store("plain-2").keys("many") == []
+
+
+def test_a_write_larger_than_a_multipart_upload_is_conditional_too(server):
+    store = server.store("large")
+    assert store.create("a/b", bytes(12 << 20)) and not store.create("a/b", b"1" * (12 << 20))
+    assert store.get("a/b", 12 << 20) == bytes(12 << 20)
+
+
+def test_three_jobs_train_each_sample_once_and_the_commands_read_the_run(server, tmp_path):
+    job = partial(count_samples, store=server.store("three"), samples=150, epochs=2)
+    found = in_threads(*(partial(job, solo(), batch=batch) for batch in (2, 3, 5)))
+    for model, _ in found:
+        assert_once_per_epoch(server.store("three"), [it for _, it in found], model, epochs=2)
+    environment = {**os.environ, **server.environment}
+    for words in (["status"], ["export", tmp_path / "model"]):
+        command = [sys.executable, "-m", "localsgd.cli", words[0], f"s3://{BUCKET}/three"]
+        ran = run_program([*command, *words[1:]], env=environment)
+        assert ran.returncode == 0 and "300 of 300 samples" in ran.stdout, ran.stderr
+    store = server.store("three")
+    stored = [store.get(key, 1 << 20) for it in ("log", "snapshots") for key in store.keys(it)]
+    assert not any(b"dummy" in data for data in stored)
+
+
+def test_wrong_credentials_are_reported_without_being_printed(server):
+    with pytest.raises(OSError, match="cannot read s3://runs/secret: .*403") as raised:
+        count_samples(solo(), server.store("secret", secret="hunter2"), 10, 1)
+    assert "hunter2" not in str(raised.value) and "dummy" not in str(raised.value)
+
+
+def test_a_server_that_is_gone_is_reported():
+    with seaweed() as own:
+        client = Client(own.store("gone"))
+        client.sleep = lambda _: None
+        own.process.kill()
+        own.process.wait()
+        with pytest.raises(OSError, match="cannot write to s3://runs/gone: "):
+            client.probe(race=False)
