@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -65,6 +65,9 @@ test-torch: .venv-bench/ready ## The adapter, with torch's own classes as the or
 
 test-devices: .venv-bench/ready ## The adapter on a simulated accelerator (needs g++)
 	LOCALSGD_TEST_DEVICE=sim .venv-bench/bin/pytest -q -m "not faults" $(ALSO) tests/devices
+
+test-bucket: .venv/ready .venv-seaweedfs/ready ## SharedDiLoCo with a real S3 server on loopback (needs micromamba)
+	.venv/bin/pytest -q tests/bucket
 
 test-frameworks: .venv-frameworks/ready ## transformers, Lightning, accelerate and JAX, on 1 to 4 ranks and under torchrun
 	.venv-frameworks/bin/pytest -q tests/frameworks
@@ -129,7 +132,7 @@ docs: .venv-docs/ready ## Build the pages and the reference as a site: out/site/
 	NO_MKDOCS_2_WARNING=1 .venv-docs/bin/mkdocs build
 
 clean: ## Remove the environments and what the tools left
-	rm -rf .venv .venv-mpich .venv-mpich4 .venv-bench .venv-bench-mpich .venv-docs .venv-frameworks .venv-of-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis out
+	rm -rf .venv .venv-mpich .venv-mpich4 .venv-bench .venv-bench-mpich .venv-docs .venv-frameworks .venv-sites .venv-seaweedfs .venv-of-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis out
 
 .venv/ready: pyproject.toml
 	$(PYTHON) -m venv .venv
@@ -155,6 +158,10 @@ clean: ## Remove the environments and what the tools left
 .venv-bench-mpich/ready: pyproject.toml
 	$(PYTHON) -m venv .venv-bench-mpich
 	.venv-bench-mpich/bin/python -m $(INSTALL) '.[mpich,compiled,test]'
+	touch $@
+
+.venv-seaweedfs/ready:
+	micromamba create --quiet --yes --prefix $(CURDIR)/.venv-seaweedfs --channel conda-forge 'seaweedfs>=4.18'
 	touch $@
 
 .venv-docs/ready: pyproject.toml

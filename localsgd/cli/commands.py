@@ -118,10 +118,10 @@ def join(door: Path, module: bool, command: tuple[str, ...]) -> None:
 
 @localsgd.command(
     cls=FirstWord,
-    params=[click.Option(["--run"], required=True, hidden=True), *PLACEMENT, *JOB],
+    params=[click.Option(["--run"], type=FOLDER, required=True, hidden=True), *PLACEMENT, *JOB],
     context_settings=_COMMAND_LAST,
 )
-def replay(run: str, **given: Any) -> None:
+def replay(run: Path, **given: Any) -> None:
     """Replay a recorded run of DecoupledDiLoCo or SharedDiLoCo bit for bit.
 
     \b
@@ -135,8 +135,8 @@ def replay(run: str, **given: Any) -> None:
     from localsgd.cli.sites import is_shared, replay_sites
 
     if is_shared(run):
-        sys.exit(replay_sites(run, JobOptions(**given)))
-    sys.exit(replayed(Path(os.path.expanduser(run)), JobOptions(**given)))
+        sys.exit(replay_sites(str(run), JobOptions(**given)))
+    sys.exit(replayed(run, JobOptions(**given)))
 
 
 @localsgd.command(cls=OneLine)

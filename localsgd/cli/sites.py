@@ -34,9 +34,9 @@ def _opened(where: str) -> Iterator[Log]:
         raise OneLineError(str(error)) from None
 
 
-def is_shared(where: str) -> bool:
-    """Whether a folder or URL is that of a run of ``SharedDiLoCo``."""
-    return "://" in where or (Path(where).expanduser() / log_key(0)).is_file()
+def is_shared(run: Path) -> bool:
+    """Whether a folder, or a URL as a path, is the store of a run of ``SharedDiLoCo``."""
+    return any(part.endswith(":") for part in run.parts[:1]) or (run / log_key(0)).is_file()
 
 
 def _summary(ledger: Ledger) -> str:

@@ -176,10 +176,23 @@ class SiteAverager(ModelAverager):
         tensors = [
             [*map(described, it.names, [it.dtype] * len(names), it.shapes)] for it in layouts
         ]
-        of_method = FORMAT, int(self.period), self._compress, self._outer
-        of_data = data.samples, data.epochs, data.seed, data.order
-        of_model = tensors, self._buffers, adapter.frozen, BLOCK, PIECE
-        settings = Settings(*of_method, *of_data, self._keep, *of_model, secrets.randbits(32))
+        settings = Settings(
+            format=FORMAT,
+            period=int(self.period),
+            compress=self._compress,
+            outer=self._outer,
+            samples=data.samples,
+            epochs=data.epochs,
+            seed=data.seed,
+            shuffle=data.order,
+            keep=self._keep,
+            arenas=tensors,
+            buffers=self._buffers,
+            frozen=adapter.frozen,
+            block=BLOCK,
+            piece=PIECE,
+            tag=secrets.randbits(32),
+        )
         run = Run(settings, Client(self._store), handover.anchors)
         run.buffers = self._packed_buffers()
         job = Job(socket.gethostname(), comm.size, self.lot.unit, self._lost_after_s)

@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 from localsgd.folder_lock import folder_at
 
 Where: TypeAlias = "str | os.PathLike[str] | Store"
+_CONNECTION = ("allow_http", "proxy_url", "timeout", "connect_timeout")
 
 
 @runtime_checkable
@@ -101,7 +102,15 @@ class Bucket:
             raise ImportError(f"{url} needs obstore: install localsgd[bucket]") from None
         self._url, self._errors = url, exceptions
         # The default of 30 seconds for a request is too short for a piece on a slow link.
-        config["client_options"] = {"timeout": "600s", **config.get("client_options", {})}
+        # These options replace all that the environment has for the connection.
+        vendor = {"s3": "AWS", "gs": "GOOGLE", "az": "AZURE"}[url[:2]]
+        given = {name: os.environ.get(f"{vendor}_{name.upper()}") for name in _CONNECTION}
+        options = {name: value for name, value in given.items() if value}
+        config["client_options"] = {
+            "timeout": "600s",
+            **options,
+            **config.get("client_options", {}),
+        }
         config.setdefault("retry_config", {"max_retries": 2})
         with self._translated():
             self._store = store.from_url(url, **config)

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -23,7 +24,8 @@ def test_objects_are_created_once_and_listed_beyond_the_first_page(server):
     store, keys = server.store("plain"), [f"many/{number:04d}" for number in range(1010)]
     assert store.create("a/b", b"12345") and not store.create("a/b", b"6")
     assert [store.get("a/b", 5), store.get("a/b", 4), store.get("a/c", 5)] == [b"12345", b"", None]
-    assert all(store.create(key, b"0") for key in keys)
+    with ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(store.create, keys, [b""] * len(keys)))
     assert sorted(store.keys("many")) == keys and store.keys("man") == []
     store.delete(["a/b", "a/c"])
     assert store.keys("a") == [] and server.store("plain-2").keys("many") == []

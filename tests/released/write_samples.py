@@ -30,7 +30,7 @@ from typing import Any
 import numpy as np
 
 import localsgd
-from released import extensions, pickles, stored, trainings
+from released import extensions, pickles, shared_runs, stored, trainings
 from released.trainings import HOSTS, RANKS, SAVED_AFTER, STOPPED_AFTER
 
 # Of the training that is planned. It is so large that bandwidth decides, and not latency.
@@ -215,8 +215,8 @@ def require_all_methods() -> None:
     exported = [getattr(module, name) for module in (localsgd, gossip) for name in module.__all__]
     bases = (localsgd.ModelAverager, localsgd.PostLocalSGDOptimizer)
     methods = {one for one in exported if isinstance(one, type) and issubclass(one, bases)}
-    # Gossip is abstract.
-    missing = methods - on_ranks(work)[0] - {gossip.Gossip}
+    # Gossip is abstract, and the state of SharedDiLoCo is its store.
+    missing = methods - on_ranks(work)[0] - {gossip.Gossip, localsgd.SharedDiLoCo}
     assert not missing, f"{trainings.__file__} must have a training with {missing}"
 
 
@@ -234,6 +234,7 @@ def write_all(folder: Path) -> None:
         names = list(stored.read(folder / f"{kind}.json"))
         write_checkpoint(folder / "checkpoints" / kind, names, *how)
     pickles.write(folder)
+    shared_runs.write(folder)
     extensions.write(folder)
     write_runs(folder / "runs")
     write_telemetry(folder / "telemetry")

@@ -183,7 +183,7 @@ def test_a_run_survives_sigterm_and_sigkill_and_is_replayed_by_the_command(tmp_p
     assert (
         steps <= 7 and f" {2 * steps} of 120 samples" in invoke("status", tmp_path / "run").output
     )
-    killed = Job(tmp_path, 19)
+    killed = Job(tmp_path, 30)
     assert killed.end(signal.SIGKILL) == -signal.SIGKILL
     of_two = Job(tmp_path, 0, ranks=2)
     with of_two.process:
