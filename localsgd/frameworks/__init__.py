@@ -1,10 +1,15 @@
-"""Local SGD with transformers, Lightning and accelerate.
+"""Local SGD with transformers, TRL, sentence-transformers, Lightning and accelerate.
 
-Import the module of your framework by name; only that module imports the framework.
+A framework sees the job as it does under DDP, so its own code divides the data, chooses the device,
+gathers and logs. Only the DDP wrapper and the optimizer are replaced. A framework is imported only
+if the program uses it.
 """
 
-from localsgd.frameworks.hiding import private_world
+from localsgd.frameworks.attaching import attach
+from localsgd.frameworks.job import connect, private_world
 
 __all__ = [
+    "attach",
+    "connect",
     "private_world",
 ]

@@ -1,32 +1,223 @@
-"""Local SGD with accelerate's ``Accelerator``.
-
-accelerate does not see a distributed job, so it does not wrap the model in DDP. But it gets the
-rank and the number of workers, so it divides data, steps schedulers and prints as in a distributed
-job. Workers communicate through localsgd.
-"""
+"""Local SGD with accelerate's ``Accelerator``, which is also the core of transformers' trainers."""
 
 from __future__ import annotations
 
+import copy
+import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from typing import Any, TypeAlias
+from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
-from accelerate import Accelerator, PartialState
-from accelerate.data_loader import get_sampler
+from accelerate import Accelerator, DistributedType, PartialState
+from accelerate.data_loader import get_sampler, prepare_data_loader
+from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.state import AcceleratorState
 from accelerate.utils import recursively_apply
-from torch.optim import Optimizer
+from torch import nn
 
+from localsgd import ShardSampler
 from localsgd.checks import agreed
-from localsgd.frameworks.hiding import check_settings, check_whole, device_instead_of, private_world
-from localsgd.frameworks.tensors import gathered, padded, reduced
-from localsgd.torch import PostLocalSGDOptimizer, adopt
+from localsgd.frameworks.accelerate_states import load_state, save_state
+from localsgd.frameworks.job import connect, private_world
+from localsgd.frameworks.patching import extend, patched
+from localsgd.frameworks.statistics import repeated
+from localsgd.frameworks.tensors import gathered, reduced
+from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
+from localsgd.torch import PostLocalSGDOptimizer, world
 
-Averaging: TypeAlias = "Callable[[Optimizer], PostLocalSGDOptimizer]"
+__all__ = ["LocalSGDAccelerator", "private_world"]
+
+FSDP2 = (
+    "to shard each worker's model, use FSDP2 (fsdp_version=2) with "
+    "ParallelismConfig(dp_replicate_size=<workers>, dp_shard_size=<ranks per worker>)"
+)
 
 
-class LocalSGDAccelerator(Accelerator):
+def attach_accelerator(
+    accelerator: Any, averaging: Averaging, *, has_started: bool | None = None
+) -> None:
+    """``attach`` for an ``Accelerator``. Collective.
+
+    Args:
+        has_started: whether its trainer has trained; None if it has no trainer, which would also
+            prepare models only to evaluate them.
+    """
+    if has_started is None:
+        has_started = any(
+            it.requires_grad for model in accelerator._models for it in model.parameters()
+        )
+
+    def check() -> None:
+        if isinstance(accelerator, _Hooks):
+            raise ValueError("attach must be called once for each trainer, got a second call")
+        if has_started or accelerator._optimizers:
+            raise ValueError(
+                "attach must come before train() or prepare(), got a model or optimizer that is "
+                "already prepared for DDP: create a new trainer"
+            )
+        _check_job(accelerator)
+
+    agreed(world(), "trainers", check, lambda _: [])
+    extend(accelerator, _Hooks)
+    accelerator._attach(averaging)
+
+
+class _Hooks(Accelerator):
+    """Prepares models without DDP, and wraps optimizers.
+
+    Attributes:
+        comm: all ranks.
+        trainings: the prepared models and the wrapped optimizers.
+        stays_local: whether a call of ``gather`` should repeat this rank's tensor.
+        is_divided: whether a loader already has only this worker's samples.
+    """
+
+    _is_preparing = False
+
+    def _attach(self, averaging: Averaging) -> None:
+        self.comm = world()
+        self.trainings = Trainings(averaging, self.comm)
+        self.stays_local: Callable[[], bool] = lambda: False
+        self.is_divided: Callable[[Any], bool] = lambda loader: False
+
+    def prepare(self, *objects: Any, **by_name: Any) -> Any:
+        """Prepares as accelerate does; optimizers are wrapped after the models. Collective."""
+        with patched(self, _is_preparing=True), self._sharding_within_workers():
+            prepared = super().prepare(*objects, **by_name)
+        results = prepared if len(objects) > 1 else [prepared]
+        for model in results:
+            if self.is_fsdp2 and isinstance(model, nn.Module):
+                self.trainings.adopt(model)
+        for optimizer in results:
+            if isinstance(optimizer, AcceleratedOptimizer):
+                self._wrap(optimizer)
+        return prepared
+
+    def prepare_model(self, model: Any, *others: Any, **by_name: Any) -> Any:
+        """Prepares the model without DDP, and gives all workers that of rank 0. Collective.
+
+        Raises:
+            ValueError: if the program has sharded the model.
+        """
+        given = {
+            **dict(zip(("device_placement", "evaluation_mode"), others, strict=False)),
+            **by_name,
+        }
+        if given.get("evaluation_mode") or self.is_fsdp2:
+            return super().prepare_model(model, **given)
+        check_whole(model, FSDP2)
+        prepared = super().prepare_model(model, **{**given, "evaluation_mode": True})
+        self.trainings.adopt(getattr(prepared, "_orig_mod", prepared))
+        return prepared
+
+    def prepare_optimizer(self, optimizer: Any, *others: Any, **by_name: Any) -> Any:
+        """Prepares the optimizer, and wraps it for local SGD. Collective."""
+        prepared = super().prepare_optimizer(optimizer, *others, **by_name)
+        if not self._is_preparing:
+            self._wrap(prepared)
+        return prepared
+
+    def prepare_data_loader(self, data_loader: Any, *others: Any, **by_name: Any) -> Any:
+        """Prepares the loader; one with a ``ShardSampler`` is not divided again."""
+        has_shards = isinstance(getattr(data_loader, "batch_sampler", None), ShardSampler)
+        is_prepared = getattr(data_loader, "_is_accelerate_prepared", False)
+        if is_prepared or not (has_shards or self.is_divided(data_loader)):
+            return super().prepare_data_loader(data_loader, *others, **by_name)
+        config = self.dataloader_config
+        prepared = prepare_data_loader(
+            data_loader,
+            self.device,
+            num_processes=1,
+            process_index=0,
+            put_on_device=self.device_placement,
+            dispatch_batches=False,
+            use_seedable_sampler=config.use_seedable_sampler,
+            data_seed=config.data_seed,
+            non_blocking=config.non_blocking,
+            use_stateful_dataloader=config.use_stateful_dataloader,
+        )
+        self._dataloaders.append(prepared)
+        return prepared
+
+    @contextmanager
+    def no_sync(self, model: Any) -> Iterator[None]:
+        """Accumulates gradients without averaging them."""
+        with super().no_sync(model), self.trainings.no_sync():
+            yield
+
+    @contextmanager
+    def join_uneven_inputs(
+        self, joinables: Any, even_batches: bool | None = None
+    ) -> Iterator[None]:
+        """Lets workers take different numbers of steps, like ``uneven()``. Collective."""
+        with ExitStack() as stack:
+            for loader in () if even_batches is None else self._dataloaders:
+                if hasattr(loader.batch_sampler, "even_batches"):
+                    stack.enter_context(patched(loader.batch_sampler, even_batches=even_batches))
+            for training in self.trainings.optimizers:
+                stack.enter_context(training.uneven())
+            yield
+
+    def gather(self, tensor: Any) -> Any:
+        """Concatenates the tensors of all ranks. Collective, except for a trainer's statistics."""
+        if self.stays_local():
+            return recursively_apply(repeated, tensor, self.num_processes, error_on_other_type=True)
+        return super().gather(tensor)
+
+    def flush(self) -> None:
+        """Averages the workers now, for example before evaluating or saving. Collective."""
+        self.trainings.flush()
+
+    def free_memory(self, *objects: Any) -> Any:
+        self.trainings.clear()
+        return super().free_memory(*objects)
+
+    def save_state(self, output_dir: Any = None, *others: Any, **by_name: Any) -> Any:
+        """Saves the state of each rank; call it on all of them."""
+        save = super().save_state
+        return save_state(self, output_dir, lambda folder: save(folder, *others, **by_name))
+
+    def load_state(self, input_dir: Any = None, *others: Any, **by_name: Any) -> None:
+        """Loads the state that this rank has saved, or one that was saved under DDP. Collective.
+
+        Raises:
+            FileNotFoundError: if the state of this rank is missing.
+            MismatchError: on the other ranks in that case.
+        """
+        load = super().load_state
+        load_state(self, input_dir, lambda folder: load(folder, *others, **by_name))
+
+    def _wrap(self, prepared: Any) -> None:
+        training = self.trainings.wrap(prepared.optimizer)
+        if training is prepared.optimizer:
+            return
+        # Again, since with a scaler it has kept the step of the inner optimizer.
+        AcceleratedOptimizer.__init__(prepared, training, False, prepared.scaler)
+
+        def report_overflow(training: PostLocalSGDOptimizer, *unused: Any) -> None:
+            # As under DDP the schedule then waits, but only if it does so on all workers.
+            if self.trainings.is_synchronous and vars(training).get("found_inf"):
+                prepared._accelerate_step_called = False
+
+        is_fused = getattr(training.optim, "_step_supports_amp_scaling", False)
+        if prepared.scaler is not None and not is_fused:
+            training.register_step_pre_hook(report_overflow)
+
+    @contextmanager
+    def _sharding_within_workers(self) -> Iterator[None]:
+        """Makes each replica of HSDP a worker, by giving FSDP2 a mesh without the replicas."""
+        if not self.is_fsdp2:
+            yield
+            return
+        config = copy.copy(self.parallelism_config)
+        names = [name for name in config.fsdp_dim_names if name != "dp_replicate"]
+        extend(config, type("WithinWorker", (), {"fsdp_dim_names": names}))
+        with patched(self.state, parallelism_config=config):
+            yield
+
+
+class LocalSGDAccelerator(_Hooks):
     """An ``Accelerator`` that trains with local SGD.
 
         accelerator = LocalSGDAccelerator(partial(LocalSGD, period=8))
@@ -34,60 +225,27 @@ class LocalSGDAccelerator(Accelerator):
         …                          # the loop as it is
         accelerator.flush()        # average now, as before evaluating or saving
 
-    ``prepare`` copies the model of rank 0 to all workers, gives each worker its own part of the
-    shuffled data, and wraps the optimizer. ``save_state`` saves the state of every worker, that of
-    other ranks than 0 in the subfolders ``rank-1`` and so on, so that ``load_state`` continues bit
-    for bit.
-
-    Attributes:
-        comm: the workers.
+    It is like ``connect()`` and ``attach(Accelerator(), averaging)``, but its loaders never
+    communicate, and ``gather`` takes tensors of different lengths.
     """
 
     def __init__(self, averaging: Averaging, **by_name: Any) -> None:
         """Collective only if the workers are not connected yet.
 
         Args:
-            averaging: wraps an optimizer, as in ``partial(LocalSGD, period=8)``.
+            averaging: wraps an optimizer, as in ``attach``.
             by_name: arguments of ``Accelerator``.
 
         Raises:
-            ValueError: if accelerate has already started torch.distributed, or with
-                ``dispatch_batches`` or FSDP.
+            ValueError: with DeepSpeed or FSDP1.
         """
-        check_settings("fsdp_plugin", by_name.get("fsdp_plugin") is not None)
-        self.comm = private_world()
+        connect_accelerate()
         super().__init__(**by_name)
-        state = PartialState()
-        if state.use_distributed:
-            raise ValueError(
-                "LocalSGDAccelerator must be made before any other object of accelerate, which has "
-                f"already started process {state.process_index} of {state.num_processes} for DDP"
-            )
-        if self.dataloader_config.dispatch_batches:
-            raise ValueError("dispatch_batches must be False: every worker reads its own batches")
-        self.dataloader_config.dispatch_batches = False
-        self._averaging = averaging
-        self._set_ranks(state)
-        state.device = self.state.device = device_instead_of(state.device)
-
-    def prepare_model(self, model: Any, *others: Any, **by_name: Any) -> Any:
-        """Prepares the model, and copies the trainable parameters of rank 0. Collective.
-
-        Raises:
-            ValueError: if the model is sharded.
-        """
-        check_whole(model)
-        prepared = super().prepare_model(model, *others, **by_name)
-        if any(param.requires_grad for param in prepared.parameters()):
-            adopt(prepared)
-        return prepared
-
-    def prepare_optimizer(self, optimizer: Any, *others: Any, **by_name: Any) -> Any:
-        """Prepares the optimizer, and wraps it for local SGD."""
-        if not getattr(optimizer, "_is_accelerate_prepared", False):
-            given = isinstance(optimizer, PostLocalSGDOptimizer)
-            optimizer = optimizer if given else self._averaging(optimizer)
-        return super().prepare_optimizer(optimizer, *others, **by_name)
+        _check_job(self, asks_for_fsdp=by_name.get("fsdp_plugin") is not None)
+        self._attach(averaging)
+        if self.dataloader_config.dispatch_batches is None:
+            self.dataloader_config.dispatch_batches = False
+        self.rng_types = [*(by_name.get("rng_types") or ())]
 
     def prepare_data_loader(self, data_loader: Any, *others: Any, **by_name: Any) -> Any:
         """Prepares the loader so that workers get different samples in one shuffled order.
@@ -104,45 +262,14 @@ class LocalSGDAccelerator(Accelerator):
             sampler.generator.set_state(gathered(self.comm, sampler.generator.get_state())[0])
         return super().prepare_data_loader(data_loader, *others, **by_name)
 
-    def flush(self) -> None:
-        """Averages the workers now, for example before evaluating or saving. Collective."""
-        for optimizer in self._optimizers:
-            optimizer.optimizer.flush()
-
     def gather(self, tensor: Any) -> Any:
         """Concatenates the tensors of all workers, also in nested structures. Collective."""
 
         def concatenated(own: torch.Tensor) -> torch.Tensor:
             return torch.cat(gathered(self.comm, own if own.ndim else own[None]))
 
+        self.trainings.waits.record()
         return recursively_apply(concatenated, tensor, error_on_other_type=True)
-
-    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        """Like ``gather``, without the samples that were repeated to fill the last batch.
-
-        Collective.
-
-        Raises:
-            NotImplementedError: with ``use_gather_object``.
-            TypeError: for anything but tensors.
-        """
-        if use_gather_object:
-            raise NotImplementedError("use_gather_object must be False: only tensors are gathered")
-        recursively_apply(lambda own: own, input_data, error_on_other_type=True)
-        return super().gather_for_metrics(input_data)
-
-    def pad_across_processes(
-        self, tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
-    ) -> Any:
-        """Extends the tensors of all workers to the same size in one dimension, for ``gather``.
-
-        Collective.
-        """
-        return recursively_apply(
-            lambda own: padded(self.comm, own, dim, pad_index, first=pad_first),
-            tensor,
-            error_on_other_type=True,
-        )
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """Combines the tensors of all workers, also in nested structures. Collective.
@@ -154,77 +281,41 @@ class LocalSGDAccelerator(Accelerator):
             return tensor
         if reduction not in ("sum", "mean", "max"):
             raise ValueError(f"reduction must be sum, mean, max or none, got {reduction!r}")
+        self.trainings.waits.record()
         return recursively_apply(
             lambda own: reduced(self.comm, own, reduction),  # type: ignore[arg-type]
             tensor,
             error_on_other_type=True,
         )
 
-    def wait_for_everyone(self) -> None:
-        self.comm.barrier()
 
-    @contextmanager
-    def main_process_first(self) -> Iterator[None]:
-        with self._first(self.comm.rank == 0):
-            yield
+def connect_accelerate() -> None:
+    """``connect()``, and makes accelerate forget it if it has seen only this process."""
+    size = connect().size
+    if PartialState._shared_state.get("num_processes", size) != size:
+        AcceleratorState._reset_state(reset_partial_state=True)
 
-    @contextmanager
-    def local_main_process_first(self) -> Iterator[None]:
-        with self._first(self.is_local_main_process):
-            yield
 
-    def save_state(self, output_dir: Any = None, *others: Any, **by_name: Any) -> Any:
-        """Saves this worker's state in its own folder; not collective, but call it on all ranks."""
-        with self._as_single_process():
-            return super().save_state(self._own_folder(output_dir), *others, **by_name)
-
-    def load_state(self, input_dir: Any = None, *others: Any, **by_name: Any) -> None:
-        """Loads the state that this worker has saved. Collective.
-
-        Raises:
-            FileNotFoundError: if there is no folder of this rank.
-            MismatchError: on the other ranks in that case.
-        """
-
-        def prepare() -> str:
-            own = self._own_folder(input_dir)
-            if not Path(own).is_dir():
-                raise FileNotFoundError(
-                    "input_dir must have a folder for each rank, but that of rank "
-                    f"{self.comm.rank} is missing: {own}"
-                )
-            return own
-
-        own = agreed(self.comm, "saved states", prepare, lambda _: [])
-        with self._as_single_process():
-            super().load_state(own, *others, **by_name)
-
-    def _set_ranks(self, state: Any) -> None:
-        topology = self.comm.topology
-        host = topology.hosts[topology.host_of[self.comm.rank]]
-        state.num_processes, state.process_index = self.comm.size, self.comm.rank
-        state.local_process_index = host.index(self.comm.rank)
-
-    def _own_folder(self, folder: Any) -> str:
-        if folder is None or self.project_configuration.automatic_checkpoint_naming:
-            raise ValueError("automatic_checkpoint_naming must be False: pass a folder name")
-        folder = Path(folder).expanduser()
-        return str(folder / f"rank-{self.comm.rank}" if self.comm.rank else folder)
-
-    @contextmanager
-    def _first(self, is_first: bool) -> Iterator[None]:
-        if not is_first:
-            self.comm.barrier()
-        yield
-        if is_first:
-            self.comm.barrier()
-
-    @contextmanager
-    def _as_single_process(self) -> Iterator[None]:
-        """Lets accelerate treat this process as the only one."""
-        state = PartialState()
-        state.num_processes, state.process_index, state.local_process_index = 1, 0, 0
-        try:
-            yield
-        finally:
-            self._set_ranks(state)
+def _check_job(accelerator: Any, *, asks_for_fsdp: bool = False) -> None:
+    """Raises ValueError unless accelerate sees all ranks, and shards at most with FSDP2."""
+    size, config = world().size, getattr(accelerator, "parallelism_config", None)
+    if accelerator.distributed_type in (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM):
+        raise ValueError(f"DeepSpeed and Megatron-LM must not be used with local SGD: {FSDP2}")
+    if accelerator.num_processes != size:
+        raise ValueError(
+            f"accelerate must see all {size} processes, got {accelerator.num_processes}: call "
+            "localsgd.frameworks.connect() before you create TrainingArguments or the Accelerator"
+        )
+    asks_for_fsdp |= os.environ.get("ACCELERATE_USE_FSDP", "").lower() in ("1", "true")
+    if not accelerator.is_fsdp2 and (asks_for_fsdp or accelerator.distributed_type == "FSDP"):
+        raise ValueError(
+            "FSDP must be version 2, on several GPUs, got FSDP1 or a job in which accelerate "
+            f"ignores FSDP: {FSDP2}"
+        )
+    if config is not None and config.total_size > config.dp_replicate_size * config.dp_shard_size:
+        raise ValueError(
+            "tensor, context and sequence parallelism must not be set with local SGD in a trainer: "
+            f"write a loop with localsgd.torch, or, {FSDP2}"
+        )
+    if accelerator.is_fsdp2 and (config is None or not config.dp_replicate_enabled):
+        raise ValueError(f"FSDP2 must have several replicas, which are the workers: {FSDP2}")

@@ -25,22 +25,6 @@ def gathered(comm: Communicator, tensor: Tensor) -> list[Tensor]:
     return [values.to(tensor.device) for values in found]
 
 
-def padded(comm: Communicator, tensor: Tensor, dim: int, value: float, *, first: bool) -> Tensor:
-    """Extends a tensor to the largest size that any worker's has in a dimension. Collective.
-
-    Args:
-        dim: the dimension; a tensor without it is returned unchanged.
-        value: fills the new elements.
-        first: whether these come before the others.
-    """
-    if not -tensor.ndim <= dim < tensor.ndim:
-        return tensor
-    shape = list(tensor.shape)
-    shape[dim] = max(comm.collect(tensor.shape[dim])) - tensor.shape[dim]
-    filling = tensor.new_full(shape, value)
-    return torch.cat([filling, tensor] if first else [tensor, filling], dim)
-
-
 def reduced(comm: Communicator, tensor: Tensor, op: Literal["mean", "sum", "max", "min"]) -> Tensor:
     """Returns the mean, sum, maximum or minimum of a tensor over all workers. Collective.
 

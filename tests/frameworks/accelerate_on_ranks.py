@@ -5,12 +5,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 import pytest
 import torch
-from accelerate import Accelerator, FullyShardedDataParallelPlugin
+from accelerate import Accelerator
 from accelerate.utils import DataLoaderConfiguration, set_seed
 from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
@@ -31,17 +32,10 @@ from frameworks.small import (
     shared_folder,
 )
 from localsgd import Communicator, MismatchError
-from localsgd.frameworks import private_world
 from localsgd.frameworks.accelerate import LocalSGDAccelerator
 from localsgd.torch import LocalSGD, adopt
 
 averaging = partial(LocalSGD, period=PERIOD)
-
-
-@pytest.fixture(scope="module")
-def comm() -> Communicator:
-    torch.set_num_threads(1)
-    return private_world()
 
 
 def accelerator(**arguments: Any) -> LocalSGDAccelerator:
@@ -99,8 +93,10 @@ def test_accelerate_equals_a_loop_with_the_same_wrapper_to_the_bit(
     each = len(batches) // 2
     for index, numbers in enumerate(batches):
         inputs, labels = data.inputs[numbers], data.labels[numbers]
-        (model(inputs, labels)["loss"] / ACCUMULATED).backward()
-        if (index % each + 1) % ACCUMULATED == 0 or index % each + 1 == each:
+        is_last = (index % each + 1) % ACCUMULATED == 0 or index % each + 1 == each
+        with nullcontext() if is_last else optimizer.no_sync():
+            (model(inputs, labels)["loss"] / ACCUMULATED).backward()
+        if is_last:
             nn.utils.clip_grad_norm_(model.parameters(), CLIP)
             optimizer.step()
             optimizer.zero_grad()
@@ -206,14 +202,3 @@ def test_metrics_are_of_every_sample_once(comm: Communicator) -> None:
     loader = made.prepare(DataLoader(range(SAMPLES), BATCH))
     seen = torch.cat([made.gather_for_metrics(batch) for batch in loader])
     assert seen.tolist() == list(range(SAMPLES))
-
-
-def test_batches_that_one_process_reads_for_all_are_refused(comm: Communicator) -> None:
-    with pytest.raises(ValueError, match="dispatch_batches must be False"):
-        accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=True))
-
-
-def test_sharding_is_refused(comm: Communicator) -> None:
-    """accelerate would ignore it, since it sees a single process."""
-    with pytest.raises(ValueError, match=r"fsdp_plugin must not be set .* write a loop"):
-        accelerator(fsdp_plugin=FullyShardedDataParallelPlugin(fsdp_version=2))

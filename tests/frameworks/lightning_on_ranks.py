@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,6 @@ from frameworks.small import (
     shared_folder,
 )
 from localsgd import Communicator, MismatchError
-from localsgd.frameworks import private_world
 from localsgd.frameworks.lightning import LocalSGDStrategy
 from localsgd.torch import DiLoCo, LocalSGD, StreamingDiLoCo, adopt
 
@@ -41,12 +41,6 @@ from localsgd.torch import DiLoCo, LocalSGD, StreamingDiLoCo, adopt
 pytestmark = pytest.mark.filterwarnings("default")
 
 averaging = partial(LocalSGD, period=PERIOD)
-
-
-@pytest.fixture(scope="module")
-def comm() -> Communicator:
-    torch.set_num_threads(1)
-    return private_world()
 
 
 class Module(LightningModule):
@@ -116,8 +110,10 @@ def test_the_trainer_equals_a_loop_with_the_same_wrapper_to_the_bit(
         for first in range(0, len(batches), ACCUMULATED):
             if step == 8:
                 break
-            for batch in batches[first : first + ACCUMULATED]:
-                (model(**batch)["loss"] / ACCUMULATED).backward()
+            several = batches[first : first + ACCUMULATED]
+            for batch in several:
+                with nullcontext() if batch is several[-1] else optimizer.no_sync():
+                    (model(**batch)["loss"] / ACCUMULATED).backward()
             nn.utils.clip_grad_norm_(model.parameters(), CLIP)
             optimizer.step()
             optimizer.zero_grad()

@@ -91,3 +91,9 @@ def post_local(model: nn.Module) -> Any:
 
 
 METHODS = {"local": local, "post_local": post_local}
+
+
+def assert_close(found: nn.Module, wanted: nn.Module) -> None:
+    """DDP adds gradients in another order."""
+    ours, theirs = dict(found.named_parameters()), dict(wanted.named_parameters())
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=1e-6)

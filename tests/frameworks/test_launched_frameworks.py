@@ -1,4 +1,4 @@
-"""Every framework trains on 1, 3 or 4 ranks under mpirun, and on 2 under torchrun.
+"""Runs the files ``*_on_ranks.py`` on 1 and 3 ranks under mpirun, and on 2 under torchrun.
 
 ``make test-frameworks`` runs this, where the frameworks are; plain ``pytest`` leaves it out.
 """
@@ -13,18 +13,19 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-FRAMEWORKS = sorted(path.stem for path in HERE.glob("*_on_ranks.py"))
-# Far more than any takes: each rank of four imports the framework on a busy machine.
+FILES = sorted(path.name for path in HERE.glob("*_on_ranks.py"))
+CLASSES = [name for name in FILES if not name.startswith("attached")]
+# Far more than any takes: each rank imports all frameworks on a busy machine.
 LIMIT_S = 900
 
-# Longer than the time limit of a test, since a launch is all tests of a framework.
+# Longer than the time limit of a test, since a launch is many tests.
 pytestmark = pytest.mark.limit_s(LIMIT_S)
 
 
-def passes(launch: list[str], ranks: int, framework: str, folder: Path) -> None:
+def passes(launch: list[str], ranks: int, files: list[str], folder: Path) -> None:
     words = [*launch, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider"]
     ended = subprocess.run(
-        [*words, str(HERE / f"{framework}.py")],
+        [*words, *(str(HERE / name) for name in files)],
         cwd=HERE.parents[1],
         env={
             **os.environ,
@@ -40,14 +41,15 @@ def passes(launch: list[str], ranks: int, framework: str, folder: Path) -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
-@pytest.mark.parametrize("ranks", [1, 3, 4])
-def test_under_mpirun(ranks: int, framework: str, tmp_path: Path) -> None:
-    launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", str(ranks), "--", sys.executable]
-    passes(launch, ranks, framework, tmp_path)
+def test_a_single_process(tmp_path: Path) -> None:
+    passes([sys.executable], 1, CLASSES, tmp_path)
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_under_torchrun(framework: str, tmp_path: Path) -> None:
+def test_under_mpirun(tmp_path: Path) -> None:
+    launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", "3", "--", sys.executable]
+    passes(launch, 3, FILES, tmp_path)
+
+
+def test_under_torchrun(tmp_path: Path) -> None:
     launch = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    passes([*launch, "--nproc-per-node", "2"], 2, framework, tmp_path)
+    passes([*launch, "--nproc-per-node", "2"], 2, FILES, tmp_path)

@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 from transformers import (
@@ -38,18 +38,11 @@ from frameworks.small import (
     shared_folder,
 )
 from localsgd import Communicator, MismatchError
-from localsgd.frameworks import private_world
 from localsgd.frameworks.transformers import LocalSGDTrainer
 from localsgd.torch import EASGD, DiLoCo, LocalSGD, StreamingDiLoCo, adopt
 from with_torch.schedule_free import ScheduleFreeSGD
 
 averaging = partial(LocalSGD, period=PERIOD)
-
-
-@pytest.fixture(scope="module")
-def comm() -> Communicator:
-    torch.set_num_threads(1)
-    return private_world()
 
 
 def trainer(
@@ -95,13 +88,6 @@ def trainer(
     )
 
 
-def test_no_framework_sees_the_others(comm: Communicator, tmp_path: Path) -> None:
-    made = trainer(comm, shared_folder(comm))
-    made.train()
-    assert made.args.world_size == 1
-    assert not isinstance(made.model_wrapped, nn.parallel.DistributedDataParallel)
-
-
 @pytest.mark.parametrize("method", METHODS)
 def test_the_trainer_equals_a_loop_with_the_same_wrapper_to_the_bit(
     comm: Communicator, method: str
@@ -130,7 +116,8 @@ def test_the_trainer_equals_a_loop_with_the_same_wrapper_to_the_bit(
             if step == 8:
                 break
             for batch in several:
-                (model(**batch)["loss"] / len(several)).backward()
+                with nullcontext() if batch is several[-1] else optimizer.no_sync():
+                    (model(**batch)["loss"] / len(several)).backward()
             nn.utils.clip_grad_norm_(model.parameters(), CLIP)
             optimizer.step()
             scheduler.step()
@@ -219,8 +206,8 @@ def test_the_last_checkpoint_is_the_last_that_all_have(comm: Communicator) -> No
     folder = shared_folder(comm)
     trainer(comm, folder, save_strategy="steps", save_steps=2, max_steps=4).train()
     if comm.rank == comm.size - 1:
-        own = folder / f"rank-{comm.rank}" if comm.rank else folder
-        (own / "checkpoint-4").rename(own / "kept-4")
+        lost = f"localsgd_rank_{comm.rank}.pt" if comm.rank else "trainer_state.json"
+        (folder / "checkpoint-4" / lost).unlink()
     comm.barrier()
     again = trainer(comm, folder, max_steps=3)
     again.train(resume_from_checkpoint=True)
@@ -309,8 +296,6 @@ def test_data_without_a_length_is_dealt_by_the_user(comm: Communicator) -> None:
         def __iter__(self) -> Any:
             return (self.samples[i] for i in range(comm.rank, SAMPLES, comm.size))
 
-    with pytest.raises(ValueError, match="got a Stream"):
-        trainer(comm, shared_folder(comm), data=Stream()).train()
     stream = Stream()
     made = trainer(comm, shared_folder(comm), data=stream, deal=False, max_steps=2)
     made.train()
@@ -350,15 +335,3 @@ def test_a_model_of_transformers_is_saved_by_one_and_loaded_by_all(comm: Communi
     loaded = GPT2LMHeadModel.from_pretrained(folder)
     assert alike(comm, made.model)
     assert digest(loaded.state_dict()) == digest(made.model.state_dict())
-
-
-def test_torch_distributed_is_ours_or_not_there(comm: Communicator) -> None:
-    """Under torchrun messages go over the group of ``world()``; else nobody has started one."""
-    import os
-
-    assert dist.is_initialized() == ("TORCHELASTIC_RUN_ID" in os.environ)
-
-
-def test_sharding_is_refused(comm: Communicator) -> None:
-    with pytest.raises(ValueError, match=r"fsdp must not be set .* write a loop"):
-        trainer(comm, shared_folder(comm), fsdp=True)

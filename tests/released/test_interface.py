@@ -19,6 +19,27 @@ ALLOWED: dict[str, str] = {
     "*.LocalSGDStrategy.restore_checkpoint_after_setup: Public object was removed": (
         "It is inherited from Lightning's strategy, and only Lightning reads it."
     ),
+    **dict.fromkeys(
+        (
+            f"*.{name}: Public object was removed"
+            for name in (
+                *(
+                    "LocalSGDAccelerator.gather_for_metrics",
+                    "LocalSGDAccelerator.*main_process_first",
+                ),
+                *(
+                    "LocalSGDAccelerator.pad_across_processes",
+                    "LocalSGDAccelerator.wait_for_everyone",
+                ),
+                *(
+                    "LocalSGDStrategy.broadcast",
+                    "LocalSGDStrategy.*_rank",
+                    "LocalSGDStrategy.world_size",
+                ),
+            )
+        ),
+        "It is inherited from the framework's class, which sees all workers.",
+    ),
 }
 
 

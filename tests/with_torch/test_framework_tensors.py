@@ -1,4 +1,4 @@
-"""What the frameworks' methods gather, extend and reduce, without the frameworks."""
+"""What the frameworks' methods gather and reduce, without the frameworks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from localsgd import Communicator, MismatchError, run_threads
-from localsgd.frameworks.tensors import gathered, padded, reduced
+from localsgd.frameworks.tensors import gathered, reduced
 
 
 def test_tensors_of_other_shapes_are_gathered_as_they_are() -> None:
@@ -27,16 +27,6 @@ def test_other_dtypes_are_an_error_on_every_rank() -> None:
             gathered(comm, torch.tensor([]) if comm.rank else torch.tensor([1]))
 
     run_threads(2, body)
-
-
-def test_rows_are_extended_to_the_longest_of_any_worker() -> None:
-    def body(comm: Communicator) -> Any:
-        own = torch.full((1, 1 + comm.rank), 5)
-        after = padded(comm, own, -1, 9, first=False)
-        before = padded(comm, own, 1, 9, first=True)
-        return after.tolist(), before.tolist(), padded(comm, own, 2, 9, first=True).tolist()
-
-    assert run_threads(2, body) == [([[5, 9]], [[9, 5]], [[5]]), ([[5, 5]], [[5, 5]], [[5, 5]])]
 
 
 def test_half_precision_is_reduced_in_any_layout() -> None:

@@ -15,7 +15,7 @@ from torch.optim import SGD, AdamW, Optimizer
 
 import localsgd.torch as ours
 from localsgd import Workers
-from localsgd.frameworks.hiding import check_whole
+from localsgd.frameworks.trainings import check_whole
 from localsgd.gossip import GossipAverager, ring
 from localsgd.schedules import every
 from torch_ranks import run_ranks
@@ -380,7 +380,7 @@ def test_what_cannot_train_is_refused_on_every_rank() -> None:
             return ours.GradientStage(model, wrapped(model, warmup_steps=2).averager)
 
         def in_a_framework() -> None:
-            check_whole(fully_shard(net(), mesh=mesh_of(2)))
+            check_whole(fully_shard(net(), mesh=mesh_of(2)), "write a loop")
 
         refused = {
             of_all: "the 4 ranks must be several workers, got parameters that are sharded over all",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from functools import cache
 
 import torch
 
@@ -35,16 +34,10 @@ def local_device() -> torch.device:
 def local_rank() -> int:
     """A number that differs between the ranks of a machine, and is consecutive among them."""
     is_thread = current_group() is not None
-    if not is_thread and launcher() == "torchrun" and _of_torchrun() is not None:
-        return int(_of_torchrun() or 0)
+    if not is_thread and launcher() == "torchrun" and "LOCAL_RANK" in os.environ:
+        return int(os.environ["LOCAL_RANK"])
     comm = world()
     if is_thread or os.environ.get("LOCALSGD_HOSTS"):
         # Several hosts of this layout may be one machine.
         return comm.rank
     return comm.local_rank
-
-
-@cache
-def _of_torchrun() -> str | None:
-    """Read once, since the classes for frameworks remove the variable."""
-    return os.environ.get("LOCAL_RANK")

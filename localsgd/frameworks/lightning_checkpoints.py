@@ -1,0 +1,71 @@
+"""The files of the ranks next to a checkpoint of Lightning, such as ``last.ckpt.rank-1``.
+
+Names may contain a metric, which differs between workers, so all follow the choices of rank 0.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from lightning.fabric.utilities.cloud_io import get_filesystem
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from localsgd.comm import Communicator
+
+
+class RankFiles:
+    """Names, finds and removes the files of one rank."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._removed: list[str] = []
+
+    def own(self, path: str) -> str:
+        """The file of this rank for a checkpoint."""
+        return f"{path}.rank-{self._comm.rank}"
+
+    def agree_on(self, path: Any, io: Any) -> str:
+        """The name that rank 0 has for a new checkpoint. Collective."""
+        self.remove(io, label="a checkpoint")
+        return str(self._comm.collect(_resolved(path, follows_links=False))[0])
+
+    def remove_later(self, path: Any) -> None:
+        """Records that Lightning has removed a checkpoint; it need not do so on all ranks."""
+        self._removed.append(_resolved(path, follows_links=False))
+
+    def remove(self, io: Any, *, label: str) -> None:
+        """Removes this rank's files of the checkpoints that rank 0 has removed. Collective."""
+        removed, self._removed = self._removed, []
+        for path in self._comm.collect(removed, label=label)[0]:
+            io.remove_checkpoint(self.own(path))
+
+    def find(self, given: Any) -> tuple[str, str | None]:
+        """A checkpoint, and this rank's file of it if there is one. Collective.
+
+        Raises:
+            MismatchError: on every rank, if only some of the ranks above 0 have one.
+        """
+        path = _resolved(given, follows_links=True)
+        first = self._comm.collect(path)[0]
+        files = [self.own(it) for it in (first, path)]
+        own = next((file for file in files if get_filesystem(file).exists(file)), None)
+        have = self._comm.collect(own is not None)
+        if any(have) and not all(have[1:]):
+            self._comm.agree(
+                have[self._comm.rank] or not self._comm.rank, f"files of ranks at {given}"
+            )
+        return first if get_filesystem(first).exists(first) else path, own
+
+
+def copied(state: dict[str, Any]) -> dict[str, Any]:
+    """A state with copies of its tensors on the host."""
+    return {**tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), state)}
+
+
+def _resolved(path: Any, *, follows_links: bool) -> str:
+    if "://" in str(path):
+        return str(path)
+    local = Path(path).expanduser()
+    return str(local.resolve() if follows_links else local)

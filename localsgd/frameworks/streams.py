@@ -1,0 +1,51 @@
+"""Gives each worker the batches of a stream that it would get under DDP, without communication.
+
+By default accelerate lets rank 0 read a stream and send every batch, so workers would wait for each
+other in every step. Here each reads the whole stream, and keeps every n-th batch.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch.utils.data import IterableDataset
+
+from localsgd.frameworks.patching import patched
+
+
+@contextmanager
+def dividing_by_batch(accelerator: Any) -> Iterator[None]:
+    """Prepares streams in this way, unless the program has set ``dispatch_batches``."""
+    config, prepare = accelerator.dataloader_config, accelerator.prepare_data_loader
+    if config.dispatch_batches is not None:
+        yield
+        return
+
+    def prepare_whole(loader: Any, *others: Any, **by_name: Any) -> Any:
+        is_shared = accelerator.num_processes > 1 and not accelerator.is_divided(loader)
+        if is_shared and hasattr(loader.dataset, "n_shards"):
+            loader = copy.copy(loader)
+            vars(loader)["dataset"] = _Whole(loader.dataset)
+        return prepare(loader, *others, **by_name)
+
+    with (
+        patched(config, dispatch_batches=False),
+        patched(accelerator, prepare_data_loader=prepare_whole),
+    ):
+        yield
+
+
+class _Whole(IterableDataset[Any]):
+    """Keeps accelerate from dividing a stream of ``datasets`` by files, whose lengths differ."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self._dataset
+
+    def set_epoch(self, epoch: int) -> None:
+        self._dataset.set_epoch(epoch)

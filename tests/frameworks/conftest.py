@@ -1,0 +1,23 @@
+"""The workers of the files ``*_on_ranks.py``, which run on every rank of a job."""
+
+from __future__ import annotations
+
+import gc
+import os
+
+import pytest
+
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+
+
+@pytest.fixture(scope="session")
+def comm():
+    import torch
+
+    from localsgd.frameworks import connect
+
+    torch.set_num_threads(1)
+    # Trainers collect garbage at each start, which would take longer than these trainings.
+    gc.collect()
+    gc.freeze()
+    return connect()
