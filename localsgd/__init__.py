@@ -40,6 +40,7 @@ from localsgd.gradients import GradientStage
 from localsgd.methods import (
     EASGD,
     SCAFFOLD,
+    AutoSGD,
     DecoupledDiLoCo,
     DiLoCo,
     LocalSGD,
@@ -61,6 +62,7 @@ __all__ = [
     "SCAFFOLD",
     "AdaComm",
     "Arena",
+    "AutoSGD",
     "Buffers",
     "CheckpointError",
     "Checkpoints",

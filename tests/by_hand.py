@@ -15,6 +15,8 @@ import numpy as np
 
 import localsgd
 from localsgd import codecs, every, gossip, optim, outer
+from localsgd.averagers import AutoAverager
+from localsgd.tuning import Trainee
 
 PERIOD = 4
 OF_PROCESS = ("comm", "params", "states", "idle")
@@ -410,7 +412,11 @@ class Streaming(Periodic):
         for values, state in self.pairs():
             if "result" in state:
                 before, result = state.pop("before"), state.pop("result")
-                values += result - before if len(self.levels) == 1 else (result - values) / 2
+                values += result - before if self.keeps_progress else (result - values) / 2
+
+    @property
+    def keeps_progress(self):
+        return len(self.levels) == 1
 
     def before_change(self, params):
         self.arrive()
@@ -437,6 +443,25 @@ class Streaming(Periodic):
         canceled, self.canceled = self.canceled, None
         saved, self.canceled = super().save(keys), canceled
         return saved
+
+
+class Switching(Streaming):
+    """Instead of the round after step 8, it flushes and starts again with two fragments."""
+
+    keeps_progress = True
+
+    def __init__(self, comm):
+        super().__init__(comm, partial(nesterov, lr=1.0), fragments=1)
+
+    def after_step(self):
+        if self.step != 2 * PERIOD or len(self.levels) == 2:
+            super().after_step()
+            return
+        params = self.params
+        self.flush()
+        self.restart()
+        self.follow(params)
+        self.levels = (0, 1)
 
 
 class OnTime(Streaming):
@@ -557,6 +582,12 @@ def decoupled(comm, **options):
     return localsgd.DecoupledAverager(PERIOD, 2, comm, **options, **on_time(comm))
 
 
+def automatic(comm, **options):
+    first = {"period": PERIOD, "delay": 1, "outer_momentum": 0.9}
+    settings = {0: first, 2 * PERIOD: {**first, "fragments": 2}}
+    return AutoAverager(comm, Trainee(), settings=settings, **options)
+
+
 def push_sum(comm):
     return gossip.PushSumAverager(every(PERIOD), lopsided(comm.size), comm)
 
@@ -582,6 +613,7 @@ METHODS = {
         partial(Streaming, outer=partial(nesterov, lr=0.4), fragments=4),
     ),
     "DecoupledDiLoCo": (decoupled_diloco, partial(OnTime, outer=nesterov)),
+    "automatic": (averager(automatic), Switching),
     "compressed": (front_door("DiLoCo", compress=LOSSLESS), partial(Periodic, outer=nesterov)),
     "post-local": (averager(localsgd.PeriodicModelAverager, PERIOD), partial(Periodic, first=1)),
     "hierarchical": (

@@ -15,6 +15,7 @@ LAYERS = (
         "dependents",
         "resizing",
         "folder_lock",
+        "tuning",
         "simulate",
         "schedules",
         "lr",

@@ -81,6 +81,8 @@ class Buffers(NamedViews):
     Buffers(mean[3]: mean, var[3]: Variance(mean='mean'), batches[]: max)
     """
 
+    holds_buffers = True
+
     def __init__(
         self,
         values: Mapping[str, NDArray[Any]],

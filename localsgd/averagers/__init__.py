@@ -1,5 +1,6 @@
 """Averagers: they decide when workers average, and how the parameters are combined."""
 
+from localsgd.averagers.auto import AutoAverager, communicating
 from localsgd.averagers.averager import ModelAverager, agreed_schedule
 from localsgd.averagers.counting import Ledger
 from localsgd.averagers.direction import DirectionalAverager
@@ -15,6 +16,7 @@ from localsgd.averagers.hooks import (
     Observer,
     Round,
     Scheduled,
+    is_buffers,
 )
 from localsgd.averagers.kept_arrays import KeptArrays, Use
 from localsgd.averagers.low_rank import LowRankAverager
@@ -42,6 +44,7 @@ __all__ = [
     "RAISING",
     "WATCHERS",
     "Ahead",
+    "AutoAverager",
     "Companion",
     "DirectionalAverager",
     "Due",
@@ -73,6 +76,8 @@ __all__ = [
     "agreed_schedule",
     "average_parameters",
     "checked_codec",
+    "communicating",
+    "is_buffers",
     "require_carried",
     "weights_of_all",
 ]

@@ -109,6 +109,11 @@ class Ledger:
         elif self.of_step == 0 and skipped:
             self.take_back()
 
+    def resize(self, levels: int, step: int) -> None:
+        """Continues with another number of levels, as after a round of all."""
+        self.samples, self.settled = [None] * levels, [step] * levels
+        self.of_step, self.skipped = None, False
+
     def settle(self, level: int, step: int) -> None:
         """Resets the counts after a round, for this level and those with smaller groups."""
         for index in range(level, len(self.samples) if self._nested else level + 1):

@@ -75,6 +75,11 @@ class Scheduled:
         self.companion.join(group, weight)
 
 
+def is_buffers(companion: object) -> bool:
+    """Whether a companion holds buffers, and not the state of an optimizer."""
+    return getattr(companion, "holds_buffers", False)
+
+
 def has_come_due(schedule: Schedule, before: int, step: int) -> bool:
     """Whether a schedule was due after step ``before``, up to and including ``step``.
 

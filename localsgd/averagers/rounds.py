@@ -97,7 +97,10 @@ class Rounds:
         traffic: the bytes that this worker has sent and received in them.
         observers: objects that are called for every round, in this order; they change nothing.
         watch: applies the guard.
+        gradient_traffic: the bytes of the averages of gradients, which are no rounds.
     """
+
+    gradient_traffic = Traffic()
 
     def __init__(self, counting: Counting, watch: Watch, *, equal: bool) -> None:
         """``equal`` says whether workers are equal after a round."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -39,7 +39,10 @@ class State:
     Attributes:
         for_joining: additional entries for a worker that joins.
         shares_optimizer: whether each rank also has only a part of the optimizer's state.
+        before_loading: gets a state before it is loaded, if the entries depend on it.
     """
+
+    before_loading: Callable[[Mapping[str, Any]], None] | None = None
 
     def __init__(self, counting: Counting, arrays: KeptArrays, trained: TrainedParameters) -> None:
         self._counting, self._arrays, self._trained = counting, arrays, trained
@@ -169,6 +172,8 @@ class State:
         }
 
     def _load(self, state_dict: Mapping[str, Any], use: Use) -> None:
+        if self.before_loading is not None:
+            self.before_loading(state_dict)
         entries = self._entries(use)
         state = state_dict if use == "running" else current_state(state_dict, entries)
         found = [*each_entry(entries, state, "an averager's state dict")]

@@ -32,7 +32,7 @@ from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Communicator
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Streaming
-from localsgd.store import weakly
+from localsgd.store import Owner, weakly
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -152,7 +152,11 @@ class InTurn(Mean[StreamingAverager]):
 
     def __init__(self, averager: StreamingAverager, streams: Streams, keeps_progress: bool) -> None:
         super().__init__(averager)
-        self._streams, self.keeps_progress = streams.streams, keeps_progress
+        self._arrays, self.keeps_progress = Owner(streams), keeps_progress
+
+    @property
+    def _streams(self) -> Sequence[Stream]:
+        return self._arrays().streams
 
     def rounds_due(
         self,

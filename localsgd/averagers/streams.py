@@ -36,7 +36,8 @@ class Streams(KeptArrays):
     ) -> None:
         """Creates the streams, each with its own anchor, compression and arrays of a method."""
         comm, outer, merges = self._comm, self.optimizer, self.merges
-        self.plan, self._counting, self.is_always_divided = plan, counting, outer is not None
+        self.plan, self._counting = plan, counting
+        may_fail = any(kept.may_fail for kept in self)
         self.streams = [
             Stream(
                 comm,
@@ -47,6 +48,10 @@ class Streams(KeptArrays):
             )
             for _ in range(fragments_of(plan))
         ]
+        compresses = self.streams[0].group.kept["compression"].is_needed
+        self.is_always_divided = outer is not None or compresses
+        for kept in self:
+            kept.may_fail = may_fail
 
     def groups(self, parameters: Parameters | None) -> Sequence[Group]:
         return [stream.group for stream in self.streams]

@@ -9,11 +9,6 @@ from localsgd.averagers import Companion
 from localsgd.decoupled.participant import Participant
 
 
-def is_buffers(companion: object) -> bool:
-    """Whether a companion holds buffers, and not the state of an optimizer."""
-    return hasattr(companion, "withdraw") and hasattr(companion, "state_dict")
-
-
 class FlushedBuffers:
     """Weights each worker's buffers by its samples, or steps, since the last flush."""
 

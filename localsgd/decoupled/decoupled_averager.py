@@ -17,12 +17,21 @@ from pathlib import Path
 from typing import Any
 
 from localsgd.arrays import Arena, Arenas, Plan, checked_plan, fragments_of
-from localsgd.averagers import Companion, Guard, Kind, Ledger, ModelAverager, Noting, Supports
+from localsgd.averagers import (
+    Companion,
+    Guard,
+    Kind,
+    Ledger,
+    ModelAverager,
+    Noting,
+    Supports,
+    is_buffers,
+)
 from localsgd.checks import agreed_among, as_plain, workers_of
 from localsgd.comm import NON_MEMBER, all_ranks
 from localsgd.comm.contract import Array, Communicator, Traffic
 from localsgd.data import mark_asynchronous
-from localsgd.decoupled.buffers import FlushedBuffers, is_buffers
+from localsgd.decoupled.buffers import FlushedBuffers
 from localsgd.decoupled.engine_parts import OwnedFragments, Unweighted
 from localsgd.decoupled.exchange import Now
 from localsgd.decoupled.history import chosen_folders

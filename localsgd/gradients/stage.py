@@ -17,16 +17,17 @@ clipping by the global norm.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from math import isfinite, sqrt
 from typing import Literal
 
 import numpy as np
 
 from localsgd.arrays import Arena, Subset
-from localsgd.averagers import ModelAverager
+from localsgd.averagers import AutoAverager, ModelAverager, communicating
 from localsgd.checks import agreed_among, as_plain, checked_number, workers_of
-from localsgd.comm import NON_MEMBER, NoWeight
+from localsgd.comm import NON_MEMBER, Codec, NoWeight, Traffic
 from localsgd.comm.contract import Array, Communicator
 
 BLOCK = 32_768
@@ -152,12 +153,13 @@ class GradientStage:
             weight = 1.0 if seen is None else float(seen)
             label = f"gradients of step {averager.step + 1}"
             try:
-                with group.as_one():
+                with measured(averager, group, group.traffic), group.as_one():
                     for arena in arenas:
                         group.allreduce(
                             arena.grad.flat,
                             "mean",
                             weight=0.0 if skip else weight,
+                            codec=codec_of(averager),
                             label=label if seen is None else f"{label}, weighted by samples",
                         )
             except NoWeight:
@@ -197,6 +199,19 @@ def stretches_of(subset: Subset) -> list[slice]:
 def warmup_of(averager: ModelAverager) -> int:
     """The number of steps with averaged gradients; 0 if the schedule has no warm-up."""
     return int(getattr(averager.schedule, "warmup_steps", 0))
+
+
+def codec_of(averager: ModelAverager) -> Codec | None:
+    """How hosts compress the gradients of the next step; None sends them exactly."""
+    return averager.plan.gradient_codec if isinstance(averager, AutoAverager) else None
+
+
+@contextmanager
+def measured(averager: ModelAverager, group: Communicator, before: Traffic) -> Iterator[None]:
+    """Counts the wait for an average of gradients, and its traffic since ``before``."""
+    with communicating(averager):
+        yield
+    averager.engine.rounds.gradient_traffic += group.traffic - before
 
 
 def squares_of(flat: Array) -> float:

@@ -1,5 +1,6 @@
 """One-line constructors of published methods."""
 
+from localsgd.methods.auto import AutoSGD
 from localsgd.methods.control_variates import Controlled, check_plain
 from localsgd.methods.diloco import DecoupledDiLoCo, DiLoCo, StreamingDiLoCo
 from localsgd.methods.easgd import EASGD, Momenta
@@ -18,6 +19,7 @@ from localsgd.methods.shared import SharedDiLoCo
 __all__ = [
     "EASGD",
     "SCAFFOLD",
+    "AutoSGD",
     "Controlled",
     "DecoupledDiLoCo",
     "DiLoCo",

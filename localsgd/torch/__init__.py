@@ -32,6 +32,7 @@ from localsgd.torch.gradients import GradientStage, PostLocalSGDState, post_loca
 from localsgd.torch.methods import (
     EASGD,
     SCAFFOLD,
+    AutoSGD,
     DecoupledDiLoCo,
     DiLoCo,
     LocalSGD,
@@ -45,6 +46,7 @@ from localsgd.torch.training import PostLocalSGDOptimizer
 __all__ = [
     "EASGD",
     "SCAFFOLD",
+    "AutoSGD",
     "Checkpoints",
     "CoreAverager",
     "DecoupledDiLoCo",

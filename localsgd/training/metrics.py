@@ -78,7 +78,7 @@ class Spread:
 
 def metrics_of(averager: ModelAverager) -> dict[str, float]:
     """The result of ``PostLocalSGDOptimizer.metrics``, without the prefix."""
-    traffic = averager.traffic
+    traffic = averager.traffic + averager.engine.rounds.gradient_traffic
     found: dict[str, float] = {
         "rounds": averager.rounds,
         "sent_bytes": traffic.sent,

@@ -12,12 +12,13 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from localsgd.averagers import Companion, ModelAverager
+from localsgd.averagers import AutoAverager, Companion, ModelAverager, communicating
 from localsgd.checks import caller_level, check_turns, later_uses
 from localsgd.comm import NON_MEMBER, Workers
 from localsgd.decoupled import DecoupledAverager
 from localsgd.dependents import ACTIVITY
 from localsgd.lr import Rate, apply_rate
+from localsgd.training.damping import Damping
 from localsgd.training.parts import Correcting, Holder, InnerOptimizer, trained_by
 from localsgd.training.state import MeanState
 from localsgd.training.uneven import Kind, UnevenEnds
@@ -40,6 +41,7 @@ class Synchronizer:
         """``averager`` may also be one that the program has written."""
         self.optim, self.averager = optim, averager
         self._takes_means = not isinstance(averager, ModelAverager) or averager.begun
+        self._damping = Damping()
         self._corrects = isinstance(optim, Correcting)
 
     @property
@@ -97,8 +99,12 @@ class Synchronizer:
             self.begin()
 
     def set_rate(self) -> None:
+        """Sets the hyperparameters for the next local step."""
+        self._damping.undo()
         if self.rate is not None:
             apply_rate(self.rate, self.averager.step, self.optim.param_groups)
+        if isinstance(self.core, AutoAverager):
+            self._damping.apply(self.optim.param_groups, self.core.plan.setting)
 
     def announce_checked(self, *, skips: bool) -> None:
         """Raises the errors that the step would raise before anything changes, or announces it."""
@@ -117,7 +123,8 @@ class Synchronizer:
         if self.gradients is not None:
             core, trained = self.core_for("gradients"), trained_by(self.optim)
             average = partial(self.gradients.average, self.params, core, skip=skip, trained=trained)
-            steps = self.hold(average, due=self._averages_gradients())
+            with communicating(core):
+                steps = self.hold(average, due=self._averages_gradients())
         elif skip and self.core is not None:
             self.core.take_back_samples()
         if steps:
@@ -128,6 +135,7 @@ class Synchronizer:
     def count_step(self) -> None:
         """Lets the averager count the step, and average if due."""
         ACTIVITY.steps += 1
+        self._damping.undo()
         if self._corrects:
             self.optim.count(self.core)
         if self.survival is None:
@@ -198,7 +206,8 @@ class Synchronizer:
     def announce(self, kind: Kind, *, by_gradient: bool = False) -> None:
         """Within ``uneven()``, announces an operation that needs the workers without data."""
         if self._ends is not None:
-            self._ends.tell(kind, by_gradient=by_gradient)
+            with communicating(self.core):
+                self._ends.tell(kind, by_gradient=by_gradient)
 
     def hold(self, work: Callable[[], T], *, due: bool = True) -> T:
         """Runs ``work``; if it is ``due`` to communicate, again when a worker is lost in it."""
@@ -213,6 +222,7 @@ class Synchronizer:
             self.set_rate()
         if kind == "step" and self.gradients is not None:
             self.step_averaged(skip=True)
+        self._damping.undo()
         call = self.averager.flush if kind == "flush" else self.averager.sit_out
         self._after_round(call(*self._arguments()))
 

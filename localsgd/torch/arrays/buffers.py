@@ -50,6 +50,8 @@ class _Member:
 class ModuleBuffers:
     """The buffers of a module, which are averaged together with its parameters."""
 
+    holds_buffers = True
+
     def __init__(
         self, model: nn.Module, comm: Communicator, rules: Mapping[str, Rule] | None = None
     ) -> None:

@@ -13,6 +13,7 @@ from localsgd.torch.device.gradients import LinkedPass, mean_of_bucket
 from localsgd.torch.device.linked_arena import LinkedArena
 from localsgd.torch.device.mean import Link, agreed_weights, all_finite
 from localsgd.torch.device.pinning import pin
+from localsgd.torch.device.side_stream import wait_for_devices
 from localsgd.torch.device.transfers import Download, to_device, to_host, upload
 
 __all__ = [
@@ -37,4 +38,5 @@ __all__ = [
     "to_device",
     "to_host",
     "upload",
+    "wait_for_devices",
 ]

@@ -96,3 +96,10 @@ def using(stream: torch.Stream) -> Iterator[None]:
             yield
         finally:
             torch.accelerator.set_stream(before)
+
+
+def wait_for_devices(optim: torch.optim.Optimizer) -> None:
+    """Waits for the training's stream, but not for the side stream, on the optimizer's devices."""
+    for device in {param.device for group in optim.param_groups for param in group["params"]}:
+        if device.type != "cpu":
+            torch.accelerator.current_stream(device).synchronize()

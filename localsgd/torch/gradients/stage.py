@@ -26,9 +26,9 @@ from torch.autograd import Variable
 
 from localsgd import averagers as core
 from localsgd.checks import agreed_among, checked_count
-from localsgd.comm import NON_MEMBER, NoWeight, Workers
+from localsgd.comm import NON_MEMBER, NoWeight, Traffic, Workers
 from localsgd.comm.contract import Array, Communicator, Request
-from localsgd.gradients import warmup_of
+from localsgd.gradients import codec_of, measured, warmup_of
 from localsgd.torch.arrays import Placed, adopt, is_sharded, pipelines_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import of_host, outside_modes
@@ -157,9 +157,10 @@ class GradientStage:
         self._block_of = {id(param): block for block in self._blocks for param in block.params}
         self._used = np.zeros(len(self._homes), np.int32)
         self._synchronizing, self._averaged = True, False
-        # The current pass: its number, the blocks started, this worker's weight, its label.
+        # The current pass: its number, the blocks started, this worker's weight, its label, and
+        # the traffic before it.
         self._pass: int | None = None
-        self._begun, self._weight, self._label = 0, 1.0, ""
+        self._begun, self._weight, self._label, self._traffic = 0, 1.0, "", Traffic()
         self._linked: LinkedPass | None = None
         close_stage_of(model)
         _STAGES[model], self._is_closed = self, False
@@ -239,10 +240,11 @@ class GradientStage:
         params = [param for block in self._blocks for param in block.params]
         self._used[:] = [param.grad is not None and not skip for param in params]
         try:
-            if self._linked is None:
-                self._average_on_host(params)
-            else:
-                self._average_on_devices(params, self._linked)
+            with measured(self._averager, group, self._traffic):
+                if self._linked is None:
+                    self._average_on_host(params)
+                else:
+                    self._average_on_devices(params, self._linked)
         except NoWeight:
             return False
         if group is self._comm:
@@ -308,7 +310,9 @@ class GradientStage:
         self._label = f"gradients of step {self._averager.step + 1}"
         if samples is not None:
             self._label += ", weighted by samples"
-        link = link_for(group, (param for block in self._blocks for param in block.params))
+        self._traffic, params = group.traffic, (it for of in self._blocks for it in of.params)
+        # Only the host has codecs.
+        link = link_for(group, params) if codec_of(self._averager) is None else None
         self._linked = None if link is None else LinkedPass(group, link, self._label)
         for block in self._blocks:
             block.missing = {id(param) for param in block.params}
@@ -361,10 +365,10 @@ class GradientStage:
                 home.zero_()
         if copies:
             Download(copies).wait()
-        label, weight = self._label, self._weight
+        label, weight, codec = self._label, self._weight, codec_of(self._averager)
 
         def reduce(block: Block, comm: Communicator) -> None:
-            comm.allreduce(block.memory, "mean", weight=weight, label=label)
+            comm.allreduce(block.memory, "mean", weight=weight, codec=codec, label=label)
 
         return [partial(reduce, block) for block in blocks]
 

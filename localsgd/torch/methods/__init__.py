@@ -1,5 +1,6 @@
 """One-line constructors of published methods, for torch optimizers."""
 
+from localsgd.torch.methods.auto import AutoSGD
 from localsgd.torch.methods.constructors import (
     EASGD,
     DecoupledDiLoCo,
@@ -15,6 +16,7 @@ from localsgd.torch.methods.shared import SharedDiLoCo
 __all__ = [
     "EASGD",
     "SCAFFOLD",
+    "AutoSGD",
     "DecoupledDiLoCo",
     "DiLoCo",
     "LocalSGD",

@@ -16,7 +16,7 @@ from localsgd.torch.averagers import params_in
 class AdoptedBuffers:
     """The buffers of the adopted models that an optimizer trains, found again in every flush."""
 
-    words = "buffers"
+    words, holds_buffers = "buffers", True
 
     def __init__(self, optim: Optimizer) -> None:
         self._optim = optim

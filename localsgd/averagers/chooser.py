@@ -1,0 +1,148 @@
+"""``Chooser``: measures at some steps, and says when training should change its setting.
+
+All ranks compute the choice from the same collected times, so they choose alike. A measurement
+changes no parameter; a run therefore depends only on the settings and their steps.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import median
+
+from localsgd.arrays import Arena
+from localsgd.averagers.stopwatch import Stopwatch, probe
+from localsgd.comm import tcp_advice
+from localsgd.comm.contract import Communicator
+from localsgd.comm.units import seconds_in_words
+from localsgd.store import Entries, Value, count
+from localsgd.tuning import CODECS, Costs, Setting, Trainee, choose, still_suits
+
+# The most steps that a review looks at. The first step of a job is never timed.
+_TIMED_STEPS = 8
+# Reviews are at least this far apart, and take at most a hundredth of the time.
+_INTERVAL_S, _INTERVAL_IN_REVIEWS = 30.0, 100
+_LABEL = "the times of the last steps"
+
+
+class Chooser:
+    """Chooses in the first steps, and again if two reviews in a row find the setting unsuitable.
+
+    Attributes:
+        next_review: the step after which the workers compare their times.
+        has_chosen: whether the first choice was made.
+        has_doubt: whether the last review found the setting unsuitable.
+        advice: how to make the network faster, if this host's kernel limits it.
+        costs: those of the last review; None before it.
+        correction: the wait for exact gradients, relative to what a probe predicts. It is below 1
+            if they are sent during the backward pass, or over the devices' own link.
+    """
+
+    def __init__(self, comm: Communicator, trainee: Trainee, waiting: float) -> None:
+        self._comm, self._trainee, self._waiting = comm, trainee, waiting
+        self.stopwatch = Stopwatch(comm)
+        self.next_review, self.has_chosen, self.has_doubt, self.correction = 2, False, False, 1.0
+        self.costs: Costs | None = None
+        self.advice: str | None = None
+
+    def entries(self) -> Entries:
+        """The entries of the state; one that was saved with given settings has none."""
+        return {
+            "next": Value(self, "next_review", count, missing=0),
+            "chosen": Value(self, "has_chosen", missing=True),
+            "doubt": Value(self, "has_doubt", missing=False),
+            "correction": Value(self, "correction", missing=1.0),
+        }
+
+    def is_due(self, step: int) -> bool:
+        """Whether there is a review after this step."""
+        return step >= self.next_review
+
+    def time_next(self, step: int) -> None:
+        """Starts the stopwatch after this step, if the next review needs the following one."""
+        self.stopwatch.start(is_on=step >= self.next_review - _TIMED_STEPS)
+
+    def review(self, step: int, arenas: Sequence[Arena], current: Setting) -> Setting | None:
+        """The setting from now on; None unless this is the first choice or a change. Collective."""
+        comm, waiting = self._comm, self._waiting
+        laps, trainee, values = self._collect(step, arenas)
+        if not laps:
+            self.next_review = step + 1
+            return None
+        begin_s = comm.now()
+        # A clock may not show the steps of a tiny model.
+        step_s = max(1e-6, median(computed for computed, _ in laps))
+        wait_s = median(waited for _, waited in laps)
+        is_early = not self.has_chosen and len(laps) < _TIMED_STEPS
+        # Few steps give noisy times, so they must show beyond doubt that the link is slow.
+        if is_early and len(laps) * wait_s < _TIMED_STEPS * step_s:
+            self.next_review = step + len(laps)
+            return None
+        costs, is_exact = Costs(step_s, wait_s), current == Setting()
+        if not is_exact or choose(costs, trainee, waiting / 2) != current:
+            costs = self._probed(step_s, values, trainee.value_bytes)
+            if is_early and wait_s > 4 * costs.exact_s:
+                self.next_review = step + len(laps)
+                return None
+            if is_exact:
+                self.correction = wait_s / max(1e-9, costs.exact_s)
+            costs = replace(costs, exact_s=self.correction * costs.exact_s)
+        took_s = max(comm.collect_ranks(comm.now() - begin_s, label=_LABEL))
+        self.next_review = step + max(
+            _TIMED_STEPS, math.ceil(max(_INTERVAL_S, _INTERVAL_IN_REVIEWS * took_s) / step_s)
+        )
+        self.costs, had_doubt = costs, self.has_doubt
+        if self.has_chosen:
+            self.has_doubt = not still_suits(current, costs, trainee, waiting)
+            if not (had_doubt and self.has_doubt):
+                return None
+        self.has_chosen, self.has_doubt = True, False
+        return choose(costs, trainee, waiting)
+
+    def report(self, step: int, setting: Setting) -> str:
+        """The reason for the setting that the last review has chosen."""
+        assert self.costs is not None
+        step_s, exact_s = map(seconds_in_words, (self.costs.step_s, self.costs.exact_s))
+        return (
+            f"a step takes {step_s}, and would wait {exact_s} for exact gradients, so from step "
+            f"{step + 1} on workers use {setting.in_words}."
+        )
+
+    def _collect(
+        self, step: int, arenas: Sequence[Arena]
+    ) -> tuple[list[tuple[float, float]], Trainee, int]:
+        """The last steps that all ranks have timed, the model's shape, and its size. Collective.
+
+        A step computes as long as the slowest rank does. That rank waits only for the link.
+        """
+        sizes = [it.stop - it.start for arena in arenas for it in arena.layout.parts.values()]
+        nbytes = sum(arena.layout.count * arena.dtype.itemsize for arena in arenas)
+        own = self.stopwatch.laps
+        own = self.stopwatch.laps = {it: own[it] for it in own if 0 <= step - it < _TIMED_STEPS}
+        shape = [nbytes, sum(sizes), max(sizes, default=0)]
+        found = self._comm.collect_ranks([shape, [*own.items()]], label=_LABEL)
+        of_ranks = [dict(laps) for _, laps in found]
+        laps = [
+            (max(of[it][0] for of in of_ranks), min(of[it][1] for of in of_ranks))
+            for it in sorted(set(own).intersection(*of_ranks))
+        ]
+        nbytes, values, largest = (max(1, it) for it in max(shape for shape, _ in found))
+        trainee = replace(self._trainee, value_bytes=nbytes / values, largest=largest / values)
+        return laps, trainee, values
+
+    def _probed(self, step_s: float, values: int, value_bytes: float) -> Costs:
+        """Measures the link. Collective."""
+        latency_s, exact_s = probe(self._comm, math.ceil(values * value_bytes / 4), None)
+        if len(self._comm.topology.hosts) == 1:
+            return Costs(step_s, exact_s, None, latency_s)
+        topology = self._comm.topology
+        hosts, near = len(topology.hosts), len(topology.neighbours(self._comm.rank))
+        # A host sends all but its own share of the values twice.
+        sent_bits = 16 * values * value_bytes * (1 - 1 / hosts)
+        rate = sent_bits / max(1e-9, exact_s - latency_s)
+        # A small average takes one trip.
+        if not self._comm.simulated:
+            self.advice = tcp_advice(2 * latency_s, rate, peers=(hosts - 1) * near)
+        latency_s, compressed_s = probe(self._comm, values, CODECS[2])
+        return Costs(step_s, exact_s, compressed_s, latency_s)

@@ -1,0 +1,133 @@
+"""``AutoSGD``: measures steps and network, and chooses how to synchronize."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypedDict, cast
+
+from localsgd.averagers import AutoAverager, Guard
+from localsgd.checks import refuse_options, workers_of
+from localsgd.comm import NON_MEMBER, Communicator
+from localsgd.gradients import GradientStage
+from localsgd.lr import Rate
+from localsgd.methods.front_door import FrontDoor, LocalOptimizer, Recipe
+from localsgd.training import as_one, optimizers_in
+from localsgd.tuning import Inner, Setting, Trainee
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+class AutoOptions(TypedDict, total=False):
+    """The options of ``AutoSGD`` that it shares with ``LocalSGD``."""
+
+    comm: Communicator | None
+    buffers: Any
+    rate: Rate | None
+    guard: Guard | None
+    fault_tolerant: bool
+
+
+class AutoSGD(FrontDoor):
+    """Synchronizes as often as the network allows, with no numbers to choose.
+
+    The first steps average gradients and are timed. Then it continues with the mildest setting that
+    waits little enough: exact gradients, gradients in 8 bits, or local steps with compressed rounds
+    and outer momentum. The workers of a host always average their gradients. It chooses again if
+    the network or the steps change for a minute or more, and logs every choice with the line of
+    Python that repeats the run bit for bit.
+
+    >>> import numpy as np
+    >>> from localsgd import Arena, AutoSGD, optim
+    >>> params = Arena({"w": np.zeros(3)})
+    >>> training = AutoSGD(optim.SGD(params, lr=0.5))
+    >>> params.grad["w"] += [1.0, 2.0, 3.0]
+    >>> training.step()
+    >>> params["w"], training.line
+    (array([-0.5, -1. , -1.5]), 'AutoSGD(optimizer, settings={})')
+    """
+
+    def __init__(
+        self,
+        optim: LocalOptimizer,
+        *,
+        waiting: float = 0.1,
+        settings: Mapping[int, Mapping[str, Any]] | None = None,
+        **options: Unpack[AutoOptions],
+    ) -> None:
+        """Collective: the arguments must be equal on all ranks.
+
+        Args:
+            optim: takes the local steps, with the learning rate of synchronous training; or a list
+                of optimizers with different parameters.
+            waiting: the share of the time that workers may wait for the network, in (0, 1).
+            settings: replaces the choice. For the step after which it begins, each has a dict with
+                attributes of ``localsgd.tuning.Setting``, as in ``{0: dict(period=8, bits=2)}``.
+                Until the first one, training is synchronous.
+            options: as in ``LocalSGD``.
+
+        Raises:
+            TypeError, ValueError, MismatchError: as ``LocalSGD``.
+        """
+        check_options(self, options)
+        inner = as_one(optim)
+        comm = options.pop("comm", None)
+        comm = workers_of(inner.arenas[0].comm if comm is None and inner.arenas else comm)
+        stage = GradientStage("host" if has_levels(comm, options) else "none", comm)
+        recipe = automatic(inner, waiting, settings, has_gradients=True)
+        super().__init__(inner, recipe, comm=comm, gradients=stage, **options)  # type: ignore[misc]
+
+    @property
+    def setting(self) -> Setting:
+        """How the workers synchronize now."""
+        return cast(AutoAverager, self._sync.core).plan.setting
+
+    @property
+    def line(self) -> str:
+        """The Python code that repeats this run so far, without measuring."""
+        return cast(AutoAverager, self._sync.core).line
+
+
+def check_options(method: FrontDoor, options: Mapping[str, Any]) -> None:
+    """Raises TypeError for an option of other methods."""
+    known = list(AutoOptions.__annotations__)
+    if chosen := sorted(options.keys() & {"period", "compress", "warmup_steps", "outer"}):
+        raise TypeError(
+            f"AutoSGD makes this choice itself, got {chosen[0]}=: leave it out, or use DiLoCo"
+        )
+    refuse_options(method, options.keys() - set(known), known)
+
+
+def has_levels(comm: Communicator, options: Mapping[str, Any]) -> bool:
+    """Whether the workers of a host should average their gradients between rounds.
+
+    With fault tolerance every such average would wait for all hosts.
+    """
+    if comm is NON_MEMBER or options.get("fault_tolerant"):
+        return False
+    return 1 < len(comm.topology.hosts) < comm.size
+
+
+def automatic(
+    inner: Any,
+    waiting: float,
+    settings: Mapping[int, Mapping[str, Any]] | None,
+    *,
+    has_gradients: bool,
+) -> Recipe:
+    """Makes the averager of ``AutoSGD``."""
+    trainee = Trainee(_kind_of(inner), has_gradients=has_gradients)
+    return lambda comm, steps, rounds: AutoAverager(
+        comm, trainee, waiting=waiting, settings=settings, guard=rounds["guard"]
+    )
+
+
+def _kind_of(inner: Any) -> Inner:
+    """By the names of the classes, so that it also knows those of other libraries."""
+    optimizers = optimizers_in(inner)
+    names = [" ".join(it.__name__ for it in type(each).__mro__) for each in optimizers]
+    if any("Muon" in name for name in names):
+        return "muon"
+    is_adam = all("Adam" in name and "ScheduleFree" not in name for name in names)
+    has_numbers = all(group.keys() >= {"lr", "betas"} for group in inner.param_groups)
+    return "adam" if is_adam and has_numbers else "other"
