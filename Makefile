@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-race bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -106,8 +106,12 @@ check: lint docs test ## Check style, types and links, then run the tests
 bench: .venv-bench/ready .venv-bench-mpich/ready ## Measure speed, against the peers' and the machine's; rewrites benchmarks/README.md
 	.venv-bench/bin/python -m benchmarks
 
+# It continues from the results in out/race. AGAIN=PowerSGD measures the runs with that name again.
+bench-race: .venv-frameworks/race ## Time and bytes to the same loss, against DDP and torchft (needs root; 40 minutes)
+	.venv-frameworks/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
+
 bench-torch: .venv-bench/ready ## Measure the torch adapter against torch's own classes, and a GPT's loss by method
-	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks torch_step torch_average torch_idle torch_sync gpt_loss sharded
+	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks torch_step torch_sync gpt_loss sharded
 
 bench-frameworks: .venv-frameworks/ready ## Measure what transformers, Lightning and accelerate cost with localsgd, and a Trainer's step against its DDP
 	.venv-frameworks/bin/python -m benchmarks.frameworks_cost
@@ -126,7 +130,7 @@ bench-simulate: .venv-bench/ready ## Measure simulations: speed, bits, and times
 	.venv-bench/bin/python -m benchmarks simulate
 
 bench-hosts: .venv-bench/ready .venv-bench-mpich/ready ## Measure what happens between hosts (needs root)
-	.venv-bench/bin/python -m benchmarks hosts_distant hosts_small hosts_limit hosts_peers overlap
+	.venv-bench/bin/python -m benchmarks hosts_distant hosts_peers overlap
 
 docs: .venv-docs/ready ## Build the pages and the reference as a site: out/site/index.html
 	NO_MKDOCS_2_WARNING=1 .venv-docs/bin/mkdocs build
@@ -172,4 +176,8 @@ clean: ## Remove the environments and what the tools left
 .venv-frameworks/ready: pyproject.toml tests/requirements-frameworks.txt
 	$(PYTHON) -m venv .venv-frameworks
 	.venv-frameworks/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,test]' -r tests/requirements-frameworks.txt
+	touch $@
+
+.venv-frameworks/race: .venv-frameworks/ready benchmarks/race/requirements.txt
+	.venv-frameworks/bin/python -m pip install --quiet --no-compile -r benchmarks/race/requirements.txt -c tests/requirements-torch.txt
 	touch $@

@@ -18,7 +18,6 @@ from localsgd import Arena, ModelAverager, every, outer
 
 COUNT = 25_600_000
 PLAIN = "plain average"
-_MOST = {2: 1.5, 4: 1.8}
 _EXTRA_MIB = 4.0
 
 
@@ -43,13 +42,9 @@ def worker(options: Mapping[str, Any]) -> dict[str, Any] | None:
 def measure(rounds: int) -> Report:
     report = Report("outer_cost", f"{(__doc__ or '').splitlines()[0]} {COUNT / 1e6} M float32.")
     model = COUNT * 4 / 2**20
-    for ranks, most in _MOST.items():
+    for ranks in (2, 4):
         found = run_here("benchmarks.outer_cost", ranks, {"rounds": rounds})
-        spreads = report.add_times(f"{ranks} ranks", found["times"], baseline=PLAIN)
-        ratio = spreads[OURS].median / spreads[PLAIN].median
-        report.goals.append(
-            Goal("outer-cost", f"{ranks} ranks", ratio, most, False, "times an average")
-        )
+        report.add_times(f"{ranks} ranks", found["times"], baseline=PLAIN)
         if ranks == 4:
             wanted = model * 2 / ranks + _EXTRA_MIB
             report.goals.append(

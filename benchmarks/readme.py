@@ -27,47 +27,31 @@ _TITLES = {
     "goodput": "Failing workers with Survival",
     "gpt_loss": "Loss of a GPT",
     "guard_cost": "Check for NaN and infinity",
-    "host_floor": "Compared with a copy",
     "host_mpi": "Compared with MPI",
-    "host_scale": "More ranks",
-    "host_small": "Small averages",
     "host_torch": "Compared with torch",
     "hosts_distant": "Distant hosts",
-    "hosts_limit": "Compared with the link's limit",
     "hosts_peers": "Compared with MPI and torch",
-    "hosts_small": "Small averages between hosts",
-    "idle_step": "Steps without an average",
     "inner": "Optimizers",
     "int8_wire": "Averages in int8",
     "outer_cost": "Outer steps",
     "overlap": "Overlap with computation",
+    "race": "Time to the same loss",
+    "race_fine_tuning": "Fine-tuning",
+    "race_goals": "Goals",
+    "race_trials": "Tuning",
     "recovery": "Continuing without a worker",
     "rejoin": "Replacing a worker",
     "relaunch": "Restart after losing a host",
     "sharded": "Sharded models",
     "simulate": "Accuracy and speed",
     "telemetry_cost": "Telemetry",
-    "torch_average": "Averaging a model",
-    "torch_idle": "Steps without an average in PyTorch",
     "torch_step": "Training step with post-local SGD",
     "torch_sync": "Training step with averaged gradients",
 }
 # Printed where a target is missed.
 _REASONS = {
-    "codec_speed": "Not known. Speeds varied by up to 1.5 times during the run.",
-    "extra_memory": "Between hosts, up to 32 MiB are in transit, which keeps distant links busy.",
     "guard_cost": "Not known.",
-    "host_scale": "With 16 ranks the buffers no longer fit into the processor's cache.",
-    "host_small": "MPI's call is compiled, and four ranks that run Python share two cores here.",
     "host_torch": "An average runs at the speed of memory, which varies between runs here.",
-    "hosts_distant": "TCP sends little at once on a distant link after a pause.",
-    "hosts_peers": "The link's limit allows 1.5 times the speed of torch at most.",
-    "hosts_small": "Ranks wait twice per call, with Python in between, where MPI waits once.",
-    "outer_cost": "An outer step reads and writes twice as many numbers, and memory is the limit.",
-    "overlap": "Sending needs processor time, and the computation already uses all cores.",
-    "telemetry_cost": "A step of the small network takes 0.24 ms. Log only every tenth there.",
-    "torch_average": "An average runs at the speed of memory, which varies between runs here.",
-    "torch_idle": "Bookkeeping in Python takes about 20 µs per step, whatever the model.",
 }
 
 
@@ -96,7 +80,8 @@ def section(report: Report, *, usual: bool) -> str:
     if missed and report.name in _REASONS:
         lines[-1] = f"{lines[-1].rstrip()}\n- Reason: {_REASONS[report.name]}\n"
     where = commit() if usual else f"{commit()}; {machine()}"
-    return "\n".join([*lines, f"`python -m benchmarks.{report.name}`, {where}"])
+    command = report.command or f"python -m benchmarks.{report.name}"
+    return "\n".join([*lines, f"`{command}`, {where}"])
 
 
 def machine() -> str:
@@ -124,6 +109,7 @@ def commit() -> str:
         return ended.stdout.strip()
 
     tables = [":!benchmarks/README.md", ":!benchmarks/methods/README.md", ":!benchmarks/*.png"]
+    tables += [":!benchmarks/race/*.json*", ":!docs/pictures"]
     changed = git("status", "--porcelain", "-uno", "--", ".", *tables)
     return f"commit {git('rev-parse', '--short', 'HEAD') or 'unknown'}" + ("+" if changed else "")
 

@@ -68,6 +68,7 @@ class Report:
         times: by setting and by what was measured, as the table shows it.
         columns, rows: another table.
         notes: what a reader of the table must know.
+        command: what measures it, unless that is the script.
     """
 
     name: str
@@ -77,6 +78,7 @@ class Report:
     rows: list[list[str]] = field(default_factory=list)
     goals: list[Goal] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    command: str = ""
 
     def add_times(
         self, setting: str, times: Mapping[str, Sequence[float]], baseline: str = OURS

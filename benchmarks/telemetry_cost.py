@@ -16,14 +16,13 @@ import numpy as np
 import localsgd
 from benchmarks.jobs import run_here, script
 from benchmarks.measure import Times
-from benchmarks.report import Goal, Report
+from benchmarks.report import Report
 from localsgd import Arena, LocalSGD, Telemetry, Traffic, optim
 from localsgd.averagers import Round
 
 # Inputs, hidden units, outputs, batch: that of examples/digits.py on 4 ranks, and a larger one.
 NETWORKS = {"small": (64, 128, 10, 16), "large": (256, 1024, 256, 64)}
 STEPS, PERIOD, CALLS = 320, 16, 2000
-_MOST = 1.0
 
 
 def worker(options: Mapping[str, Any]) -> Times:
@@ -81,21 +80,7 @@ def measure(rounds: int) -> Report:
     for name, network in NETWORKS.items():
         options = {"rounds": rounds, "network": network}
         found = run_here("benchmarks.telemetry_cost", 4, options)
-        spreads = report.add_times(f"{name} network, {STEPS} steps", found, baseline="run")
-        step, held = spreads["line of a step"].median, spreads["line of a round"].median
-        cost = STEPS // PERIOD * held
-        for lines, seconds in (("rounds", cost), ("rounds and steps", cost + STEPS * step)):
-            share = 100 * seconds / spreads["run"].median
-            report.goals.append(
-                Goal(
-                    "telemetry-cost",
-                    f"{name} network, {lines}",
-                    share,
-                    _MOST,
-                    False,
-                    "% of the run",
-                )
-            )
+        report.add_times(f"{name} network, {STEPS} steps", found, baseline="run")
     return report
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import torch
 from torch import nn
@@ -33,30 +33,3 @@ def training_step(model: nn.Module, optimizer: Optimizer, rank: int) -> Callable
         optimizer.step()
 
     return step
-
-
-def resnet50_parameters() -> list[nn.Parameter]:
-    """161 parameters of the shapes of ResNet-50 (He et al., arXiv 1512.03385), with gradients."""
-    params = [nn.Parameter(torch.ones(shape)) for shape in _resnet50_shapes()]
-    for param in params:
-        param.grad = torch.zeros_like(param)
-    return params
-
-
-def _resnet50_shapes() -> Iterator[tuple[int, ...]]:
-    yield from _convolution(64, 3, 7)
-    channels = 64
-    for planes, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
-        for block in range(blocks):
-            yield from _convolution(planes, channels, 1)
-            yield from _convolution(planes, planes, 3)
-            yield from _convolution(4 * planes, planes, 1)
-            if block == 0:
-                yield from _convolution(4 * planes, channels, 1)
-            channels = 4 * planes
-    yield from ((1000, channels), (1000,))
-
-
-def _convolution(outputs: int, inputs: int, width: int) -> Iterator[tuple[int, ...]]:
-    """A convolution's weight, then scale and shift of the normalisation after it."""
-    yield from ((outputs, inputs, width, width), (outputs,), (outputs,))

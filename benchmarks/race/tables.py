@@ -1,0 +1,142 @@
+"""The tables of the race, as sections of benchmarks/README.md."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+from benchmarks.race import entries
+from benchmarks.race.entries import AUTOMATIC, BY_HAND, DDP, FAST, PEERS, SEEDS, SLOW
+from benchmarks.race.runs import Curve, Entry, Run
+from benchmarks.race.standings import Standings
+from benchmarks.report import Goal, Report
+from localsgd.comm.units import size_in_words
+
+COMMAND = "make bench-race"
+# Printed where a goal of this name is missed.
+REASONS: dict[str, str] = {}
+
+
+def link_name(link: str) -> str:
+    gbit = entries.LINKS[link]
+    return f"{gbit:g} Gbit/s" if gbit >= 1 else f"{1e3 * gbit:g} Mbit/s"
+
+
+def goals(race: Standings, distant: Sequence[Goal]) -> Report:
+    """What the project set out to show, and what was measured."""
+    found: list[Goal] = []
+
+    def want(name: str, setting: str, measured: float, bound: float, unit: str) -> None:
+        at_least = unit.startswith(("times fewer", "times faster"))
+        found.append(Goal(name, setting, measured, bound, at_least, unit))
+
+    def gap(entry: Entry, baseline: Entry) -> float:
+        return float(
+            100 * (race.of(entry, SLOW).losses[-1] / race.of(baseline, SLOW).losses[-1] - 1)
+        )
+
+    synchronous = race.of(entries.BASELINE, SLOW).sent_bytes[-1]
+    for entry in (entries.MUON_FEW_BYTES, entries.FEW_BYTES):
+        name, is_muon = f"few bytes, {entry.inner} inside", entry.inner == "Muon"
+        saving = synchronous / race.of(entry, SLOW).sent_bytes[-1]
+        want(name, "bytes", saving, 100, "times fewer than DDP")
+        want(name, "loss", gap(entry, entries.BASELINE), 0 if is_muon else 3, "% above DDP, AdamW")
+        if is_muon:
+            want(name, "loss", gap(entry, entries.MUON_BASELINE), 5, "% above DDP, Muon")
+    for ours in (AUTOMATIC, BY_HAND):
+        name, slow_s = f"time to the target, {ours}", race.seconds(SLOW, ours)
+        want(name, link_name(SLOW), race.seconds(SLOW, DDP) / slow_s, 20, "times faster than DDP")
+        ratio = race.seconds(SLOW, *PEERS) / slow_s
+        want(name, link_name(SLOW), ratio, 2, "times faster than the best peer")
+        ratio = race.seconds(FAST, ours) / race.seconds(FAST, DDP)
+        want(name, link_name(FAST), ratio, 1, "times DDP's")
+    for link in race.on:
+        ratio = race.seconds(link, AUTOMATIC) / race.seconds(link, BY_HAND)
+        want("AutoSGD against the best by hand", link_name(link), ratio, 1.2, "times the time")
+    found += [Goal(**{**vars(goal), "name": "a round of 32 MB"}) for goal in distant]
+    report = Report("race_goals", "Which goals are met?", command=COMMAND)
+    report.columns = ["goal", "setting", "wanted", "measured", ""]
+    for goal in found:
+        verdict = "met" if goal.kept else "**missed**"
+        is_timed = goal.measured != 0 and math.isfinite(goal.measured or 0)
+        number = goal.number if is_timed else "target not reached"
+        report.rows.append([goal.name, goal.setting, goal.bound, number, verdict])
+    missed = dict.fromkeys(goal.name for goal in found if not goal.kept)
+    report.notes = [f"Missed, {name}: {REASONS[name]}" for name in missed if name in REASONS]
+    return report
+
+
+def times(race: Standings, curves: Mapping[str, Curve]) -> Report:
+    question = (
+        f"How many seconds does it take to reach {race.target:.3f} bits per character? Parentheses "
+        "show the time relative to localsgd's fastest entry with AdamW."
+    )
+    report = Report("race", question, command=COMMAND)
+    links = [link_name(link) for link in race.on]
+    report.columns = ["method", "settings", *links, "last loss (seeds)", "a host sends"]
+    for entry in entries.FIXED:
+        cells = [_cell(race, entry, link) for link in race.on]
+        report.rows.append([entry.method, entry.settings, *cells, *_end(race, entry, SLOW)])
+    for link, entry in entries.AUTOMATIC_ON.items():
+        cells = [_cell(race, entry, link) if other == link else "" for other in race.on]
+        report.rows.append([entry.method, entry.settings, *cells, *_end(race, entry, link)])
+        line = curves[Run("gpt", link, entry, SEEDS[0]).key].choice
+        report.notes.append(f"The choice at {link_name(link)}, with the first seed: `{line}`")
+    step_s = min(each.seconds[-1] / each.entry.steps for each in race.on[FAST])
+    waits = [
+        f"{race.of(entries.BASELINE, link).seconds[-1] / entries.BASELINE.steps / step_s - 1:.3g}"
+        for link in race.on
+    ]
+    report.notes.append(
+        f"A step takes {1e3 * step_s:.1f} ms at best. DDP adds {', '.join(waits)} times that on "
+        "the three links; on the first, that is mostly processor time for sending."
+    )
+    for link, entry in entries.CHECKS:
+        whole, computed = curves[Run("gpt", link, entry, SEEDS[0]).key], race.of(entry, link)
+        report.notes.append(
+            f"Check of {entry.method} at {link_name(link)}: a whole run took "
+            f"{whole.seconds[-1]:.1f} s, sent {size_in_words(whole.sent_bytes[-1])} and ended at "
+            f"{whole.losses[-1]:.4f}. Computed were {computed.seconds[-1]:.1f} s, "
+            f"{size_in_words(computed.sent_bytes[-1])} and {computed.last_losses[0]:.4f}."
+        )
+    return report
+
+
+def _cell(race: Standings, entry: Entry, link: str) -> str:
+    seconds = race.of(entry, link).seconds_to(race.target)
+    if math.isinf(seconds):
+        return "not reached"
+    return f"{seconds:.1f} ({seconds / race.seconds(link, BY_HAND, AUTOMATIC):.2f})"
+
+
+def _end(race: Standings, entry: Entry, link: str) -> list[str]:
+    each = race.of(entry, link)
+    seeds = f"{min(each.last_losses):.2f} to {max(each.last_losses):.2f}"
+    return [f"{each.losses[-1]:.3f} ({seeds})", size_in_words(each.sent_bytes[-1])]
+
+
+def fine_tuning(curves: Mapping[str, Curve]) -> Report:
+    question = (
+        "How long does it take to fine-tune `distilbert/distilgpt2` (82 M parameters) on two hosts "
+        "with 1 Gbit/s? Whole runs of one seed, 64 tokens per worker and step; nothing was tuned."
+    )
+    report = Report("race_fine_tuning", question, command=COMMAND)
+    report.columns = ["method", "settings", "seconds", "a host sends", "bits per token"]
+    for entry in entries.FINE_TUNING:
+        curve = curves[Run("fine-tuning", entries.GIGABIT, entry, SEEDS[0]).key]
+        cells = [f"{curve.seconds[-1]:.0f}", size_in_words(curve.sent_bytes[-1])]
+        report.rows.append([entry.method, entry.settings, *cells, f"{curve.losses[-1]:.3f}"])
+        if curve.choice:
+            report.notes.append(f"The choice: `{curve.choice}`")
+    return report
+
+
+def trials(curves: Mapping[str, Curve]) -> Report:
+    question = "Which settings of the peers were tried, on a seed that the tables above do not use?"
+    report = Report("race_trials", question, command=COMMAND)
+    report.columns = ["method", "settings", "last loss", "a host sends"]
+    for entry in entries.TRIALS:
+        curve = curves[Run("gpt", FAST, entry, entries.TUNING_SEED).key]
+        cells = [f"{curve.losses[-1]:.3f}", size_in_words(curve.sent_bytes[-1])]
+        report.rows.append([entry.method, entry.settings, *cells])
+    return report
