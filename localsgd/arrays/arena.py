@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from localsgd.arrays.layout import Layout, check_parameters
-from localsgd.checks import agreed, as_plain, difference_of, lines_of_values, workers_of
+from localsgd.checks import agreed, as_plain, difference_of, lines_of_values, make_equal, workers_of
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import MismatchError
@@ -241,7 +241,7 @@ class Arena(FlatArrays):
         for name, view in self.items():
             view[...] = params[name]
         if start == "broadcast":
-            self._comm.broadcast(self.flat, 0)
+            make_equal(self._comm, self.flat)
         elif start == "check":
             _check_equal(self._comm, self)
 

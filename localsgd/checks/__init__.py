@@ -9,6 +9,7 @@ from localsgd.checks.agreement import (
     difference_of,
     digest_of,
     lines_of_values,
+    make_equal,
     workers_of,
 )
 from localsgd.checks.files import MOST_LEVELS, parse_json, read_json_lines, read_text
@@ -46,6 +47,7 @@ __all__ = [
     "later_uses",
     "lines_of_values",
     "loader_prefetch",
+    "make_equal",
     "make_fields_plain",
     "name_of",
     "parse_json",

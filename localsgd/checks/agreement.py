@@ -245,6 +245,18 @@ def difference_of(comm: Communicator, lines: Sequence[str]) -> str | None:
     return first_difference(comm.collect_ranks(list(lines)), _ranks_alike(comm, by_part=True))
 
 
+def make_equal(comm: Communicator, values: Array) -> None:
+    """Gives all workers the values of the first. Collective.
+
+    Hosts often have equal values already, from a seed or a file, which then need not be sent.
+    """
+    if comm is not NON_MEMBER and len(comm.topology.hosts) > 1:
+        digests = comm.collect_ranks(digest_of(values)[:32], label="initial values")
+        if _are_equal(comm, digests, by_part=True):
+            return
+    comm.broadcast(values, 0)
+
+
 def _digest(lines: Sequence[str]) -> str:
     text = "".join(f"{len(line)}:{line}" for line in lines)
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()

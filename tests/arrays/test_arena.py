@@ -284,3 +284,15 @@ def test_a_section_is_the_same_memory() -> None:
     assert arena.grad.flat.tolist() == [0.0, 0.0, 7.0, 0.0, 0.0, 0.0, 0.0]
     with pytest.raises(ValueError, match="consecutive"):
         arena.section(["a", "c"])
+
+
+@pytest.mark.parametrize(("last", "is_sent"), [(0.0, False), (1.0, True)])
+def test_initial_values_are_sent_between_hosts_only_if_they_differ(last, is_sent):
+    def work(comm):
+        values = np.zeros(1000)
+        values[-1] = last * (comm.rank == 2)
+        return Arena({"w": values}, comm).flat.any(), comm.traffic.sent
+
+    found = run_threads(3, work, hosts="2+1")
+    assert not any(differs for differs, _ in found)
+    assert (sum(sent for _, sent in found) >= 8000) == is_sent

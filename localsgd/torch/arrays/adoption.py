@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 
 from localsgd.arrays import Rule, matched_rules
-from localsgd.checks import agreed
+from localsgd.checks import agreed, make_equal
 from localsgd.comm import NON_MEMBER, all_ranks
 from localsgd.comm.contract import Communicator
 from localsgd.torch.arrays.buffers import ModuleBuffers, kept_by, names_of, settled_rules
@@ -109,7 +109,7 @@ def adopt(
                 # In a later call, only parameters that were added since.
                 whole = next(iter(slots.values())).place.arena
                 if known is None or whole not in known.params.names:
-                    comm.broadcast(arena.flat, 0)
+                    make_equal(comm, arena.flat)
         params.reshard()
         if known is None:
             start_equal(model, comm, own=kept_by(model, rules))
@@ -128,7 +128,7 @@ def adopt_whole(model: nn.Module, comm: Communicator) -> Adopted:
     if known:
         with host_access():
             for arena, _ in adopted.params.slots():
-                adopted.comm.broadcast(arena.flat, 0)
+                make_equal(adopted.comm, arena.flat)
         adopted.params.reshard()
         own = [name for name, rule in buffer_rules(model).items() if rule == "keep"]
         start_equal(model, adopted.comm, own=own)

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 import torch
 from torch import Tensor, nn
 
-from localsgd.checks import agreed, difference_of, digest_of
+from localsgd.checks import agreed, difference_of, digest_of, make_equal
 from localsgd.comm import all_ranks
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
@@ -117,7 +117,7 @@ def _send(tensor: Tensor, comm: Communicator) -> None:
     laid, whole = _laid_out(tensor)
     for piece in torch.split(whole, _PIECE_BYTES) if whole.numel() else ():
         sent = copied(piece).numpy()
-        comm.broadcast(sent, 0)
+        make_equal(comm, sent)
         if comm.rank != 0:
             upload([(piece, torch.from_numpy(sent))])
     if comm.rank != 0 and whole.data_ptr() != laid.data_ptr():
