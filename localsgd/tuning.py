@@ -133,9 +133,8 @@ class Costs:
         """The time to average the whole model, whose exact values have ``value_bytes`` each."""
         if bits is None or self.compressed_s is None:
             return self.exact_s
-        if bits <= 2:
-            return self.compressed_s
-        sending_s = (self.exact_s - self.latency_s) * bits / 8 / value_bytes
+        # Every 256 values have scales of about 8 bytes.
+        sending_s = (self.exact_s - self.latency_s) * (bits + 0.25) / 8 / value_bytes
         # On a fast link the codec is the limit, which takes about as long for any number of bits.
         return max(self.latency_s + sending_s, self.compressed_s)
 
@@ -186,11 +185,13 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
     return with_momentum(best, trainee.inner)
 
 
-def still_suits(setting: Setting, costs: Costs, trainee: Trainee, waiting: float) -> bool:
-    """Whether the rule would choose about this setting if steps took half or twice as long."""
+def still_suits(
+    setting: Setting, costs: Costs, trainee: Trainee, waiting: float, margin: float
+) -> bool:
+    """Whether the rule chooses about this setting for steps up to ``margin`` times off."""
     mildest, severest = (
         choose(replace(costs, step_s=factor * costs.step_s), trainee, waiting).severity
-        for factor in (2, 0.5)
+        for factor in (margin, 1 / margin)
     )
     return mildest <= setting.severity <= severest
 

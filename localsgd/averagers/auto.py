@@ -1,7 +1,7 @@
 """``AutoAverager``: streaming whose setting can change during training, by measurement or as given.
 
 Every setting starts from parameters that are equal on all workers, with new fragments, a new anchor
-and no outer momentum. So a change needs one exact average, unless the workers were synchronous.
+and no outer momentum. A last blocking round makes them equal; if it does not, an exact average.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 from localsgd.arrays import Arena, Arenas
@@ -244,13 +245,28 @@ class Switching(InTurn):
             with averager.stopwatch.waiting():
                 yield from super().rounds_due(arenas, kind, step, group, along)
         else:
-            if plan.setting.period is not None or _differ(group, arenas):
+            self.land(arenas)
+            # Only one round of a step can be undone, and one may just have arrived.
+            may_fail = any(kept.may_fail for kept in self.engine.arrays)
+            if plan.setting.period and plan.setting.bits and not may_fail:
+                yield from self._last_rounds(averager, step)
+            if _differ(group, arenas):
                 yield from super().rounds_due(arenas, "flush", step, group, along)
             averager.switch(step, wanted, arenas)
         if chooser is not None and wanted is not None and group.rank == group.part == 0:
             log.info(f"{chooser.report(step, wanted)} To repeat this run:\n  {averager.line}")
             if chooser.advice is not None:
                 log.warning(chooser.advice)
+
+    def _last_rounds(self, averager: AutoAverager, step: int) -> Iterator[Due]:
+        """Blocking rounds of all fragments, which make workers equal with few bytes."""
+        before = averager.streaming, self.keeps_progress
+        averager.streaming, self.keeps_progress = replace(averager.streaming, delay=0), False
+        try:
+            for index in range(averager.streaming.fragments):
+                yield self.engine.rounds.due("round", step, averager.comm, (), index)
+        finally:
+            averager.streaming, self.keeps_progress = before
 
 
 def communicating(averager: object) -> AbstractContextManager[None]:

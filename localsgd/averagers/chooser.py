@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import astuple, replace
 from statistics import median
+from typing import Any
 
 from localsgd.arrays import Arena
 from localsgd.averagers.stopwatch import Stopwatch, probe
@@ -21,8 +22,12 @@ from localsgd.tuning import CODECS, Costs, Setting, Trainee, choose, still_suits
 
 # The most steps that a review looks at. The first step of a job is never timed.
 _TIMED_STEPS = 8
-# Reviews are at least this far apart, and take at most a hundredth of the time.
-_INTERVAL_S, _INTERVAL_IN_REVIEWS = 30.0, 100
+# Reviews are at least this far apart, and their probes take at most a hundredth of the time.
+_INTERVAL_S, _INTERVAL_IN_PROBES = 30.0, 100
+# The first steps are slower than later ones, so a first choice to save traffic is checked soon.
+_SECOND_LOOK_STEPS = 32
+# By what factor a setting must be off for that check, and for later ones.
+_FIRST_MARGIN, _MARGIN = 1.3, 2.0
 _LABEL = "the times of the last steps"
 
 
@@ -32,8 +37,10 @@ class Chooser:
     Attributes:
         next_review: the step after which the workers compare their times.
         has_chosen: whether the first choice was made.
+        is_provisional: whether the next review may correct it at once.
         has_doubt: whether the last review found the setting unsuitable.
         advice: how to make the network faster, if this host's kernel limits it.
+        probes_s: the time that the last probes took.
         costs: those of the last review; None before it.
         correction: the wait for exact gradients, relative to what a probe predicts. It is below 1
             if they are sent during the backward pass, or over the devices' own link.
@@ -42,7 +49,8 @@ class Chooser:
     def __init__(self, comm: Communicator, trainee: Trainee, waiting: float) -> None:
         self._comm, self._trainee, self._waiting = comm, trainee, waiting
         self.stopwatch = Stopwatch(comm)
-        self.next_review, self.has_chosen, self.has_doubt, self.correction = 2, False, False, 1.0
+        self.next_review, self.correction, self.probes_s = 2, 1.0, 0.0
+        self.has_chosen = self.is_provisional = self.has_doubt = False
         self.costs: Costs | None = None
         self.advice: str | None = None
 
@@ -51,6 +59,9 @@ class Chooser:
         return {
             "next": Value(self, "next_review", count, missing=0),
             "chosen": Value(self, "has_chosen", missing=True),
+            "provisional": Value(self, "is_provisional", missing=False),
+            "costs": Value(self, "_saved_costs", missing=None),
+            "probes": Value(self, "probes_s", missing=0.0),
             "doubt": Value(self, "has_doubt", missing=False),
             "correction": Value(self, "correction", missing=1.0),
         }
@@ -65,40 +76,56 @@ class Chooser:
 
     def review(self, step: int, arenas: Sequence[Arena], current: Setting) -> Setting | None:
         """The setting from now on; None unless this is the first choice or a change. Collective."""
-        comm, waiting = self._comm, self._waiting
         laps, trainee, values = self._collect(step, arenas)
-        if not laps:
-            self.next_review = step + 1
+        costs = self._measured(laps, trainee, values, current) if laps else None
+        if costs is None:
+            self.next_review = step + max(1, len(laps))
             return None
-        begin_s = comm.now()
+        self.costs, chosen = costs, choose(costs, trainee, self._waiting)
+        is_first, may_change = not self.has_chosen, self.has_doubt or self.is_provisional
+        margin = _FIRST_MARGIN if self.is_provisional else _MARGIN
+        suits = not is_first and still_suits(current, costs, trainee, self._waiting, margin)
+        changes = is_first or (may_change and not suits)
+        self.has_chosen, self.has_doubt = True, not (suits or changes)
+        self.is_provisional = is_first and chosen != Setting()
+        interval_s = max(_INTERVAL_S, _INTERVAL_IN_PROBES * self.probes_s)
+        steps = max(_TIMED_STEPS, math.ceil(interval_s / costs.step_s))
+        self.next_review = step + (_SECOND_LOOK_STEPS if self.is_provisional else steps)
+        return chosen if changes else None
+
+    def _measured(
+        self, laps: Sequence[tuple[float, float]], trainee: Trainee, values: int, current: Setting
+    ) -> Costs | None:
+        """The costs by these steps and, if needed, probes; None if it is too early. Collective."""
         # A clock may not show the steps of a tiny model.
         step_s = max(1e-6, median(computed for computed, _ in laps))
         wait_s = median(waited for _, waited in laps)
+        # Few steps give noisy times, so they and the probe must both show that the link is slow.
         is_early = not self.has_chosen and len(laps) < _TIMED_STEPS
-        # Few steps give noisy times, so they must show beyond doubt that the link is slow.
         if is_early and len(laps) * wait_s < _TIMED_STEPS * step_s:
-            self.next_review = step + len(laps)
             return None
-        costs, is_exact = Costs(step_s, wait_s), current == Setting()
-        if not is_exact or choose(costs, trainee, waiting / 2) != current:
-            costs = self._probed(step_s, values, trainee.value_bytes)
-            if is_early and wait_s > 4 * costs.exact_s:
-                self.next_review = step + len(laps)
-                return None
-            if is_exact:
-                self.correction = wait_s / max(1e-9, costs.exact_s)
-            costs = replace(costs, exact_s=self.correction * costs.exact_s)
-        took_s = max(comm.collect_ranks(comm.now() - begin_s, label=_LABEL))
-        self.next_review = step + max(
-            _TIMED_STEPS, math.ceil(max(_INTERVAL_S, _INTERVAL_IN_REVIEWS * took_s) / step_s)
-        )
-        self.costs, had_doubt = costs, self.has_doubt
-        if self.has_chosen:
-            self.has_doubt = not still_suits(current, costs, trainee, waiting)
-            if not (had_doubt and self.has_doubt):
-                return None
-        self.has_chosen, self.has_doubt = True, False
-        return choose(costs, trainee, waiting)
+        if self.is_provisional and self.costs is not None:
+            return replace(self.costs, step_s=step_s)
+        is_exact = current == Setting()
+        if is_exact and wait_s <= self._waiting * step_s:
+            self.probes_s = 0.0
+            return Costs(step_s, wait_s)
+        begin_s = self._comm.now()
+        costs = self._probed(step_s, values, trainee.value_bytes)
+        self.probes_s = max(self._comm.collect_ranks(self._comm.now() - begin_s, label=_LABEL))
+        if is_early and wait_s > 4 * costs.exact_s:
+            return None
+        if is_exact:
+            self.correction = wait_s / max(1e-9, costs.exact_s)
+        return replace(costs, exact_s=self.correction * costs.exact_s)
+
+    @property
+    def _saved_costs(self) -> list[Any] | None:
+        return None if self.costs is None else [*astuple(self.costs)]
+
+    @_saved_costs.setter
+    def _saved_costs(self, saved: Sequence[Any] | None) -> None:
+        self.costs = None if saved is None else Costs(*saved)
 
     def report(self, step: int, setting: Setting) -> str:
         """The reason for the setting that the last review has chosen."""

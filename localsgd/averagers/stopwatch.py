@@ -10,6 +10,7 @@ import numpy as np
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 
+_LABEL = "a measurement of the link"
 _FEWEST_VALUES = 64
 _MOST_VALUES = 1 << 24
 # A probe grows until it takes this long, and several times as long as the smallest.
@@ -79,12 +80,14 @@ def probe(comm: Communicator, count: int, codec: Codec | None) -> tuple[float, f
 
 
 def _time_of(comm: Communicator, count: int, codec: Codec | None) -> float:
-    """The seconds of the shorter of two averages, on the slowest rank."""
+    """The seconds of an average on the slowest rank, as the shorter of two after a first one.
+
+    The first may load code, or pass in the burst that a limited link allows after a pause.
+    """
     values, found = comm.allocate(count, np.float32), []
-    for _ in range(2):
+    for _ in range(3):
         values[:] = np.resize(np.linspace(-1, 1, 97), count)
         begin_s = comm.computed()
-        comm.allreduce(values, "mean", codec=codec, label="a measurement of the link")
+        comm.allreduce(values, "mean", codec=codec, label=_LABEL)
         found.append(comm.now() - begin_s)
-    first, second = zip(*comm.collect_ranks(found, label="a measurement of the link"), strict=True)
-    return float(min(max(first), max(second)))
+    return float(np.max(comm.collect_ranks(found[1:], label=_LABEL), axis=0).min())

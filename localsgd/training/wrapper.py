@@ -254,7 +254,7 @@ class PostLocalSGDOptimizer:
             self._sync.close()
 
     def metrics(self, prefix: str = "localsgd/") -> dict[str, float]:
-        """This worker's figures of the rounds so far, for a logger. Not collective.
+        """This worker's figures of communication so far, for a logger. Not collective.
 
             wandb.log(training.metrics(), step=training.steps)
 

@@ -12,7 +12,7 @@ import pytest
 
 import localsgd
 from localsgd import Arena, AutoSGD, Buffers, Checkpoints, MismatchError, every, optim, run_threads
-from localsgd.simulate import simulate
+from localsgd.simulate import Cluster, Link, Workload, plan, simulate
 from localsgd.tuning import Setting
 from losing import Lost, die_before
 
@@ -97,6 +97,22 @@ def test_a_larger_share_of_waiting_allows_a_milder_setting():
     assert on_link(1, work).results == [Setting()] * 4
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("wait", [0.05, 0.3, 13])
+def test_a_plan_predicts_the_choice(wait):
+    def work(comm):
+        params, training = start(comm)
+        train(params, training, 9)
+        return training.setting
+
+    link = Link("wan", STEP_BITS / wait, 5e-4)
+    planned = plan(Workload(Cluster(4, 1, None, link), sum(SIZES.values()), 1.0, 1000)).automatic
+    found = on_link(wait, work).results[0]
+    candidate = planned.candidate
+    assert (candidate.period, candidate.delay) == (found.period or 1, found.delay)
+    assert candidate.codec is found.codec and planned.utilization >= 0.9
+
+
 def test_a_slow_worker_is_not_taken_for_a_slow_link():
     def work(comm):
         params, training = start(comm)
@@ -160,7 +176,7 @@ def test_it_chooses_again_only_if_a_change_lasts(lasts, messages):
 
     def first_review(comm):
         params, training = start(comm)
-        train(params, training, 10)
+        train(params, training, 45)
         return training.averager.plan.chooser.next_review
 
     review = on_link(1, first_review).results[0]
@@ -179,6 +195,22 @@ def test_it_chooses_again_only_if_a_change_lasts(lasts, messages):
     given = {step: setting.options() for step, setting in found.results[0][1].items()}
     again = run_threads(4, lambda it: finished(*start(it, settings=given), end), hosts="1+1+1+1")
     np.testing.assert_array_equal(again, [values for values, _ in found.results])
+
+
+@pytest.mark.long
+def test_a_choice_from_slow_first_steps_is_soon_corrected_without_an_exact_average():
+    def work(comm):
+        params, training = start(comm)
+        train(params, training, 3)
+        first, sent = training.setting, comm.traffic.sent
+        train(params, training, 36)
+        return first.period, training.setting.period, 8 * (comm.traffic.sent - sent) / STEP_BITS
+
+    cold = {(rank, step): 2.0 for rank in range(4) for step in (1, 2)}
+    first, corrected, exact_steps = on_link(100, work, stragglers=cold).results[0]
+    assert first < corrected == on_link(100, work).results[0][0]
+    # Three rounds in 2 bits, and a last one.
+    assert exact_steps < 0.4
 
 
 @pytest.mark.long
