@@ -131,6 +131,11 @@ def show_plan(
     click.echo(f"Model {model}: {MODELS[model]}.")
     if troubles is not None:
         click.echo(_in_words(troubles, job.cluster))
+    if made.automatic is not None:
+        click.echo(f"Of the methods with fixed settings: {made.reason}")
+        click.echo("AutoSGD measures your job, and would choose the marked row:")
+        click.echo("\n    " + made.automatic.candidate.line)
+        return
     click.echo(made.reason)
     fragments = made.recommended.candidate.fragments
     if fragments > 1:
@@ -187,8 +192,8 @@ def _plan_table(made: Plan) -> Table:
             "many workers without communication or failures; bytes are those of one worker."
         )
     table.caption_justify = "left"
-    for row in made.rows:
-        taken = row is made.recommended
+    for row in filter(None, (*made.rows, made.automatic)):
+        taken = row is (made.automatic or made.recommended)
         table.add_row(
             ">" if taken else "",
             row.candidate.method,

@@ -7,10 +7,12 @@ an outer optimizer; and last, compressed ones. Settings are those of the papers,
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from localsgd.comm import Codec, codecs
+from localsgd.tuning import Setting
 
 INNER = "optim.AdamW(params, lr=4e-4)"
 # How data is compressed between hosts, by the name in a table: the codec, and the code for it.
@@ -105,6 +107,27 @@ def catalogue(
         yield _periodic("DiLoCo", "DiLoCo", 500, codec="4 bits")
     if decoupled and hosts == 1:
         yield _periodic("decoupled", "DecoupledDiLoCo", 100, fragments=4, delay=5, waits=False)
+
+
+def automatic(setting: Setting, *, has_levels: bool, waiting: float) -> Candidate:
+    """``AutoSGD`` with the setting that it chooses; ``has_levels``: hosts have several workers."""
+    words = ["gradients, every step" if setting.period is None else f"period {setting.period}"]
+    words += [f"{setting.fragments} fragments"] * (setting.fragments > 1)
+    words += [f"delay {setting.delay}"] * bool(setting.delay)
+    words += [f"{setting.bits} bits"] * bool(setting.bits)
+    option = "" if math.isclose(waiting, 0.1) else f", waiting={waiting:.3g}"
+    return Candidate(
+        "automatic",
+        ", ".join(words),
+        f"training = localsgd.AutoSGD({INNER}{option})",
+        period=setting.period or 1,
+        host_period=int(has_levels and setting.period is not None),
+        fragments=setting.fragments,
+        delay=setting.delay,
+        codec=setting.codec,
+        exact=setting == Setting(),
+        outer=bool(setting.outer_momentum),
+    )
 
 
 def _hierarchical(host_period: int, period: int) -> Candidate:

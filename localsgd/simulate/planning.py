@@ -1,8 +1,9 @@
 """``plan``: compares methods by utilization, time and traffic, and recommends one.
 
-It recommends the first method, in the order of ``candidates.py``, whose compute utilization reaches
-the target, or else the one with the highest utilization. If workers can be slow or fail, it uses
-goodput instead.
+It predicts the choice of ``AutoSGD`` by the rule of ``localsgd.tuning``. Of the methods with fixed
+settings it recommends the first, in the order of ``candidates.py``, whose compute utilization
+reaches the target, or else the one with the highest utilization. If workers can be slow or fail, it
+uses goodput instead.
 
 There are two models of the time of a round. With ``"wall-clock"``, communication follows the step,
 as in Scaling Laws for DiLoCo (arXiv 2503.09799) and in this library; only what ``delay`` does not
@@ -22,10 +23,11 @@ from numpy.typing import DTypeLike
 
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm.dtypes import FLOATS
-from localsgd.simulate.candidates import Candidate, catalogue
+from localsgd.simulate.candidates import Candidate, automatic, catalogue
 from localsgd.simulate.cluster import Cluster, Round
 from localsgd.simulate.models import Floats, compute_utilization
 from localsgd.simulate.troubles import Troubles
+from localsgd.tuning import CODECS, Costs, Trainee, choose
 
 Model: TypeAlias = Literal["wall-clock", "per-layer"]
 
@@ -108,9 +110,11 @@ class Plan:
         job: the training.
         model: the model that was used.
         rows: the methods in order of preference.
-        recommended: one of the rows.
+        recommended: the best of these rows.
         reason: the reason for the recommendation, in a sentence.
         troubles: slow and failing workers, if there are any.
+        automatic: what ``AutoSGD`` would choose; None with troubles, which its rule ignores, and if
+            the training would have fewer than ten rounds.
     """
 
     job: Workload
@@ -119,6 +123,7 @@ class Plan:
     recommended: Row
     reason: str
     troubles: Troubles | None = None
+    automatic: Row | None = None
 
 
 def plan(
@@ -149,7 +154,22 @@ def plan(
         for candidate in _catalogue(job, decoupled=troubles is not None)
     )
     recommended, reason = recommend(rows, target)
-    return Plan(job, model, rows, recommended, reason, troubles)
+    chosen = _automatic(job, target)
+    is_left_out = troubles is not None or not _has_enough_rounds(chosen, job)
+    row = None if is_left_out else _row(chosen, job, model, None)
+    return Plan(job, model, rows, recommended, reason, troubles, row)
+
+
+def _automatic(job: Workload, target: float) -> Candidate:
+    cluster, waiting = job.cluster, min(max(1 - target, 0.001), 0.999)
+    exact_s = cluster.round_of(job.parameters, job.dtype).seconds
+    compressed_s, latency_s = (
+        cluster.round_of(count, job.dtype, CODECS[2], updates=True).seconds
+        for count in (job.parameters, 1)
+    )
+    costs = Costs(job.step_time_s, exact_s, compressed_s if cluster.hosts > 1 else None, latency_s)
+    setting = choose(costs, Trainee(value_bytes=np.dtype(job.dtype).itemsize), waiting)
+    return automatic(setting, has_levels=1 < cluster.hosts < cluster.size, waiting=waiting)
 
 
 def recommend(rows: Sequence[Row], target: float) -> tuple[Row, str]:
@@ -211,7 +231,11 @@ def sweep(job: Workload, bandwidth_bit_s: Floats, *, model: Model) -> dict[Candi
 def _catalogue(job: Workload, *, decoupled: bool = False) -> Sequence[Candidate]:
     cluster = job.cluster
     known = catalogue(job.steps, cluster.hosts, cluster.workers, decoupled=decoupled)
-    return [one for one in known if one.exact or one.rounds(job.steps) >= _LEAST_ROUNDS]
+    return [one for one in known if _has_enough_rounds(one, job)]
+
+
+def _has_enough_rounds(candidate: Candidate, job: Workload) -> bool:
+    return candidate.exact or candidate.rounds(job.steps) >= _LEAST_ROUNDS
 
 
 def _row(candidate: Candidate, job: Workload, model: Model, troubles: Troubles | None) -> Row:

@@ -38,7 +38,8 @@ def test_a_plan_has_a_row_for_every_method_and_recommends_one() -> None:
     for method in ("hierarchical", "local SGD", "overlapped", "DiLoCo", "streaming", "4 bits"):
         assert any(method in line for line in lines), method
     taken = [line for line in lines if line.strip().startswith(">")]
-    assert len(taken) == 1 and "streaming" in taken[0] and "0.981" in taken[0]
+    assert len(taken) == 1 and "automatic" in taken[0] and "localsgd.AutoSGD(" in lines[-1]
+    assert "streaming (period 100, 4 fragments, delay 5, 4 bits) is the first" in text
     assert "reaches 0.9" in text and "Model wall-clock" in text and "2503.09799" in text
 
 
@@ -46,7 +47,8 @@ def test_the_page_shows_what_its_commands_print() -> None:
     page = ROOT / "docs/planning.md"
     lines = [line for line in commands(page) if line.startswith("localsgd plan")]
     plans = [line for line in lines if "--network" in line]
-    for line, table in zip(plans, blocks(page, "text"), strict=True):
+    tables = [text for text in blocks(page, "text") if "utilization" in text]
+    for line, table in zip(plans, tables, strict=True):
         code, output = invoke(*shlex.split(line)[1:])
         assert code == 0, output
         printed = [row.split() for row in output.splitlines()]
@@ -68,8 +70,7 @@ def test_the_line_to_paste_trains() -> None:
 def test_model_and_target_are_options() -> None:
     text = said("--hosts", "4x8", *NETWORK, "--model", "per-layer", "--target", "0.7")
     assert "Model per-layer" in text and "2501.18512" in text
-    taken = next(line for line in text.splitlines() if line.strip().startswith(">"))
-    assert "DiLoCo" in taken and "period 500" in taken
+    assert "DiLoCo (period 500) is the first" in text and text.endswith(", waiting=0.3)\n")
     assert "no method" in said("--hosts", "4x8", "--network", "a=1MB/s,1s; b=1kB/s,1s")
 
 
