@@ -42,9 +42,9 @@ INTERNAL = re.findall(
 )
 # What most programs need; the reference begins with it.
 COMMON = {
-    "localsgd.torch.DiLoCo": "wraps an optimizer, for periods of hundreds of steps",
+    "localsgd.torch.AutoSGD": "wraps an optimizer, and chooses how to synchronize",
+    "localsgd.torch.DiLoCo": "fixed settings, for periods of hundreds of steps",
     "localsgd.torch.LocalSGD": "plain averaging; it explains the options of all methods",
-    "localsgd.torch.StreamingDiLoCo": "DiLoCo in the background, one fragment at a time",
     "localsgd.torch.DecoupledDiLoCo": "asynchronous DiLoCo",
     "localsgd.torch.ShardSampler": "gives each worker its samples",
     "localsgd.torch.Checkpoints": "saves and resumes a job",

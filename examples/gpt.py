@@ -1,9 +1,8 @@
 """Trains a small GPT on Python's source with local SGD methods, in PyTorch.
 
-    localsgd run -n 4 examples/gpt.py --method diloco                four workers
-    localsgd run -n 4 examples/gpt.py --method all                   compare all methods
-    localsgd run -n 4 --layout 2+2 examples/gpt.py --method hierarchical
-    torchrun --nproc-per-node 4 examples/gpt.py --method diloco      on torch.distributed
+    localsgd run -n 4 examples/gpt.py                                four workers
+    localsgd run -n 4 --layout 1+1+1+1 examples/gpt.py --method all  compare all methods
+    torchrun --nproc-per-node 4 examples/gpt.py                      on torch.distributed
     localsgd run -n 4 examples/gpt.py --shard 2                      two workers of two ranks each
     python examples/gpt.py                                           one worker
 
@@ -11,12 +10,11 @@ The model (``gpt_model.py``) and the training loop are written for one process. 
 end in ``# localsgd`` make the training distributed: copy them, and a method, into your own loop.
 With ``--save FOLDER`` training continues where it was stopped, even within a period.
 
-The peak learning rate and DiLoCo's outer numbers were tuned in runs of 150 to 900 steps. In such
-short runs with small batches, training locally from the first step costs loss (local SGD: 12 % at
-period 15). So the other methods average gradients in the first half of the steps. In the local
-phase they multiply the learning rate by the square root of the number of workers, here by two;
-without that, post-local SGD ends 2.7 % above synchronous training, with it 0.5 %.
-``benchmarks/gpt_loss.py`` measures this.
+By default ``AutoSGD`` chooses how to synchronize, which on one machine is usually in every step.
+``--method recipe`` is its choice for a slow link, with about 100 times fewer bytes between hosts.
+
+The published methods average gradients in the first half of the steps, and then multiply the
+learning rate by the square root of the number of workers.
 
 Needs PyTorch: ``pip install '.[openmpi,torch,examples]'``. The loss is in bits per character, on
 held-out text.
@@ -44,6 +42,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from localsgd import Communicator, ShardSampler, every
 from localsgd.averagers import GroupSize
 from localsgd.torch import (
+    AutoSGD,
     Checkpoints,
     DiLoCo,
     GradientStage,
@@ -68,7 +67,8 @@ class Settings:
     Attributes:
         steps: steps per worker.
         until: stop after this step, to try resuming; None for the last.
-        together: steps at the start in which gradients are averaged; not used by ``local``.
+        together: steps at the start in which gradients are averaged; only the published methods
+            other than ``local`` use it.
         period: steps between two averages of all workers.
         delay: steps after which a fragment of ``streaming`` arrives.
         learning_rate: the peak learning rate.
@@ -107,6 +107,17 @@ def synchronous(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSG
     return PostLocalSGDOptimizer(inner, averager, gradients=GradientStage(model, averager))
 
 
+def auto(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSGDOptimizer:
+    """Measures steps and network, and synchronizes as often as they allow."""
+    return AutoSGD(inner, model=model)
+
+
+def recipe(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSGDOptimizer:
+    """A round in 2 bits every 8 steps, with smaller local steps and outer momentum."""
+    setting = {"period": 8, "bits": 2, "outer_momentum": 0.75, "lr_factor": 0.45, "beta1": 0.5}
+    return AutoSGD(inner, model=model, settings={0: setting})
+
+
 def local(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSGDOptimizer:
     """Averages parameters once per period, from the first step on."""
     return LocalSGD(inner, of.period)
@@ -127,31 +138,28 @@ def hierarchical(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalS
 
 def diloco(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSGDOptimizer:
     """Like ``post_local``, but with an outer Nesterov step in each round."""
-    if of.shard > 1:
-        outer = {"outer_lr": 0.7, "outer_momentum": 0.3}
-        return DiLoCo(inner, of.period, **outer, synchronous_steps=of.together)
-    made = DiLoCo(inner, of.period, outer_lr=0.7, outer_momentum=0.3, warmup_steps=of.together)
-    made.gradients = GradientStage(model, made.averager)
-    return made
+    outer = {"outer_lr": 0.7, "outer_momentum": 0.3}
+    return DiLoCo(inner, of.period, **outer, model=model, warmup_steps=of.together)
 
 
 def streaming(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSGDOptimizer:
     """DiLoCo that averages a quarter of the model at a time, while training continues."""
-    made = StreamingDiLoCo(
+    return StreamingDiLoCo(
         inner,
         of.period,
         4,
         delay=of.delay,
         outer_lr=0.7,
         outer_momentum=0.3,
+        model=model,
         warmup_steps=of.together,
     )
-    made.gradients = GradientStage(model, made.averager)
-    return made
 
 
 METHODS: dict[str, Method] = {
     "synchronous": synchronous,
+    "auto": auto,
+    "recipe": recipe,
     "local": local,
     "post-local": post_local,
     "hierarchical": hierarchical,
@@ -182,7 +190,9 @@ def apart(method: str, step: int, of: Settings, size: int) -> float:
     Source: Malladi et al., On the SDEs and Scaling Rules for Adaptive Gradient Algorithms
     (arXiv 2205.10287).
     """
-    together = {"synchronous": of.steps, "local": 0}.get(method, of.together)
+    if method in ("synchronous", "auto", "recipe"):
+        return 1.0
+    together = 0 if method == "local" else of.together
     return 1.0 if step < together else math.sqrt(size)
 
 
@@ -221,10 +231,10 @@ def train(method: str, of: Settings, say: Callable[[str], None]) -> tuple[GPT, C
     average, held_out = GPT(of.shape), windows_of(HELD_OUT, of.shape.context)[:HELD_OUT_WINDOWS]
     curve, watch, until = (
         Curve(),
-        Watch(optimizer.averager.comm),
+        Watch(optimizer.comm),
         of.steps if of.until is None else of.until,
     )
-    while optimizer.averager.step < until:
+    while optimizer.steps < until:
         for batch in sampler:
             optimizer.zero_grad()
             with torch.autocast("cpu", torch.bfloat16, enabled=of.bfloat16):
@@ -234,7 +244,7 @@ def train(method: str, of: Settings, say: Callable[[str], None]) -> tuple[GPT, C
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()  # takes the local step, and averages when due
             scheduler.step()
-            step = optimizer.averager.step
+            step = optimizer.steps
             if saves is not None:
                 saves.after(step)  # localsgd
             if step % max(1, of.steps // of.moments) == 0:
@@ -314,7 +324,7 @@ def run(methods: Sequence[str], of: Settings, picture: Path, model_path: Path | 
 def main() -> None:
     default = Settings()
     parser = argparse.ArgumentParser(description="Local SGD on a small GPT in PyTorch.")
-    parser.add_argument("--method", choices=[*METHODS, "all"], default="diloco")
+    parser.add_argument("--method", choices=[*METHODS, "all"], default="auto")
     parser.add_argument("--steps", type=int, default=default.steps)
     parser.add_argument("--until", type=int, help="stop after this step, to resume later")
     parser.add_argument("--together", type=int, default=default.together)
@@ -335,8 +345,8 @@ def main() -> None:
     given = parser.parse_args()
     if given.method == "all" and given.save is not None:
         parser.error("--save must be of one --method, got all")
-    if given.shard > 1 and given.method not in ("local", "diloco"):
-        parser.error(f"--shard needs --method local or diloco, got {given.method}")
+    if given.shard > 1 and given.method not in ("auto", "recipe", "local", "diloco"):
+        parser.error(f"--shard needs --method auto, recipe, local or diloco, got {given.method}")
     torch.set_num_threads(1)  # there is one worker per core
     of = Settings(
         steps=given.steps,

@@ -11,7 +11,9 @@ import chars
 import digits
 import numpy as np
 import pytest
+import slow_link
 from numpy.typing import NDArray
+from threadpoolctl import threadpool_limits
 
 from localsgd import Arena, solo
 from pages import ROOT, name_of, released_examples
@@ -140,3 +142,20 @@ def test_chars_learns_alone_and_writes() -> None:
     assert chars.bits_per_character(params, windows, solo()) < 4.0
     text = chars.written(params, 40, seed=0)
     assert text.startswith("class Communicator:") and len(text) <= 40 + 31
+
+
+@pytest.mark.long
+def test_the_demo_reaches_about_the_synchronous_loss_much_sooner() -> None:
+    link = "10Mbit/s,2ms"
+    with threadpool_limits(1):
+        exact, automatic = (slow_link.curve_of(name, link, 200) for name in slow_link.METHODS)
+    assert automatic.seconds[-1] < exact.seconds[-1] / 10
+    assert automatic.sent_bytes < exact.sent_bytes / 25
+    assert automatic.losses[-1] < 1.1 * exact.losses[-1] < exact.losses[0]
+
+
+@pytest.mark.long
+def test_the_demo_shows_a_table_and_draws_a_picture(tmp_path: Path) -> None:
+    picture = tmp_path / "made" / "link.png"
+    output = run(str(ROOT / "examples/slow_link.py"), "--steps", "20", "--picture", str(picture))
+    assert "simulated time" in output and picture.read_bytes().startswith(b"\x89PNG")

@@ -105,11 +105,14 @@ def test_the_average_is_of_all_workers_and_leaves_them_where_they_are(size: int)
 
 @pytest.mark.long
 @pytest.mark.parametrize("hosts", ["1+1", "2+1"])
-@pytest.mark.parametrize("method", gpt.METHODS)
+@pytest.mark.parametrize("method", [name for name in gpt.METHODS if name != "auto"])
 def test_ranks_end_with_one_model_and_resuming_is_never_having_stopped(
     method: str, hosts: str
 ) -> None:
-    """Stopped at step 7; what was saved last is of step 5, in mid-period."""
+    """Stopped at step 7; what was saved last is of step 5, in mid-period.
+
+    The automatic choice depends on the load of the machine, and has its own tests.
+    """
 
     def body(rank: int) -> tuple[list[int], list[str], list[float]]:
         with on_hosts(hosts), tempfile.TemporaryDirectory() as mine:
@@ -172,7 +175,7 @@ def test_all_methods_make_a_table_and_a_picture(folder: Path, tmp_path: Path) ->
 
 @pytest.mark.long
 def test_mpi_and_torchrun_end_with_the_same_bits_and_save_what_is_read(tmp_path: Path) -> None:
-    words = [str(EXAMPLE), "--steps", "5", "--period", "3", *SMALL, "--model", "gpt.pt"]
+    words = [str(EXAMPLE), "--method", "recipe", "--steps", "9", *SMALL, "--model", "gpt.pt"]
     digests, saved = [], []
     for name, launch in {"mpi": MPI, "torchrun": TORCHRUN}.items():
         folder = tmp_path / name

@@ -123,11 +123,20 @@ torch.save(model.state_dict(), f"{{sys.argv[2]}}-{{optimizer.worker}}.pt")
 
 
 @pytest.mark.long
-def test_the_first_diff_has_nine_lines_and_resumes_bit_for_bit(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [("AutoSGD", "settings={10: dict(period=7)}"), ("DiLoCo", "period=30, warmup_steps=10")],
+)
+def test_the_first_diff_has_nine_lines_and_resumes_bit_for_bit(
+    method: str, options: str, tmp_path: Path
+) -> None:
+    """With given settings, since a measured choice may differ between the two jobs."""
     lines = blocks(ROOT / "docs/pytorch.md", "diff")[0].splitlines()
     assert sum(line[0] == "+" for line in lines) == 9
     changed = "\n".join(line[1:] for line in lines if line[0] != "-")
-    (tmp_path / "train.py").write_text(FIRST.format(changed=changed.replace("1000", "10")))
+    changed = changed.replace("AutoSGD", method)
+    changed = changed.replace("(optimizer, model=model)", f"(optimizer, model=model, {options})")
+    (tmp_path / "train.py").write_text(FIRST.format(changed=changed))
     output(*MPI, "train.py", "5", "whole", cwd=tmp_path)
     output(*TORCHRUN, "train.py", "5", "resumed", cwd=tmp_path)
     first, *others = (torch.load(path) for path in tmp_path.glob("*.pt"))
