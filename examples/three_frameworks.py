@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
-from localsgd.frameworks import private_world
+from localsgd.frameworks import attach, connect
 from localsgd.torch import LocalSGD
 
 AVERAGING = partial(LocalSGD, period=8)
@@ -47,12 +47,11 @@ class Model(nn.Module):
 
 
 def with_transformers() -> None:
-    from transformers import TrainingArguments
-
-    from localsgd.frameworks.transformers import LocalSGDTrainer
+    from transformers import Trainer, TrainingArguments
 
     args = TrainingArguments("out", max_steps=20, save_steps=10, report_to=[], disable_tqdm=True)
-    trainer = LocalSGDTrainer(Model(), args, train_dataset=Samples(), averaging=AVERAGING)
+    trainer = Trainer(Model(), args, train_dataset=Samples())
+    attach(trainer, AVERAGING)
     trainer.train()
     trainer.save_model("model")
     trainer.train(resume_from_checkpoint=True)
@@ -60,8 +59,6 @@ def with_transformers() -> None:
 
 def with_lightning() -> None:
     from lightning.pytorch import LightningModule, Trainer
-
-    from localsgd.frameworks.lightning import LocalSGDStrategy
 
     class Module(LightningModule):
         def __init__(self) -> None:
@@ -74,15 +71,15 @@ def with_lightning() -> None:
         def configure_optimizers(self) -> Any:
             return torch.optim.AdamW(self.parameters(), lr=0.01)
 
-    strategy = LocalSGDStrategy(AVERAGING)
-    trainer = Trainer(max_epochs=2, strategy=strategy, logger=False, enable_progress_bar=False)
+    trainer = Trainer(max_epochs=2, logger=False, enable_progress_bar=False)
+    attach(trainer, AVERAGING)
     trainer.fit(Module(), DataLoader(Samples(), 4, shuffle=True))
 
 
 def with_accelerate() -> None:
-    from localsgd.frameworks.accelerate import LocalSGDAccelerator
+    from accelerate import Accelerator
 
-    accelerator = LocalSGDAccelerator(AVERAGING)
+    accelerator = attach(Accelerator(), AVERAGING)
     model = Model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     loader = DataLoader(Samples(), 4, shuffle=True)
@@ -103,6 +100,6 @@ TRAININGS = {
 }
 
 if __name__ == "__main__":
-    private_world()  # before a framework looks at the environment
+    connect()  # before a framework looks at the environment
     for name in sys.argv[1:] or TRAININGS:
         TRAININGS[name]()

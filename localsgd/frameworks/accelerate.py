@@ -140,6 +140,11 @@ class _Hooks(Accelerator):
         self._dataloaders.append(prepared)
         return prepared
 
+    def backward(self, loss: Any, **by_name: Any) -> None:
+        """Computes the gradients, and in the warm-up averages them."""
+        with self.trainings.backward():
+            super().backward(loss, **by_name)
+
     @contextmanager
     def no_sync(self, model: Any) -> Iterator[None]:
         """Accumulates gradients without averaging them."""

@@ -79,9 +79,11 @@ def alone(accelerator: Any, *, index: int | None = None) -> Iterator[None]:
         index: its rank meanwhile; None keeps the real one.
     """
     values = {"distributed_type": DistributedType.NO, "num_processes": 1}
-    if index is not None:
-        values.update(process_index=index, local_process_index=index)
-    with patched(PartialState(), **values), patched(accelerator.state, **values):
+    state = accelerator.state
+    # Its own copy names the file with the random states.
+    real = {name: getattr(state, name) for name in ("process_index", "local_process_index")}
+    ranks = real if index is None else dict.fromkeys(real, index)
+    with patched(PartialState(), **values, **ranks), patched(state, **values, **real):
         yield
 
 

@@ -29,6 +29,7 @@ from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
 from localsgd.frameworks.tensors import reduced
 from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
+from localsgd.torch import SharedDiLoCo
 
 __all__ = ["LocalSGDStrategy", "private_world"]
 
@@ -156,16 +157,21 @@ class _Hooks(ParallelStrategy):
         # wait for each other. Launchers send the signal to all.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
         trainer.fit_loop.on_run_end = partial(self._end_training, trainer.fit_loop)
+        self.precision_plugin.backward = partial(self._backward, self.precision_plugin)
         if isinstance(plugin := self.precision_plugin, MixedPrecision):
             # Lightning's refuses optimizers that can unscale gradients; see optimizer_step.
             plugin.clip_gradients = partial(Precision.clip_gradients, plugin)
 
     def setup_optimizers(self, trainer: Any) -> None:
         self._trainings.clear()
-        self._flushed_step = None
         self._trainings.adopt(self.lightning_module)
         super().setup_optimizers(trainer)
         self.optimizers = [self._trainings.wrap(optimizer) for optimizer in self.optimizers]
+        if any(isinstance(training, SharedDiLoCo) for training in self.optimizers):
+            raise ValueError(
+                "SharedDiLoCo must choose the batches, which Lightning reads ahead: use it with "
+                "transformers, accelerate or a loop"
+            )
 
     def block_backward_sync(self) -> AbstractContextManager[None]:
         """Accumulates gradients without averaging them."""
@@ -191,6 +197,11 @@ class _Hooks(ParallelStrategy):
     def flush(self) -> None:
         """Averages the workers now, for example before evaluating or saving. Collective."""
         self._trainings.flush()
+        # ``WeightAveraging`` keeps a running mean of this worker's weights, and validates that.
+        for callback in self.lightning_module.trainer.callbacks if self.optimizers else ():
+            running = getattr(callback, "_average_model", None)
+            for param in () if running is None else running.parameters():
+                param.detach().copy_(reduced(self.comm, param, "mean"))
 
     def on_train_start(self) -> None:
         """Checks that all workers train for the same number of steps. Collective.
@@ -198,7 +209,7 @@ class _Hooks(ParallelStrategy):
         Raises:
             MismatchError: on every rank, if they do not.
         """
-        trainer = self.lightning_module.trainer
+        trainer, self._flushed_step = self.lightning_module.trainer, None
         numbers = {
             "max_steps": trainer.max_steps,
             "max_epochs": trainer.max_epochs,
@@ -218,6 +229,8 @@ class _Hooks(ParallelStrategy):
 
     def on_train_end(self) -> None:
         self._files.remove(self.checkpoint_io, label="the end of training")
+        # Again, since a hook may have given the model other weights, such as a running mean.
+        self._trainings.flush()
         self._trainings.waits.stop()
         self._unflushed = None
 
@@ -242,6 +255,11 @@ class _Hooks(ParallelStrategy):
     def remove_checkpoint(self, filepath: Any) -> None:
         super().remove_checkpoint(filepath)
         self._files.remove_later(filepath)
+
+    def _backward(self, plugin: Any, *arguments: Any, **options: Any) -> None:
+        """Runs between the hooks before and after a backward pass."""
+        with self._trainings.backward():
+            type(plugin).backward(plugin, *arguments, **options)
 
     def _end_training(self, loop: Any) -> None:
         """Averages before the hooks ``on_train_end``, which may save or evaluate the model."""
@@ -367,7 +385,7 @@ class LocalSGDStrategy(_Hooks, DDPStrategy):
     ) -> None:
         """Saves the checkpoint of each rank, under the name that rank 0 has chosen. Collective."""
         path = self._files.agree_on(filepath, self.checkpoint_io)
-        keys = checkpoint.keys() & {"state_dict", "optimizer_states"}
+        keys = checkpoint.keys() & {"state_dict", "current_model_state", "optimizer_states"}
         # The flush changes the tensors of the checkpoint in place.
         before = self._flush_if_last(lambda: {key: checkpoint[key] for key in keys})
         if before is not None and before.keys() >= keys:

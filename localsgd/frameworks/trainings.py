@@ -7,14 +7,15 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from inspect import Parameter, signature
 from typing import Any, TypeAlias
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from localsgd.comm import Communicator
 from localsgd.frameworks.waits import Waits
-from localsgd.torch import CoreAverager, PostLocalSGDOptimizer, adopt
+from localsgd.torch import CoreAverager, GradientStage, PostLocalSGDOptimizer, adopt
 from localsgd.torch.arrays import ModuleBuffers, is_sharded
 from localsgd.torch.methods.front_door import FrontDoor
 
@@ -39,6 +40,7 @@ class Trainings:
         self.optimizers: list[PostLocalSGDOptimizer] = []
         self.models: list[nn.Module] = []
         self.waits = Waits(comm)
+        self._unnested: WeakSet[GradientStage] = WeakSet()
 
     def adopt(self, model: nn.Module) -> None:
         """Gives all workers the model of rank 0, unless it is frozen. Collective."""
@@ -80,6 +82,28 @@ class Trainings:
                 stack.enter_context(training.no_sync())
             yield
 
+    @contextmanager
+    def backward(self) -> Iterator[None]:
+        """A block for a backward pass, which may have others inside.
+
+        Reentrant checkpoints and cached losses nest passes, which a stage cannot follow. So it
+        averages after the block, until it has seen a block with a single pass.
+        """
+        stages = {
+            it.gradients: set[int]() for it in self.optimizers if self._may_nest(it.gradients)
+        }
+        with ExitStack() as stack:
+            for training in self.optimizers:
+                if training.gradients in stages:
+                    stack.enter_context(training.no_sync())
+                    stack.enter_context(_recording_passes(training, stages[training.gradients]))
+            yield
+        for stage, passes in stages.items():
+            if stage is not None and passes:
+                stage.average()
+                if len(passes) == 1:
+                    self._unnested.add(stage)
+
     def flush(self) -> None:
         """Averages the parameters, and also buffers that rounds leave out. Collective."""
         for training in self.optimizers:
@@ -100,6 +124,11 @@ class Trainings:
         for training in filter(_meets, self.optimizers):
             if isinstance(training.averager, CoreAverager):
                 training.restart()
+
+    def _may_nest(self, stage: GradientStage | None) -> bool:
+        if stage is None or stage in self._unnested:
+            return False
+        return stage.group is not None and stage._synchronizing
 
     def _wrapped(self, optimizer: Optimizer) -> PostLocalSGDOptimizer:
         name = _parameter_for_model(self._averaging)
@@ -140,6 +169,21 @@ def check_whole(model: nn.Module, instead: str) -> None:
 
 def _params_of(optimizer: Optimizer) -> list[Tensor]:
     return [param for group in optimizer.param_groups for param in group["params"]]
+
+
+@contextmanager
+def _recording_passes(optimizer: Optimizer, passes: set[int]) -> Iterator[None]:
+    """Adds the number of each backward pass that gives one of the parameters a gradient."""
+
+    def record(param: Tensor) -> None:
+        passes.add(torch._C._current_graph_task_id())
+
+    with ExitStack() as stack:
+        for param in _params_of(optimizer):
+            if param.requires_grad:
+                # type: torch does not annotate it
+                stack.enter_context(param.register_post_accumulate_grad_hook(record))  # type: ignore[no-untyped-call]
+        yield
 
 
 def _meets(training: PostLocalSGDOptimizer) -> bool:

@@ -24,11 +24,12 @@ from localsgd.frameworks.accelerate_states import alone
 from localsgd.frameworks.job import private_world
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
+from localsgd.frameworks.shared_runs import SiteBatches
 from localsgd.frameworks.statistics import Gather, Statistics
 from localsgd.frameworks.streams import dividing_by_batch
 from localsgd.frameworks.trainer_checkpoints import Checkpoint, find_checkpoint, rank_file
 from localsgd.frameworks.trainings import Averaging, check_whole
-from localsgd.torch import PostLocalSGDOptimizer, world
+from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
 
 __all__ = ["LocalSGDTrainer", "private_world"]
 
@@ -78,6 +79,8 @@ class _Hooks(Trainer):
     _resumed: Checkpoint | None = None
     _takes_steps = False
     _flushed_step: int | None = None
+    # The loader for training, as it was before accelerate divided it.
+    _unprepared: Any = None
 
     def _attach(self, statistics: Statistics, *, deal: bool) -> None:
         self.comm, self._trainings = self.accelerator.comm, self.accelerator.trainings
@@ -131,6 +134,7 @@ class _Hooks(Trainer):
         """The data loader of the trainer, which does not communicate."""
 
         def is_divided(loader: Any) -> bool:
+            self._unprepared = loader
             return not self._deals or isinstance(loader.sampler, _Interleaved)
 
         with patched(self.accelerator, is_divided=is_divided), dividing_by_batch(self.accelerator):
@@ -155,6 +159,18 @@ class _Hooks(Trainer):
         # Before the callbacks at the end, which may save or evaluate the model.
         self._flush_once()
         return super()._finalize_training(*others, **by_name)
+
+    def _run_epoch(self, **epoch: Any) -> Any:
+        if not isinstance(self.averaged, SharedDiLoCo):
+            return super()._run_epoch(**epoch)
+        batches = SiteBatches(self, self.averaged, self._unprepared)
+        self.add_callback(batches)
+        try:
+            # The store has the state from which a site resumes.
+            with patched(self.args, save_only_model=True):
+                return super()._run_epoch(**{**epoch, **batches.as_epoch()})
+        finally:
+            self.remove_callback(batches)
 
     def _is_local(self) -> bool:
         return self._takes_steps and not self._trainings.is_synchronous
@@ -263,6 +279,11 @@ class _Hooks(Trainer):
 
     def _load_optimizer_and_scheduler(self, checkpoint: str) -> None:
         found = self._resumed
+        if isinstance(self.averaged, SharedDiLoCo):
+            raise ValueError(
+                "resume_from_checkpoint must not be set with SharedDiLoCo, which resumes the run "
+                "in its store"
+            )
         if found is None or found.layout != "files":
             if found is not None and found.layout == "folders":
                 # Again, since all workers have got the model of rank 0 in the meantime.

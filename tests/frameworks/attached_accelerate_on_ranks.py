@@ -18,7 +18,7 @@ from frameworks.small import Model, Samples, alike, assert_close, digest, shared
 from localsgd import MismatchError
 from localsgd.frameworks import attach
 from localsgd.frameworks.accelerate import LocalSGDAccelerator
-from localsgd.torch import DiLoCo, LocalSGD, ShardSampler
+from localsgd.torch import DiLoCo, LocalSGD, ShardSampler, SharedDiLoCo
 
 ALL_WARM_UP = partial(DiLoCo, period=4, warmup_steps=1000)
 DILOCO = partial(DiLoCo, period=3, warmup_steps=2)
@@ -147,6 +147,15 @@ def test_a_loader_with_a_shard_sampler_is_not_divided_again(comm):
     loader = DataLoader(range(12), batch_sampler=ShardSampler(12, 2))
     own = torch.cat(list(attach(Accelerator(), DILOCO).prepare(loader))).tolist()
     assert sorted(gather_object(own)) == list(range(12))
+
+
+def test_a_shared_run_gives_the_batches(comm):
+    made = attach(Accelerator(), partial(SharedDiLoCo, store=shared_folder(comm), period=2))
+    model, data = Model(), Samples()
+    model, optimizer = made.prepare(model, sgd(model.parameters()))
+    with optimizer.optimizer as training:
+        epoch(made, model, optimizer, training.batches(DataLoader(data, 2)))
+    assert sorted(gather_object(data.taken)) == list(range(len(data))) and alike(comm, model)
 
 
 def test_workers_may_have_different_numbers_of_batches(comm):

@@ -14,7 +14,10 @@ from sentence_transformers import (
     SentenceTransformerTrainer,
     SentenceTransformerTrainingArguments,
 )
-from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
+from sentence_transformers.sentence_transformer.losses import (
+    CachedMultipleNegativesRankingLoss,
+    MultipleNegativesRankingLoss,
+)
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import BertConfig, BertModel, PreTrainedTokenizerFast
 from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
@@ -65,8 +68,12 @@ def sft(folder, adapters=False, **changed):
 
 
 def dpo(folder, **changed):
+    # From a folder, where rank 0 also stores what it precomputes for all.
+    if torch.distributed.get_rank() == 0:
+        texts("prompt", "chosen", "rejected").save_to_disk(folder / "data")
+    torch.distributed.barrier()
     parts = {
-        "train_dataset": texts("prompt", "chosen", "rejected"),
+        "train_dataset": Dataset.load_from_disk(folder / "data"),
         "processing_class": tokenizer(),
     }
     return DPOTrainer(llama(), llama(), arguments(folder, DPOConfig, **changed), **parts)
@@ -84,7 +91,7 @@ def grpo(folder, kind=GRPOTrainer, groups=None, **parts):
     return kind(model=llama(), reward_funcs=reward, args=args, **parts)
 
 
-def sentence(folder, kind=SentenceTransformerTrainer, **parts):
+def sentence(folder, kind=SentenceTransformerTrainer, loss=MultipleNegativesRankingLoss, **parts):
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
     base = folder / "base"
@@ -95,17 +102,30 @@ def sentence(folder, kind=SentenceTransformerTrainer, **parts):
     model = SentenceTransformer(str(base), device="cpu")
     options = {"max_steps": -1, "num_train_epochs": 1, "ddp_find_unused_parameters": True}
     args = arguments(folder, SentenceTransformerTrainingArguments, learning_rate=0.01, **options)
-    loss = MultipleNegativesRankingLoss(model)
-    return kind(model=model, args=args, train_dataset=texts("a", "b"), loss=loss, **parts)
+    return kind(model=model, args=args, train_dataset=texts("a", "b"), loss=loss(model), **parts)
 
 
-@pytest.mark.parametrize(
-    "make",
-    [sft, partial(sft, adapters=True), dpo, grpo, sentence],
-    ids=["SFT", "SFT with LoRA", "DPO", "GRPO", "sentence-transformers"],
-)
-def test_a_warm_up_over_all_steps_is_ddp(comm, make):
-    assert_like_ddp(comm, make)
+TRAINERS = {
+    "SFT": sft,
+    "SFT with LoRA": partial(sft, adapters=True),
+    "SFT with packing": partial(sft, packing=True, packing_strategy="wrapped", max_length=6),
+    "DPO": dpo,
+    "DPO with precomputed references": partial(dpo, precompute_ref_log_probs=True),
+    "DPO with a reference that follows": partial(dpo, sync_ref_model=True, ref_model_sync_steps=2),
+    "GRPO": grpo,
+    "sentence-transformers": sentence,
+    "a cached loss": partial(
+        sentence, loss=partial(CachedMultipleNegativesRankingLoss, mini_batch_size=1)
+    ),
+    "negatives from all workers": partial(
+        sentence, loss=partial(MultipleNegativesRankingLoss, gather_across_devices=True)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", TRAINERS)
+def test_a_warm_up_over_all_steps_is_ddp(comm, name):
+    assert_like_ddp(comm, TRAINERS[name])
 
 
 @pytest.mark.parametrize("make", [sft, dpo])

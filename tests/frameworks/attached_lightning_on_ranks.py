@@ -9,14 +9,16 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.tuner import Tuner
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 from torchmetrics import MeanSquaredError
 
 from frameworks.small import Model, Samples, alike, assert_close, digest, shared_folder
 from localsgd.frameworks import attach
-from localsgd.torch import DiLoCo, LocalSGD
+from localsgd.torch import DiLoCo, LocalSGD, SharedDiLoCo
 
 # Lightning gives advice on the machine, and uses what this torch deprecates.
 pytestmark = pytest.mark.filterwarnings("ignore", "error:workers wait")
@@ -78,6 +80,13 @@ class Contrasting(Module):
         return (outputs.std() - 1).square()
 
 
+class Recomputing(Module):
+    def training_step(self, batch, index):
+        layers = self.model.layers
+        hidden = checkpoint(layers[:3], batch["inputs"].requires_grad_(), use_reentrant=True)
+        return (layers[3](hidden) - batch["labels"]).square().mean()
+
+
 def trainer(folder, **changed):
     options = {"accelerator": "cpu", "max_epochs": 2, "logger": False, "num_sanity_val_steps": 0}
     options.update(enable_progress_bar=False, enable_model_summary=False)
@@ -95,12 +104,16 @@ def loader(data=None):
         (Module, {"accumulate_grad_batches": 2, "gradient_clip_val": 0.5}),
         (Alternating, {}),
         (Contrasting, {}),
+        (Recomputing, {}),
     ],
 )
 def test_a_warm_up_over_all_steps_is_ddp(comm, kind, options):
     def fit(averaging):
         module, data = kind(sync_dist=True), Samples()
-        ddp = {"strategy": DDPStrategy(find_unused_parameters=True), "devices": comm.size}
+        ddp = {
+            "strategy": DDPStrategy(find_unused_parameters=kind is Alternating),
+            "devices": comm.size,
+        }
         made = trainer(shared_folder(comm), **options, **({} if averaging else ddp))
         if averaging:
             attach(made, averaging)
@@ -163,6 +176,44 @@ def test_checkpoints_named_after_each_workers_own_loss_rotate_and_resume(comm):
     assert {it.name[:7] for it in folder.iterdir()} == {"epoch=2", "epoch=3"}
     resumed = fitted(shared_folder(comm), 4, resume=next(folder.glob("epoch=2*.ckpt")))
     assert digest(resumed.state_dict()) == digest(whole.state_dict())
+
+
+def test_the_rate_finder_and_the_training_after_it_are_those_of_ddp(comm):
+    def fit(averaging):
+        module, made = Module(), trainer(shared_folder(comm), strategy="ddp", devices=comm.size)
+        if averaging:
+            attach(made, averaging)
+        found = Tuner(made).lr_find(
+            module,
+            loader(),
+            loader(),
+            num_training=6,
+            update_attr=False,
+            max_lr=0.1,
+            attr_name="sync_dist",
+        )
+        made.fit(module, loader(), loader())
+        return module, found.results["loss"]
+
+    (ours, our_losses), (theirs, their_losses) = fit(ALL_WARM_UP), fit(None)
+    assert our_losses == pytest.approx(their_losses, rel=1e-5)
+    assert_close(ours, theirs)
+
+
+def test_a_running_mean_of_the_weights_is_that_of_all_workers(comm):
+    folder = shared_folder(comm)
+    callbacks = EMAWeightAveraging(decay=0.7), ModelCheckpoint(folder, "end")
+    module = fitted(folder, 1, *callbacks, validation=loader())
+    assert alike(comm, module)
+    assert digest(Module.load_from_checkpoint(folder / "end.ckpt").state_dict()) == digest(
+        module.state_dict()
+    )
+
+
+def test_a_shared_run_is_refused(comm):
+    folder = shared_folder(comm)
+    with pytest.raises(ValueError, match="SharedDiLoCo must choose the batches"):
+        attach(trainer(folder), partial(SharedDiLoCo, store=folder)).fit(Module(), loader())
 
 
 def test_a_trainer_that_has_started_is_refused(comm):

@@ -40,11 +40,12 @@ from frameworks.trainers import (
 from localsgd import MismatchError
 from localsgd.frameworks import attach
 from localsgd.frameworks.transformers import LocalSGDTrainer
-from localsgd.torch import DiLoCo, GradientStage, LocalSGD, StreamingDiLoCo
+from localsgd.torch import AutoSGD, DiLoCo, GradientStage, LocalSGD, SharedDiLoCo, StreamingDiLoCo
 
 pytestmark = pytest.mark.filterwarnings("ignore", "error:workers wait")
 
 DILOCO = partial(DiLoCo, period=3, warmup_steps=2)
+LOCAL = {"period": 3, "bits": 2, "delay": 1, "outer_momentum": 0.7, "lr_factor": 0.45, "beta1": 0.5}
 
 
 def lora():
@@ -101,6 +102,12 @@ SITUATIONS = {
     },
     "a stream of several files": lambda: {"data": stream(4), "max_steps": 4},
     "LoRA with activation checkpointing": lambda: {"model": lora(), "gradient_checkpointing": True},
+    "reentrant checkpointing": lambda: {
+        "gradient_checkpointing": True,
+        "gradient_checkpointing_kwargs": {"use_reentrant": True},
+        "ddp_find_unused_parameters": False,
+    },
+    "bfloat16 autocast": lambda: {"bf16": True, "use_cpu": True, "max_steps": 2},
     "tied embeddings": lambda: {"model": llama(tie_word_embeddings=True)},
     "parameters that only some workers use": lambda: {"model": Branching(), "data": Samples()},
     "a loss function": lambda: {"parts": {"compute_loss_func": summed_loss}},
@@ -116,6 +123,10 @@ SITUATIONS = {
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_a_warm_up_over_all_steps_is_ddp(comm, situation):
     assert_like_ddp(comm, lambda folder: trainer(folder, **SITUATIONS[situation]()))
+
+
+def test_auto_sgd_is_ddp_while_it_is_synchronous(comm):
+    assert_like_ddp(comm, trainer, partial(AutoSGD, settings={1000: LOCAL}))
 
 
 def test_generated_predictions_are_those_of_ddp(comm):
@@ -214,6 +225,7 @@ RESUMES = {
     "within a period, with dropout": (4, DILOCO, lambda: {"model": llama(attention_dropout=0.5)}),
     "LoRA": (4, DILOCO, lambda: {"model": lora()}),
     "a stream": (4, DILOCO, lambda: {"data": stream(4)}),
+    "AutoSGD": (4, partial(AutoSGD, settings={2: LOCAL}), dict),
     "during a round": (3, partial(StreamingDiLoCo, period=4, fragments=2, delay=1), dict),
 }
 
@@ -334,6 +346,25 @@ def test_a_second_training_of_one_trainer_is_that_of_ddp(comm):
     ours.train()
     theirs.train()
     assert_close(ours.model, theirs.model)
+
+
+def test_two_jobs_in_turn_train_each_sample_of_a_shared_run_once_per_epoch(comm):
+    """The first leaves after three steps. The schedule follows the run, not the job."""
+    folder, numbers, rates = shared_folder(comm), [], []
+    for stop in (3, 0):
+        options = {"max_steps": -1, "num_train_epochs": 2, "save_strategy": "steps"}
+        options.update(logging_steps=1, warmup_steps=0, eval_strategy="steps", eval_steps=2)
+        made = trainer(folder, data=sentences(24), parts={"callbacks": [StopAt(stop)]}, **options)
+        batches = recorded(attach(made, partial(SharedDiLoCo, store=folder / "run", period=2)))
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            made.train()
+        numbers += [row[0] for batch in batches for row in batch["input_ids"]]
+        rates += [line["learning_rate"] for line in log_of(made) if "learning_rate" in line]
+    assert sorted(it for own in comm.collect(numbers) for it in own) == sorted(2 * [*range(24)])
+    assert rates == sorted(rates, reverse=True) and rates[-1] < rates[0] / 2
+    saved = LlamaForCausalLM.from_pretrained(folder / f"checkpoint-{made.state.global_step}")
+    assert digest(saved.state_dict()) == digest(made.model.state_dict()) and alike(comm, saved)
 
 
 def test_other_ranks_wait_for_the_main_process(comm):

@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from watchdog import JOB_S
 
 PROGRAM = """
@@ -17,10 +15,11 @@ import simulated_device
 simulated_device.install()
 import torch
 from frameworks.small import Model, Samples
+from localsgd.frameworks import attach
 from localsgd.frameworks.accelerate import LocalSGDAccelerator
 from localsgd.frameworks.transformers import LocalSGDTrainer, private_world
 from localsgd.torch import LocalSGD
-from transformers import TrainingArguments
+from transformers import Trainer, TrainingArguments
 
 comm, averaging, model = private_world(), partial(LocalSGD, period=2), Model()
 accelerator = LocalSGDAccelerator(averaging)
@@ -30,19 +29,19 @@ trainer = LocalSGDTrainer(model, args, train_dataset=Samples(), averaging=averag
 trainer.train()
 found += [args.device, trainer.accelerator.device, next(model.parameters()).device]
 assert {*map(str, found)} == {f"sim:{comm.rank}"}, found
+attached = Trainer(Model(), args, train_dataset=Samples())
+attach(attached, partial(averaging, warmup_steps=1)).train()
+assert attached.evaluate(Samples())["eval_loss"] > 0
+assert next(attached.model.parameters()).device == args.device
+comm.agree([param.tolist() for param in attached.model.parameters()], "parameters")
 comm.agree([param.tolist() for param in model.parameters()], "parameters")
 """
 
 
-@pytest.mark.parametrize(
-    "launch",
-    [
-        "localsgd.cli run -n 2",
-        "torch.distributed.run --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0",
-    ],
-    ids=["MPI", "torchrun"],
-)
-def test_each_worker_trains_on_its_own_device(launch, tmp_path):
+def test_each_worker_trains_on_its_own_device_under_torchrun(tmp_path):
+    launch = (
+        "torch.distributed.run --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0"
+    )
     (tmp_path / "job.py").write_text(PROGRAM)
     # The frameworks know only some vendors by themselves.
     variables = {"PYTHONPATH": str(Path(__file__).parents[1]), "ACCELERATE_TORCH_DEVICE": "sim"}

@@ -1,4 +1,4 @@
-"""Runs the files ``*_on_ranks.py`` on 1 and 3 ranks under mpirun, and on 2 under torchrun.
+"""Runs the files of tests that need a job, under each launcher.
 
 ``make test-frameworks`` runs this, where the frameworks are; plain ``pytest`` leaves it out.
 """
@@ -22,7 +22,7 @@ LIMIT_S = 900
 pytestmark = pytest.mark.limit_s(LIMIT_S)
 
 
-def passes(launch: list[str], ranks: int, files: list[str], folder: Path) -> None:
+def passes(launch: list[str], ranks: int, files: list[str], folder: Path, **variables: str) -> None:
     words = [*launch, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider"]
     ended = subprocess.run(
         [*words, *(str(HERE / name) for name in files)],
@@ -32,6 +32,7 @@ def passes(launch: list[str], ranks: int, files: list[str], folder: Path) -> Non
             "OMP_NUM_THREADS": "1",
             "LOCALSGD_TEST_RANKS": str(ranks),
             "LOCALSGD_TEST_FOLDER": str(folder),
+            **variables,
         },
         capture_output=True,
         text=True,
@@ -45,11 +46,17 @@ def test_a_single_process(tmp_path: Path) -> None:
     passes([sys.executable], 1, CLASSES, tmp_path)
 
 
-def test_under_mpirun(tmp_path: Path) -> None:
+def test_on_two_hosts_under_mpirun(tmp_path: Path) -> None:
     launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", "3", "--", sys.executable]
-    passes(launch, 3, FILES, tmp_path)
+    passes(launch, 3, FILES, tmp_path, LOCALSGD_HOSTS="2+1")
 
 
 def test_under_torchrun(tmp_path: Path) -> None:
     launch = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    passes([*launch, "--nproc-per-node", "2"], 2, FILES, tmp_path)
+    passes([*launch, "--nproc-per-node", "2"], 2, [*FILES, "released_on_two_ranks.py"], tmp_path)
+
+
+def test_sharded_workers_on_simulated_devices(tmp_path: Path) -> None:
+    launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", "4", "--", sys.executable]
+    # accelerate knows only some vendors by itself.
+    passes(launch, 4, ["sharded_on_devices.py"], tmp_path, ACCELERATE_TORCH_DEVICE="sim")

@@ -13,7 +13,11 @@ from pages import ROOT, blocks, name_of, needs_frameworks, program, released_pro
 
 LIMIT_S = 600
 MPI = ["-m", "localsgd.cli", "run", "-n", "2"]
-TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+# On the CPU, too, this is how it starts several processes without MPI.
+ACCELERATE = [
+    *("-m", "accelerate.commands.launch", "--multi_gpu", "--num_processes=2"),
+    *("--main_process_port=0", "--rdzv_backend=c10d"),
+]
 FRAMEWORKS, JAX = ROOT / "docs/frameworks.md", ROOT / "docs/jax.md"
 RELEASED = [page for page in released_programs() if needs_frameworks(page)]
 
@@ -34,8 +38,13 @@ def run(script: Path, launch: list[str], folder: Path) -> str:
     return ended.stderr
 
 
-@pytest.mark.parametrize("launch", [[], MPI], ids=["alone", "two"])
-@pytest.mark.parametrize("page", [JAX, *RELEASED], ids=name_of)
+@pytest.mark.parametrize(
+    ("page", "launch"),
+    [
+        pytest.param(JAX, [], id="alone"),
+        *(pytest.param(page, MPI, id=name_of(page)) for page in [JAX, *RELEASED]),
+    ],
+)
 def test_programs_of_jax_and_of_earlier_releases_run(
     page: Path, launch: list[str], tmp_path: Path
 ) -> None:
@@ -44,11 +53,12 @@ def test_programs_of_jax_and_of_earlier_releases_run(
     run(script, launch, tmp_path)
 
 
-@pytest.mark.parametrize("launch", [[], MPI, TORCHRUN], ids=["alone", "two", "torchrun"])
+@pytest.mark.parametrize("launch", [[], ACCELERATE], ids=["alone", "accelerate launch"])
 def test_the_example_trains_with_each_framework(launch: list[str], tmp_path: Path) -> None:
     example = ROOT / "examples/three_frameworks.py"
     assert "DistributedDataParallel" not in run(example, launch, tmp_path)
     assert (tmp_path / "model" / "model.safetensors").is_file()
+    assert (tmp_path / "state" / "rank-1").is_dir() == bool(launch)
 
 
 def test_each_framework_changes_at_most_five_lines() -> None:

@@ -13,15 +13,18 @@ pytestmark = pytest.mark.limit_s(LIMIT_S)
 
 PROGRAM = """
 import sys
+from functools import partial
 
 import torch
 from lightning import LightningModule, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
-from localsgd.torch import LocalSGD
+from localsgd.frameworks import attach
+from localsgd.torch import DiLoCo, LocalSGD
 
 
 class Module(LightningModule):
@@ -43,20 +46,31 @@ class Module(LightningModule):
         return self.model(batch).square().mean()
 
 
-def trained(steps, saved=None):
+class Plain(Module):
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), lr=0.1)
+
+    def on_train_end(self):
+        pass
+
+
+def trained(steps, saved=None, kind=Module, callbacks=()):
     torch.manual_seed(0)
     strategy = ModelParallelStrategy(data_parallel_size=4, tensor_parallel_size=1)
     trainer = Trainer(
         accelerator="cpu",
         devices=4,
         strategy=strategy,
-        max_steps=steps,
+        max_epochs=steps // 4,
         gradient_clip_val=1.0,
         logger=False,
-        enable_checkpointing=False,
+        enable_checkpointing=bool(callbacks),
+        callbacks=[*callbacks],
         enable_progress_bar=False,
     )
-    module = Module()
+    module = kind()
+    if kind is Plain:
+        attach(trainer, partial(DiLoCo, period=3))
     samples = torch.arange(128.0).view(64, 2) / 128
     trainer.fit(module, DataLoader(samples, 4), ckpt_path=saved)
     return trainer, module.model.weight.full_tensor().flatten().tolist()
@@ -65,6 +79,14 @@ def trained(steps, saved=None):
 trainer, weights = trained(4)
 trainer.save_checkpoint("saved")
 assert trained(4, "saved")[1] == weights != trained(8, "saved")[1]
+
+# With attach, a checkpoint between two rounds has the mean, and resumes with each worker's shards.
+mean = trained(4, kind=Plain, callbacks=[ModelCheckpoint(".", "attached")])[1]
+on_disk = {"state_dict": {"model.weight": torch.empty(3, 2)}}
+torch.distributed.checkpoint.load(on_disk, checkpoint_id="attached.ckpt")
+assert on_disk["state_dict"]["model.weight"].flatten().tolist() == mean
+weights = trained(8, "attached.ckpt", Plain)[1]
+assert weights == trained(8, kind=Plain)[1] != mean
 # One write: torchrun starts Python with -u, and lines of several ranks must not mix.
 sys.stdout.write(f"weights {weights}\\n")
 """

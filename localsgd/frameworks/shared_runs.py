@@ -1,0 +1,79 @@
+"""Lets a trainer of transformers be one site of a run with ``SharedDiLoCo``.
+
+The run divides the samples among the sites, so it also decides when training ends, and how far the
+epoch and the schedule of the learning rate are.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+from torch.optim.lr_scheduler import LambdaLR
+from transformers import TrainerCallback
+
+from localsgd.torch import SharedDiLoCo
+
+# More steps than any site takes.
+_ENDLESS = 2**40
+
+
+class SiteBatches(TrainerCallback):
+    """The batches of a site, as one long epoch of its trainer."""
+
+    def __init__(self, trainer: Any, training: SharedDiLoCo, loader: Any) -> None:
+        """``loader`` is the trainer's ``DataLoader``, before accelerate has prepared it."""
+        self._trainer, self._training, self._loader = trainer, training, loader
+        self._epochs, self._steps = (
+            math.ceil(trainer.args.num_train_epochs),
+            trainer.state.max_steps,
+        )
+
+    def as_epoch(self) -> dict[str, Any]:
+        """The arguments with which ``Trainer`` runs an epoch of these batches."""
+        accumulated = self._trainer.args.gradient_accumulation_steps
+        return {
+            "train_dataloader": self,
+            "steps_in_epoch": _ENDLESS * accumulated,
+            "num_update_steps_per_epoch": _ENDLESS,
+        }
+
+    def __iter__(self) -> Iterator[Any]:
+        args = self._trainer.args
+        yield from self._training.batches(
+            self._loader,
+            epochs=self._epochs,
+            seed=args.seed if args.data_seed is None else args.data_seed,
+            shuffle=args.train_sampling_strategy != "sequential",
+            accumulate=args.gradient_accumulation_steps,
+        )
+        control = self._trainer.control
+        control.should_training_stop, self._trainer.state.epoch = True, self._epochs
+        control.should_save = args.save_strategy in ("steps", "epoch")
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        scheduler = self._trainer.lr_scheduler
+        if self._training.rate is None and isinstance(scheduler, LambdaLR):
+            step = min(int(self._training.progress * self._steps), self._steps - 1)
+            parts = zip(
+                self._training.param_groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=True
+            )
+            for group, rate, factor in parts:
+                group["lr"] = rate * factor(step)
+            scheduler._last_lr = [group["lr"] for group in self._training.param_groups]
+        # A site that loses some of its steps needs more than the trainer has planned.
+        if args.max_steps <= 0:
+            state.max_steps = max(state.max_steps, state.global_step + 2)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        state.epoch = self._training.progress * self._epochs
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any, **others: Any) -> None:
+        if "loss" in logs:
+            self._training.record_loss(logs["loss"])
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Leaves the run, also if the trainer has stopped before its end."""
+        control.should_training_stop = True
+        self._training.close()
