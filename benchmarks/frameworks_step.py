@@ -55,25 +55,27 @@ def make_data() -> Any:
 
 
 def make_trainer(way: str, windows: int, periods: int, begun: list[float], folder: str) -> Any:
-    """Of this process: a ``LocalSGDTrainer``, or the Trainer as it stands."""
+    """The Trainer of this process, with or without local SGD."""
     from transformers import Trainer, TrainingArguments
 
-    options: dict[str, Any] = {"use_cpu": True, "report_to": [], "disable_tqdm": True}
+    options: dict[str, Any] = {"report_to": [], "disable_tqdm": True}
     options.update(logging_strategy="no", save_strategy="no", lr_scheduler_type="cosine")
     options.update(optim="adamw_torch_fused", per_device_train_batch_size=windows)
-    if way != DDP:
-        from localsgd.frameworks import private_world
+    if way == OURS:
+        from localsgd.frameworks import connect
 
-        private_world()  # or the Trainer would look for others itself
+        connect()
+    # Under mpirun, a Trainer that is not told to use the CPU does not see the other processes.
+    options["use_cpu"] = way != BARE
     arguments = TrainingArguments(folder, max_steps=periods * PERIOD + 1, **options)
     model, data = make_model(begun), make_data()
+    trainer = Trainer(model, arguments, train_dataset=data)
     if way != OURS:
-        return Trainer(model, arguments, train_dataset=data)
-    from localsgd.frameworks.transformers import LocalSGDTrainer
+        return trainer
+    from localsgd.frameworks import attach
     from localsgd.torch import LocalSGD
 
-    averaging = partial(LocalSGD, period=PERIOD)
-    return LocalSGDTrainer(model, arguments, train_dataset=data, averaging=averaging)
+    return attach(trainer, partial(LocalSGD, period=PERIOD))
 
 
 def worker(options: Mapping[str, Any]) -> Times | None:

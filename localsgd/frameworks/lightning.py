@@ -290,7 +290,8 @@ class _Hooks(ParallelStrategy):
             or (trainer.should_stop and loop._can_stop_early)
             or (in_last_epoch and loop.epoch_loop._num_ready_batches_reached())
         )
-        if is_last and trainer.state.fn == "fit" and self._flushed_step != step:
+        is_due = trainer.state.fn == "fit" and self.comm.size > 1 and self._flushed_step != step
+        if is_last and is_due:
             self._unflushed = step, copied(own_state())
             self._flush_once()
         return self._unflushed[1] if self._unflushed and self._unflushed[0] == step else None

@@ -379,7 +379,8 @@ class LocalSGDTrainer(_Hooks):
 
     @contextmanager
     def _evaluating(self, call: str) -> Iterator[None]:
-        if self.accelerator.is_fsdp2:
+        # The evaluators of sentence-transformers always share their work among the ranks.
+        if self.accelerator.is_fsdp2 or getattr(self, "evaluator", None) is not None:
             with super()._evaluating(call):
                 yield
         else:

@@ -14,6 +14,7 @@ from sentence_transformers import (
     SentenceTransformerTrainer,
     SentenceTransformerTrainingArguments,
 )
+from sentence_transformers.sentence_transformer.evaluation import TranslationEvaluator
 from sentence_transformers.sentence_transformer.losses import (
     CachedMultipleNegativesRankingLoss,
     MultipleNegativesRankingLoss,
@@ -174,12 +175,21 @@ def test_grpo_keeps_the_generations_of_a_prompt_together_and_says_that_it_waits(
     assert sum("since GRPO compares" in str(it.message) for it in caught) == (comm.rank == 0)
 
 
-def test_the_workers_of_sentence_transformers_get_different_samples(comm):
+def test_the_workers_of_sentence_transformers_get_different_samples_and_the_same_score(comm):
     class Mine(LocalSGDTrainer, SentenceTransformerTrainer):
         pass
 
-    made = sentence(shared_folder(comm), Mine, averaging=partial(LocalSGD, period=2))
+    pairs = texts("a", "b")
+    evaluator = TranslationEvaluator([*pairs["a"]], [*pairs["b"]])
+    made = sentence(
+        shared_folder(comm),
+        Mine,
+        averaging=partial(LocalSGD, period=2),
+        evaluator=evaluator,
+        eval_dataset=pairs,
+    )
     batches = recorded(made)
     made.train()
     own = [row[0] for batch in batches for row in batch["a_input_ids"]]
     assert sorted(word for words in comm.collect(own) for word in words) == [*range(2, 2 + ROWS)]
+    assert len({*comm.collect(made.evaluate()["eval_mean_accuracy"])}) == 1

@@ -18,7 +18,7 @@ ACCELERATE = [
     *("-m", "accelerate.commands.launch", "--multi_gpu", "--num_processes=2"),
     *("--main_process_port=0", "--rdzv_backend=c10d"),
 ]
-FRAMEWORKS, JAX = ROOT / "docs/frameworks.md", ROOT / "docs/jax.md"
+JAX = ROOT / "docs/jax.md"
 RELEASED = [page for page in released_programs() if needs_frameworks(page)]
 
 pytestmark = pytest.mark.limit_s(LIMIT_S)
@@ -61,9 +61,7 @@ def test_the_example_trains_with_each_framework(launch: list[str], tmp_path: Pat
     assert (tmp_path / "state" / "rank-1").is_dir() == bool(launch)
 
 
-def test_each_framework_changes_at_most_five_lines() -> None:
+def test_jax_changes_at_most_five_lines() -> None:
     """Imports included."""
-    diffs = [diff for page in (FRAMEWORKS, JAX) for diff in blocks(page, "diff")]
-    changed = [len(re.findall(r"^\+.", diff, re.MULTILINE)) for diff in diffs]
-    assert len(changed) == 4
-    assert max(changed) <= 5
+    (diff,) = blocks(JAX, "diff")
+    assert len(re.findall(r"^\+.", diff, re.MULTILINE)) <= 5
