@@ -118,12 +118,12 @@ class Client:
 
         return self.get(key, parse, size)
 
-    def payload(self, key: str, size: int) -> memoryview:
-        """The payload of an object that must exist; otherwise it raises ``Damaged``."""
+    def require(self, key: str, size: int) -> tuple[bytes, memoryview]:
+        """As ``read``, but raises ``Damaged`` for a missing object or payload."""
         found = self.read(key, size)
         if found is None or len(found[1]) != size:
             raise Damaged(f"{key} is missing")
-        return found[1]
+        return found
 
     def probe(self, *, race: bool) -> None:
         """Raises unless the store can be written, and lets only one writer create an object."""

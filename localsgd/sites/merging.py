@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from statistics import median_low
 
 import numpy as np
@@ -120,8 +119,8 @@ class Merger:
             known = self.updates[update.site][1]
             key = key_of("updates", update.site, ledger.members[str(update.site)].updates, piece)
             try:
-                read = partial(self._run.client.payload, key, pieces.size(piece))
-                given.append((update, known[piece] if piece < len(known) else read()))
+                found = known[piece:] or self._run.client.require(key, pieces.size(piece))[1:]
+                given.append((update, found[0]))
             except Damaged as error:
                 self.refused[update.site] = str(error)
 

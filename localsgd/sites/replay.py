@@ -58,7 +58,7 @@ def replayed(run: Run, handover: Handover, site: int, unit: int, note: Path) -> 
         handover.encode(run)
         assert handover.update is not None
         for piece, own in enumerate(handover.update[1]):
-            if own != run.client.payload(keys[piece], run.pieces.size(piece)):
+            if own != run.client.require(keys[piece], run.pieces.size(piece))[1]:
                 raise ValueError(
                     f"update {number} of site {site} differs from the record: the program, its "
                     "data or its random numbers are not the same"

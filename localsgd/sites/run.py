@@ -100,7 +100,7 @@ class Run:
         if merge.tag is None:
             return []
         keys = [key_of("merges", number, merge.tag, piece) for piece in self.pieces]
-        return [self.client.payload(key, self.pieces.size(it)) for it, key in enumerate(keys)]
+        return [self.client.require(key, self.pieces.size(it))[1] for it, key in enumerate(keys)]
 
     def step(self, merge: Merge, payloads: Sequence[Payload], outer_step: int) -> None:
         """Applies a merge to the model, block by block."""
@@ -122,41 +122,37 @@ class Run:
 
     # Snapshots
 
-    def _views(self, piece: int) -> list[Array]:
+    def _views(self, piece: int, merges: int) -> list[Array]:
+        """The arrays in a piece of a snapshot; before the first merge, the outer state is zero."""
+        keys = [ANCHOR, *(self.outer.kept if merges else ())]
         blocks = self.pieces.blocks[piece]
-        return [as_bytes(a[it.part]) for it in blocks for a in self.arrays[it.arena].values()]
+        return [as_bytes(self.arrays[it.arena][key][it.part]) for it in blocks for key in keys]
 
     def save(self, ledger: Ledger | None, tag: int) -> None:
         """Writes a snapshot; the first one has no ledger."""
+        merges = 0 if ledger is None else ledger.merges
         for piece in reversed([*self.pieces]):
-            views = [view.data for view in self._views(piece)]
-            self.client.write(
-                key_of("snapshots", 0 if ledger is None else ledger.merges, tag, piece),
-                b"".join([*views, b"" if piece else self.buffers]),
-                b"" if piece or ledger is None else dumped(ledger),
-            )
-
-    def _snapshot_bytes(self, piece: int) -> int:
-        return sum(it.size for it in self._views(piece)) + self.pieces.buffer_bytes * (not piece)
+            views = [view.data for view in self._views(piece, merges)]
+            payload = b"".join([*views, b"" if piece else self.buffers])
+            header = b"" if piece or ledger is None else dumped(ledger)
+            self.client.write(key_of("snapshots", merges, tag, piece), payload, header)
 
     def load(self, merges: int, tag: int, *, model: bool = True) -> Log:
         """Loads a snapshot, or only its ledger; returns the log at its entry."""
-        log, key = Log(self.client), key_of("snapshots", merges, tag, 0)
-        found = self.client.read(key, self._snapshot_bytes(0))
-        if found is None or not found[1]:
-            raise Damaged(f"{key} is missing")
-        if merges:
-            log.ledger = loaded(Ledger, found[0], key)
-        self.buffers, payload = self.pieces.buffers_in(found[1]), found[1]
-        for piece in self.pieces if model else ():
-            if piece:
-                key = key_of("snapshots", merges, tag, piece)
-                payload = self.client.payload(key, self._snapshot_bytes(piece))
-            for view in self._views(piece):
-                view[...], payload = (
-                    np.frombuffer(payload, np.uint8, view.size),
-                    payload[view.size :],
-                )
+        log = Log(self.client)
+        for piece in self.pieces if model else [0]:
+            key, views = key_of("snapshots", merges, tag, piece), self._views(piece, merges)
+            size = sum(view.size for view in views) + self.pieces.buffer_bytes * (not piece)
+            header, payload = self.client.require(key, size)
+            if not piece:
+                self.buffers = self.pieces.buffers_in(payload)
+                log.ledger = loaded(Ledger, header, key) if merges else log.ledger
+            for view in views:
+                view[...] = np.frombuffer(payload, np.uint8, view.size)
+                payload = payload[view.size :]
+        for arrays in self.arrays if model and not merges else ():
+            for key in self.outer.kept:
+                arrays[key][...] = 0
         return log
 
     def snapshots(self) -> list[tuple[int, int]]:

@@ -134,6 +134,8 @@ class Site:
         run, client = self.run, self.client
         if client.get(log_key(0), len) is None:
             client.probe(race=True)
+        # Jobs of an array start together, and one may have been faster.
+        if client.get(log_key(0), len) is None:
             run.save(None, run.settings.tag)
             client.create(log_key(0), dumped(run.settings))
         of_run = Log(client).settings

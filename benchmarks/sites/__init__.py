@@ -1,0 +1,1 @@
+"""``SharedDiLoCo`` against its goals, and against GradientMail on the same S3 server."""
