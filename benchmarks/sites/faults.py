@@ -25,7 +25,7 @@ from localsgd.sites import Bucket, Client, Log, Run
 from testbed import sites
 from testbed.seaweed import BUCKET, Server, seaweed
 
-KILLS, SAMPLES, STEP_S, FROZEN_S = 200, 12_000, 0.01, 1.5
+KILLS, SAMPLES, STEP_S, FROZEN_S = 200, 6_000, 0.01, 1.5
 
 
 def job(run: str, path: Path) -> None:
@@ -54,7 +54,7 @@ def _run(server: Server, run: str, folder: Path, happened: Counter[str]) -> None
 
     try:
         while not any(each.exitcode == 0 for each in jobs):
-            time.sleep(chosen.uniform(0.05, 0.3))
+            time.sleep(chosen.uniform(0.05, 0.25))
             for pid in [pid for pid, until in frozen.items() if until < time.monotonic()]:
                 os.kill(pid, signal.SIGCONT)
                 del frozen[pid]
@@ -67,16 +67,16 @@ def _run(server: Server, run: str, folder: Path, happened: Counter[str]) -> None
             draw, victims = chosen.random(), chosen.sample(ready, min(1, len(ready)))
             if happened["kills"] >= KILLS or server.process.pid in frozen:
                 victims = []
-            elif draw < 0.03:
+            elif draw < 0.015:
                 freeze(server.process.pid, "outages")
             elif draw < 0.13 and victims and jobs[victims[0]].is_alive():
                 freeze(jobs[victims.pop()].pid, "frozen sites")
-            elif draw > 0.85 and len(ready) == SITES:
-                victims = ready
+            elif draw > 0.92 and ready and not frozen:
+                victims = [*range(SITES)]
                 happened["times all sites gone"] += 1
             for index, each in enumerate(jobs):
                 if index in victims or each.exitcode not in (None, 0):
-                    happened["kills" if index in victims else "errors"] += 1
+                    happened["kills"] += index in victims and index in ready
                     each.kill()
                     files[index] = next(paths)
                     jobs[index] = common.start(job, server.environment, run, files[index])

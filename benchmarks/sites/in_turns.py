@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 import chars
 import numpy as np
 
-from benchmarks.jobs import ROOT
 from benchmarks.sites import common
 from benchmarks.sites.common import BATCH, PERIOD, SAMPLES, SITES, row
 from localsgd import Communicator, DiLoCo, ShardSampler, SharedDiLoCo, codecs, run_threads, solo
@@ -26,6 +25,7 @@ from localsgd.sites import Folder, Store
 from testbed.sites import Clock, Memory, Puppet, count, off_main, run_together, tally
 
 T = TypeVar("T")
+ROOT = Path(__file__).parents[2]
 SEEDS = range(4)
 SOURCES = (
     "sites/*.py",

@@ -211,7 +211,8 @@ def _train(server: Server, kills: bool, job: Any) -> Outcome:
 
 def rows() -> Iterator[str]:
     with seaweed() as server, ThreadPoolExecutor(2) as pool:
-        # The first job waits until the libraries are loaded.
+        # Otherwise the first jobs would wait for the server and for the libraries.
+        Client(server.store("first")).probe(race=True)
         common.start(time.sleep, {}, 0).join()
         for kills in (False, True):
             we, they = both = list(pool.map(partial(_train, server, kills), (ours, theirs)))
