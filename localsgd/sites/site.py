@@ -74,6 +74,7 @@ class Site:
         self.wake, self._merger = threading.Event(), Merger(run, rules)
         self.pace = self._period = run.settings.period
         self.number: int | None = None
+        self._awaited: set[int] = set()
         self._drops, self._upload_s, self._is_checked = 0, 0.0, False
 
     @property
@@ -148,7 +149,11 @@ class Site:
             self._create_or_check()
         self.handover.clear()
         self._log = self.run.load_newest()
-        if not (self._is_checked or self.ledger.finished):
+        if self.ledger.finished:
+            log.warning(
+                f"the run in {self.client.store} is finished; this job only loads its model"
+            )
+        elif not self._is_checked:
             self.client.probe(race=False)
         self._is_checked, self.client.outage_s = True, OUTAGE_S
         count = (self._period * 3 // 2 + 1 + self.ahead) * self._job.unit
@@ -271,8 +276,13 @@ class Site:
 
     def _is_stalled(self) -> bool:
         """Whether a site without data should call a round, for its own steps or for a lost lot."""
-        silent = [it.job.lost_after_s / 3 for it in self.ledger.members.values() if it.missed]
-        pause_s = min([1.5 * max(self._round_s, self.ledger.round_s), *silent])
+        silent = [it for it in self.ledger.members.values() if it.missed and it.lot]
+        for member in silent:
+            if member.site not in self._awaited and member.silent_s > 5 and not self.ledger.free:
+                self._awaited.add(member.site)
+                log.info(f"waiting for the samples of site {member.site}, until it is lost")
+        limits = [it.job.lost_after_s / 3 for it in silent]
+        pause_s = min([1.5 * max(self._round_s, self.ledger.round_s), *limits])
         return self.has_news or self._is_posted or self.now() - self._merged_at > pause_s
 
     def _merge_if_due(self, member: Member) -> None:

@@ -12,6 +12,7 @@ from localsgd import (
     MismatchError,
     SharedDiLoCo,
     Survival,
+    Workers,
     codecs,
     optim,
     outer,
@@ -112,6 +113,14 @@ def test_ranks_with_other_arguments_or_a_failed_rank_0_get_an_error(tmp_path):
             count_samples(comm, tmp_path, 10, 1 + comm.rank)
         with pytest.raises((ValueError, RuntimeError), match="the model must have 'w'"):
             count_samples(comm, tmp_path, 10, 1)
+
+    run_threads(2, job, deadline_s=WAIT_S)
+
+
+def test_workers_that_divide_a_model_are_refused(tmp_path):
+    def job(comm):
+        with pytest.raises(ValueError, match="needs a whole model on each rank"):
+            count_samples(Workers.of(2, comm), tmp_path, 10, 1)
 
     run_threads(2, job, deadline_s=WAIT_S)
 

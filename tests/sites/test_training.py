@@ -35,6 +35,15 @@ from testbed.sites import Clock, Memory, Puppet, Watched, run_together, tally
 from watchdog import WAIT_S
 
 
+@pytest.fixture
+def messages():
+    found, handler = [], logging.Handler()
+    handler.emit = lambda record: found.append(record.getMessage())
+    logging.getLogger("localsgd").addHandler(handler)
+    yield found
+    logging.getLogger("localsgd").removeHandler(handler)
+
+
 def constant(store, clock, gradient, samples, *, batch=1, size=3, dtype=np.float32, **options):
     """A site whose steps subtract ``gradient``."""
     params = Arena({"w": np.zeros(size, dtype)}, solo())
@@ -182,7 +191,7 @@ def test_a_slow_site_gives_fewer_steps_and_nobody_waits():
 
 
 @simulated
-def test_a_site_that_pauses_for_long_is_dropped_once_and_joins_again(caplog):
+def test_a_site_that_pauses_for_long_is_dropped_once_and_joins_again():
     store, clock = Memory(), Clock()
     sites = [puppet(store, clock, 600, lost_after_s=5.0) for _ in range(2)]
     run_together(sites, clock, lambda: clock.now > 10)
@@ -227,6 +236,17 @@ def test_the_store_keeps_two_snapshots_and_the_merges_after_the_older_one():
 
 
 @simulated
+def test_the_last_site_says_that_it_waits_for_a_dead_one_and_then_trains_its_samples(messages):
+    store, clock = Memory(), Clock()
+    sites = [puppet(store, clock) for _ in range(2)]
+    run_together(sites, clock, lambda: clock.now > 2)
+    finish(sites[:1], clock)
+    assert messages.count("waiting for the samples of site 2, until it is lost") == 1
+    assert 60 < clock.now < 90
+    assert_once_per_epoch(store, [it.trained for it in sites], sites[0].params["seen"])
+
+
+@simulated
 def test_a_site_without_the_store_stops_after_its_lot():
     store, clock = Memory(), Clock()
     only = puppet(store, clock, 400)
@@ -258,16 +278,15 @@ def test_sites_of_several_ranks_and_other_batch_sizes_train_each_sample_once(tmp
     assert found[0][0][0].min() > 0
 
 
-def test_the_ranks_of_a_site_count_like_workers_and_a_job_resumes_after_close(tmp_path, caplog):
+def test_the_ranks_of_a_site_count_like_workers_and_a_job_resumes_after_close(tmp_path, messages):
     body = partial(count_samples, store=tmp_path, samples=60, batch=2)
-    caplog.set_level(logging.INFO, "localsgd")
     (stopped, first), (other, _) = run_threads(2, partial(body, stop_after=5), deadline_s=WAIT_S)
     assert sorted(stopped.tolist()) == [0.0] * 40 + [0.5] * 20 and (stopped == other).all()
     model, second = body(solo())
     assert sorted(model.tolist()) == [0.5] * 20 + [1.0] * 40
     assert_once_per_epoch(tmp_path, [first, second])
     again, nothing = body(solo())
-    assert (again == model).all() and not nothing
+    assert (again == model).all() and not nothing and "only loads its model" in messages[-1]
 
 
 def test_a_loop_continues_after_a_break_with_accumulated_and_skipped_steps(tmp_path):

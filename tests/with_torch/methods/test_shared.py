@@ -112,6 +112,27 @@ def test_sites_end_with_one_model_which_export_gives_to_load_state_dict(tmp_path
     assert any(merge.loss for merge in merges(tmp_path / "run"))
 
 
+def test_a_step_that_a_scaler_skips_counts_and_bfloat16_is_exported(tmp_path):
+    model, optimizer = tally(tmp_path / "scaled", 8)
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    for indices in optimizer.batches(8, 2, shuffle=False):
+        optimizer.zero_grad()
+        scaler.scale(model(indices) * (torch.inf if 2 in indices else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert model.seen.tolist() == [1, 1, 0, 0, 1, 1, 1, 1]
+
+    model = Tally(8).bfloat16()
+    inner = torch.optim.SGD(model.parameters(), lr=1.0)
+    optimizer = SharedDiLoCo(inner, tmp_path / "half", model=model, comm=solo())
+    for indices in optimizer.batches(8, 2):
+        optimizer.zero_grad()
+        model(indices).backward()
+        optimizer.step()
+    export_model(str(tmp_path / "half"), tmp_path / "model")
+    torch.testing.assert_close(load_file(tmp_path / "model")["seen"], torch.ones(8).bfloat16())
+
+
 def test_what_the_run_cannot_follow_is_refused(tmp_path):
     model, optimizer = tally(tmp_path, 10)
     with pytest.raises(TypeError, match="needs model="):
