@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-race bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-race bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -123,6 +123,9 @@ bench-methods: .venv-bench/ready ## Compare the methods on digits and characters
 bench-recovery: .venv-bench/ready ## Measure what faults and checkpoints cost; takes 50 minutes
 	.venv-bench/bin/python -m benchmarks checkpoint_stall recovery rejoin relaunch guard_cost telemetry_cost goodput
 
+bench-sites: .venv-sites/ready .venv-seaweedfs/ready ## Measure SharedDiLoCo against its goals and GradientMail; takes 7 minutes
+	PYTHONPATH=examples .venv-sites/bin/python -m benchmarks.sites
+
 bench-decoupled: .venv-bench/ready ## Measure rounds without a barrier: waits, the owners' share, quality, replays, guests, faults; takes an hour
 	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks decoupled decoupled_replay decoupled_quality decoupled_budget decoupled_goodput
 
@@ -162,6 +165,13 @@ clean: ## Remove the environments and what the tools left
 .venv-bench-mpich/ready: pyproject.toml
 	$(PYTHON) -m venv .venv-bench-mpich
 	.venv-bench-mpich/bin/python -m $(INSTALL) '.[mpich,compiled,test]'
+	touch $@
+
+# GradientMail needs Python 3.12 or later.
+SITES_PYTHON ?= python3.12
+.venv-sites/ready: pyproject.toml tests/requirements-torch.txt
+	$(SITES_PYTHON) -m venv .venv-sites
+	.venv-sites/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,bucket]' 'gradientmail[s3,zstd]==0.0.2' -r tests/requirements-torch.txt
 	touch $@
 
 .venv-seaweedfs/ready:

@@ -76,6 +76,7 @@ nav:
       - Checkpoints: checkpoints.md
       - Methods: methods.md
       - Asynchronous training: asynchronous.md
+      - Independent jobs: sites.md
       - With other libraries: libraries.md
   - Run:
       - On a cluster: cluster.md

@@ -122,7 +122,7 @@ def test_workers_that_divide_a_model_are_refused(tmp_path):
         with pytest.raises(ValueError, match="needs a whole model on each rank"):
             count_samples(Workers.of(2, comm), tmp_path, 10, 1)
 
-    run_threads(2, job, deadline_s=WAIT_S)
+    run_threads(4, job, deadline_s=WAIT_S)
 
 
 def test_a_store_that_ignores_conditional_writes_is_refused():
