@@ -24,11 +24,11 @@ help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 	@printf 'test-N        Conformance tests on N ranks (N of $(SIZES)) of Open MPI; test-N-mpich of MPICH\n'
 
-demo: .venv/ready ## Train on 4 MPI ranks: handwritten digits, synchronous against local SGD
-	.venv/bin/localsgd run -n 4 examples/digits.py
+demo: .venv/ready ## Train a language model over a simulated slow link: loss against time, with and without AutoSGD
+	.venv/bin/python examples/slow_link.py
 
-demo-torch: .venv-bench/ready ## The same for a GPT in PyTorch, by every method: loss against steps, bytes and seconds
-	.venv-bench/bin/localsgd run -n 4 examples/gpt.py --method all
+demo-torch: .venv-bench/ready ## Train a GPT in PyTorch on 4 MPI ranks, by every method: loss against steps, bytes and seconds
+	.venv-bench/bin/localsgd run -n 4 --layout 1+1+1+1 examples/gpt.py --method all
 
 test: ## Test every fact once: one process, PyTorch, 2 and 3 MPI ranks
 	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target test-torch test-processes test-numbers test-2 test-3-mpich

@@ -107,7 +107,7 @@ class Setting:
     def in_words(self) -> str:
         size = "" if self.bits is None else f" in {self.bits} bit{'s' * (self.bits > 1)}"
         if self.period is None:
-            return f"averaging{size} in every step"
+            return f"synchronous steps{size}"
         every = "step" if self.period == 1 else f"{self.period} steps"
         return f"a round{size} every {every}{' in the background' * (self.delay > 0)}"
 

@@ -60,6 +60,10 @@ class AutoSchedule:
         return self.past[max(self.past)]
 
     @property
+    def period(self) -> int:
+        return self.setting.period or 1
+
+    @property
     def warmup_steps(self) -> int:
         """For a ``GradientStage``: the last step in which all workers average gradients."""
         return _NEVER if self.setting.period is None and self._has_gradients else 0

@@ -167,7 +167,7 @@ class Chooser:
         hosts, near = len(topology.hosts), len(topology.neighbours(self._comm.rank))
         # A host sends all but its own share of the values twice.
         sent_bits = 16 * values * value_bytes * (1 - 1 / hosts)
-        rate = sent_bits / max(1e-9, exact_s - latency_s)
+        rate = sent_bits / max(1e-9, exact_s)
         # A small average takes one trip.
         if not self._comm.simulated:
             self.advice = tcp_advice(2 * latency_s, rate, peers=(hosts - 1) * near)

@@ -13,7 +13,7 @@ If a backend connects the workers' devices, blocks are reduced there, always dur
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal, get_args
@@ -23,6 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd import Variable
+from torch.utils.hooks import RemovableHandle
 
 from localsgd import averagers as core
 from localsgd.checks import agreed_among, checked_count
@@ -147,15 +148,9 @@ class GradientStage:
         if comm is not NON_MEMBER:
             self.regroup()
             may_link(comm)  # now, so that no backward pass has this collective
-        params = adopt(model, comm).params
-        for arena in params.names:
-            arena.add_grad()
-        self._model = ref(model)
-        self._flats = {id(param): place.arena.grad.flat for param, place in params}
-        self._homes = {id(param): place.gradient() for param, place in params}
-        self._blocks = blocks_of(params, block_bytes)
-        self._block_of = {id(param): block for block in self._blocks for param in block.params}
-        self._used = np.zeros(len(self._homes), np.int32)
+        self._model, self._block_bytes = ref(model), block_bytes
+        self._hooks: Sequence[RemovableHandle] = ()
+        self._follow(model)
         self._synchronizing, self._averaged = True, False
         # The current pass: its number, the blocks started, this worker's weight, its label, and
         # the traffic before it.
@@ -164,6 +159,19 @@ class GradientStage:
         self._linked: LinkedPass | None = None
         close_stage_of(model)
         _STAGES[model], self._is_closed = self, False
+
+    def _follow(self, model: nn.Module) -> None:
+        """Averages the gradients of the parameters that require one now. Collective."""
+        params = adopt(model, self._comm).params
+        for arena in params.names:
+            arena.add_grad()
+        self._flats = {id(param): place.arena.grad.flat for param, place in params}
+        self._homes = {id(param): place.gradient() for param, place in params}
+        self._blocks = blocks_of(params, self._block_bytes)
+        self._block_of = {id(param): block for block in self._blocks for param in block.params}
+        self._used = np.zeros(len(self._homes), np.int32)
+        for hook in self._hooks:
+            hook.remove()
         # Weak references, since the garbage collector cannot follow torch's hooks.
         myself = ref(self)
 
@@ -224,19 +232,21 @@ class GradientStage:
 
         Raises:
             TypeError: for a gradient that is not dense.
-            ValueError: if a parameter requires a gradient that did not when the stage was made.
+            ValueError: with ``Survival`` or ``uneven()``, if a parameter requires a gradient that
+                did not when the stage was made.
             MismatchError, RankFailure: from the reductions.
         """
         group, self._averaged = self.group, True
         if group is not None and self._pass is None:
             self._begin_pass(group)
         self._pass = None
+        if group is not None:
+            self._include_unfrozen(group)
         if skip:
             self._averager.take_back_samples()
             self._weight = 0.0
         if group is None:
             return not skip
-        self._check_trainable()
         params = [param for block in self._blocks for param in block.params]
         self._used[:] = [param.grad is not None and not skip for param in params]
         try:
@@ -250,6 +260,22 @@ class GradientStage:
         if group is self._comm:
             self._averager.forget_samples()
         return True
+
+    def _include_unfrozen(self, group: Communicator) -> None:
+        """Begins the pass again if there are new parameters; a mean that is taken twice stays."""
+        model = self._model()
+        # Workers that are lost or out of data could not take part in moving the parameters.
+        if model is None or self.holder is not None or self.on_begin is not None:
+            self._check_trainable()
+        elif any(it.requires_grad and id(it) not in self._homes for it in model.parameters()):
+            with suppress(NoWeight):
+                if self._linked is not None:
+                    self._linked.finish()
+                for block in self._blocks[: self._begun] if self._linked is None else ():
+                    assert block.request is not None
+                    block.request.wait()
+            self._follow(model)
+            self._begin_pass(group)
 
     def _average_on_host(self, params: Sequence[Tensor]) -> None:
         reduce = partial(self._reduce, self._prepared(self._blocks[self._begun :]))
@@ -395,7 +421,8 @@ class GradientStage:
             if param.requires_grad and id(param) not in self._homes:
                 raise ValueError(
                     f"parameter {name!r} must require a gradient when the stage is made, got one "
-                    "that came to require it later"
+                    "that came to require it later: first set optimizer.gradients = "
+                    "GradientStage(model, optimizer.averager) on all workers"
                 )
 
 

@@ -77,13 +77,24 @@ def test_ranks_at_different_steps_get_an_error_on_every_rank() -> None:
     run_threads(2, body)
 
 
-def test_a_parameter_that_came_later_is_an_error() -> None:
-    model = Scaled()
-    model.c.requires_grad_(False)
-    ours.GradientStage(model, averager_of(solo()))
-    model.c.requires_grad_(True)
-    with pytest.raises(ValueError, match="'c' must require a gradient when the stage is made"):
-        model(1.0).backward()
+@pytest.mark.parametrize("hosts", ["2", "1+1"])
+def test_a_parameter_that_is_unfrozen_later_gets_the_mean_gradient(hosts: str) -> None:
+    """Between hosts, the other blocks are on their way when the pass ends."""
+
+    def body(comm: Any, is_frozen: bool) -> list[Any]:
+        model, found = Scaled(), []
+        model.c.requires_grad_(not is_frozen)
+        stage = ours.GradientStage(model, averager_of(comm), block_bytes=1)
+        model.c.requires_grad_(True)
+        for scale in (1.0, 3.0):
+            model.zero_grad()
+            model(scale + comm.rank).backward()
+            found.append(model.gradients())
+        stage.close()
+        return found
+
+    later, from_the_start = (run_threads(2, body, it, hosts=hosts) for it in (True, False))
+    assert later == from_the_start and later[0] == later[1]
 
 
 def test_a_step_without_a_pass_of_the_stages_parameters_is_an_error() -> None:

@@ -7,6 +7,8 @@ from copy import deepcopy
 import pytest
 import torch
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD, AdamW
 from torch.optim.lr_scheduler import OneCycleLR
@@ -178,3 +180,48 @@ def test_sgd_gets_neither_outer_momentum_nor_another_rate():
 
     setting = on_link(work, "2kbit/s")[0]
     assert setting == Setting(setting.period, 2, setting.fragments, setting.delay)
+
+
+def test_a_layer_that_is_unfrozen_in_synchronous_training_learns_as_with_the_mean_gradient():
+    def work(comm):
+        model = model_of()
+        model[0].requires_grad_(False)
+        inner = SGD(model.parameters(), lr=0.1)
+        optimizer = inner if comm is None else AutoSGD(inner, model=model, comm=comm, settings={})
+        for step in range(4):
+            model[0].requires_grad_(step >= 2)
+            optimizer.zero_grad()
+            ranks = (0, 1) if comm is None else (comm.rank,)
+            (sum(loss_of(model, rank, step) for rank in ranks) / len(ranks)).backward()
+            optimizer.step()
+        return values(model)
+
+    for found in run_threads(2, work, hosts="1+1"):
+        torch.testing.assert_close(found, work(None), rtol=0, atol=1e-6)
+
+
+@pytest.mark.long
+def test_sharded_workers_choose_alike_and_train_like_whole_ones():
+    settings = {3: {"period": 4, "fragments": 2, "delay": 1, "outer_momentum": 0.5}, 10: {}}
+
+    def body(rank, shard):
+        found = []
+        for options in ({"settings": settings}, {"waiting": 1e-6}):
+            model = model_of()
+            if shard > 1:
+                fully_shard(
+                    model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("w", "s"))["s"]
+                )
+            optimizer = AutoSGD(SGD(model.parameters(), lr=0.1), model=model, **options)
+            for step in range(12):
+                optimizer.zero_grad()
+                loss_of(model, rank // shard, step).backward()
+                optimizer.step()
+            optimizer.flush()
+            found.append((loss_of(model, 0, 99).item(), optimizer.line))
+        return found
+
+    sharded, whole = run_ranks(4, body, 2), run_ranks(2, body, 1)
+    assert sharded == [sharded[0]] * 4 and "period=" in sharded[0][1][1]
+    # Whole workers average gradients where sharded ones average parameters, which rounds otherwise.
+    assert sharded[0][0][0] == pytest.approx(whole[0][0][0], abs=1e-6)
