@@ -99,7 +99,9 @@ def rows() -> Iterator[str]:
             client = Client(server.store(f"faults-{runs}"))
             times, shares = sites.accounts(client.store, trained)
             model = Run(Log(client).settings, client)
-            model.load_newest()
+            happened["rounds"] += model.load_newest().ledger.merges
+            merges = (entry.merge for entry, _ in Log(client) if entry.merge)
+            happened["sites in the model"] += len({it[0] for m in merges for it in m.took if it[1]})
             wrong += int(((times != 1) | (np.abs(model.tensors()["seen"] - shares) > 1e-4)).sum())
     words = ", ".join(f"{number} {what}" for what, number in happened.most_common())
     yield row(
