@@ -58,7 +58,9 @@ def attach_accelerator(
             )
         _check_job(accelerator)
 
-    agreed(world(), "trainers", check, lambda _: [])
+    names = ("gradient_accumulation_steps", "mixed_precision", "split_batches", "dispatch_batches")
+    lines = [f"{name}={getattr(accelerator, name)}" for name in names]
+    agreed(world(), "arguments of accelerate", check, lambda _: lines)
     extend(accelerator, _Hooks)
     accelerator._attach(averaging)
 

@@ -19,7 +19,7 @@ from torch.utils.data import DistributedSampler, RandomSampler, SequentialSample
 from transformers import Trainer, TrainerCallback
 
 from localsgd.checks import agreed
-from localsgd.frameworks.accelerate import FSDP2, attach_accelerator, connect_accelerate
+from localsgd.frameworks.accelerate import FSDP2, attach_accelerator
 from localsgd.frameworks.accelerate_states import alone
 from localsgd.frameworks.job import private_world
 from localsgd.frameworks.patching import extend, patched
@@ -339,8 +339,9 @@ class LocalSGDTrainer(_Hooks):
         size = private_world().size
         if args is not None and hasattr(args, "world_size"):
             if args.world_size != size:
-                connect_accelerate()
-                del args._setup_devices  # made before the workers were connected
+                # They were made before the workers were connected, and must look again.
+                del args._setup_devices
+                _ = args.device
             # A single worker would take the other GPUs for ``DataParallel``.
             args._n_gpu = min(args.n_gpu, 1)
         super().__init__(*of_trainer, **by_name)

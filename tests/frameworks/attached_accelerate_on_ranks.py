@@ -222,6 +222,11 @@ def test_the_class_knows_its_workers_at_once_and_only_one_logs(comm):
         tracker.finish()
 
 
+def test_ranks_with_different_arguments_each_get_an_error(comm):
+    with pytest.raises(MismatchError, match=r"steps=1 on rank 0; .*steps=2 on rank 1"):
+        attach(Accelerator(gradient_accumulation_steps=1 + comm.rank), DILOCO)
+
+
 def test_an_accelerator_that_has_prepared_a_model_is_refused(comm):
     made = Accelerator()
     made.prepare(Model())

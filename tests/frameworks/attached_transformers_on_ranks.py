@@ -52,6 +52,11 @@ def lora():
     return get_peft_model(llama(), LoraConfig(r=2, target_modules=["q_proj", "v_proj"]))
 
 
+def seeded():
+    torch.manual_seed(0)
+    return Model()
+
+
 def stream(shards):
     """Of files with different lengths."""
     rows = [{key: it.tolist() for key, it in row.items()} for row in sentences(61)]
@@ -110,6 +115,12 @@ SITUATIONS = {
     "bfloat16 autocast": lambda: {"bf16": True, "use_cpu": True, "max_steps": 2},
     "tied embeddings": lambda: {"model": llama(tie_word_embeddings=True)},
     "parameters that only some workers use": lambda: {"model": Branching(), "data": Samples()},
+    "torch.compile": lambda: {
+        "model": seeded(),
+        "data": Samples(),
+        "torch_compile_backend": "eager",
+    },
+    "noise and label smoothing": lambda: {"neftune_noise_alpha": 5, "label_smoothing_factor": 0.1},
     "a loss function": lambda: {"parts": {"compute_loss_func": summed_loss}},
     "a rate that falls on a plateau": lambda: {
         "lr_scheduler_type": "reduce_lr_on_plateau",

@@ -13,6 +13,7 @@ PROGRAM = """
 from functools import partial
 import simulated_device
 simulated_device.install()
+import pytest
 import torch
 from frameworks.small import Model, Samples
 from localsgd.frameworks import attach
@@ -21,13 +22,17 @@ from localsgd.frameworks.transformers import LocalSGDTrainer, private_world
 from localsgd.torch import LocalSGD
 from transformers import Trainer, TrainingArguments
 
-comm, averaging, model = private_world(), partial(LocalSGD, period=2), Model()
-accelerator = LocalSGDAccelerator(averaging)
-found = [accelerator.device, next(accelerator.prepare(Model()).parameters()).device]
+# These arguments come too early to see the job, which only the class can repair.
 args = TrainingArguments("run", max_steps=3, optim="sgd", report_to=[], save_strategy="no")
+early = Trainer(Model(), args)
+comm, averaging, model = private_world(), partial(LocalSGD, period=2), Model()
+with pytest.raises(ValueError, match="must see all 2 processes, got 1: call .*connect"):
+    attach(early, averaging)
 trainer = LocalSGDTrainer(model, args, train_dataset=Samples(), averaging=averaging)
 trainer.train()
-found += [args.device, trainer.accelerator.device, next(model.parameters()).device]
+found = [args.device, trainer.accelerator.device, next(model.parameters()).device]
+accelerator = LocalSGDAccelerator(averaging)
+found += [accelerator.device, next(accelerator.prepare(Model()).parameters()).device]
 assert {*map(str, found)} == {f"sim:{comm.rank}"}, found
 attached = Trainer(Model(), args, train_dataset=Samples())
 attach(attached, partial(averaging, warmup_steps=1)).train()

@@ -101,7 +101,8 @@ def assert_like_ddp(comm, make, averaging=ALL_WARM_UP, **options):
     theirs = make(shared_folder(comm))
     their_batches, start = recorded(theirs), [it.clone() for it in theirs.model.parameters()]
     theirs.train()
-    assert isinstance(theirs.model_wrapped, torch.nn.parallel.DistributedDataParallel)
+    wrapped = getattr(theirs.model_wrapped, "_orig_mod", theirs.model_wrapped)
+    assert isinstance(wrapped, torch.nn.parallel.DistributedDataParallel)
     assert not all(map(torch.equal, start, theirs.model.parameters()))
     ours = attach(make(shared_folder(comm)), averaging, **options)
     our_batches = recorded(ours)
