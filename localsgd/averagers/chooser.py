@@ -22,7 +22,7 @@ from localsgd.tuning import CODECS, Costs, Setting, Trainee, choose, still_suits
 
 # The most steps that a review looks at. The first step of a job is never timed.
 _TIMED_STEPS = 8
-# Reviews are at least this far apart, and their probes take at most a hundredth of the time.
+# Reviews are this far apart, or so far that probes take a hundredth of the time, unless in doubt.
 _INTERVAL_S, _INTERVAL_IN_PROBES = 30.0, 100
 # The first steps are slower than later ones, so a first choice to save traffic is checked soon.
 _SECOND_LOOK_STEPS = 32
@@ -88,8 +88,9 @@ class Chooser:
         changes = is_first or (may_change and not suits)
         self.has_chosen, self.has_doubt = True, not (suits or changes)
         self.is_provisional = is_first and chosen != Setting()
-        interval_s = max(_INTERVAL_S, _INTERVAL_IN_PROBES * self.probes_s)
-        steps = max(_TIMED_STEPS, math.ceil(interval_s / costs.step_s))
+        interval_s = max(_INTERVAL_S, 0 if self.has_doubt else _INTERVAL_IN_PROBES * self.probes_s)
+        pace_s = costs.step_s if changes else sum(map(sum, laps)) / len(laps)
+        steps = max(_TIMED_STEPS, math.ceil(interval_s / max(pace_s, costs.step_s)))
         self.next_review = step + (_SECOND_LOOK_STEPS if self.is_provisional else steps)
         return chosen if changes else None
 
