@@ -172,11 +172,11 @@ def test_a_rank_without_a_saved_state_is_an_error_on_every_rank(comm: Communicat
         made.load_state(str(shared_folder(comm) / "nothing"))
 
 
-def test_one_process_prints_and_all_answer(comm: Communicator, capfd: Any) -> None:
+def test_one_process_of_a_host_prints_and_all_answer(comm: Communicator, capfd: Any) -> None:
     made = accelerator()
     made.print("once")
     made.wait_for_everyone()
-    assert capfd.readouterr().out.count("once") == (comm.rank == 0)
+    assert capfd.readouterr().out.count("once") == (comm.local_rank == 0)
     assert (made.num_processes, made.process_index) == (comm.size, comm.rank)
     assert made.is_last_process == (comm.rank == comm.size - 1)
     mine = torch.tensor([comm.rank, 1])

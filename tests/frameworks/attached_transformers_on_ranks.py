@@ -228,7 +228,9 @@ def test_steps_follow_a_training_that_returns_to_averaging_gradients(comm):
 
     made = trainer(shared_folder(comm), logging_steps=100, parts={"callbacks": [Return(), counted]})
     attach(made, partial(LocalSGD, period=100)).train()
-    assert counted.in_step(2) == 0 < counted.in_step(6)
+    # With several hosts, the step is still a local one for the job.
+    assert counted.in_step(2) == 0
+    assert (counted.in_step(6) > 0) == (len(comm.topology.hosts) == 1)
 
 
 RESUMES = {
@@ -381,7 +383,8 @@ def test_two_jobs_in_turn_train_each_sample_of_a_shared_run_once_per_epoch(comm)
 def test_other_ranks_wait_for_the_main_process(comm):
     folder = shared_folder(comm)
     args = arguments(folder)
-    for name, block in [("a", args.main_process_first), ("b", PartialState().main_process_first)]:
+    of_arguments = partial(args.main_process_first, local=False)
+    for name, block in [("a", of_arguments), ("b", PartialState().main_process_first)]:
         with block():
             assert (folder / name).exists() == (comm.rank > 0)
             (folder / name).touch()
