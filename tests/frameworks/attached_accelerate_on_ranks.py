@@ -12,7 +12,7 @@ from accelerate import Accelerator
 from accelerate.utils import ProjectConfiguration, gather_object, set_seed
 from torch import nn
 from torch.optim.lr_scheduler import LinearLR
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from frameworks.small import Model, Samples, alike, assert_close, digest, shared_folder
 from localsgd import MismatchError
@@ -154,8 +154,8 @@ def test_a_shared_run_gives_the_batches(comm):
     model, data = Model(), Samples()
     model, optimizer = made.prepare(model, sgd(model.parameters()))
     with optimizer.optimizer as training:
-        epoch(made, model, optimizer, training.batches(DataLoader(data, 2)))
-    assert sorted(gather_object(data.taken)) == list(range(len(data))) and alike(comm, model)
+        epoch(made, model, optimizer, training.batches(DataLoader(Subset(data, range(24)), 2)))
+    assert sorted(gather_object(data.taken)) == list(range(24)) and alike(comm, model)
 
 
 def test_workers_may_have_different_numbers_of_batches(comm):

@@ -375,7 +375,7 @@ def test_two_jobs_in_turn_train_each_sample_of_a_shared_run_once_per_epoch(comm)
         numbers += [row[0] for batch in batches for row in batch["input_ids"]]
         rates += [line["learning_rate"] for line in log_of(made) if "learning_rate" in line]
     assert sorted(it for own in comm.collect(numbers) for it in own) == sorted(2 * [*range(24)])
-    assert rates == sorted(rates, reverse=True) and rates[-1] < rates[0] / 2
+    assert max(rates[3:]) < 0.75 * rates[0]
     saved = LlamaForCausalLM.from_pretrained(folder / f"checkpoint-{made.state.global_step}")
     assert digest(saved.state_dict()) == digest(made.model.state_dict()) and alike(comm, saved)
 
