@@ -32,7 +32,7 @@ from localsgd import Guard, NotFiniteError, every, lr
 from situations import SHAPES, UNEVEN, first_values
 
 SYNCHRONOUS = [method for method in METHODS if method not in ASYNCHRONOUS]
-STREAMING = [method for method in SYNCHRONOUS if "treaming" in method or "Overlapped" in method]
+STREAMING = [it for it in SYNCHRONOUS if "treaming" in it or it in ("OverlappedSGD", "automatic")]
 HIERARCHIES = [method for method in SYNCHRONOUS if "hierarchical" in method]
 # What the manual excludes.
 NO_LEAVING_OUT = (*STREAMING, *GOSSIP, "EASGD", "SCAFFOLD")
@@ -66,7 +66,8 @@ def options(draw):
         # The graph of push-sum is made for one number of workers.
         survives=method != "push-sum" and draw(st.booleans()),
         records_samples=method not in NO_WEIGHTS and draw(st.booleans()),
-        has_buffers=method not in GOSSIP and draw(st.booleans()),
+        # Most rounds of the automatic choice leave out the buffers.
+        has_buffers=method not in (*GOSSIP, "automatic") and draw(st.booleans()),
         has_rate=draw(st.booleans()),
     )
 
