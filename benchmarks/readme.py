@@ -36,6 +36,7 @@ _TITLES = {
     "outer_cost": "Outer steps",
     "overlap": "Overlap with computation",
     "race": "Time to the same loss",
+    "race_entries": "All entries",
     "race_fine_tuning": "Fine-tuning",
     "race_goals": "Goals",
     "race_trials": "Tuning",

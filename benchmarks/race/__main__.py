@@ -102,7 +102,7 @@ def main() -> None:
     runs.save({key: curves[key] for key in used}, ROOT / "benchmarks/race/results.jsonl")
     race = Standings(curves)
     reports = [tables.trials(curves), distant, tables.fine_tuning(curves)]
-    reports += [tables.times(race, curves), tables.goals(race, distant.goals)]
+    reports += [tables.times(race, curves), tables.goals(race, distant.goals), tables.summary(race)]
     rewrite(ROOT / "benchmarks/README.md", reports)
     picture.draw(race, ROOT / "docs/pictures/race.svg")
     print(*(report.markdown() for report in reports), sep="\n")
