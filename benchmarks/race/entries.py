@@ -76,7 +76,6 @@ def _fine_tuning(method: str, **options: float) -> Entry:
 
 FINE_TUNING = [
     _fine_tuning(DDP),
-    _fine_tuning(FP16),
     _fine_tuning(POWER_SGD, rank=4),
     _fine_tuning(POST_LOCAL, period=4),
     _fine_tuning(TORCHFT, period=4, outer_lr=0.7, outer_momentum=0.6),

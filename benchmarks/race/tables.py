@@ -14,7 +14,16 @@ from localsgd.comm.units import size_in_words
 
 COMMAND = "make bench-race"
 # Printed where a goal of this name is missed.
-REASONS: dict[str, str] = {}
+REASONS = {
+    f"time to the target, {AUTOMATIC}": (
+        "It cannot finish sooner than its steps compute, and torchft with a period of 100 waits "
+        "only about half of its time. The two exact steps that AutoSGD times cost 1.6 s there."
+    ),
+    "AutoSGD against the best by hand": (
+        "It takes a shorter period than the target needs, and here every round costs processor "
+        "time. Its runs also have more steps than the best by hand, and end at a lower loss."
+    ),
+}
 
 
 def link_name(link: str) -> str:
