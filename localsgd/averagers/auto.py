@@ -153,7 +153,9 @@ class AutoAverager(StreamingAverager):
 
     def switch(self, step: int, setting: Setting, arenas: Sequence[Arena]) -> None:
         """Begins a setting from equal parameters. Collective."""
-        self.plan.past = {**self.plan.past, step: setting}
+        # The step may have been set back, by loading a state without this averager's.
+        earlier = {start: it for start, it in self.plan.past.items() if start < step}
+        self.plan.past = {**earlier, step: setting}
         self._arrange(step)
         self._streams.begin(arenas)
 

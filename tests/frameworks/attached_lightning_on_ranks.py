@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.tuner import Tuner
 from torch.utils.checkpoint import checkpoint
@@ -124,6 +124,24 @@ def test_a_warm_up_over_all_steps_is_ddp(comm, kind, options):
     assert our_samples == their_samples
     assert ours.logged == pytest.approx(theirs.logged, rel=1e-5)
     assert_close(ours, theirs)
+
+
+def test_early_stopping_that_only_one_rank_wants_ends_training_as_under_ddp(comm):
+    class Impatient(Module):
+        def on_train_epoch_end(self):
+            self.log("score", float(self.global_rank == 1 and self.current_epoch == 1))
+
+    def fit(averaging):
+        stopping = EarlyStopping("score", mode="max", stopping_threshold=0.5)
+        options = {"callbacks": [stopping], "enable_checkpointing": False, "max_epochs": 4}
+        ddp = {} if averaging else {"strategy": "ddp", "devices": comm.size}
+        made, module = trainer(shared_folder(comm), **options, **ddp), Impatient()
+        (attach(made, averaging) if averaging else made).fit(module, loader())
+        assert made.current_epoch == 2
+        return module
+
+    assert_close(fit(ALL_WARM_UP), fit(None))
+    assert len(set(comm.collect(digest(fit(DILOCO).state_dict())))) == 1
 
 
 @pytest.mark.parametrize("sync_dist", [False, True])

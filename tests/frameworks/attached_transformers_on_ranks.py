@@ -122,6 +122,15 @@ SITUATIONS = {
     },
     "noise and label smoothing": lambda: {"neftune_noise_alpha": 5, "label_smoothing_factor": 0.1},
     "a loss function": lambda: {"parts": {"compute_loss_func": summed_loss}},
+    "early stopping, and the best model at the end": lambda: {
+        "eval_strategy": "steps",
+        "save_strategy": "steps",
+        "save_steps": 2,
+        "load_best_model_at_end": True,
+        # The loss falls, so the first checkpoint is the best, and training stops at the second.
+        "greater_is_better": True,
+        "parts": {"eval_dataset": sentences(), "callbacks": [EarlyStoppingCallback(1)]},
+    },
     "a rate that falls on a plateau": lambda: {
         "lr_scheduler_type": "reduce_lr_on_plateau",
         "lr_scheduler_kwargs": {"patience": 0, "threshold": 0.5},

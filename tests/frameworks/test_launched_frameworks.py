@@ -56,6 +56,13 @@ def test_under_torchrun(tmp_path: Path) -> None:
     passes([*launch, "--nproc-per-node", "2"], 2, [*FILES, "released_on_two_ranks.py"], tmp_path)
 
 
+def test_resuming_under_accelerate_launch(tmp_path: Path) -> None:
+    launch = [sys.executable, "-m", "accelerate.commands.launch", "--multi_gpu"]
+    launch += ["--num_processes=2", "--main_process_port=0", "--rdzv_backend=c10d"]
+    test = "attached_transformers_on_ranks.py::test_a_run_that_stops_and_resumes"
+    passes(launch, 2, [f"{test}_equals_one_that_does_not"], tmp_path)
+
+
 def test_sharded_workers_on_simulated_devices(tmp_path: Path) -> None:
     launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", "4", "--", sys.executable]
     # accelerate knows only some vendors by itself.

@@ -437,3 +437,12 @@ def test_the_state_of_another_method_is_refused_with_the_remedy():
     with pytest.raises(ValueError, match="load it without its 'averager'"):
         training.load_state_dict(state)
     training.load_state_dict({key: state[key] for key in state.keys() - {"averager"}})
+
+
+@pytest.mark.filterwarnings("ignore:Loaded state dict does not contain a step")
+def test_given_settings_apply_again_after_the_step_was_set_back():
+    params, training = start(localsgd.solo(), settings={2: {"period": 2}, 5: {"period": 3}})
+    train(params, training, 6)
+    training.load_state_dict(training.optim.state_dict())
+    train(params, training, 3)
+    assert training.setting == Setting(period=2)
