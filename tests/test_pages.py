@@ -143,10 +143,10 @@ def test_no_program_of_a_page_is_left_out() -> None:
 
 
 def test_the_speed_of_the_readme_was_measured() -> None:
-    """Every ratio of its table stands in the table that its benchmark has written."""
+    """Every row of its table stands in the table that the race has written."""
     text = (ROOT / "benchmarks/README.md").read_text()
     tables = dict(re.findall(r"^<!-- (\w+) -->$(.*?)^<!-- end", text, re.M | re.S))
-    rows = re.findall(r"^\|.*\| ([\d.]+) \| `(\w+)` \|$", (ROOT / "README.md").read_text(), re.M)
-    assert len(rows) >= 3
-    for ratio, script in rows:
-        assert f"({ratio})" in tables[script], (script, ratio)
+    rows = re.findall(r"^\| [\d.]+ \wbit/s \|.*$", (ROOT / "README.md").read_text(), re.M)
+    assert len(rows) == 3
+    for row in rows:
+        assert row in tables["race"]
