@@ -13,6 +13,8 @@ import numpy as np
 
 from by_hand import ASYNCHRONOUS, GOSSIP, METHODS
 from localsgd import every, lr, run_threads
+from localsgd.comm import group
+from localsgd.comm.meeting import handshake
 
 SYNCHRONOUS = [method for method in METHODS if method not in ASYNCHRONOUS]
 
@@ -52,12 +54,16 @@ def check_freed(kind, method, folder):
 
 def resources():
     """Threads, open files, mappings of shared memory, and Python's memory in MiB."""
+    # These have a fixed size, but take hundreds of trainings to fill.
+    for cached in (group._words, handshake._digest_of):
+        cached.cache_clear()
     with open("/proc/self/maps") as maps:
         shared = sum("memfd:" in line for line in maps)
     files = len(os.listdir("/proc/self/fd"))
-    return np.array(
-        [threading.active_count(), files, shared, tracemalloc.get_traced_memory()[0] / 2**20]
-    )
+    # A training allocates nothing this large, but Python now and then resizes a table of its own.
+    sizes = (trace.size for trace in tracemalloc.take_snapshot().traces)
+    mebibytes = sum(size for size in sizes if size < 2**19) / 2**20
+    return np.array([threading.active_count(), files, shared, mebibytes])
 
 
 def growth_in_a_sweep(kind, trials, folder):
@@ -71,7 +77,8 @@ def growth_in_a_sweep(kind, trials, folder):
                     kind, comm, SYNCHRONOUS[number % len(SYNCHRONOUS)], folder / f"{count}.{number}"
                 )
             comm.barrier()
-            found.append(resources())
+            # One rank, since each would count the memory in which the other measures.
+            found.append(resources() if comm.rank == 0 else 0)
             comm.barrier()
         return found[1] - found[0]
 
