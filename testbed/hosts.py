@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -17,6 +18,8 @@ from testbed.launch import launch_command, library_of, settings
 
 _ROOT = Path(__file__).resolve().parent.parent
 _ENDING_S = 10.0
+# Open MPI prints this if, on a busy machine, its ssh starts before the launcher continues.
+_HARMLESS = re.compile(r".*plm:ssh: Warning: setpgid\(.*\n")
 
 
 class NotAvailable(Exception):
@@ -159,6 +162,7 @@ class Hosts:
             if isinstance(error, subprocess.TimeoutExpired):
                 error.output, error.stderr = out, errors  # type: ignore[assignment]  # text, not bytes
             raise
+        errors = errors and _HARMLESS.sub("", errors)
         return subprocess.CompletedProcess(list(command), process.returncode, out, errors)
 
     def command_on(self, host: int, command: Sequence[str]) -> list[str]:
