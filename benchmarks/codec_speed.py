@@ -11,7 +11,18 @@ import localsgd
 from benchmarks.jobs import run_here, script
 from benchmarks.measure import in_turn_on_all_ranks
 from benchmarks.report import Goal, Report
-from localsgd.comm.codecs import BFLOAT16, E3M0, FLOAT16, Codec, Int8, RandomK, Sign, TopK, TwoBit
+from localsgd.comm.codecs import (
+    BFLOAT16,
+    E3M0,
+    E5M2,
+    FLOAT16,
+    Codec,
+    Int8,
+    RandomK,
+    Sign,
+    TopK,
+    TwoBit,
+)
 
 COUNT = 4_000_000
 # What the passes of two hosts give a codec at a time.
@@ -20,6 +31,7 @@ CODECS: dict[str, Codec] = {
     "float16": FLOAT16,
     "bfloat16": BFLOAT16,
     "int8": Int8(),
+    "8 bits (E5M2)": E5M2(),
     "4 bits (E3M0)": E3M0(),
     "top 1 %": TopK(41),
     "2 bits": TwoBit(),

@@ -7,7 +7,7 @@ It takes the mildest setting with which workers wait for at most a given share o
 3. local steps with compressed rounds, which run in the background if that allows a shorter period.
 
 A step of delay costs about as much loss as three more steps in the period, so the rule minimizes
-``period + 3 · delay``. ``docs/methods.md`` has the measurements behind the numbers.
+``period + 3 · delay``. ``make bench-tuning`` measures what the settings cost.
 """
 
 from __future__ import annotations
@@ -28,8 +28,12 @@ CODECS: Mapping[int, Codec] = {
     2: codecs.TwoBit(),
     1: codecs.Sign(),
 }
+# Gradients have no error feedback, so small ones must not be rounded to zero.
+_OF_GRADIENTS = codecs.E5M2()
 # Local steps cost some loss and processor time, so a small saving is not worth them.
 _TOLERANCE_OF_GRADIENTS = 2
+# Shorter periods gain no loss, and each round takes processor time that no probe shows.
+_SHORTEST_PERIOD = 8
 # Every further fragment costs a latency; together these may take this share of a period.
 _MOST_LATENCY = 0.25
 # Outer momentum oscillates if results arrive later than this part of a period.
@@ -92,7 +96,9 @@ class Setting:
 
     @property
     def codec(self) -> Codec | None:
-        return None if self.bits is None else CODECS[self.bits]
+        if self.bits is None:
+            return None
+        return _OF_GRADIENTS if self.period is None else CODECS[self.bits]
 
     @property
     def severity(self) -> float:
@@ -118,16 +124,19 @@ class Costs:
 
     Attributes:
         step_s: a step without communication.
-        exact_s: the wait in a step with exact gradients.
+        exact_s: an exact average of the whole model.
         compressed_s: a round of the whole model in 2 bits; None on one host, where nothing is
             compressed.
         latency_s: a round of very few values.
+        averages: how often a synchronous step waits for ``exact_s``, as with several backward
+            passes outside of ``no_sync``.
     """
 
     step_s: float
     exact_s: float
     compressed_s: float | None = None
     latency_s: float = 0.0
+    averages: float = 1.0
 
     def round_s(self, bits: int | None, value_bytes: float) -> float:
         """The time to average the whole model, whose exact values have ``value_bytes`` each."""
@@ -169,7 +178,7 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
     allowed_s = costs.step_s * waiting / (1 - waiting)
     compresses = costs.compressed_s is not None
     of_gradients = {
-        bits: costs.round_s(bits, trainee.value_bytes)
+        bits: costs.averages * costs.round_s(bits, trainee.value_bytes)
         for bits in ((None, 8) if compresses and trainee.has_gradients else (None,))
     }
     for limit_s in (allowed_s, _TOLERANCE_OF_GRADIENTS * allowed_s):
@@ -209,7 +218,7 @@ def _local_settings(
             # The rounds of the fragments share the link, so each ends before the next starts.
             in_turn = max(fragments, max(fragments, _PERIOD_IN_DELAYS) * delay)
             for_latency = (fragments - 1) * costs.latency_s / (_MOST_LATENCY * step_s)
-            period = math.ceil(max(in_turn, for_latency, exposed_s / allowed_s))
+            period = math.ceil(max(_SHORTEST_PERIOD, in_turn, for_latency, exposed_s / allowed_s))
             yield Setting(period, bits, fragments, delay)
 
 
@@ -225,5 +234,4 @@ def with_momentum(setting: Setting, inner: Inner) -> Setting:
     if inner == "muon":
         momentum = 0.6 if setting.severity > 24 else 0.4 if setting.delay else 0.5
         return replace(setting, outer_momentum=momentum, lr_factor=0.6)
-    momentum = 0.75 if setting.severity <= 8 else 0.7 if setting.severity <= 24 else 0.6
-    return replace(setting, outer_momentum=momentum, lr_factor=0.45, beta1=0.5)
+    return replace(setting, outer_momentum=0.75, lr_factor=0.45, beta1=0.5)

@@ -2,12 +2,13 @@
 
 from .cast import BFLOAT16, FLOAT16, Cast
 from .codec import Codec, PlacedCodec, Way, at, check, is_placed, keyed, keyed_at
-from .scaled import E3M0, Int8, Scaled, Sign, TwoBit
+from .scaled import E3M0, E5M2, Int8, Scaled, Sign, TwoBit
 from .sparse import RandomK, TopK
 
 __all__ = [
     "BFLOAT16",
     "E3M0",
+    "E5M2",
     "FLOAT16",
     "Cast",
     "Codec",

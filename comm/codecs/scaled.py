@@ -3,8 +3,9 @@
 A message has the float32 scales of all blocks, then the codes; the last block may be shorter. If a
 value of a block is not finite, neither is its scale, so none of the decoded values is finite.
 
-Sources: int8 as in Dettmers et al. (arXiv 2110.02861), with linear steps; E3M0 as in Streaming
-DiLoCo (arXiv 2501.18512), which does not specify zero; two bits with Max's threshold for normally
+Sources: int8 as in Dettmers et al. (arXiv 2110.02861), with linear steps; E5M2 for gradients as in
+Micikevicius et al. (arXiv 2209.05433), without its special values; E3M0 as in Streaming DiLoCo
+(arXiv 2501.18512), which does not specify zero; two bits with Max's threshold for normally
 distributed values (Quantizing for minimum distortion, 1960), but levels computed from each block;
 the scaled sign of Karimireddy et al. (arXiv 1901.09847).
 """
@@ -21,10 +22,12 @@ import numpy as np
 from ..dtypes import require_integer
 from . import scaled_loops as loops
 from .codec import Array, Message, as_float32, loop_for, require_floats
-from .scaled_loops import BORDER, LEAST, PACK, SMALLEST
+from .scaled_loops import BORDER, E5M2_BIAS, LEAST, PACK, SMALLEST
 
 _BLOCK = 256
 _POWERS = np.array([sign * power for sign in (1, -1) for power in (*2.0 ** -np.arange(7), 0)], "f4")
+_MAGNITUDES = np.array([0, *(np.arange(1, 128) + E5M2_BIAS << 21)], np.int32).view(np.float32)
+_FLOATS = np.concatenate([_MAGNITUDES, -_MAGNITUDES])
 _SIGN = np.uint32(1 << 31)
 # For each byte, a row with the meaning of its codes: two factors, eight signs, or four masks that
 # have the sign bit of a negative value, and all other bits of a large one.
@@ -173,6 +176,38 @@ class Int8(Scaled):
             return
         with np.errstate(all="ignore"):
             np.multiply(steps, self._spread(scales, values.size), out=values, dtype=np.float32)
+
+
+class E5M2(Scaled):
+    """8 bits per value, as floating-point numbers relative to the block's largest magnitude.
+
+    Every value above 1e-9 of that magnitude is off by at most a ninth. This suits gradients for
+    Adam, which makes small ones count as much as large ones; ``Int8`` would round them to zero.
+    """
+
+    bits = 8
+
+    def _encode(self, values: Array, scales: Array, codes: Message) -> None:
+        """``scale = max |x|``; the code is 128 · sign + k, where k = 127 is 1 and k = 0 is 0."""
+        loop = loop_for(values.size, loops.encode_e5m2)
+        if loop is not None:
+            loop(values, scales, codes, self.block)
+            return
+        with np.errstate(all="ignore"):
+            ratios = np.abs(self._blocks(values))
+            scales[...] = ratios.max(axis=1)
+            ratios /= scales[:, None]
+        ratios[scales == 0], ratios[~np.isfinite(scales)] = 0, 1
+        bits = ratios.reshape(-1)[: values.size].view(np.int32)
+        codes[...] = np.maximum((bits + (1 << 20) >> 21) - E5M2_BIAS, 0)
+        codes |= np.signbit(values).view(np.uint8) << 7
+
+    def _decode(self, scales: Array, codes: Message, values: Array) -> None:
+        loop = loop_for(values.size, loops.decode_e5m2)
+        if loop is not None:
+            loop(scales, codes, values, self.block, _FLOATS)
+        else:
+            self._decode_by_table(_FLOATS, scales, codes, values)
 
 
 class E3M0(Scaled):

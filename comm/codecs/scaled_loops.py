@@ -15,6 +15,8 @@ from .codec import Array
 LEAST = np.float32(np.finfo(np.float32).tiny)
 # Below 2^-7, zero is nearer than 2^-6.
 SMALLEST = int(np.float32(2.0**-7).view(np.int32))
+# The exponent and the first two mantissa bits of the float32 1.0, less its code 127.
+E5M2_BIAS = 4 * 127 - 127
 # The optimal threshold between small and large magnitudes for normal numbers of variance 1.
 BORDER = 0.9816
 # A sum of float32 is exact in float64 if it is less than this many times its smallest term.
@@ -55,6 +57,37 @@ def decode_int8(scales: Array, codes: Array, values: Array, block: int) -> None:
         out = values[index * block : (index + 1) * block]
         for i in range(part.size):
             out[i] = np.float32(part[i]) * scale
+
+
+def encode_e5m2(values: Array, scales: Array, codes: Array, block: int) -> None:
+    ratios = np.empty(block, np.float32)
+    bits, scale_bits = ratios.view(np.int32), scales.view(np.int32)
+    for index in range(scales.size):
+        part = values[index * block : (index + 1) * block]
+        out = codes[index * block : (index + 1) * block]
+        signs, highest = part.view(np.int32), np.int32(0)
+        for i in range(part.size):
+            highest = max(highest, np.int32(signs[i] & 0x7FFF_FFFF))
+        scale_bits[index] = highest if highest <= 0x7F80_0000 else 0x7FC0_0000
+        most = scales[index]
+        if 0 < most < np.inf:
+            for i in range(part.size):
+                ratios[i] = abs(part[i]) / most
+            for i in range(part.size):
+                code = max(np.int32((bits[i] + (1 << 20) >> 21) - E5M2_BIAS), np.int32(0))
+                out[i] = np.uint8(code | (signs[i] >> 24 & 128))
+        else:
+            for i in range(part.size):
+                out[i] = (0 if most == 0 else 127) | signs[i] >> 24 & 128
+
+
+def decode_e5m2(scales: Array, codes: Array, values: Array, block: int, floats: Array) -> None:
+    for index in range(scales.size):
+        scale = scales[index]
+        part = codes[index * block : (index + 1) * block]
+        out = values[index * block : (index + 1) * block]
+        for i in range(part.size):
+            out[i] = floats[part[i]] * scale
 
 
 def encode_e3m0(values: Array, scales: Array, codes: Array, block: int) -> None:

@@ -9,11 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import astuple, replace
-from statistics import median
 from typing import Any
 
 from localsgd.arrays import Arena
-from localsgd.averagers.stopwatch import Stopwatch, probe
+from localsgd.averagers.stopwatch import Laps, Stopwatch, probe
 from localsgd.comm import tcp_advice
 from localsgd.comm.contract import Communicator
 from localsgd.comm.units import seconds_in_words
@@ -22,6 +21,8 @@ from localsgd.tuning import CODECS, Costs, Setting, Trainee, choose, still_suits
 
 # The most steps that a review looks at. The first step of a job is never timed.
 _TIMED_STEPS = 8
+# Waiting this long, and longer than a step takes, is no noise.
+_CLEAR_S = 1.0
 # Reviews are this far apart, or so far that probes take a hundredth of the time, unless in doubt.
 _INTERVAL_S, _INTERVAL_IN_PROBES = 30.0, 100
 # The first steps are slower than later ones, so a first choice to save traffic is checked soon.
@@ -77,9 +78,9 @@ class Chooser:
     def review(self, step: int, arenas: Sequence[Arena], current: Setting) -> Setting | None:
         """The setting from now on; None unless this is the first choice or a change. Collective."""
         laps, trainee, values = self._collect(step, arenas)
-        costs = self._measured(laps, trainee, values, current) if laps else None
+        costs = self._measured(laps, trainee, values, current) if laps.count else None
         if costs is None:
-            self.next_review = step + max(1, len(laps))
+            self.next_review = step + max(1, laps.count)
             return None
         self.costs, chosen = costs, choose(costs, trainee, self._waiting)
         is_first, may_change = not self.has_chosen, self.has_doubt or self.is_provisional
@@ -89,21 +90,19 @@ class Chooser:
         self.has_chosen, self.has_doubt = True, not (suits or changes)
         self.is_provisional = is_first and chosen != Setting()
         interval_s = max(_INTERVAL_S, 0 if self.has_doubt else _INTERVAL_IN_PROBES * self.probes_s)
-        pace_s = costs.step_s if changes else sum(map(sum, laps)) / len(laps)
-        steps = max(_TIMED_STEPS, math.ceil(interval_s / max(pace_s, costs.step_s)))
+        pace_s = costs.step_s if changes else laps.step_s + laps.wait_s
+        steps = max(_TIMED_STEPS, math.ceil(interval_s / pace_s))
         self.next_review = step + (_SECOND_LOOK_STEPS if self.is_provisional else steps)
         return chosen if changes else None
 
     def _measured(
-        self, laps: Sequence[tuple[float, float]], trainee: Trainee, values: int, current: Setting
+        self, laps: Laps, trainee: Trainee, values: int, current: Setting
     ) -> Costs | None:
         """The costs by these steps and, if needed, probes; None if it is too early. Collective."""
-        # A clock may not show the steps of a tiny model.
-        step_s = max(1e-6, median(computed for computed, _ in laps))
-        wait_s = median(waited for _, waited in laps)
+        step_s, wait_s = laps.step_s, laps.wait_s
         # Few steps give noisy times, so they and the probe must both show that the link is slow.
-        is_early = not self.has_chosen and len(laps) < _TIMED_STEPS
-        if is_early and len(laps) * wait_s < _TIMED_STEPS * step_s:
+        is_early = not self.has_chosen and laps.count < _TIMED_STEPS
+        if is_early and laps.count * wait_s < min(_TIMED_STEPS * step_s, max(step_s, _CLEAR_S)):
             return None
         if self.is_provisional and self.costs is not None:
             return replace(self.costs, step_s=step_s)
@@ -118,7 +117,8 @@ class Chooser:
             return None
         if is_exact:
             self.correction = wait_s / max(1e-9, costs.exact_s)
-        return replace(costs, exact_s=self.correction * costs.exact_s)
+        exact_s = min(1.0, self.correction) * costs.exact_s
+        return replace(costs, exact_s=exact_s, averages=max(1.0, self.correction))
 
     @property
     def _saved_costs(self) -> list[Any] | None:
@@ -131,30 +131,22 @@ class Chooser:
     def report(self, step: int, setting: Setting) -> str:
         """The reason for the setting that the last review has chosen."""
         assert self.costs is not None
-        step_s, exact_s = map(seconds_in_words, (self.costs.step_s, self.costs.exact_s))
+        wait_s = self.costs.averages * self.costs.exact_s
+        step_takes, waits = map(seconds_in_words, (self.costs.step_s, wait_s))
         return (
-            f"a step takes {step_s}, and would wait {exact_s} for exact gradients, so from step "
+            f"a step takes {step_takes}, and would wait {waits} for exact gradients, so from step "
             f"{step + 1} on workers use {setting.in_words}."
         )
 
-    def _collect(
-        self, step: int, arenas: Sequence[Arena]
-    ) -> tuple[list[tuple[float, float]], Trainee, int]:
-        """The last steps that all ranks have timed, the model's shape, and its size. Collective.
-
-        A step computes as long as the slowest rank does. That rank waits only for the link.
-        """
+    def _collect(self, step: int, arenas: Sequence[Arena]) -> tuple[Laps, Trainee, int]:
+        """The last steps that all ranks have timed, the model's shape, and its size. Collective."""
         sizes = [it.stop - it.start for arena in arenas for it in arena.layout.parts.values()]
         nbytes = sum(arena.layout.count * arena.dtype.itemsize for arena in arenas)
         own = self.stopwatch.laps
         own = self.stopwatch.laps = {it: own[it] for it in own if 0 <= step - it < _TIMED_STEPS}
         shape = [nbytes, sum(sizes), max(sizes, default=0)]
         found = self._comm.collect_ranks([shape, [*own.items()]], label=_LABEL)
-        of_ranks = [dict(laps) for _, laps in found]
-        laps = [
-            (max(of[it][0] for of in of_ranks), min(of[it][1] for of in of_ranks))
-            for it in sorted(set(own).intersection(*of_ranks))
-        ]
+        laps = Laps.of([dict(timed) for _, timed in found])
         nbytes, values, largest = (max(1, it) for it in max(shape for shape, _ in found))
         trainee = replace(self._trainee, value_bytes=nbytes / values, largest=largest / values)
         return laps, trainee, values

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
+from statistics import median
 
 import numpy as np
 
@@ -62,6 +64,32 @@ class Stopwatch:
     def _now(self) -> float:
         self.synchronize()
         return self._comm.computed()
+
+
+@dataclass(frozen=True)
+class Laps:
+    """What the stopwatches of all ranks show for the same steps, in seconds per step.
+
+    Attributes:
+        count: the number of these steps.
+        step_s: the computation of the slowest rank.
+        wait_s: the wait of the rank that came last in each step, which waits only for the link.
+    """
+
+    count: int
+    step_s: float = 0.0
+    wait_s: float = 0.0
+
+    @classmethod
+    def of(cls, ranks: Sequence[Mapping[int, Sequence[float]]]) -> Laps:
+        """From the ``laps`` of each rank; medians, so that a single pause does not count."""
+        steps = set(ranks[0]).intersection(*ranks)
+        if not steps:
+            return cls(0)
+        step_s = max(median(laps[step][0] for step in steps) for laps in ranks)
+        wait_s = median(min(laps[step][1] for laps in ranks) for step in steps)
+        # A clock may not show the steps of a tiny model.
+        return cls(len(steps), max(1e-6, step_s), wait_s)
 
 
 def probe(comm: Communicator, count: int, codec: Codec | None) -> tuple[float, float]:

@@ -12,6 +12,7 @@ import pytest
 
 import localsgd
 from localsgd import Arena, AutoSGD, Buffers, Checkpoints, MismatchError, every, optim, run_threads
+from localsgd.averagers.stopwatch import Laps
 from localsgd.simulate import Cluster, Link, Workload, plan, simulate
 from localsgd.tuning import Setting
 from losing import Lost, die_before
@@ -68,7 +69,7 @@ def messages():
     [
         (0.05, None, [None]),
         (0.3, 8, [None]),
-        pytest.param(10, 2, [4], marks=pytest.mark.long),
+        pytest.param(10, 2, [9], marks=pytest.mark.long),
         (100, 2, range(8, 17)),
         pytest.param(400, 2, range(28, 65), marks=pytest.mark.long),
     ],
@@ -98,7 +99,7 @@ def test_a_larger_share_of_waiting_allows_a_milder_setting():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wait", [0.05, 0.3, 13])
+@pytest.mark.parametrize("wait", [0.05, 0.3, 2, 30])
 def test_a_plan_predicts_the_choice(wait):
     def work(comm):
         params, training = start(comm)
@@ -111,6 +112,22 @@ def test_a_plan_predicts_the_choice(wait):
     candidate = planned.candidate
     assert (candidate.period, candidate.delay) == (found.period or 1, found.delay)
     assert candidate.codec is found.codec and planned.utilization >= 0.9
+
+
+def test_long_steps_that_wait_as_long_again_are_measured_only_once():
+    def work(comm):
+        params, training = start(comm)
+        train(params, training, 2)
+        return training.setting.period, training.setting.bits
+
+    assert on_link(1.5, work).results == [(8, 8)] * 4
+
+
+def test_workers_that_pause_in_turn_do_not_make_a_step_seem_long():
+    ranks = [
+        {step: (3.0 if step % 4 == rank else 1.0, 0.5) for step in range(8)} for rank in range(4)
+    ]
+    assert Laps.of(ranks) == Laps(8, step_s=1.0, wait_s=0.5)
 
 
 def test_a_slow_worker_is_not_taken_for_a_slow_link():
@@ -126,9 +143,9 @@ def test_a_slow_worker_is_not_taken_for_a_slow_link():
 def test_a_long_ping_gives_a_period_that_hides_it():
     def work(comm):
         params, training = start(comm)
-        train(params, training, 12)
+        train(params, training, 8)
         begin_s = comm.computed()
-        train(params, training, 36)
+        train(params, training, 32)
         return training.setting, comm.computed() - begin_s
 
     setting, seconds = on_link(0.05, work, ping=2.8).results[0]
@@ -190,7 +207,7 @@ def test_it_chooses_again_only_if_a_change_lasts(lasts, messages):
     messages.clear()
     found = on_link(1, work, stragglers={(it, step): 49.0 for it in range(4) for step in slow})
     _, *settings = found.results[0][1].values()
-    assert [setting.period for setting in settings] == [1, None][: 1 + lasts]
+    assert [setting.period for setting in settings] == [8, None][: 1 + lasts]
     assert len(messages) == 1 + lasts
     given = {step: setting.options() for step, setting in found.results[0][1].items()}
     again = run_threads(4, lambda it: finished(*start(it, settings=given), end), hosts="1+1+1+1")
@@ -225,7 +242,7 @@ def test_it_leaves_synchronous_training_if_steps_become_fast():
         train(params, training, training.averager.plan.chooser.next_review)
         return before, training.setting.period
 
-    assert on_link(1, work, stragglers=delays).results == [(Setting(), 1)] * 4
+    assert on_link(1, work, stragglers=delays).results == [(Setting(), 8)] * 4
 
 
 def test_synchronous_steps_are_those_of_one_worker_with_the_mean_gradient():
@@ -248,8 +265,8 @@ def test_gradients_in_8_bits_send_a_quarter_and_keep_the_workers_equal():
     assert exact[2][1] == 3 * 4 * sum(SIZES.values())
     assert small[2][1] == pytest.approx(exact[2][1] / 4, rel=0.02)
     assert all(np.array_equal(values, small[0][0]) for values, _ in small)
-    # Two roundings of half a 127th of at most 5, in each of 3 steps.
-    assert 0 < np.abs(small[0][0] - exact[0][0]).max() < 3 * 0.01 * 5 / 127
+    # Two roundings by at most a ninth of at most 5, in each of 3 steps.
+    assert 0 < np.abs(small[0][0] - exact[0][0]).max() < 3 * 0.01 * 2 * 5 / 9
 
 
 def test_hosts_take_damped_steps_with_their_mean_gradient_and_then_an_outer_step():

@@ -12,6 +12,7 @@ import pytest
 from localsgd.comm.codecs import (
     BFLOAT16,
     E3M0,
+    E5M2,
     FLOAT16,
     Cast,
     Codec,
@@ -38,6 +39,7 @@ CODECS: dict[str, tuple[Codec, Any]] = {
     "bfloat16": (BFLOAT16, lambda n: 2 * n),
     "int8": (Int8(64), lambda n: n + 4 * -(-n // 64)),
     "int8, stochastic": (Int8(64, stochastic=True), lambda n: n + 4 * -(-n // 64)),
+    "E5M2": (E5M2(64), lambda n: n + 4 * -(-n // 64)),
     "E3M0": (E3M0(64), lambda n: -(-n // 2) + 4 * -(-n // 64)),
     "2 bits": (TwoBit(64), lambda n: -(-n // 4) + 8 * -(-n // 64)),
     "sign": (Sign(64), lambda n: -(-n // 8) + 4 * -(-n // 64)),
@@ -123,6 +125,14 @@ def test_stochastic_rounding_is_right_on_average() -> None:
     step = np.abs(values).max() / 127
     assert np.abs(found - values).max() <= 6 * step * 0.5 / np.sqrt(draws)
     assert not same_bits(sent(keyed(codec, 1), values), sent(keyed(codec, 2), values))
+
+
+def test_e5m2_rounds_to_three_significant_bits_over_nine_decades() -> None:
+    values = [8, 7.6, 7.4, -4.4, 4.6, 1.3 * 2.0**-20, 1.25 * 2.0**-28, 2.0**-29]
+    wanted = [8, 8, 7, -4, 5, 1.25 * 2.0**-20, 1.25 * 2.0**-28, 0]
+    assert sent(E5M2(8), np.array(values, np.float32)).tolist() == wanted
+    spread = np.logspace(0, -9, 256, dtype=np.float32)
+    assert np.abs(sent(E5M2(), spread) / spread - 1).max() <= 1 / 9
 
 
 def test_e3m0_gives_the_nearest_power_of_two_or_zero() -> None:
@@ -254,7 +264,9 @@ def test_an_unbiased_random_k_is_right_on_average() -> None:
     assert (np.abs(found - values) <= 6 * np.abs(values) * np.sqrt(3 / draws)).all()
 
 
-@pytest.mark.parametrize("name", ["int8", "E3M0", "2 bits", "sign", "top-k", "top-k, float16"])
+@pytest.mark.parametrize(
+    "name", ["int8", "E5M2", "E3M0", "2 bits", "sign", "top-k", "top-k, float16"]
+)
 def test_compiled_loops_have_the_bits_of_numpy(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     values = normal(20_001)
     values[130:200] = 0
