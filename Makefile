@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-race bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -109,6 +109,10 @@ bench: .venv-bench/ready .venv-bench-mpich/ready ## Measure speed, against the p
 # It continues from the results in out/race. AGAIN=PowerSGD measures the runs with that name again.
 bench-race: .venv-frameworks/race ## Time and bytes to the same loss, against DDP and torchft (needs root; about an hour)
 	.venv-frameworks/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
+
+# It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.
+bench-tuning: .venv-frameworks/ready ## Tune all methods of the race by one search, on simulated trainings
+	PYTHONPATH=examples .venv-frameworks/bin/python -m benchmarks.race.search
 
 bench-torch: .venv-bench/ready ## Measure the torch adapter against torch's own classes, and a GPT's loss by method
 	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks torch_step torch_sync gpt_loss sharded

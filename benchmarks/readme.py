@@ -39,6 +39,8 @@ _TITLES = {
     "race_entries": "All entries",
     "race_fine_tuning": "Fine-tuning",
     "race_goals": "Goals",
+    "race_large_batches": "Where the network is no limit",
+    "race_recipe": "The recipe",
     "race_trials": "Tuning",
     "recovery": "Continuing without a worker",
     "rejoin": "Replacing a worker",

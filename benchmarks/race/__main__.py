@@ -6,6 +6,7 @@ import argparse
 import json
 import re
 import sys
+import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict
 from itertools import groupby
@@ -13,9 +14,9 @@ from itertools import groupby
 from benchmarks import hosts_distant
 from benchmarks.jobs import ROOT
 from benchmarks.race import entries, picture, runs, tables
-from benchmarks.race.entries import AUTOMATIC_ON, FAST, FIXED, GIGABIT, SEEDS
+from benchmarks.race.entries import FAST, GIGABIT, SEEDS
 from benchmarks.race.runs import Curve, Run
-from benchmarks.race.standings import Standings, pace, trainings
+from benchmarks.race.standings import Standings, is_computed, pace
 from benchmarks.readme import rewrite
 from benchmarks.report import Report
 from testbed import Hosts, NotAvailable
@@ -24,15 +25,23 @@ DISTANT = runs.CACHE.with_name("distant.json")
 _LIMIT_S = 3600.0
 # A link that let more pass at once after a pause would carry small rounds for free.
 _BURST_S, _LEAST_BURST_BYTES = 0.0005, 3200
+_ALL = [(entry, link) for link, those in entries.ON.items() for entry in those]
 
-# The runs of each part, given the results of the earlier ones.
+# The runs of each part, given the results of the earlier ones. The methods take turns with each
+# seed, since the speed of a machine drifts.
 PARTS: dict[str, Callable[[Mapping[str, Curve]], list[Run]]] = {
-    "trials": lambda _: [Run("gpt", FAST, each, entries.TUNING_SEED) for each in entries.TRIALS],
-    "losses": lambda _: [run for entry in FIXED for run in trainings(entry, FAST)],
-    "times": lambda curves: [
-        *(pace(entry, link, curves) for link in AUTOMATIC_ON for entry in FIXED),
-        *(run for link, entry in AUTOMATIC_ON.items() for run in trainings(entry, link)),
-        *(Run("gpt", link, entry, SEEDS[0]) for link, entry in entries.CHECKS),
+    "whole": lambda _: [
+        Run("gpt", link, entry, seed)
+        for seed in SEEDS
+        for entry, link in _ALL
+        if not is_computed(entry, link)
+    ],
+    "short": lambda curves: [
+        *(pace(entry, link, curves) for entry, link in _ALL if is_computed(entry, link)),
+        entries.CHECK,
+    ],
+    "large batches": lambda _: [
+        Run("large batches", FAST, entry, seed) for seed in SEEDS for entry in entries.LARGE_BATCHES
     ],
     "fine-tuning": lambda _: [
         Run("fine-tuning", GIGABIT, entry, SEEDS[0]) for entry in entries.FINE_TUNING
@@ -78,7 +87,7 @@ def main() -> None:
         "in out/race are not measured again",
     )
     parser.add_argument("--only", choices=names, help="measure this part, and write no tables")
-    asked = parser.parse_args()
+    asked, began_s = parser.parse_args(), time.monotonic()
 
     def is_stale(name: str) -> bool:
         return asked.again is not None and re.search(asked.again, name) is not None
@@ -101,11 +110,12 @@ def main() -> None:
     curves, distant = runs.load(), Report.from_json(json.loads(DISTANT.read_text()))
     runs.save({key: curves[key] for key in used}, ROOT / "benchmarks/race/results.jsonl")
     race = Standings(curves)
-    reports = [tables.trials(curves), distant, tables.fine_tuning(curves)]
+    reports = [tables.large_batches(curves), distant, tables.fine_tuning(curves)]
     reports += [tables.times(race, curves), tables.goals(race, distant.goals), tables.summary(race)]
     rewrite(ROOT / "benchmarks/README.md", reports)
     picture.draw(race, ROOT / "docs/pictures/race.svg")
     print(*(report.markdown() for report in reports), sep="\n")
+    print(f"This took {(time.monotonic() - began_s) / 60:.0f} minutes.")
 
 
 if __name__ == "__main__":

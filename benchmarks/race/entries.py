@@ -2,72 +2,82 @@
 
 from __future__ import annotations
 
-from benchmarks.race.runs import Entry
+from dataclasses import replace
+
+from benchmarks.race.runs import Entry, Run
+from localsgd.tuning import Setting, with_momentum
 
 DDP, FP16, POWER_SGD = "DDP", "DDP, fp16", "DDP, PowerSGD"
 POST_LOCAL, TORCHFT = "torch's post-local SGD", "torchft's DiLoCo"
 BY_HAND, AUTOMATIC = "localsgd by hand", "localsgd AutoSGD"
-PEERS = (DDP, FP16, POWER_SGD, POST_LOCAL, TORCHFT)
+SYNCHRONOUS = (DDP, FP16, POWER_SGD)
+PEERS = (*SYNCHRONOUS, POST_LOCAL, TORCHFT)
 
 PRETRAINED = "distilbert/distilgpt2"
-WORKERS = {"gpt": 4, "fine-tuning": 2}
+WORKERS = {"gpt": 4, "large batches": 4, "fine-tuning": 2}
 # In Gbit/s per host. On the first three, the bytes of a synchronous step of the GPT take about 0.1,
 # 10 and 100 times as long as its computation.
 LINKS = {"fast": 2.4, "middle": 0.024, "slow": 0.0024, "1 Gbit/s": 1.0}
 FAST, MIDDLE, SLOW, GIGABIT = LINKS
-TUNING_SEED, SEEDS = 0, (1, 2, 3)
+SEEDS = (1, 2, 3)
 # The loss to reach, relative to the last one of BASELINE.
 TARGET = 1.03
 
 
-def _torchft(period: int, steps: int, lr: float, outer_lr: float = 1.0, **more: int) -> Entry:
-    options = {"period": period, "outer_lr": outer_lr, "outer_momentum": 0.6, **more}
-    return Entry(TORCHFT, options, steps, lr=lr, beta=0.5)
+def link_name(link: str) -> str:
+    gbit = LINKS[link]
+    return f"{gbit:g} Gbit/s" if gbit >= 1 else f"{1e3 * gbit:g} Mbit/s"
 
 
-def _by_hand(steps: int, outer_momentum: float, **rounds: int) -> Entry:
-    inner = {"lr_factor": 0.45, "beta1": 0.5}
-    return Entry(BY_HAND, {**rounds, "bits": 2, "outer_momentum": outer_momentum, **inner}, steps)
-
-
-# What was tried for the peers, on TUNING_SEED.
-TRIALS = [
-    *(Entry(DDP, lr=lr) for lr in (0.008, 0.012, 0.018, 0.027)),
-    Entry(POWER_SGD, {"rank": 2}, lr=0.012),
-    Entry(POWER_SGD, {"rank": 2}, 2700, lr=0.012),
-    Entry(POWER_SGD, {"rank": 1}, 3000),
-    Entry(POST_LOCAL, {"period": 16}, 3600, lr=0.012),
-    Entry(POST_LOCAL, {"period": 30}, 4500),
-    Entry(POST_LOCAL, {"period": 30}, 4500, lr=0.027, beta=0.5),
-    _torchft(30, 3600, 0.012),
-    _torchft(60, 3600, 0.012),
-    _torchft(60, 4500, 0.012, 0.8, delay=20),
-    _torchft(100, 3600, 0.008),
-]
-
-BASELINE = Entry(DDP)
-FEW_BYTES = _by_hand(1800, 0.75, period=9)
+BASELINE, UNTUNED = Entry(DDP), Entry(AUTOMATIC)
 MUON_BASELINE = Entry(DDP, inner="Muon", lr=0.016, beta=0.9)
-_OF_MUON = {"period": 10, "bits": 2, "outer_momentum": 0.5, "lr_factor": 0.6}
-MUON_FEW_BYTES = Entry(BY_HAND, _OF_MUON, inner="Muon", lr=0.016, beta=0.9)
-_BEST_PEER = _torchft(100, 4200, 0.008)
-# These run on all links. Settings that ended near the target in their trial get more steps.
-FIXED = [
-    BASELINE,
-    Entry(FP16),
-    Entry(POWER_SGD, {"rank": 2}, 3150, lr=0.012),
-    Entry(POST_LOCAL, {"period": 30}, 5400),
-    _torchft(60, 3600, 0.012),
-    _BEST_PEER,
-    FEW_BYTES,
-    _by_hand(2100, 0.7, period=14),
-    _by_hand(2100, 0.7, period=10, fragments=2, delay=2),
-    MUON_BASELINE,
-    MUON_FEW_BYTES,
-]
-AUTOMATIC_ON = {link: Entry(AUTOMATIC, steps=2100) for link in (FAST, MIDDLE, SLOW)}
-# Whole runs that check the times which are computed from short ones.
-CHECKS = [(SLOW, FEW_BYTES), (MIDDLE, _BEST_PEER)]
+# By the rule of AutoSGD, with the shortest periods that send 100 times fewer bytes than DDP.
+FEW_BYTES = Entry(BY_HAND, with_momentum(Setting(9, 2), "adam").options())
+_OF_MUON = with_momentum(Setting(10, 2), "muon").options()
+MUON_FEW_BYTES = replace(MUON_BASELINE, method=BY_HAND, options=_OF_MUON)
+
+
+def _torchft(steps: int, beta: float, **options: float) -> Entry:
+    return Entry(TORCHFT, {**options, "outer_lr": 1.0}, steps, lr=0.008, beta=beta)
+
+
+def _by_hand(steps: int, **options: float) -> Entry:
+    return Entry(BY_HAND, {"period": 12, **options}, steps, lr=0.008, beta=0.5)
+
+
+# The results of ``search.py``. PowerSGD, which is slow on a CPU, runs only that for the slow link.
+_EVERYWHERE = [BASELINE, Entry(FP16), Entry(POWER_SGD, {"rank": 1}, 2900, lr=0.012, beta=0.2)]
+_BLOCKING = _torchft(2100, 0.8, period=32, outer_momentum=0.8)
+_STREAMING = _torchft(3600, 0.5, period=100, fragments=4, delay=24, outer_momentum=0.75)
+ON = {
+    FAST: [
+        *_EVERYWHERE,
+        MUON_BASELINE,
+        Entry(POST_LOCAL, {"period": 6}, 2500, beta=0.9),
+        _BLOCKING,
+        _by_hand(1800, bits=8, outer_momentum=0.8),
+        UNTUNED,
+    ],
+    MIDDLE: [
+        *_EVERYWHERE,
+        Entry(POST_LOCAL, {"period": 24}, 3800, beta=0.9),
+        _BLOCKING,
+        _by_hand(1900, bits=2, outer_momentum=0.8),
+        UNTUNED,
+    ],
+    SLOW: [
+        *_EVERYWHERE,
+        Entry(POST_LOCAL, {"period": 200}, 5800, lr=0.012, beta=0.9),
+        _STREAMING,
+        _by_hand(2600, bits=1, delay=3, outer_momentum=0.7),
+        UNTUNED,
+        FEW_BYTES,
+        MUON_FEW_BYTES,
+    ],
+}
+# A whole run that checks the times which are computed from short ones.
+CHECK = Run("gpt", MIDDLE, Entry(FP16), SEEDS[0])
+LARGE_BATCHES = [Entry(DDP, steps=200), Entry(AUTOMATIC, steps=200)]
 
 
 def _fine_tuning(method: str, **options: float) -> Entry:
@@ -76,6 +86,7 @@ def _fine_tuning(method: str, **options: float) -> Entry:
 
 FINE_TUNING = [
     _fine_tuning(DDP),
+    _fine_tuning(FP16),
     _fine_tuning(POWER_SGD, rank=4),
     _fine_tuning(POST_LOCAL, period=4),
     _fine_tuning(TORCHFT, period=4, outer_lr=0.7, outer_momentum=0.6),

@@ -5,6 +5,7 @@ All workers start from the same parameters, so peers are told not to broadcast t
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -90,9 +91,13 @@ def torchft_diloco(
     period: int,
     outer_lr: float,
     outer_momentum: float,
+    fragments: int = 1,
     delay: int = 0,
+    alpha: float = 0.0,
 ) -> Iterator[Training]:
     """Each worker is a replica group. Its servers listen within the host's network namespace."""
+    # It warns of NCCL's flight recorder, also without NCCL.
+    logging.getLogger("torchft").setLevel(logging.ERROR)
     comm, own = localsgd.world(), socket.gethostbyname(socket.gethostname())
     lighthouse = LighthouseServer(f"{own}:0", comm.size) if comm.rank == 0 else None
     store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
@@ -113,9 +118,13 @@ def torchft_diloco(
         init_sync=False,
     )
     manager.start_quorum()
-    outer = torch.optim.SGD(model.parameters(), outer_lr, outer_momentum, nesterov=True)
-    options = {"pin_memory": False, "use_bucketization": True, "fragment_sync_delay": delay}
-    with torchft.local_sgd.DiLoCo(manager, [model], inner[0], outer, period, **options):
+    parts = [nn.ParameterList() for _ in range(fragments)]
+    for param in sorted(model.parameters(), key=torch.numel, reverse=True):
+        min(parts, key=lambda part: sum(map(torch.numel, part))).append(param)
+    outer = [torch.optim.SGD(part, outer_lr, outer_momentum, nesterov=True) for part in parts]
+    options = {"pin_memory": False, "use_bucketization": True}
+    streaming = {"fragment_sync_delay": delay, "fragment_update_alpha": alpha}
+    with torchft.local_sgd.DiLoCo(manager, parts, inner[0], outer, period, **options, **streaming):
         yield Training(model, inner, is_connecting=True)
     assert manager.errored() is None and manager.num_participants() == comm.size
     comm.barrier()

@@ -10,7 +10,6 @@ from matplotlib.ticker import FormatStrFormatter, LogLocator, NullFormatter
 
 from benchmarks.race import entries
 from benchmarks.race.standings import Standings
-from benchmarks.race.tables import link_name
 
 COLORS = {
     entries.DDP: "#30363d",
@@ -34,7 +33,9 @@ def draw(race: Standings, path: Path) -> None:
             width = 1.4 if method in entries.PEERS else 2.4
             axes.plot(x, best.losses, color=color, linewidth=width, label=method)
         axes.axhline(race.target, color="#66788a", linestyle=":", label="3 % above DDP's last loss")
-        axes.set_title("Bytes" if axes is by_bytes else f"Links of {link_name(link)}", loc="left")
+        axes.set_title(
+            "Bytes" if axes is by_bytes else f"Links of {entries.link_name(link)}", loc="left"
+        )
         axes.set_xlabel("MB sent by each host" if axes is by_bytes else "seconds")
         axes.set(xscale="log", ylim=(0.94 * race.target, 1.25 * race.target))
         axes.xaxis.set_major_locator(LogLocator(subs=(1, 3)))

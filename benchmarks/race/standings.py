@@ -1,7 +1,7 @@
 """Loss against seconds and bytes for each entry and link, from the results of the runs.
 
-The loss after a step does not depend on the link, unless the method chooses by it. So fixed
-settings train once per seed, and a short run on each link measures their seconds and bytes.
+Where DDP would take many minutes, it trains on the fast link, which gives the same losses, and a
+short run on the slow one measures its seconds and bytes.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from benchmarks.race import entries
-from benchmarks.race.entries import AUTOMATIC, FAST, SEEDS
+from benchmarks.race.entries import FAST, SEEDS
 from benchmarks.race.runs import Curve, Entry, Run
 
 Numbers = NDArray[np.float64]
-_PACE_S, _STEP_S = 3.0, 0.007
+_PACE_S, _STEP_S = 8.0, 0.007
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Standing:
     """An entry on a link; arrays are as in ``Curve``, the means of the seeds.
 
     Attributes:
-        last_losses: of each seed.
+        last_losses, last_seconds: of each seed; computed seconds are there once.
     """
 
     entry: Entry
@@ -33,6 +33,7 @@ class Standing:
     sent_bytes: Numbers
     losses: Numbers
     last_losses: list[float]
+    last_seconds: list[float]
 
     def seconds_to(self, target: float) -> float:
         """When the loss first reaches the target, between two evaluations; infinite if never."""
@@ -43,20 +44,21 @@ class Standing:
         return float(np.interp(target, self.losses[around], self.seconds[around]))
 
 
+def is_computed(entry: Entry, link: str) -> bool:
+    return link != FAST and entry.method in entries.SYNCHRONOUS
+
+
 def trainings(entry: Entry, link: str) -> list[Run]:
     """The whole runs that give the losses of an entry on a link."""
-    return [Run("gpt", link if entry.method == AUTOMATIC else FAST, entry, seed) for seed in SEEDS]
+    return [Run("gpt", FAST if is_computed(entry, link) else link, entry, seed) for seed in SEEDS]
 
 
 def pace(entry: Entry, link: str, curves: Mapping[str, Curve]) -> Run:
-    """A run of some seconds, and of whole periods, for an entry that has trained."""
-    period = int(entry.options.get("period", 1))
+    """A run of some seconds, for an entry that has trained."""
     step_bytes = curves[trainings(entry, link)[0].key].sent_bytes[-1] / entry.steps
-    period_s = period * (_STEP_S + 8 * step_bytes / (1e9 * entries.LINKS[link]))
+    step_s = _STEP_S + 8 * step_bytes / (1e9 * entries.LINKS[link])
     # The first steps differ: connections open, and PowerSGD sends whole gradients.
-    first = period * -(-4 // period)
-    last = first + period * max(3, round(_PACE_S / period_s))
-    return Run("gpt", link, entry, SEEDS[0], (first, last))
+    return Run("gpt", link, entry, SEEDS[0], (4, 4 + round(_PACE_S / step_s)))
 
 
 def extended(steps: list[int], measured: ArrayLike, to: list[int]) -> Numbers:
@@ -69,15 +71,16 @@ def extended(steps: list[int], measured: ArrayLike, to: list[int]) -> Numbers:
 
 def standing(entry: Entry, link: str, curves: Mapping[str, Curve]) -> Standing:
     whole = [curves[run.key] for run in trainings(entry, link)]
-    if entry.method == AUTOMATIC:
-        seconds = np.mean([curve.seconds for curve in whole], axis=0)
-        sent_bytes = np.mean([curve.sent_bytes for curve in whole], axis=0)
-    else:
+    if is_computed(entry, link):
         short = curves[pace(entry, link, curves).key]
-        seconds = extended(short.steps, short.seconds, whole[0].steps)
+        seconds = np.array([extended(short.steps, short.seconds, whole[0].steps)])
         sent_bytes = extended(short.steps, short.sent_bytes, whole[0].steps)
-    losses = np.mean([curve.losses for curve in whole], axis=0)
-    return Standing(entry, seconds, sent_bytes, losses, [curve.losses[-1] for curve in whole])
+    else:
+        seconds = np.array([curve.seconds for curve in whole])
+        sent_bytes = np.mean([curve.sent_bytes for curve in whole], axis=0)
+    losses = np.array([curve.losses for curve in whole])
+    lasts = losses[:, -1].tolist(), seconds[:, -1].tolist()
+    return Standing(entry, seconds.mean(axis=0), sent_bytes, losses.mean(axis=0), *lasts)
 
 
 class Standings:
@@ -90,8 +93,8 @@ class Standings:
 
     def __init__(self, curves: Mapping[str, Curve]) -> None:
         self.on = {
-            link: [standing(entry, link, curves) for entry in (*entries.FIXED, automatic)]
-            for link, automatic in entries.AUTOMATIC_ON.items()
+            link: [standing(entry, link, curves) for entry in those]
+            for link, those in entries.ON.items()
         }
         self.target = entries.TARGET * float(self.of(entries.BASELINE, FAST).losses[-1])
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
+from statistics import mean
 
 from benchmarks.race import entries
-from benchmarks.race.entries import AUTOMATIC, BY_HAND, DDP, FAST, PEERS, SEEDS, SLOW
+from benchmarks.race.entries import AUTOMATIC, BY_HAND, DDP, FAST, PEERS, SEEDS, SLOW, link_name
 from benchmarks.race.runs import Curve, Entry, Run
 from benchmarks.race.standings import Standings
 from benchmarks.report import Goal, Report
@@ -26,11 +28,6 @@ REASONS = {
 }
 
 
-def link_name(link: str) -> str:
-    gbit = entries.LINKS[link]
-    return f"{gbit:g} Gbit/s" if gbit >= 1 else f"{1e3 * gbit:g} Mbit/s"
-
-
 def goals(race: Standings, distant: Sequence[Goal]) -> Report:
     """What the project set out to show, and what was measured."""
     found: list[Goal] = []
@@ -41,7 +38,7 @@ def goals(race: Standings, distant: Sequence[Goal]) -> Report:
 
     def gap(entry: Entry, baseline: Entry) -> float:
         return float(
-            100 * (race.of(entry, SLOW).losses[-1] / race.of(baseline, SLOW).losses[-1] - 1)
+            100 * (race.of(entry, SLOW).losses[-1] / race.of(baseline, FAST).losses[-1] - 1)
         )
 
     synchronous = race.of(entries.BASELINE, SLOW).sent_bytes[-1]
@@ -90,20 +87,22 @@ def summary(race: Standings) -> Report:
 def times(race: Standings, curves: Mapping[str, Curve]) -> Report:
     question = (
         f"How many seconds does it take to reach {race.target:.3f} bits per character? Parentheses "
-        "show the time relative to localsgd's fastest entry with AdamW."
+        "show the time relative to AutoSGD, and the range of the seeds."
     )
     report = Report("race_entries", question, command=COMMAND)
-    links = [link_name(link) for link in race.on]
-    report.columns = ["method", "settings", *links, "last loss (seeds)", "a host sends"]
-    for entry in entries.FIXED:
-        cells = [_cell(race, entry, link) for link in race.on]
-        report.rows.append([entry.method, entry.settings, *cells, *_end(race, entry, SLOW)])
-    for link, entry in entries.AUTOMATIC_ON.items():
-        cells = [_cell(race, entry, link) if other == link else "" for other in race.on]
-        report.rows.append([entry.method, entry.settings, *cells, *_end(race, entry, link)])
-        line = curves[Run("gpt", link, entry, SEEDS[0]).key].choice
+    report.columns = ["link", "method", "settings", "to the target", "to the end", "last loss"]
+    report.columns.append("a host sends")
+    for link, standings in race.on.items():
+        for each in standings:
+            seconds, entry = each.seconds_to(race.target), each.entry
+            reached = f"{seconds:.1f} ({seconds / race.seconds(link, AUTOMATIC):.2f})"
+            cells = [reached if math.isfinite(seconds) else "not reached"]
+            cells += [_with_range(each.last_seconds, ".1f"), _with_range(each.last_losses, ".3f")]
+            cells.append(size_in_words(each.sent_bytes[-1]))
+            report.rows.append([link_name(link), entry.method, entry.settings, *cells])
+        line = curves[Run("gpt", link, entries.UNTUNED, SEEDS[0]).key].choice
         report.notes.append(f"The choice at {link_name(link)}, with the first seed: `{line}`")
-    step_s = min(each.seconds[-1] / each.entry.steps for each in race.on[FAST])
+    step_s = min(each.seconds[-1] / each.entry.steps for on in race.on.values() for each in on)
     waits = [
         f"{race.of(entries.BASELINE, link).seconds[-1] / entries.BASELINE.steps / step_s - 1:.3g}"
         for link in race.on
@@ -112,28 +111,37 @@ def times(race: Standings, curves: Mapping[str, Curve]) -> Report:
         f"A step takes {1e3 * step_s:.1f} ms at best. DDP adds {', '.join(waits)} times that on "
         "the three links; on the first, that is mostly processor time for sending."
     )
-    for link, entry in entries.CHECKS:
-        whole, computed = curves[Run("gpt", link, entry, SEEDS[0]).key], race.of(entry, link)
-        report.notes.append(
-            f"Check of {entry.method} at {link_name(link)}: a whole run took "
-            f"{whole.seconds[-1]:.1f} s, sent {size_in_words(whole.sent_bytes[-1])} and ended at "
-            f"{whole.losses[-1]:.4f}. Computed were {computed.seconds[-1]:.1f} s, "
-            f"{size_in_words(computed.sent_bytes[-1])} and {computed.last_losses[0]:.4f}."
-        )
+    run = entries.CHECK
+    whole, computed = curves[run.key], race.of(run.entry, run.link)
+    report.notes.append(
+        f"Check of {run.entry.method} at {link_name(run.link)}: a whole run took "
+        f"{whole.seconds[-1]:.1f} s, sent {size_in_words(whole.sent_bytes[-1])} and ended at "
+        f"{whole.losses[-1]:.4f}. Computed were {computed.seconds[-1]:.1f} s, "
+        f"{size_in_words(computed.sent_bytes[-1])} and {computed.last_losses[0]:.4f}."
+    )
     return report
 
 
-def _cell(race: Standings, entry: Entry, link: str) -> str:
-    seconds = race.of(entry, link).seconds_to(race.target)
-    if math.isinf(seconds):
-        return "not reached"
-    return f"{seconds:.1f} ({seconds / race.seconds(link, BY_HAND, AUTOMATIC):.2f})"
+def _with_range(values: Sequence[float], form: str) -> str:
+    if len(values) == 1:
+        return f"{values[0]:{form}} (computed)"
+    return f"{mean(values):{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
-def _end(race: Standings, entry: Entry, link: str) -> list[str]:
-    each = race.of(entry, link)
-    seeds = f"{min(each.last_losses):.2f} to {max(each.last_losses):.2f}"
-    return [f"{each.losses[-1]:.3f} ({seeds})", size_in_words(each.sent_bytes[-1])]
+def large_batches(curves: Mapping[str, Curve]) -> Report:
+    question = (
+        f"With 32 times the batch at {link_name(FAST)}, DDP waits little. Is AutoSGD as fast there?"
+    )
+    report = Report("race_large_batches", question, command=COMMAND)
+    report.columns = ["method", "settings", "seconds", "last loss"]
+    for entry in entries.LARGE_BATCHES:
+        found = [curves[Run("large batches", FAST, entry, seed).key] for seed in SEEDS]
+        seconds = _with_range([curve.seconds[-1] for curve in found], ".1f")
+        losses = _with_range([curve.losses[-1] for curve in found], ".3f")
+        report.rows.append([entry.method, entry.settings, seconds, losses])
+        lines = Counter(curve.choice for curve in found if curve.choice)
+        report.notes += [f"In {n} of {len(found)} runs: `{line}`" for line, n in lines.items()]
+    return report
 
 
 def fine_tuning(curves: Mapping[str, Curve]) -> Report:
@@ -149,15 +157,4 @@ def fine_tuning(curves: Mapping[str, Curve]) -> Report:
         report.rows.append([entry.method, entry.settings, *cells, f"{curve.losses[-1]:.3f}"])
         if curve.choice:
             report.notes.append(f"The choice: `{curve.choice}`")
-    return report
-
-
-def trials(curves: Mapping[str, Curve]) -> Report:
-    question = "Which settings of the peers were tried, on a seed that the tables above do not use?"
-    report = Report("race_trials", question, command=COMMAND)
-    report.columns = ["method", "settings", "last loss", "a host sends"]
-    for entry in entries.TRIALS:
-        curve = curves[Run("gpt", FAST, entry, entries.TUNING_SEED).key]
-        cells = [f"{curve.losses[-1]:.3f}", size_in_words(curve.sent_bytes[-1])]
-        report.rows.append([entry.method, entry.settings, *cells])
     return report

@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -39,10 +40,11 @@ class Task:
     evaluations: int
 
 
-def gpt() -> Task:
+def gpt(batch: int = 4) -> Task:
     """The GPT of the examples, from scratch, on the characters of Python's source."""
     learn, held_out = (_windows(torch.from_numpy(read_modules(n))) for n in (LEARNT, HELD_OUT))
-    return Task(lambda: GPT(Shape(len(ALPHABET), CONTEXT, width=32)), learn, held_out[:1024], 4, 15)
+    model = partial(GPT, Shape(len(ALPHABET), CONTEXT, width=32))
+    return Task(model, learn, held_out[:1024], batch, 20)
 
 
 def fine_tuning() -> Task:
@@ -70,7 +72,11 @@ def fine_tuning() -> Task:
     return Task(Scores, windows(LEARNT), held_out[:: len(held_out) // 64][:64], 2, 1)
 
 
-TASKS = {"gpt": gpt, "fine-tuning": fine_tuning}
+TASKS: dict[str, Callable[[], Task]] = {
+    "gpt": gpt,
+    "large batches": partial(gpt, 128),
+    "fine-tuning": fine_tuning,
+}
 
 
 def _windows(tokens: Tensor) -> Tensor:
