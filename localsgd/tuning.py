@@ -6,8 +6,9 @@ It takes the mildest setting with which workers wait for at most a given share o
 2. gradients in 8 bits, which has no measurable effect on the loss;
 3. local steps with compressed rounds, which run in the background if that allows a shorter period.
 
-A step of delay costs about as much loss as three more steps in the period, so the rule minimizes
-``period + 3 · delay``. ``make bench-tuning`` measures what the settings cost.
+A step of delay costs about as much loss as three more steps in the period, and each fragment's
+rounds take processor time. So the rule minimizes ``period + 3 · delay + fragments``.
+``make bench-tuning`` measures the loss of the settings.
 """
 
 from __future__ import annotations
@@ -103,7 +104,9 @@ class Setting:
     @property
     def severity(self) -> float:
         """Orders settings by how much they change training; exact gradients have the least."""
-        return float(bool(self.bits)) / 4 if self.period is None else self.period + 3 * self.delay
+        if self.period is None:
+            return bool(self.bits) / 4
+        return self.period + 3 * self.delay + self.fragments - 1
 
     def __str__(self) -> str:
         """As Python code."""
