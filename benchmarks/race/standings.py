@@ -6,6 +6,7 @@ short run on the slow one measures its seconds and bytes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -58,7 +59,7 @@ def pace(entry: Entry, link: str, curves: Mapping[str, Curve]) -> Run:
     step_bytes = curves[trainings(entry, link)[0].key].sent_bytes[-1] / entry.steps
     step_s = _STEP_S + 8 * step_bytes / (1e9 * entries.LINKS[link])
     # The first steps differ: connections open, and PowerSGD sends whole gradients.
-    return Run("gpt", link, entry, SEEDS[0], (4, 4 + round(_PACE_S / step_s)))
+    return Run("gpt", link, entry, SEEDS[0], (4, 4 + math.ceil(_PACE_S / step_s)))
 
 
 def extended(steps: list[int], measured: ArrayLike, to: list[int]) -> Numbers:

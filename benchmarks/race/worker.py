@@ -17,7 +17,7 @@ from torch import Tensor, nn
 import localsgd
 from benchmarks import peers
 from benchmarks.race.methods import METHODS
-from benchmarks.race.runs import Curve, Entry, Run, save
+from benchmarks.race.runs import CACHE, Curve, Entry, Run, save
 from benchmarks.race.tasks import TASKS, Task, inner_optimizers, loss_of, rate
 from testbed.launch import INTERFACE
 
@@ -72,7 +72,7 @@ def train(run: Run, task: Task) -> Curve:
                 copies += [] if run.pace else [_flat(model)]
     comm.barrier()
     mark()
-    losses = [_held_out_bits(model, task, copy) for copy in copies]
+    losses = [_held_out_bits(model, task, copy) for copy in _means(copies)]
     times, totals = np.array(comm.collect(seconds)), np.array(comm.collect(counts))
     return Curve(
         [*marks, marks[-1]],
@@ -88,11 +88,22 @@ def _flat(model: nn.Module) -> Tensor:
     return torch.cat([param.detach().flatten() for param in model.parameters()])
 
 
+def _means(copies: list[Tensor]) -> list[Tensor]:
+    """Averages over the workers through files, since a slow link would take minutes. Collective."""
+    comm = localsgd.world()
+    paths = [CACHE.with_name(f"worker-{rank}.pt") for rank in range(comm.size)]
+    torch.save(copies, paths[comm.rank])
+    comm.barrier()
+    means = [torch.stack(those).mean(0) for those in zip(*map(torch.load, paths), strict=True)]
+    comm.barrier()
+    paths[comm.rank].unlink()
+    return means
+
+
 @torch.no_grad()
 def _held_out_bits(model: nn.Module, task: Task, values: Tensor) -> float:
-    """The loss of the mean of all workers' values, in bits per token. Collective."""
+    """The loss with these parameters, in bits per token. Collective."""
     comm, params = localsgd.world(), dict(model.named_parameters())
-    comm.allreduce(values.numpy(), "mean")
     parts = torch.split(values, [param.numel() for param in params.values()])
     for param, part in zip(params.values(), parts, strict=True):
         param.copy_(part.view_as(param))
