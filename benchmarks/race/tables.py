@@ -18,12 +18,9 @@ COMMAND = "make bench-race"
 # Printed where a goal of this name is missed.
 REASONS = {
     f"time to the target, {AUTOMATIC}": (
-        "It cannot finish sooner than its steps compute, and torchft with a period of 100 waits "
-        "only about half of its time. The two exact steps that AutoSGD times cost 1.6 s there."
-    ),
-    "AutoSGD against the best by hand": (
-        "It takes a shorter period than the target needs, and here every round costs processor "
-        "time. Its runs also have more steps than the best by hand, and end at a lower loss."
+        "torchft hides its rounds behind long periods, too. It needs more steps, but on two cores "
+        "our frequent rounds make each step slower. Twice its speed would be about that of DDP "
+        "without any communication."
     ),
 }
 
