@@ -119,13 +119,13 @@ class Trial:
 
 def waiting(entry: Entry, exact: float) -> float:
     """What communication adds to a step, if an exact average takes ``exact`` steps on the link."""
-    options = {"period": 1, **_BLOCKING, "bits": 31.75, **entry.options}
+    options = {"period": 1, **_BLOCKING, **entry.options}
     if entry.method == POWER_SGD:
         # Its share of DDP's bytes on the testbed, in three collectives.
         return float(3 * COLLECTIVE + exact * (0.08 + 0.04 * options["rank"]))
-    exposed = max(
-        0, exact * (options["bits"] + 0.25) / 32 - options["fragments"] * options["delay"]
-    )
+    # A codec's scales take a quarter of a bit per value.
+    share = (options["bits"] + 0.25) / 32 if "bits" in options else 1
+    exposed = max(0, exact * share - options["fragments"] * options["delay"])
     return float((exposed + COLLECTIVE * options["fragments"]) / options["period"])
 
 
