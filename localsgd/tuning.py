@@ -33,7 +33,7 @@ CODECS: Mapping[int, Codec] = {
 _OF_GRADIENTS = codecs.E5M2()
 # Local steps cost some loss and processor time, so a small saving is not worth them.
 _TOLERANCE_OF_GRADIENTS = 2
-# Shorter periods gain no loss, and each round takes processor time that no probe shows.
+# Shorter periods do not lower the loss, and each round takes processor time that no probe shows.
 _SHORTEST_PERIOD = 8
 # Every further fragment costs a latency; together these may take this share of a period.
 _MOST_LATENCY = 0.25

@@ -45,7 +45,7 @@ def _by_hand(steps: int, **options: float) -> Entry:
     return Entry(BY_HAND, {"period": 12, **options}, steps, lr=0.008, beta=0.5)
 
 
-# The results of ``search.py``. PowerSGD, which is slow on a CPU, runs only that for the slow link.
+# The results of ``search.py``. PowerSGD is slow on a CPU, so it only uses the slow link's.
 _EVERYWHERE = [BASELINE, Entry(FP16), Entry(POWER_SGD, {"rank": 1}, 2900, lr=0.012, beta=0.2)]
 _BLOCKING = _torchft(2100, 0.8, period=32, outer_momentum=0.8)
 _STREAMING = _torchft(3600, 0.5, period=100, fragments=4, delay=24, outer_momentum=0.75)
