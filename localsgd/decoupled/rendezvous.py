@@ -12,9 +12,9 @@ from typing import Any
 from weakref import WeakMethod, WeakSet
 
 from localsgd.comm import MismatchError
+from localsgd.comm.addresses import listen, listening_address, own_addresses
 from localsgd.comm.contract import Call, Communicator
 from localsgd.data import states_for_joining
-from localsgd.decoupled.addresses import listen, listening_address, own_addresses
 from localsgd.decoupled.admission import LATER, Admission, Replacements, Returning
 from localsgd.decoupled.handshake import Secret, release
 from localsgd.decoupled.history import Line

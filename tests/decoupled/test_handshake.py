@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DecoupledDiLoCo, MismatchError, optim, run_threads
+from localsgd.comm.addresses import listen
 from localsgd.decoupled import handshake, rendezvous
-from localsgd.decoupled.addresses import listen
 from localsgd.decoupled.handshake import HandshakeError, ReleaseError, Secret, accept, connect
 from watchdog import WAIT_S
 

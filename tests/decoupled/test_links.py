@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from localsgd.comm.addresses import listen
 from localsgd.decoupled import handshake
 from localsgd.decoupled import links as connections
-from localsgd.decoupled.addresses import listen
 from localsgd.decoupled.frames import encode
 from localsgd.decoupled.handshake import Secret, release
 from localsgd.decoupled.invitation import Endpoint

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from localsgd.decoupled import interface_with, listening_address, own_addresses
+from localsgd.comm.addresses import interface_with, listening_address, own_addresses
 from localsgd.torch.comm.rendezvous import GLOO_INTERFACE, TIMEOUT
 
 # type: the classes of backends depend on the build of torch

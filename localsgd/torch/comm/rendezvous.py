@@ -21,8 +21,8 @@ import torch.distributed
 from localsgd import comm as communication
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
+from localsgd.comm.addresses import interface_with, listen, listening_address, own_addresses
 from localsgd.comm.waiting import launcher
-from localsgd.decoupled import interface_with, listen, listening_address, own_addresses
 
 # type: torch does not say what it exports
 _DIST: Any = torch.distributed

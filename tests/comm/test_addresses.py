@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from integration.on_hosts import hosts_up, interpreter
+from localsgd.comm.addresses import LISTEN, PORTS, listen, listening_address, own_addresses
 from localsgd.decoupled import DOOR
-from localsgd.decoupled.addresses import LISTEN, PORTS, listen, listening_address, own_addresses
 
 
 def test_workers_of_one_machine_listen_on_loopback_unless_others_may_join() -> None:
