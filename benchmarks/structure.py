@@ -38,7 +38,7 @@ def methods_of(kind: type) -> set[str]:
 
 def classes() -> Iterator[type]:
     of_torch = ("torch.training", "torch.methods") if find_spec("torch") else ()
-    for name in ("averagers", "training", "methods", *of_torch):
+    for name in ("engine", "averagers", "auto", "training", "methods", *of_torch):
         package = importlib.import_module(f"localsgd.{name}")
         for entry in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
             members = vars(importlib.import_module(entry.name)).values()

@@ -6,12 +6,9 @@ from localsgd.averagers import (
     DirectionalAverager,
     DynamicAverager,
     ElasticAverager,
-    Guard,
     HierarchicalModelAverager,
     LowRankAverager,
-    ModelAverager,
     OverlappedAverager,
-    Participation,
     PeriodicModelAverager,
     ProportionalAverager,
     SparseAverager,
@@ -36,6 +33,7 @@ from localsgd.comm import (
 from localsgd.data import RandomStreams, ShardSampler
 from localsgd.decoupled import DecoupledAverager, Merging, Quorum
 from localsgd.elastic import Survival
+from localsgd.engine import Guard, ModelAverager, Participation
 from localsgd.gradients import GradientStage
 from localsgd.methods import (
     EASGD,

@@ -35,6 +35,7 @@ class Optax:
         arenas: the parameters, named by their paths in the tree as ``"layer/w"``, and the
             gradients.
         param_groups: one group with the names of all parameters.
+        update_scale: multiplies the transformation's updates; ``AutoSGD`` changes it in a step.
     """
 
     def __init__(
@@ -64,15 +65,20 @@ class Optax:
         arrays, self._form = _flattened(params)
         self.arenas = (Arena(arrays, comm),)
         self.param_groups: list[dict[str, Any]] = [{"params": list(arrays)}]
+        self.update_scale = 1.0
         self._state = self._own_keys(transformation.init(self.params), 0)
 
-        def take(flat: jax.Array, gradient: jax.Array, state: Any) -> tuple[jax.Array, Any]:
+        def take(
+            flat: jax.Array, gradient: jax.Array, state: Any, scale: float
+        ) -> tuple[jax.Array, Any]:
             params = self._cut(flat)
             updates, state = transformation.update(self._cut(gradient), state, params)
+            if scale != 1:
+                updates = jax.tree_util.tree_map(lambda update: scale * update, updates)
             leaves = self._form.flatten_up_to(optax.apply_updates(params, updates))
             return jax.numpy.concatenate([leaf.reshape(-1) for leaf in leaves]), state
 
-        self._take = jax.jit(take)
+        self._take = jax.jit(take, static_argnames="scale")
         self._add = None if loss is None else self.value_and_grad(loss)
 
     @property
@@ -117,7 +123,9 @@ class Optax:
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
         """Takes one step with the arena's gradient, and sets the gradient to zero."""
         loss, arena = None if closure is None else closure(), self.arenas[0]
-        moved, self._state = self._take(_seen(arena.flat), _seen(arena.grad.flat), self._state)
+        moved, self._state = self._take(
+            _seen(arena.flat), _seen(arena.grad.flat), self._state, self.update_scale
+        )
         # Wait until JAX has read the memory that is overwritten now.
         arena.flat[...] = np.asarray(moved)
         self.zero_grad()

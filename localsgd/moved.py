@@ -8,10 +8,11 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from localsgd import lr, schedules
+from localsgd import auto, averagers, lr, schedules
 
 # Modules that no longer exist: the module that has their names today, and these names.
 _MOVED = {
+    "averagers.auto": ("auto", "AutoAverager"),
     "buffers": ("arrays", "Variance"),
     "checkpoint.writer": ("checkpoint", "CheckpointError"),
     "comm.base": ("comm", "Traffic"),
@@ -28,6 +29,13 @@ _MOVED = {
     "torch.averagers.hierarchical": ("torch", "HierarchicalModelAverager"),
     "torch.hook": ("torch", "PostLocalSGDState post_localSGD_hook"),
     "torch.optimizer": ("torch", "PostLocalSGDOptimizer"),
+}
+# Modules of ``localsgd.averagers`` that have moved as a whole, by their package today.
+_OF_AVERAGERS = {
+    "auto": "chooser stopwatch",
+    "engine": "averager compressed_rounds counting engine fragment guard hooks hyperparameters "
+    "kept_arrays mean merges outer_steps participation rounds state stream streams supports "
+    "trained",
 }
 
 
@@ -60,6 +68,9 @@ def add_former_names() -> None:
     """Makes the names in old pickles known; call it once, when the package is imported."""
     for old, (new, names) in _MOVED.items():
         sys.modules[f"localsgd.{old}"] = _forwarding(f"localsgd.{old}", f"localsgd.{new}", names)
+    for package, names in _OF_AVERAGERS.items():
+        for name in names.split():
+            sys.modules[f"localsgd.averagers.{name}"] = import_module(f"localsgd.{package}.{name}")
     for module in (schedules, schedules.fixed):
         vars(module).update(
             _Every=_made_by(schedules.every),
@@ -67,4 +78,5 @@ def add_former_names() -> None:
             _Aligned=_made_by(schedules.aligned),
             _When=schedules.fixed._When,
         )
+    vars(averagers).update(AutoAverager=auto.AutoAverager)
     vars(lr).update(_Cosine=_made_by(lr.cosine), _Chain=_made_by(lr.chain))

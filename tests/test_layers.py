@@ -9,34 +9,11 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 
 LAYERS = (
-    *(
-        "comm",
-        "checks",
-        "dependents",
-        "resizing",
-        "folder_lock",
-        "tuning",
-        "simulate",
-        "schedules",
-        "lr",
-        "arrays",
-        "data",
-        "optim",
-    ),
-    *("outer", "store", "averagers", "gossip", "decoupled", "gradients", "training"),
-    *(
-        "checkpoint",
-        "elastic",
-        "sites",
-        "methods",
-        "telemetry",
-        "cli",
-        "moved",
-        "localsgd",
-        "torch",
-        "jax",
-        "frameworks",
-    ),
+    *("comm", "checks", "dependents", "resizing", "folder_lock", "schedules", "lr", "arrays"),
+    *("data", "optim", "outer", "store", "engine", "averagers", "gradients", "training"),
+    # So the core names neither of the averagers that differ most from the others.
+    *("auto", "tuning", "simulate", "gossip", "decoupled", "checkpoint", "elastic", "sites"),
+    *("methods", "telemetry", "cli", "moved", "localsgd", "torch", "jax", "frameworks"),
 )
 
 

@@ -11,8 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.merges import Merged
 from localsgd.averagers.moves import (
     Messages,
     MovesAverager,
@@ -22,6 +20,8 @@ from localsgd.averagers.moves import (
 from localsgd.checks import agreed_among, as_plain, workers_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine.guard import RAISING, Guard
+from localsgd.engine.merges import Merged
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Schedule
 from localsgd.store import Keep

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.averagers.averager import ModelAverager, Options
-from localsgd.averagers.mean import Mean
-from localsgd.averagers.rounds import Due
 from localsgd.checks import agreed_among, checked_number, workers_of
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
+from localsgd.engine.averager import ModelAverager, Options
+from localsgd.engine.mean import Mean
+from localsgd.engine.rounds import Due
 from localsgd.schedules import Schedule
 from localsgd.store import Keep
 

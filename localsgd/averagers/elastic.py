@@ -12,14 +12,14 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers.averager import ModelAverager
-from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.mean import Mean
-from localsgd.averagers.rounds import Due
-from localsgd.averagers.supports import Supports
 from localsgd.checks import agreed_among, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, NotFiniteError
 from localsgd.comm.contract import Array, Communicator, Update
+from localsgd.engine.averager import ModelAverager
+from localsgd.engine.guard import RAISING, Guard
+from localsgd.engine.mean import Mean
+from localsgd.engine.rounds import Due
+from localsgd.engine.supports import Supports
 from localsgd.outer import SGD
 from localsgd.schedules import Schedule
 from localsgd.store import Value

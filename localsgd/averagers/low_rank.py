@@ -11,12 +11,12 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 
 from localsgd.arrays import FlatArrays
-from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.merges import Merged
 from localsgd.averagers.moves import MovesAverager, room_of
 from localsgd.checks import agreed_among, checked_count, workers_of
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
+from localsgd.engine.guard import RAISING, Guard
+from localsgd.engine.merges import Merged
 from localsgd.outer import OuterOptimizer, blocks
 from localsgd.schedules import Schedule
 from localsgd.store import Keep, weakly

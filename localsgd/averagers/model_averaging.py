@@ -14,15 +14,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from localsgd.averagers.averager import ModelAverager, Options, agreed_schedule
-from localsgd.averagers.counting import Ledger
-from localsgd.averagers.mean import Mean
-from localsgd.averagers.supports import Supports
 from localsgd.checks import caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator
 from localsgd.comm.topology import Topology
+from localsgd.engine.averager import ModelAverager, Options, agreed_schedule
+from localsgd.engine.counting import Ledger
+from localsgd.engine.mean import Mean
+from localsgd.engine.supports import Supports
 from localsgd.schedules import aligned, post_local
 
 if TYPE_CHECKING:

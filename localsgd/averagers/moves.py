@@ -8,15 +8,15 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers.averager import ModelAverager
-from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.merges import Merged, Merges
-from localsgd.averagers.supports import Supports
 from localsgd.checks import agreed_among
 from localsgd.comm import Codec, NoWeight
 from localsgd.comm.codecs import check, keyed_at
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
+from localsgd.engine.averager import ModelAverager
+from localsgd.engine.guard import RAISING, Guard
+from localsgd.engine.merges import Merged, Merges
+from localsgd.engine.supports import Supports
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Schedule
 from localsgd.store import Keep

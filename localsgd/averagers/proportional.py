@@ -14,14 +14,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from localsgd.arrays import Arena, Arenas
-from localsgd.averagers.averager import ModelAverager, Options, agreed_schedule
-from localsgd.averagers.hooks import Companion
-from localsgd.averagers.mean import Mean
-from localsgd.averagers.rounds import Due
-from localsgd.averagers.supports import Supports
 from localsgd.checks import checked_count, workers_of
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator, Update
+from localsgd.engine.averager import ModelAverager, Options, agreed_schedule
+from localsgd.engine.hooks import Companion
+from localsgd.engine.mean import Mean
+from localsgd.engine.rounds import Due
+from localsgd.engine.supports import Supports
 from localsgd.outer import SlowMo
 from localsgd.schedules import every
 from localsgd.store import Value, count

@@ -14,8 +14,6 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.merges import Merged
 from localsgd.averagers.moves import (
     Messages,
     MovesAverager,
@@ -26,6 +24,8 @@ from localsgd.averagers.moves import (
 from localsgd.checks import agreed_among, checked_number, workers_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine.guard import RAISING, Guard
+from localsgd.engine.merges import Merged
 from localsgd.outer import OuterOptimizer, blocks
 from localsgd.schedules import Schedule
 from localsgd.store import Keep

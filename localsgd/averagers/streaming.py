@@ -16,20 +16,20 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, fragments_of
-from localsgd.averagers.averager import ModelAverager, Options
-from localsgd.averagers.counting import Ledger
-from localsgd.averagers.fragment import Fragment
-from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.hooks import Companion, Kind
-from localsgd.averagers.mean import Mean
-from localsgd.averagers.merges import Merge
-from localsgd.averagers.rounds import Due
-from localsgd.averagers.stream import Stream
-from localsgd.averagers.streams import Streams
-from localsgd.averagers.supports import Supports
 from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Communicator
+from localsgd.engine.averager import ModelAverager, Options
+from localsgd.engine.counting import Ledger
+from localsgd.engine.fragment import Fragment
+from localsgd.engine.guard import RAISING, Guard
+from localsgd.engine.hooks import Companion, Kind
+from localsgd.engine.mean import Mean
+from localsgd.engine.merges import Merge
+from localsgd.engine.rounds import Due
+from localsgd.engine.stream import Stream
+from localsgd.engine.streams import Streams
+from localsgd.engine.supports import Supports
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Streaming
 from localsgd.store import Owner, weakly

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from localsgd.averagers import Companion
 from localsgd.decoupled.participant import Participant
+from localsgd.engine import Companion
 
 
 class FlushedBuffers:

@@ -17,16 +17,6 @@ from pathlib import Path
 from typing import Any
 
 from localsgd.arrays import Arena, Arenas, Plan, checked_plan, fragments_of
-from localsgd.averagers import (
-    Companion,
-    Guard,
-    Kind,
-    Ledger,
-    ModelAverager,
-    Noting,
-    Supports,
-    is_buffers,
-)
 from localsgd.checks import agreed_among, as_plain, workers_of
 from localsgd.comm import NON_MEMBER, all_ranks
 from localsgd.comm.contract import Array, Communicator, Traffic
@@ -39,6 +29,16 @@ from localsgd.decoupled.invitation import DOOR
 from localsgd.decoupled.participant import Participant
 from localsgd.decoupled.pauses import Pauses
 from localsgd.decoupled.settings import Merging, Quorum, Settings
+from localsgd.engine import (
+    Companion,
+    Guard,
+    Kind,
+    Ledger,
+    ModelAverager,
+    Noting,
+    Supports,
+    is_buffers,
+)
 from localsgd.folder_lock import folder_at
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
@@ -217,6 +217,13 @@ class DecoupledAverager(ModelAverager):
         if self._part is None:
             return self.comm.rank == 0 and not self.comm.joining
         return self._part.roster.leads
+
+    def role(self) -> tuple[int, bool]:
+        return self.worker, self.leads
+
+    def end_background_work(self) -> None:
+        if self.begun:
+            self.part.owner.close()
 
     @property
     def part(self) -> Participant:

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers import KeptArrays, Mean, Use
 from localsgd.decoupled.history import leaves_out_frozen
+from localsgd.engine import KeptArrays, Mean, Use
 from localsgd.store import Entries, Parameter, Parameters, Value, weakly
 
 

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 from localsgd.arrays import Arena
-from localsgd.averagers import Fragment, Ledger
 from localsgd.checks import caller_level
 from localsgd.comm import MismatchError, RankFailure, same_part
 from localsgd.comm.contract import Communicator
@@ -25,6 +24,7 @@ from localsgd.decoupled.replay import Replay
 from localsgd.decoupled.roster import AT_STEP, SHARD, WorkerMonitor
 from localsgd.decoupled.settings import Settings
 from localsgd.decoupled.shared_fragments import BASE, NUMBER, STEP, Mark, round_of
+from localsgd.engine import Fragment, Ledger
 from localsgd.folder_lock import hold_folder
 from localsgd.outer import OuterOptimizer
 

@@ -15,10 +15,10 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.averagers import Fragment
 from localsgd.comm.contract import Array
 from localsgd.decoupled.records import Record
 from localsgd.decoupled.shared_fragments import NUMBER, SEEN
+from localsgd.engine import Fragment
 from localsgd.schedules import Streaming
 
 Taken: TypeAlias = Literal["merged", "late", "left out"]

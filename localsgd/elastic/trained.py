@@ -7,8 +7,8 @@ from typing import Any
 from weakref import proxy
 
 from localsgd.arrays import Arena
-from localsgd.averagers import ModelAverager
 from localsgd.comm.contract import Array
+from localsgd.engine import ModelAverager
 from localsgd.training import Correcting, Holder, Stateful
 
 

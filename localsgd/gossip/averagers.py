@@ -17,13 +17,14 @@ from typing import Any, TypeVar
 import numpy as np
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
-from localsgd.averagers import Due, Mean, ModelAverager, Supports, checked_codec, require_carried
+from localsgd.averagers import checked_codec, require_carried
 from localsgd.checks import agreed_among, checked_number, workers_of
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
 from localsgd.comm.codecs import Codec, keyed_at
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import all_finite, work_dtype
+from localsgd.engine import Due, Mean, ModelAverager, Supports
 from localsgd.gossip.graphs import Graph, check_stochastic, random_pairs
 from localsgd.gossip.neighbours import Neighbours, weighted_mean, weighted_sum
 from localsgd.schedules import DecidingSchedule, Schedule

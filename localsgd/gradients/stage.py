@@ -25,10 +25,10 @@ from typing import Literal
 import numpy as np
 
 from localsgd.arrays import Arena, Subset
-from localsgd.averagers import AutoAverager, ModelAverager, communicating
 from localsgd.checks import agreed_among, as_plain, checked_number, workers_of
-from localsgd.comm import NON_MEMBER, Codec, NoWeight, Traffic
+from localsgd.comm import NON_MEMBER, NoWeight, Traffic
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine import ModelAverager
 
 BLOCK = 32_768
 
@@ -101,7 +101,7 @@ class GradientStage:
         """The workers whose gradients are averaged in the next step, if any."""
         if self.comm is NON_MEMBER:
             return None
-        return self.comm if averager.step < warmup_of(averager) else self._host
+        return self.comm if averager.averages_gradients else self._host
 
     def average(
         self,
@@ -159,7 +159,7 @@ class GradientStage:
                             arena.grad.flat,
                             "mean",
                             weight=0.0 if skip else weight,
-                            codec=codec_of(averager),
+                            codec=averager.gradient_codec,
                             label=label if seen is None else f"{label}, weighted by samples",
                         )
             except NoWeight:
@@ -201,15 +201,10 @@ def warmup_of(averager: ModelAverager) -> int:
     return int(getattr(averager.schedule, "warmup_steps", 0))
 
 
-def codec_of(averager: ModelAverager) -> Codec | None:
-    """How hosts compress the gradients of the next step; None sends them exactly."""
-    return averager.plan.gradient_codec if isinstance(averager, AutoAverager) else None
-
-
 @contextmanager
 def measured(averager: ModelAverager, group: Communicator, before: Traffic) -> Iterator[None]:
     """Counts the wait for an average of gradients, and its traffic since ``before``."""
-    with communicating(averager):
+    with averager.communicating():
         yield
     averager.engine.rounds.gradient_traffic += group.traffic - before
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
-from localsgd.averagers import AutoAverager, Guard
+from localsgd.auto import AutoAverager, Setting, Trainee, kind_of
 from localsgd.checks import refuse_options, workers_of
 from localsgd.comm import NON_MEMBER, Communicator
+from localsgd.engine import Guard
 from localsgd.gradients import GradientStage
 from localsgd.lr import Rate
 from localsgd.methods.front_door import FrontDoor, LocalOptimizer, Recipe
 from localsgd.training import as_one, optimizers_in
-from localsgd.tuning import Inner, Setting, Trainee
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -116,18 +116,7 @@ def automatic(
     has_gradients: bool,
 ) -> Recipe:
     """Makes the averager of ``AutoSGD``."""
-    trainee = Trainee(_kind_of(inner), has_gradients=has_gradients)
+    trainee = Trainee(kind_of(optimizers_in(inner)), has_gradients=has_gradients)
     return lambda comm, steps, rounds: AutoAverager(
         comm, trainee, waiting=waiting, settings=settings, guard=rounds["guard"]
     )
-
-
-def _kind_of(inner: Any) -> Inner:
-    """By the names of the classes, so that it also knows those of other libraries."""
-    optimizers = optimizers_in(inner)
-    names = [" ".join(it.__name__ for it in type(each).__mro__) for each in optimizers]
-    if any("Muon" in name for name in names):
-        return "muon"
-    is_adam = all("Adam" in name and "ScheduleFree" not in name for name in names)
-    has_numbers = all(group.keys() >= {"lr", "betas"} for group in inner.param_groups)
-    return "adam" if is_adam and has_numbers else "other"

@@ -25,8 +25,8 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.averagers import ModelAverager
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine import ModelAverager
 from localsgd.gradients import warmup_of
 
 

@@ -20,9 +20,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.averagers import Ahead, ElasticAverager, ModelAverager, agreed_schedule
+from localsgd.averagers import Ahead, ElasticAverager
 from localsgd.checks import agreed_among, checked_flag
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine import ModelAverager, agreed_schedule
 from localsgd.methods.front_door import FrontDoor, Keywords, LocalOptimizer, Options, require_exact
 from localsgd.optim import SGD
 from localsgd.schedules import every

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any, ClassVar, TypeAlias, TypedDict
 
 from localsgd.arrays import Buffers
-from localsgd.averagers import RAISING, Guard, ModelAverager, Participation, agreed_schedule
 from localsgd.checks import agreed_among, agreed_at_once, refuse_options, workers_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 from localsgd.elastic import Survival
+from localsgd.engine import RAISING, Guard, ModelAverager, Participation, agreed_schedule
 from localsgd.gradients import GradientStage
 from localsgd.lr import Rate
 from localsgd.outer import SGD, HasGroups, OuterOptimizer, using

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.averagers import Guard, ModelAverager
 from localsgd.checks import agreed_among, checked_number
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine import Guard, ModelAverager
 from localsgd.methods.control_variates import Controlled, check_plain
 from localsgd.methods.front_door import (
     FrontDoor,

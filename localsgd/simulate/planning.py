@@ -1,6 +1,6 @@
 """``plan``: compares methods by utilization, time and traffic, and recommends one.
 
-It predicts the choice of ``AutoSGD`` by the rule of ``localsgd.tuning``. Of the methods with fixed
+It predicts the choice of ``AutoSGD`` by the rule of ``localsgd.auto``. Of the methods with fixed
 settings it recommends the first, in the order of ``candidates.py``, whose compute utilization
 reaches the target, or else the one with the highest utilization. If workers can be slow or fail, it
 uses goodput instead.
@@ -21,13 +21,13 @@ from typing import Literal, TypeAlias, get_args
 import numpy as np
 from numpy.typing import DTypeLike
 
+from localsgd.auto import CODECS, Costs, Trainee, choose
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm.dtypes import FLOATS
 from localsgd.simulate.candidates import Candidate, automatic, catalogue
 from localsgd.simulate.cluster import Cluster, Round
 from localsgd.simulate.models import Floats, compute_utilization
 from localsgd.simulate.troubles import Troubles
-from localsgd.tuning import CODECS, Costs, Trainee, choose
 
 Model: TypeAlias = Literal["wall-clock", "per-layer"]
 

@@ -23,12 +23,12 @@ from typing import Any, TypeVar
 import numpy as np
 
 from localsgd.arrays import Arena, Arenas, Rule
-from localsgd.averagers import Companion, Fragment, KeptArrays, ModelAverager, Supports, is_buffers
 from localsgd.checkpoint import Preempted
 from localsgd.checkpoint.preemption import Notice
 from localsgd.checks import agreed_among, checked_flag, checked_number
 from localsgd.comm import Codec, Traffic
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine import Companion, Fragment, KeptArrays, ModelAverager, Supports, is_buffers
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import every
 from localsgd.sites.client import Client

@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.averagers import Fragment
 from localsgd.comm.contract import Array
 from localsgd.comm.dtypes import work_dtype
+from localsgd.engine import Fragment
 from localsgd.sites.ledger import Ledger
 from localsgd.sites.pieces import Block, Payload
 from localsgd.sites.records import Merge, Update

@@ -19,9 +19,9 @@ from typing import Any, Protocol
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.averagers import WATCHERS, Kind, ModelAverager, Round
 from localsgd.checks import agreed, caller_level
 from localsgd.comm import NON_MEMBER, Communicator, Traffic, all_ranks
+from localsgd.engine import WATCHERS, Kind, ModelAverager, Round
 from localsgd.folder_lock import folder_at, hold_folder
 from localsgd.schedules import Schedule
 from localsgd.telemetry.live import Progress

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.averagers import Kind, ModelAverager, Round, StreamingAverager
+from localsgd.averagers import StreamingAverager
 from localsgd.checks import agreed_among, words_of
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine import Kind, ModelAverager, Round
 from localsgd.schedules import Schedule, is_fixed
 from localsgd.store import Owner
 

@@ -17,10 +17,10 @@ from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
 import numpy as np
 
 from localsgd.arrays import Buffers, weight_of_finite
-from localsgd.averagers import Companion, Guard, ModelAverager, Scheduled
 from localsgd.checks import agreed_among, words_of
 from localsgd.comm.contract import Array, Communicator, address_of, as_bytes
 from localsgd.comm.dtypes import all_finite
+from localsgd.engine import Companion, Guard, ModelAverager, Scheduled
 from localsgd.gradients import GradientStage
 from localsgd.lr import Rate
 from localsgd.optim import Group, Optimizer

@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
-from localsgd.averagers import AutoAverager, Companion, ModelAverager, communicating
 from localsgd.checks import caller_level, check_turns, later_uses
 from localsgd.comm import NON_MEMBER, Workers
-from localsgd.decoupled import DecoupledAverager
 from localsgd.dependents import ACTIVITY
+from localsgd.engine import Companion, ModelAverager
 from localsgd.lr import Rate, apply_rate
-from localsgd.training.damping import Damping
 from localsgd.training.parts import Correcting, Holder, InnerOptimizer, trained_by
 from localsgd.training.state import MeanState
 from localsgd.training.uneven import Kind, UnevenEnds
@@ -41,7 +39,6 @@ class Synchronizer:
         """``averager`` may also be one that the program has written."""
         self.optim, self.averager = optim, averager
         self._takes_means = not isinstance(averager, ModelAverager) or averager.begun
-        self._damping = Damping()
         self._corrects = isinstance(optim, Correcting)
 
     @property
@@ -100,11 +97,22 @@ class Synchronizer:
 
     def set_rate(self) -> None:
         """Sets the hyperparameters for the next local step."""
-        self._damping.undo()
         if self.rate is not None:
             apply_rate(self.rate, self.averager.step, self.optim.param_groups)
-        if isinstance(self.core, AutoAverager):
-            self._damping.apply(self.optim.param_groups, self.core.plan.setting)
+
+    def step_inner(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Takes the step of the inner optimizer, with the numbers that the averager wants."""
+
+        def unadjusted_closure() -> Any:
+            with self.unadjusted():
+                return None if closure is None else closure()
+
+        with nullcontext() if self.core is None else self.core.adjusting(self.optim):
+            return self.optim.step() if closure is None else self.optim.step(unadjusted_closure)
+
+    def unadjusted(self) -> AbstractContextManager[None]:
+        """A block in which the inner optimizer has the program's numbers, also during its step."""
+        return nullcontext() if self.core is None else self.core.unadjusted()
 
     def announce_checked(self, *, skips: bool) -> None:
         """Raises the errors that the step would raise before anything changes, or announces it."""
@@ -123,19 +131,18 @@ class Synchronizer:
         if self.gradients is not None:
             core, trained = self.core_for("gradients"), trained_by(self.optim)
             average = partial(self.gradients.average, self.params, core, skip=skip, trained=trained)
-            with communicating(core):
+            with core.communicating():
                 steps = self.hold(average, due=self._averages_gradients())
         elif skip and self.core is not None:
             self.core.take_back_samples()
         if steps:
-            self.optim.step()
+            self.step_inner()
         else:
             self.optim.zero_grad()
 
     def count_step(self) -> None:
         """Lets the averager count the step, and average if due."""
         ACTIVITY.steps += 1
-        self._damping.undo()
         if self._corrects:
             self.optim.count(self.core)
         if self.survival is None:
@@ -176,8 +183,8 @@ class Synchronizer:
 
     def close(self) -> None:
         """Ends the work in the background; not collective."""
-        if not self.is_closed and isinstance(self.core, DecoupledAverager) and self.core.begun:
-            self.core.part.owner.close()
+        if not self.is_closed and self.core is not None:
+            self.core.end_background_work()
         self.is_closed = True
 
     @contextmanager
@@ -206,7 +213,7 @@ class Synchronizer:
     def announce(self, kind: Kind, *, by_gradient: bool = False) -> None:
         """Within ``uneven()``, announces an operation that needs the workers without data."""
         if self._ends is not None:
-            with communicating(self.core):
+            with self.core_for("uneven()").communicating():
                 self._ends.tell(kind, by_gradient=by_gradient)
 
     def hold(self, work: Callable[[], T], *, due: bool = True) -> T:
@@ -222,7 +229,6 @@ class Synchronizer:
             self.set_rate()
         if kind == "step" and self.gradients is not None:
             self.step_averaged(skip=True)
-        self._damping.undo()
         call = self.averager.flush if kind == "flush" else self.averager.sit_out
         self._after_round(call(*self._arguments()))
 

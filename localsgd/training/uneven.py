@@ -23,10 +23,10 @@ from dataclasses import astuple, dataclass
 from itertools import chain, repeat
 from typing import Literal, TypeAlias
 
-from localsgd.averagers import ModelAverager
 from localsgd.comm import MismatchError, RankFailure
 from localsgd.comm.contract import Communicator
 from localsgd.comm.errors import name_ranks
+from localsgd.engine import ModelAverager
 
 _LEAVING = "leaving uneven()"
 

@@ -15,10 +15,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays import Buffers
-from localsgd.averagers import Companion
 from localsgd.checks import checked_count
 from localsgd.comm import NON_MEMBER, Communicator, Traffic
-from localsgd.decoupled import DecoupledAverager
+from localsgd.engine import Companion
 from localsgd.gradients import GradientStage, divide
 from localsgd.lr import Rate, begin_rate
 from localsgd.resizing import SavedStates
@@ -137,14 +136,12 @@ class PostLocalSGDOptimizer:
     @counter
     def worker(self) -> int:
         """This worker's rank; in asynchronous training a unique number, also if it has joined."""
-        core = self._sync.core_for("worker")
-        return core.worker if isinstance(core, DecoupledAverager) else core.comm.rank
+        return self._sync.core_for("worker").role()[0]
 
     @counter
     def leads(self) -> bool:
         """Whether this worker should do what only one does, such as writing the model."""
-        core = self._sync.core_for("leads")
-        return core.leads if isinstance(core, DecoupledAverager) else core.comm.rank == 0
+        return self._sync.core_for("leads").role()[1]
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -178,7 +175,7 @@ class PostLocalSGDOptimizer:
         sync, loss = self._sync, None
         skips = sync.prepare_step(skips=False)
         if not skips and sync.gradients is None and micro_batches == 1:
-            loss = sync.optim.step() if closure is None else sync.optim.step(closure)
+            loss = sync.step_inner(closure)
             sync.announce("step")
         else:
             count = checked_count("micro_batches", micro_batches, at_least=1)
@@ -292,7 +289,9 @@ class PostLocalSGDOptimizer:
         """The inner optimizer's state dict with the entries ``"step"``, ``"averager"`` and
         ``"buffers"``, if there are buffers and the averager has a ``state_dict``.
         """
-        state = {**self.optim.state_dict(), "step": self.averager.step}
+        # A signal handler may call this during a step.
+        with self._sync.unadjusted():
+            state = {**self.optim.state_dict(), "step": self.averager.step}
         if isinstance(self.averager, Stateful):
             state["averager"] = self.averager.state_dict()
         if self.buffers is not None:

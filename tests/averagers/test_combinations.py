@@ -25,8 +25,8 @@ from localsgd import (
     outer,
     run_threads,
 )
-from localsgd.averagers.hooks import has_come_due
 from localsgd.comm import Update, solo
+from localsgd.engine.hooks import has_come_due
 from localsgd.store import Keep
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import localsgd
 from localsgd import Arena, AutoSGD, Buffers, Checkpoints, MismatchError, every, optim, run_threads
-from localsgd.averagers.stopwatch import Laps
+from localsgd.auto.stopwatch import Laps
 from localsgd.simulate import Cluster, Link, Workload, plan, simulate
 from localsgd.tuning import Setting
 from losing import Lost, die_before

@@ -17,10 +17,9 @@ from torch.profiler import record_function
 
 from localsgd import averagers as core
 from localsgd.arrays import Arena
-from localsgd.averagers import Companion
 from localsgd.checks import check_turns, checked_flag
 from localsgd.comm import NON_MEMBER, Communicator
-from localsgd.decoupled import DecoupledAverager
+from localsgd.engine import Companion
 from localsgd.outer import OuterOptimizer, SlowMo
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import (
@@ -233,9 +232,8 @@ class CoreAverager(ModelAverager):
         If they have changed since the last step, for example because a layer was unfrozen, training
         continues with the new ones as described in ``localsgd.ModelAverager.continue_with``.
         """
-        if isinstance(self.averager, DecoupledAverager):
-            # Placing parameters is collective, but workers may be lost or at other steps.
-            self.averager.meet_for_change()
+        # Placing parameters is collective, but workers may be lost or at other steps.
+        self.averager.meet_for_change()
         self.place(params)
         if self._wanted is not None and self._home is not None:
             self._arrange(self._wanted, params)

@@ -29,7 +29,7 @@ from localsgd import averagers as core
 from localsgd.checks import agreed_among, checked_count
 from localsgd.comm import NON_MEMBER, NoWeight, Traffic, Workers
 from localsgd.comm.contract import Array, Communicator, Request
-from localsgd.gradients import codec_of, measured, warmup_of
+from localsgd.gradients import measured
 from localsgd.torch.arrays import Placed, adopt, is_sharded, pipelines_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import of_host, outside_modes
@@ -206,7 +206,7 @@ class GradientStage:
         """The workers that average the gradients of the next step; None for no averaging."""
         if self._comm is NON_MEMBER:
             return None
-        return self._comm if self._averager.step < warmup_of(self._averager) else self._nearby
+        return self._comm if self._averager.averages_gradients else self._nearby
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -338,7 +338,7 @@ class GradientStage:
             self._label += ", weighted by samples"
         self._traffic, params = group.traffic, (it for of in self._blocks for it in of.params)
         # Only the host has codecs.
-        link = link_for(group, params) if codec_of(self._averager) is None else None
+        link = link_for(group, params) if self._averager.gradient_codec is None else None
         self._linked = None if link is None else LinkedPass(group, link, self._label)
         for block in self._blocks:
             block.missing = {id(param) for param in block.params}
@@ -391,7 +391,7 @@ class GradientStage:
                 home.zero_()
         if copies:
             Download(copies).wait()
-        label, weight, codec = self._label, self._weight, codec_of(self._averager)
+        label, weight, codec = self._label, self._weight, self._averager.gradient_codec
 
         def reduce(block: Block, comm: Communicator) -> None:
             comm.allreduce(block.memory, "mean", weight=weight, codec=codec, label=label)

@@ -10,7 +10,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from localsgd import methods
-from localsgd.averagers import AutoAverager
+from localsgd.auto import AutoAverager
 from localsgd.comm import NON_MEMBER
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.torch.device import wait_for_devices

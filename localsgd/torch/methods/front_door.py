@@ -11,9 +11,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from localsgd import methods
-from localsgd.averagers import RAISING, Guard
 from localsgd.checks import agreed_at_once
 from localsgd.comm import NON_MEMBER, Codec
+from localsgd.engine import RAISING, Guard
 from localsgd.lr import Rate
 from localsgd.methods import Recipe, add_observers, round_options
 from localsgd.schedules import Schedule

@@ -13,25 +13,26 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from localsgd.averagers import ModelAverager
 from localsgd.comm import Workers
+from localsgd.engine import ModelAverager
 
 
 def local_step(
     optim: Optimizer,
     core: ModelAverager | None,
-    closure: tuple[Callable[[], Any], ...],
+    step: Callable[[], Any],
     found_inf: Tensor | int | None,
     grad_scale: Tensor | None,
 ) -> Any:
     """Takes a local step, unless a ``GradScaler`` has found infinite gradients.
 
     Args:
+        step: calls the step of ``optim``.
         found_inf: from the scaler, if there is one; 0 if there are no gradients.
         grad_scale: the scaler's scale; None if the gradients have been unscaled.
     """
     if found_inf is None:
-        return optim.step(*closure)
+        return step()
     if isinstance(found_inf, Tensor) and _skips_on_device(optim, core, found_inf):
         if core is not None:
             core.take_back_samples_if(found_inf > 0)
@@ -40,11 +41,11 @@ def local_step(
             core.take_back_samples()
         return None
     if not isinstance(found_inf, Tensor):
-        return optim.step(*closure)
+        return step()
     if _unscales(optim):
         vars(optim).update(found_inf=found_inf, grad_scale=grad_scale)
         try:
-            return optim.step(*closure)
+            return step()
         finally:
             del optim.found_inf, optim.grad_scale  # type: ignore[attr-defined]
     if grad_scale is not None:
@@ -54,7 +55,7 @@ def local_step(
         scaler.scale(found_inf)
         scaler.update(grad_scale)
         scaler.unscale_(optim)
-    return optim.step(*closure)
+    return step()
 
 
 def _skips_on_device(optim: Optimizer, core: ModelAverager | None, found_inf: Tensor) -> bool:

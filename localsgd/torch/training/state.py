@@ -26,10 +26,10 @@ from torch.optim import (
 )
 
 from localsgd.arrays import weight_of_finite
-from localsgd.averagers import Companion, ModelAverager
 from localsgd.checks import agreed_among
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine import Companion, ModelAverager
 from localsgd.torch.arrays import Form, Home, ModuleBuffers, local_of, move_home
 from localsgd.torch.averagers import names_in
 from localsgd.torch.comm import outside_modes

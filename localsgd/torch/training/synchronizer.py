@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from localsgd.averagers import ModelAverager
 from localsgd.checks import later_uses
 from localsgd.comm import NON_MEMBER
+from localsgd.engine import ModelAverager
 from localsgd.gradients import warmup_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.device import host_access
@@ -62,7 +62,7 @@ class TensorSynchronizer(Synchronizer):
         """Takes the step of the others with the mean of their gradients, if these are averaged."""
         self.optim.zero_grad()
         if self.gradients is not None and self.gradients.average(skip=skip):
-            self.optim.step()
+            self.step_inner()
 
     def close(self) -> None:
         super().close()

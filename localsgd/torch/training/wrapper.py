@@ -10,15 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
 from localsgd import training
-from localsgd.averagers import ModelAverager
 from localsgd.checks import checked_count
 from localsgd.comm import NON_MEMBER
+from localsgd.engine import ModelAverager
 from localsgd.lr import Rate, begin_rate
 from localsgd.torch.arrays import ModuleBuffers, check_no_masters, check_optimizer, check_workers
 from localsgd.torch.averagers import CoreAverager, params_in
@@ -175,8 +176,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             self._sync.begin()
         # A ``GradScaler`` sets these attributes while it calls this method.
         found_inf, grad_scale = vars(self).get("found_inf"), vars(self).get("grad_scale")
-        given = () if closure is None else (prepared,)
-        loss = local_step(self.optim, self._sync.core, given, found_inf, grad_scale)
+        step = partial(self._sync.step_inner, None if closure is None else prepared)
+        loss = local_step(self.optim, self._sync.core, step, found_inf, grad_scale)
         if not self._state_checked and getattr(self.optim, "state", None):
             check_no_masters(self.optim)
             self._state_checked = True
@@ -205,7 +206,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         self._sync.begin()
         self._sync.set_rate()
         if takes_step:
-            self.optim.step()
+            self._sync.step_inner()
         if self._sync.core is not None:
             self._sync.core.take_back_samples()
         self._sync.announce_checked(skips=True)

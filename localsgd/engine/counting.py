@@ -17,10 +17,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from localsgd.averagers.participation import Participation
 from localsgd.checks import checked_flag
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
+from localsgd.engine.participation import Participation
 from localsgd.schedules import Schedule
 from localsgd.store import Entries, Value, count
 

@@ -7,12 +7,12 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Literal, TypeAlias
 
 from localsgd.arrays import Arena
-from localsgd.averagers.compressed_rounds import CompressedRounds
-from localsgd.averagers.merges import Merges
-from localsgd.averagers.outer_steps import Counts, OuterSteps
-from localsgd.averagers.rounds import Rounds
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator
+from localsgd.engine.compressed_rounds import CompressedRounds
+from localsgd.engine.merges import Merges
+from localsgd.engine.outer_steps import Counts, OuterSteps
+from localsgd.engine.rounds import Rounds
 from localsgd.outer import OuterOptimizer
 from localsgd.store import Entries, Group, Keep, Kept, Parameter, Parameters
 

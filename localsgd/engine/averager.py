@@ -9,24 +9,25 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar, TypedDict, TypeVar
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
-from localsgd.averagers.compressed_rounds import CompressedRounds
-from localsgd.averagers.counting import Counting
-from localsgd.averagers.engine import Engine
-from localsgd.averagers.guard import RAISING, Guard, Watch
-from localsgd.averagers.hooks import WATCHERS, Companion, Observer
-from localsgd.averagers.kept_arrays import KeptArrays
-from localsgd.averagers.mean import Mean
-from localsgd.averagers.merges import Merge, Merges, checked_merge
-from localsgd.averagers.participation import Participation, checked_participation
-from localsgd.averagers.rounds import Rounds
-from localsgd.averagers.supports import Supports
 from localsgd.checks import agreed_among, agreed_at_once, checked_count, words_of, workers_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Array, Communicator, Traffic, Update
+from localsgd.engine.compressed_rounds import CompressedRounds
+from localsgd.engine.counting import Counting
+from localsgd.engine.engine import Engine
+from localsgd.engine.guard import RAISING, Guard, Watch
+from localsgd.engine.hooks import WATCHERS, Companion, Observer
+from localsgd.engine.kept_arrays import KeptArrays
+from localsgd.engine.mean import Mean
+from localsgd.engine.merges import Merge, Merges, checked_merge
+from localsgd.engine.participation import Participation, checked_participation
+from localsgd.engine.rounds import Rounds
+from localsgd.engine.supports import Supports
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
 from localsgd.schedules import DecidingSchedule, Schedule
@@ -297,6 +298,40 @@ class ModelAverager:
     def __repr__(self) -> str:
         outer = "" if self.outer is None else f", outer={self.outer!r}"
         return f"{type(self).__name__}({self.schedule!r}{outer})"
+
+    # What a training asks
+
+    @property
+    def averages_gradients(self) -> bool:
+        """Whether all workers should average the gradients of the next step, as in a warm-up."""
+        return self.step < getattr(self.schedule, "warmup_steps", 0)
+
+    @property
+    def gradient_codec(self) -> Codec | None:
+        """How hosts compress the gradients of the next step; None sends them exactly."""
+        return None
+
+    def communicating(self) -> AbstractContextManager[None]:
+        """A block in which this worker communicates outside of rounds, as ``AutoSGD`` times it."""
+        return nullcontext()
+
+    def adjusting(self, optim: Any) -> AbstractContextManager[None]:
+        """A block for the step of the inner optimizer, whose numbers ``AutoSGD`` changes in it."""
+        return nullcontext()
+
+    def unadjusted(self) -> AbstractContextManager[None]:
+        """A block within ``adjusting`` for the program's code, which must see its own numbers."""
+        return nullcontext()
+
+    def role(self) -> tuple[int, bool]:
+        """This worker's unique number, and whether it should do what only one worker does."""
+        return self.comm.rank, self.comm.rank == 0
+
+    def meet_for_change(self) -> None:
+        """Waits for workers that take other numbers of steps, before parameters change."""
+
+    def end_background_work(self) -> None:
+        """Ends threads that outlast a flush; not collective."""
 
     # The schedule
 

@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from localsgd.arrays import Arena
-from localsgd.averagers.hooks import has_come_due
-from localsgd.averagers.supports import Supports
 from localsgd.checks import (
     agreed_among,
     caller_level,
@@ -25,11 +23,13 @@ from localsgd.checks import (
 from localsgd.comm import MismatchError, NotFiniteError
 from localsgd.comm.contract import Communicator
 from localsgd.comm.errors import name_ranks
+from localsgd.engine.hooks import has_come_due
+from localsgd.engine.supports import Supports
 from localsgd.schedules import Schedule, is_fixed
 from localsgd.store import Flat
 
 if TYPE_CHECKING:
-    from localsgd.averagers.rounds import Due
+    from localsgd.engine.rounds import Due
 
 NotFinitePolicy: TypeAlias = Literal["raise", "leave out"]
 _POLICIES = ("raise", "leave out")

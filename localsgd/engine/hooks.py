@@ -19,7 +19,7 @@ from localsgd.comm.contract import Communicator, Traffic
 from localsgd.schedules import Schedule
 
 if TYPE_CHECKING:
-    from localsgd.averagers.averager import ModelAverager
+    from localsgd.engine.averager import ModelAverager
 
 Kind: TypeAlias = Literal["round", "flush"]
 

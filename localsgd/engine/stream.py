@@ -16,13 +16,13 @@ from typing import Any
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers.compressed_rounds import CompressedRounds
-from localsgd.averagers.fragment import Fragment
-from localsgd.averagers.merges import Merges
-from localsgd.averagers.outer_steps import OuterSteps
-from localsgd.averagers.rounds import Due, Rounds
 from localsgd.comm import NotFiniteError, NoWeight, RankFailure
 from localsgd.comm.contract import Communicator, Request, Traffic
+from localsgd.engine.compressed_rounds import CompressedRounds
+from localsgd.engine.fragment import Fragment
+from localsgd.engine.merges import Merges
+from localsgd.engine.outer_steps import OuterSteps
+from localsgd.engine.rounds import Due, Rounds
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
 from localsgd.store import Entries, Group, Value

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from localsgd.arrays import Arena, Arenas, as_arenas, without
-from localsgd.averagers.counting import Counting
-from localsgd.averagers.kept_arrays import KeptArrays, Use
 from localsgd.comm import NON_MEMBER
+from localsgd.engine.counting import Counting
+from localsgd.engine.kept_arrays import KeptArrays, Use
 from localsgd.store import Entries, Parameters, Value
 
 

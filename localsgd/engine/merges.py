@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers.outer_steps import Counts
 from localsgd.comm.contract import Array, Communicator
+from localsgd.engine.outer_steps import Counts
 from localsgd.outer import Anchor, OuterOptimizer
 from localsgd.schedules import every
 from localsgd.store import Keep, Kept, Owner
 
 if TYPE_CHECKING:
-    from localsgd.averagers.rounds import Due
+    from localsgd.engine.rounds import Due
 
 # The change for all workers, and new values of this rank's arrays, by name.
 Merged: TypeAlias = "tuple[Array | Callable[[], Array], Mapping[str, Array]]"

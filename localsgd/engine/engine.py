@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from localsgd.averagers.counting import Counting
-from localsgd.averagers.kept_arrays import KeptArrays
-from localsgd.averagers.rounds import Rounds
-from localsgd.averagers.state import State
-from localsgd.averagers.trained import TrainedParameters
+from localsgd.engine.counting import Counting
+from localsgd.engine.kept_arrays import KeptArrays
+from localsgd.engine.rounds import Rounds
+from localsgd.engine.state import State
+from localsgd.engine.trained import TrainedParameters
 
 
 class Engine:

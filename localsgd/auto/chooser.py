@@ -12,12 +12,13 @@ from dataclasses import astuple, replace
 from typing import Any
 
 from localsgd.arrays import Arena
-from localsgd.averagers.stopwatch import Laps, Stopwatch, probe
+from localsgd.auto.rule import Costs, Trainee, choose, still_suits
+from localsgd.auto.setting import CODECS, Setting
+from localsgd.auto.stopwatch import Laps, Stopwatch, probe
 from localsgd.comm import tcp_advice
 from localsgd.comm.contract import Communicator
 from localsgd.comm.units import seconds_in_words
 from localsgd.store import Entries, Value, count
-from localsgd.tuning import CODECS, Costs, Setting, Trainee, choose, still_suits
 
 # The most steps that a review looks at. The first step of a job is never timed.
 _TIMED_STEPS = 8

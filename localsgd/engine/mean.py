@@ -6,15 +6,15 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers.hooks import Companion, Kind
-from localsgd.averagers.outer_steps import in_turn
-from localsgd.averagers.rounds import Due
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator, Update
+from localsgd.engine.hooks import Companion, Kind
+from localsgd.engine.outer_steps import in_turn
+from localsgd.engine.rounds import Due
 from localsgd.store import Owner
 
 if TYPE_CHECKING:
-    from localsgd.averagers.averager import ModelAverager
+    from localsgd.engine.averager import ModelAverager
 
 A = TypeVar("A", bound="ModelAverager")
 

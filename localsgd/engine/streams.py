@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 
 from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
-from localsgd.averagers.compressed_rounds import CompressedRounds
-from localsgd.averagers.counting import Counting
-from localsgd.averagers.fragment import Fragment
-from localsgd.averagers.kept_arrays import KeptArrays, Use
-from localsgd.averagers.merges import Merges
-from localsgd.averagers.outer_steps import OuterSteps
-from localsgd.averagers.stream import Stream
 from localsgd.checks import agreed_among
 from localsgd.comm import Codec
 from localsgd.comm.changes import Change
+from localsgd.engine.compressed_rounds import CompressedRounds
+from localsgd.engine.counting import Counting
+from localsgd.engine.fragment import Fragment
+from localsgd.engine.kept_arrays import KeptArrays, Use
+from localsgd.engine.merges import Merges
+from localsgd.engine.outer_steps import OuterSteps
+from localsgd.engine.stream import Stream
 from localsgd.store import Entries, Group, Parameter, Parameters, Pool
 
 

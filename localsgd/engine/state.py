@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from localsgd.averagers.counting import Counting
-from localsgd.averagers.hyperparameters import Hyperparameters
-from localsgd.averagers.kept_arrays import KeptArrays, Use
-from localsgd.averagers.trained import TrainedParameters
 from localsgd.checks import caller_level, words_of
 from localsgd.comm import NON_MEMBER, Topology
 from localsgd.comm.changes import Change
+from localsgd.engine.counting import Counting
+from localsgd.engine.hyperparameters import Hyperparameters
+from localsgd.engine.kept_arrays import KeptArrays, Use
+from localsgd.engine.trained import TrainedParameters
 from localsgd.resizing import SavedStates
 from localsgd.schedules import DecidingSchedule
 from localsgd.store import (

@@ -11,9 +11,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from localsgd.arrays import Arena
-from localsgd.averagers.counting import Counting
-from localsgd.averagers.guard import Watch, named_error
-from localsgd.averagers.hooks import (
+from localsgd.comm import Codec, NotFiniteError, NoWeight
+from localsgd.comm.codecs import PlacedCodec
+from localsgd.comm.contract import Communicator, Traffic, Update
+from localsgd.engine.counting import Counting
+from localsgd.engine.guard import Watch, named_error
+from localsgd.engine.hooks import (
     Companion,
     Kind,
     Observer,
@@ -22,14 +25,11 @@ from localsgd.averagers.hooks import (
     Withdrawing,
     has_come_due,
 )
-from localsgd.comm import Codec, NotFiniteError, NoWeight
-from localsgd.comm.codecs import PlacedCodec
-from localsgd.comm.contract import Communicator, Traffic, Update
 from localsgd.schedules import DecidingSchedule
 from localsgd.store import Flat
 
 if TYPE_CHECKING:
-    from localsgd.averagers.mean import Mean
+    from localsgd.engine.mean import Mean
 
 
 @runtime_checkable

@@ -8,26 +8,28 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
 from localsgd.arrays import Arena, Arenas
-from localsgd.averagers.chooser import Chooser
-from localsgd.averagers.guard import RAISING, Guard
-from localsgd.averagers.hooks import Companion, Kind, has_come_due, is_buffers
-from localsgd.averagers.rounds import Due
-from localsgd.averagers.stopwatch import Stopwatch
+from localsgd.auto.chooser import Chooser
+from localsgd.auto.inner import Damping
+from localsgd.auto.rule import Trainee
+from localsgd.auto.setting import Setting
+from localsgd.auto.stopwatch import Stopwatch
 from localsgd.averagers.streaming import InTurn, StreamingAverager
 from localsgd.checks import agreed_among, checked_count, checked_number, difference_of, digest_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
+from localsgd.engine.guard import RAISING, Guard
+from localsgd.engine.hooks import Companion, Kind, has_come_due, is_buffers
+from localsgd.engine.rounds import Due
 from localsgd.outer import SGD
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Streaming, every
 from localsgd.store import Value, weakly
-from localsgd.tuning import Setting, Trainee
 
 _NEVER = sys.maxsize
 # Buffers are averaged exactly while training waits, so they skip most rounds of a short period.
@@ -128,7 +130,7 @@ class AutoAverager(StreamingAverager):
         chooser = Chooser(comm, trainee, share) if chooses else None
         self.stopwatch = Stopwatch(comm) if chooser is None else chooser.stopwatch
         self.plan = AutoSchedule(given, chooser, has_gradients=trainee.has_gradients)
-        engine = self.engine
+        engine, self._damping = self.engine, Damping()
         engine.counting.schedule = self.plan
         self._rule = self._in_turn = Switching(self, self._streams, keeps_progress=False)
         self._streams.land = weakly(self._in_turn.land)
@@ -150,6 +152,19 @@ class AutoAverager(StreamingAverager):
     def sit_out(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         self.stopwatch.is_idle = True
         return super().sit_out(params, along)
+
+    @property
+    def gradient_codec(self) -> Codec | None:
+        return self.plan.gradient_codec
+
+    def communicating(self) -> AbstractContextManager[None]:
+        return self.stopwatch.waiting()
+
+    def adjusting(self, optim: Any) -> AbstractContextManager[None]:
+        return self._damping.applied(optim, self.plan.setting)
+
+    def unadjusted(self) -> AbstractContextManager[None]:
+        return self._damping.suspended()
 
     def switch(self, step: int, setting: Setting, arenas: Sequence[Arena]) -> None:
         """Begins a setting from equal parameters. Collective."""
@@ -273,11 +288,6 @@ class Switching(InTurn):
                 yield self.engine.rounds.due("round", step, averager.comm, (), index)
         finally:
             averager.streaming, self.keeps_progress = before
-
-
-def communicating(averager: object) -> AbstractContextManager[None]:
-    """A block in which a worker communicates, for an averager that times its steps."""
-    return averager.stopwatch.waiting() if isinstance(averager, AutoAverager) else nullcontext()
 
 
 def _differ(comm: Communicator, arenas: Sequence[Arena]) -> bool:

@@ -1,0 +1,99 @@
+"""``Setting``: how workers synchronize, as printed lines and checkpoints have it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any
+
+from localsgd.checks import checked_count, checked_number, make_fields_plain
+from localsgd.comm import Codec, codecs
+
+CODECS: Mapping[int, Codec] = {
+    8: codecs.Int8(),
+    4: codecs.E3M0(),
+    2: codecs.TwoBit(),
+    1: codecs.Sign(),
+}
+# Gradients have no error feedback, so small ones must not be rounded to zero.
+_OF_GRADIENTS = codecs.E5M2()
+
+
+@dataclass(frozen=True)
+class Setting:
+    """How workers synchronize; by default they average exact gradients in every step.
+
+    Attributes:
+        period: local steps per round; None averages gradients in every step instead.
+        bits: per value that hosts send: 8, or with a period also 4, 2 or 1; None is exact.
+        fragments: the number of parts of the model whose rounds take turns, at most ``period``.
+        delay: the steps during which a round runs in the background, at most ``period``.
+        outer_momentum: the Nesterov momentum of the outer step.
+        lr_factor, beta1: a factor for the inner learning rate, and a limit for Adam's first beta.
+            Outer momentum makes up for them, and the workers drift apart less.
+
+    Raises:
+        TypeError, ValueError: for a number out of range.
+    """
+
+    period: int | None = None
+    bits: int | None = None
+    fragments: int = 1
+    delay: int = 0
+    outer_momentum: float = 0.0
+    lr_factor: float = 1.0
+    beta1: float | None = None
+
+    def __post_init__(self) -> None:
+        make_fields_plain(self)
+        if self.bits is not None and checked_count("bits", self.bits, at_least=1) not in CODECS:
+            raise ValueError(f"bits must be 8, 4, 2, 1 or None, got {self.bits}")
+        if self.period is None:
+            if self.options() not in ({}, {"bits": 8}):
+                raise ValueError(f"a setting without a period can only have bits=8, got {self}")
+            return
+        period = checked_count("period", self.period, at_least=1)
+        checked_count("fragments", self.fragments, at_least=1, at_most=period)
+        checked_count("delay", self.delay, at_least=0, at_most=period)
+        checked_number("outer_momentum", self.outer_momentum, below=1)
+        checked_number("lr_factor", self.lr_factor, above=0)
+        if self.beta1 is not None:
+            checked_number("beta1", self.beta1, below=1)
+
+    @classmethod
+    def of(cls, options: object) -> Setting:
+        """The setting with these ``options``; raises TypeError or ValueError for invalid ones."""
+        known = [field.name for field in fields(cls)]
+        if not isinstance(options, Mapping) or not set(options) <= set(known):
+            raise TypeError(f"a setting must be a dict with keys of {known}, got {options!r}")
+        return cls(**options)
+
+    def options(self) -> dict[str, Any]:
+        """The attributes that differ from their defaults."""
+        own = vars(self)
+        return {it.name: own[it.name] for it in fields(self) if own[it.name] != it.default}
+
+    @property
+    def codec(self) -> Codec | None:
+        if self.bits is None:
+            return None
+        return _OF_GRADIENTS if self.period is None else CODECS[self.bits]
+
+    @property
+    def severity(self) -> float:
+        """Orders settings by how much they change training; exact gradients have the least."""
+        if self.period is None:
+            return bool(self.bits) / 4
+        return self.period + 3 * self.delay + self.fragments - 1
+
+    def __str__(self) -> str:
+        """As Python code."""
+        return f"dict({', '.join(f'{name}={value}' for name, value in self.options().items())})"
+
+    @property
+    def in_words(self) -> str:
+        size = "" if self.bits is None else f" in {self.bits} bit{'s' * (self.bits > 1)}"
+        if self.period is None:
+            return f"synchronous steps{size}"
+        every = "step" if self.period == 1 else f"{self.period} steps"
+        return f"a round{size} every {every}{' in the background' * (self.delay > 0)}"

@@ -1,0 +1,44 @@
+"""The engine of all methods: ``ModelAverager`` counts steps, runs rounds and keeps their state."""
+
+from localsgd.engine.averager import ModelAverager, agreed_schedule
+from localsgd.engine.counting import Ledger
+from localsgd.engine.fragment import Fragment
+from localsgd.engine.guard import RAISING, Guard
+from localsgd.engine.hooks import (
+    WATCHERS,
+    Companion,
+    Kind,
+    Noting,
+    Observer,
+    Round,
+    Scheduled,
+    is_buffers,
+)
+from localsgd.engine.kept_arrays import KeptArrays, Use
+from localsgd.engine.mean import Mean
+from localsgd.engine.participation import Participation
+from localsgd.engine.rounds import Due
+from localsgd.engine.supports import Supports
+
+__all__ = [
+    "RAISING",
+    "WATCHERS",
+    "Companion",
+    "Due",
+    "Fragment",
+    "Guard",
+    "KeptArrays",
+    "Kind",
+    "Ledger",
+    "Mean",
+    "ModelAverager",
+    "Noting",
+    "Observer",
+    "Participation",
+    "Round",
+    "Scheduled",
+    "Supports",
+    "Use",
+    "agreed_schedule",
+    "is_buffers",
+]
