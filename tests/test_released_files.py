@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from localsgd import Checkpoints, run_threads
-from released import extensions, pickles, stored, trainings, write_samples
+from released import extensions, measuring, pickles, stored, trainings, write_samples
 from released.continuing import (
     RELEASED,
     cases_of,
@@ -38,6 +38,12 @@ def test_a_state_dict_continues_as_it_did_in_its_release(release: str, name: str
 @pytest.mark.parametrize("release", releases_with("checkpoints"))
 def test_a_checkpoint_continues_as_it_did_in_its_release(release: str, tmp_path: Path) -> None:
     continue_checkpoint(release, "numpy", STATES[release], trainings.begin, Checkpoints, tmp_path)
+
+
+@pytest.mark.parametrize("release", releases_with(measuring.FILE))
+def test_a_state_of_autosgd_continues_at_every_stage_of_its_choice(release: str) -> None:
+    for name, samples in stored.read(RELEASED / release / measuring.FILE).items():
+        measuring.require_continues(name, samples)
 
 
 @pytest.mark.parametrize("method", ["diloco", "mean"])

@@ -1,4 +1,4 @@
-"""Checkpoints that the classes of earlier releases wrote on two ranks resume as they did."""
+"""Checkpoints that frameworks wrote with earlier releases on two ranks resume as they did."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from frameworks.small import shared_folder
 from localsgd.frameworks import attach
 from released.framework_runs import AVERAGING, DATA, RUNS, Model, sgd, values
 
-SAMPLES = Path(__file__).parents[1] / "released/d0c7cda/frameworks"
+RELEASED = Path(__file__).parents[1] / "released"
+SAMPLES = [path for path in sorted(RELEASED.glob("*/frameworks/*")) if path.is_dir()]
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -23,31 +24,34 @@ class SaveEach(TrainerCallback):
         control.should_save = True
 
 
-def copied(comm, name):
-    folder = shared_folder(comm) / name
+def copied(comm, sample):
+    folder = shared_folder(comm) / sample.name
     if comm.rank == 0:
-        shutil.copytree(SAMPLES / name, folder)
+        shutil.copytree(sample, folder)
     comm.barrier()
     return folder
 
 
-def result_of(name):
+def result_of(sample):
     """Another processor may round differently."""
-    return pytest.approx(json.loads((SAMPLES / "results.json").read_text())[name], abs=1e-6)
+    results = json.loads((sample.parent / "results.json").read_text())
+    return pytest.approx(results[sample.name], abs=1e-6)
 
 
-@pytest.mark.parametrize("name", RUNS)
-def test_a_run_ends_as_it_did_whether_it_resumes_or_starts(comm, name):
-    assert values(RUNS[name](copied(comm, name), resume=True)) == result_of(name)
-    assert values(RUNS[name](shared_folder(comm), resume=False)) == result_of(name)
+@pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: f"{path.parts[-3]}-{path.name}")
+def test_a_run_ends_as_it_did_whether_it_resumes_or_starts(comm, sample):
+    run = RUNS[sample.name]
+    assert values(run(copied(comm, sample), resume=True)) == result_of(sample)
+    assert values(run(shared_folder(comm), resume=False)) == result_of(sample)
 
 
 def test_attach_keeps_the_division_of_samples_also_in_its_own_checkpoints(comm):
-    folder = copied(comm, "transformers")
+    sample = RELEASED / "d0c7cda/frameworks/transformers"
+    folder = copied(comm, sample)
     for checkpoint in ("checkpoint-4", "checkpoint-5"):
         model, options = Model(), {"max_steps": 7, "report_to": []}
         args = TrainingArguments(str(folder), per_device_train_batch_size=2, **options)
         made = Trainer(model, args, train_dataset=DATA, optimizers=(sgd(model), None))
         made.add_callback(SaveEach())
         attach(made, AVERAGING).train(str(folder / checkpoint))
-        assert values(model) == result_of("transformers")
+        assert values(model) == result_of(sample)

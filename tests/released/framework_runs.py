@@ -1,4 +1,4 @@
-"""Trainings of two workers with the classes for frameworks, each with a checkpoint within a period.
+"""Trainings of two workers in each framework, each with a checkpoint within a period.
 
     localsgd run -n 2 tests/released/framework_runs.py tests/released/VERSION/frameworks
 
@@ -16,10 +16,11 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from localsgd.frameworks import private_world
-from localsgd.torch import DiLoCo
+from localsgd.frameworks import attach, connect
+from localsgd.torch import AutoSGD, DiLoCo
 
 AVERAGING = partial(DiLoCo, period=3)
+AUTO = partial(AutoSGD, settings={2: {"period": 5, "outer_momentum": 0.5, "lr_factor": 0.5}})
 DATA = [{"inputs": torch.sin(torch.arange(3.0) + 3 * index)} for index in range(18)]
 
 
@@ -40,8 +41,8 @@ def sgd(model):
     return torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
 
 
-def with_transformers(folder, resume):
-    from transformers import TrainingArguments
+def with_transformers(folder, resume, attached=None):
+    from transformers import Trainer, TrainingArguments
 
     from localsgd.frameworks.transformers import LocalSGDTrainer
 
@@ -50,14 +51,23 @@ def with_transformers(folder, resume):
         str(folder), max_steps=7, save_steps=4, per_device_train_batch_size=2, **options
     )
     parts = {"train_dataset": DATA, "optimizers": (sgd(model), None)}
-    LocalSGDTrainer(model, args, **parts, averaging=AVERAGING).train(resume)
+    if attached:
+        attach(Trainer(model, args, **parts), attached).train(resume)
+    else:
+        LocalSGDTrainer(model, args, **parts, averaging=AVERAGING).train(resume)
     return model
 
 
-def with_accelerate(folder, resume):
+def with_accelerate(folder, resume, attached=None):
+    from accelerate import Accelerator
+
     from localsgd.frameworks.accelerate import LocalSGDAccelerator
 
-    accelerator, model = LocalSGDAccelerator(AVERAGING, cpu=True), Model()
+    model = Model()
+    if attached:
+        accelerator = attach(Accelerator(cpu=True), attached)
+    else:
+        accelerator = LocalSGDAccelerator(AVERAGING, cpu=True)
     model, optimizer, loader = accelerator.prepare(model, sgd(model), DataLoader(DATA, 2))
     if resume:
         accelerator.load_state(folder)
@@ -72,7 +82,7 @@ def with_accelerate(folder, resume):
     return model
 
 
-def with_lightning(folder, resume):
+def with_lightning(folder, resume, attached=None):
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -90,10 +100,12 @@ def with_lightning(folder, resume):
         def configure_optimizers(self):
             return sgd(self)
 
-    module, strategy = Module(), LocalSGDStrategy(AVERAGING)
+    module, strategy = Module(), "auto" if attached else LocalSGDStrategy(AVERAGING)
     saving = ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     trainer = Trainer(max_epochs=2, accelerator="cpu", strategy=strategy, callbacks=saving, **quiet)
+    if attached:
+        attach(trainer, attached)
     path = Path(folder) / "epoch=0.ckpt" if resume else None
     trainer.fit(module, DataLoader(DATA, 2, shuffle=True), ckpt_path=path)
     return module
@@ -104,6 +116,7 @@ RUNS = {
     "accelerate": with_accelerate,
     "lightning": with_lightning,
 }
+RUNS |= {f"{name}-attached": partial(run, attached=AUTO) for name, run in RUNS.items()}
 
 
 def values(model):
@@ -111,7 +124,7 @@ def values(model):
 
 
 if __name__ == "__main__":
-    comm, parent = private_world(), Path(sys.argv[1])
+    comm, parent = connect(), Path(sys.argv[1])
     results = {name: values(run(parent / name, resume=False)) for name, run in RUNS.items()}
     if comm.rank == 0:
         (parent / "results.json").write_text(json.dumps(results) + "\n")

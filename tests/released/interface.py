@@ -27,7 +27,7 @@ MODULES = {
     "localsgd.comm": "BFLOAT16 FLOAT16 NON_MEMBER Codec Communicator MismatchError NotFiniteError "
     "RankFailure RankSilent Request Topology Traffic codecs run_threads solo world",
     "localsgd.comm.contract": "Transport",
-    "localsgd.comm.codecs": "BFLOAT16 Cast Codec E3M0 FLOAT16 Int8 RandomK Sign TopK TwoBit",
+    "localsgd.comm.codecs": "BFLOAT16 Cast Codec E3M0 E5M2 FLOAT16 Int8 RandomK Sign TopK TwoBit",
     "localsgd.frameworks": "",
     "localsgd.frameworks.accelerate": "LocalSGDAccelerator",
     "localsgd.frameworks.lightning": "LocalSGDStrategy",
@@ -41,9 +41,11 @@ MODULES = {
     "localsgd.resizing": "SavedStates",
     "localsgd.schedules": "DecidingSchedule Schedule",
     "localsgd.simulate": "",
+    "localsgd.sites": "Bucket Folder Store open_store",
     "localsgd.store": "Keep",
     "localsgd.telemetry": "",
     "localsgd.torch": "",
+    "localsgd.tuning": "Costs Setting Trainee choose",
 }
 # Class members by which the parts of localsgd work together: free to change.
 INTERNAL = """

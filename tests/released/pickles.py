@@ -18,6 +18,7 @@ import numpy as np
 import localsgd
 
 FILE = "pickles.json"
+DAMPED = {"period": 2, "bits": 2, "outer_momentum": 0.5, "lr_factor": 0.5, "beta1": 0.5}
 
 
 def is_odd(step):
@@ -102,6 +103,9 @@ OBJECTS = {
     "Link": (lambda: localsgd.simulate.Link("link", 1e9, 1e-3), repr),
     "Faults": (lambda: localsgd.simulate.Faults(100.0), repr),
     "Stragglers": (lambda: localsgd.simulate.Stragglers(0.1, 1.0), repr),
+    "E5M2": (lambda: localsgd.codecs.E5M2(), lambda codec: codec.encoded_bytes(999)),
+    "Setting": (lambda: localsgd.tuning.Setting(**DAMPED), str),
+    "Costs": (lambda: localsgd.tuning.Costs(1.0, 2.0, 0.5), lambda costs: costs.compressed_s),
     "torch periodic": (lambda: torch_training(of_torch().PeriodicModelAverager(3, 1)), continued),
     "torch hierarchical": (
         lambda: torch_training(of_torch().HierarchicalModelAverager({3: 1})),

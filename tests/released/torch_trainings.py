@@ -21,7 +21,7 @@ class TorchWorker(trainings.Worker):
     def __init__(self, name: str, comm: Any) -> None:
         self.name, self._rank = name, comm.rank
         params = {key: torch.from_numpy(trainings.start_of(key)) for key in trainings.SHAPES}
-        self._model = torch.nn.ParameterDict(params)
+        self._model, self._gradients = torch.nn.ParameterDict(params), dict[str, torch.Tensor]()
         self.training = self._make_training(comm)
         self.parts = {"model": self._model, "training": self.training}
         if name == "periodic":
@@ -40,6 +40,9 @@ class TorchWorker(trainings.Worker):
             return ours.PostLocalSGDOptimizer(inner, averager)
         if self.name in trainings.AVERAGERS:
             return ours.PostLocalSGDOptimizer(inner, trainings.AVERAGERS[self.name](comm))
+        if self.name in trainings.SETTINGS:
+            settings = trainings.SETTINGS[self.name]
+            return ours.AutoSGD(inner, model=self._model, comm=comm, settings=settings)
         method, arguments = trainings.METHODS[self.name]
         return getattr(ours, method)(inner, process_group=comm, **arguments())
 
@@ -47,10 +50,19 @@ class TorchWorker(trainings.Worker):
         return {key: param.detach().numpy() for key, param in self._model.items()}
 
     def _set_gradient(self, key: str, values: np.ndarray) -> None:
-        self._model[key].grad = torch.from_numpy(values)
+        if self.name not in trainings.SETTINGS:
+            self._model[key].grad = torch.from_numpy(values)
+            return
+        # Gradients are averaged in the backward pass, so one pass must compute all of them.
+        self._gradients[key] = torch.from_numpy(values)
+        if key == [*self._model][-1]:
+            self._model.zero_grad()
+            sum((self._model[k] * it).sum() for k, it in self._gradients.items()).backward()
 
 
 # numpy has no view of a tensor in bfloat16.
 NAMES = [
-    name for name in (*trainings.AVERAGERS, *trainings.METHODS) if not name.endswith("bfloat16")
+    name
+    for name in (*trainings.AVERAGERS, *trainings.METHODS, *trainings.SETTINGS)
+    if not name.endswith("bfloat16")
 ]

@@ -158,6 +158,19 @@ METHODS: dict[str, tuple[str, Callable[[], Mapping[str, Any]]]] = {
     ),
 }
 
+_LOCAL = {"period": 4, "bits": 2, "outer_momentum": 0.5, "lr_factor": 0.5}
+# The settings of ``AutoSGD``, by the name of the training.
+SETTINGS: dict[str, dict[int, dict[str, Any]]] = {
+    "AutoSGD, synchronous": {},
+    "AutoSGD, gradients in 8 bits": {0: {"bits": 8}},
+    "AutoSGD, exact rounds": {0: {"period": 2}},
+    "AutoSGD, compressed rounds": {0: _LOCAL},
+    "AutoSGD, in the background": {0: {**_LOCAL, "fragments": 2, "delay": 2}},
+    "AutoSGD, local after the save": {2: {"bits": 8}, 6: {"period": 2, "bits": 4}},
+    "AutoSGD, synchronous again": {1: {"period": 2, "bits": 1}, 4: {}},
+    "AutoSGD, synchronous after the save": {0: {**_LOCAL, "delay": 2}, 7: {"bits": 8}},
+}
+
 # Inner optimizers, with their arguments except the learning rate.
 OPTIMIZERS: dict[str, Mapping[str, Any]] = {
     "SGD": {"momentum": 0.5, "weight_decay": 0.125},
@@ -221,6 +234,9 @@ class Worker:
             momentum = 0.0 if method == "SCAFFOLD" else 0.5
             inner = optim.SGD(self._arenas, lr=0.125, momentum=momentum)
             return getattr(localsgd, method)(inner, comm=comm, **arguments())
+        if self.name in SETTINGS:
+            inner = optim.SGD(self._arenas, lr=0.125, momentum=0.5)
+            return localsgd.AutoSGD(inner, comm=comm, settings=SETTINGS[self.name])
         method = self.name.removeprefix("with ")
         # Muon only takes matrices.
         params = [self._arenas[0].subset(["a"])] if method == "Muon" else self._arenas
@@ -301,7 +317,7 @@ class EverydayWorker(Worker):
             self.training.step()
 
 
-NAMES = [*AVERAGERS, *METHODS, *(f"with {name}" for name in OPTIMIZERS), "everyday"]
+NAMES = [*AVERAGERS, *METHODS, *SETTINGS, *(f"with {name}" for name in OPTIMIZERS), "everyday"]
 
 
 def begin(name: str, comm: Any) -> Worker:

@@ -30,7 +30,7 @@ from typing import Any
 import numpy as np
 
 import localsgd
-from released import extensions, pickles, shared_runs, stored, trainings
+from released import extensions, measuring, pickles, shared_runs, stored, trainings
 from released.trainings import HOSTS, RANKS, SAVED_AFTER, STOPPED_AFTER
 
 # Of the training that is planned. It is so large that bandwidth decides, and not latency.
@@ -233,6 +233,7 @@ def write_all(folder: Path) -> None:
     ):
         names = list(stored.read(folder / f"{kind}.json"))
         write_checkpoint(folder / "checkpoints" / kind, names, *how)
+    measuring.write(folder)
     pickles.write(folder)
     shared_runs.write(folder)
     extensions.write(folder)

@@ -1,0 +1,55 @@
+import numpy as np
+
+from localsgd import Arena, ModelAverager, every, world
+from localsgd.store import Keep
+
+
+class Smooth:
+    """Moves all workers by a running mean of their changes in each round."""
+
+    def __init__(self, share=0.5):
+        self.share = share
+
+    def keeps(self):
+        return {"running": Keep("zeros")}
+
+    def merge(self, index, arena, kept, group, weight, label):
+        moved = kept["anchor"] - arena.flat
+        group.allreduce(moved, "mean", weight=weight, label=label)
+        running = self.share * moved + (1 - self.share) * kept["running"]
+        return running, {"running": running}
+
+
+params = Arena({"w": np.zeros(2)}, world())
+averager = ModelAverager(every(1), merge=Smooth())
+averager.begin(params)
+for _ in range(2):
+    params["w"] += [4, 8]
+    averager.average_parameters(params)
+# Half of the first change, then half of the second and a quarter of the first: [5. 10.]
+print(params["w"])
+
+from localsgd import run_threads
+from localsgd.averagers import weights_of_all
+
+
+class Median:
+    """Moves all workers by the element-wise median of their changes."""
+
+    def merge(self, index, arena, kept, group, weight, label):
+        weights = weights_of_all(group, weight, label)
+        changes = group.gather(kept["anchor"] - arena.flat)
+        given = [change for change, share in zip(changes, weights) if share > 0]
+        return np.median(given, axis=0), {}
+
+
+def train(comm):
+    params = Arena({"w": np.zeros(1)}, comm)
+    averager = ModelAverager(every(1), comm, merge=Median())
+    averager.begin(params)
+    params["w"] += [1, 2, 9][comm.rank]
+    averager.average_parameters(params)
+    return params["w"].item()
+
+
+assert run_threads(3, train) == [2, 2, 2]
