@@ -101,11 +101,13 @@ class Ending:
         has_lost: whether it has continued without lost processes.
         cannot_continue: whether it tried to, and failed.
         code: its exit code, once the program has ended. ``localsgd run`` sets it, too.
+        is_shown: whether ``localsgd run`` shows the error that ends it.
+        has_aborted: whether it has asked MPI to end the job; MPICH returns from that.
         process: its number, which forked copies do not have.
         hook: the previous exception hook, for these copies.
     """
 
-    has_lost = cannot_continue = False
+    has_lost = cannot_continue = is_shown = has_aborted = False
     code = 0
     process, hook = os.getpid(), sys.__excepthook__
 
@@ -128,6 +130,8 @@ def end_the_job_on_errors() -> None:
         return
     Ending.process, Ending.hook = os.getpid(), sys.excepthook
     sys.excepthook = _report_and_abort
+    # Unlike atexit, this runs before Python waits for threads, which may wait for other ranks.
+    threading._register_atexit(_abort_after_other_hook)  # type: ignore[attr-defined]
     for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
         if hasattr(module, name):
             setattr(module, name, _noting(getattr(module, name)))
@@ -169,12 +173,45 @@ def _report_and_abort(
     if os.getpid() != Ending.process or MPI.Is_finalized():
         Ending.hook(kind, error, trace)
         return
-    lines = traceback.format_exception(kind, error, trace)
-    # In one call, so that the output of other ranks does not mix with it.
+    _abort(error, traceback.format_exception(kind, error, trace))
+
+
+def _abort_after_other_hook() -> None:
+    """Ends the job if an error has ended the program, and a hook has replaced ours."""
+    error, trace = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
+    # pytest and interactive shells also set these, for errors that they have caught.
+    is_uncaught = trace is not None and trace.tb_frame.f_back is None and not hasattr(sys, "ps1")
+    is_running = os.getpid() == Ending.process and not (MPI.Is_finalized() or Ending.has_aborted)
+    if error is not None and is_uncaught and is_running:
+        # That hook has probably shown the frames, but it may also have written to a file.
+        _abort(error, traceback.format_exception_only(error))
+
+
+def _show(text: str) -> None:
+    """Writes to the launcher's standard error, and to ``sys.stderr`` if that leads elsewhere.
+
+    A hook that calls ours may collect ``sys.stderr`` to print it later, as that of
+    torch.distributed does, but the job ends before.
+    """
+    with suppress(AttributeError, OSError, ValueError):
+        wait_until_read(sys.stdout)
+    is_redirected = True
+    with suppress(AttributeError, OSError, ValueError):
+        sys.stderr.flush()
+        is_redirected = sys.stderr.fileno() != 2
+    with suppress(AttributeError, OSError, ValueError):
+        if is_redirected:
+            sys.stderr.write(text)
+    if not Ending.is_shown:
+        with suppress(OSError), open(2, "w", errors="backslashreplace", closefd=False) as stream:
+            # In one call, so that the output of other ranks does not mix with it.
+            stream.write(text)
+            wait_until_read(stream)
+
+
+def _abort(error: BaseException, lines: list[str]) -> None:
     who = "a worker started later" if WAITING else f"rank {MPI.COMM_WORLD.Get_rank()}"
-    print(f"{who} raised:\n{''.join(lines)}", file=sys.stderr)
-    wait_until_read(sys.stdout)
-    wait_until_read(sys.stderr)
+    _show(f"{who} raised:\n{''.join(lines)}\n")
     # Other ranks that notice the failure first can then report its reason.
     fail_all(error)
     for waiting in WAITING:
@@ -189,4 +226,5 @@ def _fail(code: int) -> None:
             stream.flush()
     if FAULT_TOLERANT and not Ending.cannot_continue:
         vanish()
+    Ending.has_aborted = True
     MPI.COMM_WORLD.Abort(code)

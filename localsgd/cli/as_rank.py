@@ -38,6 +38,8 @@ FOLDER, _CALLED = "LOCALSGD_ERRORS", "LOCALSGD_CALLED"
 INPUT = "LOCALSGD_INPUT"
 # Encloses messages to the launcher on standard error.
 MARK = "\x1e"
+# The module that ends an MPI job, if the program has imported it.
+_ENDING = "localsgd.comm.transports.mpi_ending"
 # Packages whose frames are left out of short tracebacks.
 _FOLDED = {"localsgd", "mpi4py", "runpy"}
 # How long a rank waits for others that raise, too, before it ends the job for all.
@@ -75,7 +77,7 @@ def _abort_mpi_at_exit(code: int) -> None:
 
     Otherwise MPI would wait for the other ranks, and they for this one.
     """
-    if ending := sys.modules.get("localsgd.comm.transports.mpi_ending"):
+    if ending := sys.modules.get(_ENDING):
         ending.Ending.code = code
     elif "mpi4py" in sys.modules and "LOCALSGD_FAULT_TOLERANT" not in os.environ:
         from mpi4py.run import set_abort_status
@@ -262,6 +264,8 @@ def _show_once(told: bool) -> None:
         told: whether the launcher will show it. Other exception hooks are still called.
     """
     show = sys.excepthook
+    if ending := sys.modules.get(_ENDING):
+        ending.Ending.is_shown = told
 
     def show_it(
         kind: type[BaseException], error: BaseException, trace: TracebackType | None
