@@ -150,6 +150,11 @@ class Buffers(NamedViews):
     def words(self) -> str:
         return "buffers"
 
+    @property
+    def nbytes(self) -> int:
+        """The size of what ``join`` averages."""
+        return sum(it.flat.nbytes for it in self._stores if it.rule not in ("equal", "keep"))
+
     def ready(self, group: Communicator, weight: float | None) -> None:
         """Compares the buffers with the rule "equal".
 

@@ -1,4 +1,4 @@
-"""``AutoAverager``: streaming whose setting can change during training, by measurement or as given.
+"""``AutoAverager``: synchronizes by a setting that can change, by measurement or as given.
 
 Every setting starts from parameters that are equal on all workers, with new fragments, a new anchor
 and no outer momentum. A last blocking round makes them equal; if it does not, an exact average.
@@ -6,102 +6,56 @@ and no outer momentum. A last blocking round makes them equal; if it does not, a
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
 from localsgd.arrays import Arena, Arenas
-from localsgd.auto.chooser import Chooser
+from localsgd.auto.chooser import Chooser, rehearsal
+from localsgd.auto.flush import flush_fragment
+from localsgd.auto.guarding import Checks
 from localsgd.auto.inner import Damping
+from localsgd.auto.loading import Loading
 from localsgd.auto.rule import Trainee
+from localsgd.auto.schedule import AutoSchedule, checked_settings
 from localsgd.auto.setting import Setting
 from localsgd.auto.stopwatch import Stopwatch
-from localsgd.averagers.streaming import InTurn, StreamingAverager
-from localsgd.checks import agreed_among, checked_count, checked_number, difference_of, digest_of
+from localsgd.checks import agreed_among, checked_number, difference_of, digest_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Communicator
-from localsgd.comm.log import log
-from localsgd.engine.guard import RAISING, Guard
-from localsgd.engine.hooks import Companion, Kind, has_come_due, is_buffers
-from localsgd.engine.rounds import Due
+from localsgd.engine import (
+    RAISING,
+    Companion,
+    Due,
+    Guard,
+    InTurn,
+    Ledger,
+    ModelAverager,
+    Streams,
+    Supports,
+    is_buffers,
+)
+from localsgd.engine.hooks import Hold, has_come_due
 from localsgd.outer import SGD
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Streaming, every
 from localsgd.store import Value, weakly
 
-_NEVER = sys.maxsize
-# Buffers are averaged exactly while training waits, so they skip most rounds of a short period.
-_BUFFERS = every(100)
-# After local steps the workers' optimizers differ, so equal gradients do not keep them equal.
-_PERIOD_AFTER_LOCAL_STEPS = 64
-_KEY = "settings"
 
-
-class AutoSchedule:
-    """The settings of a training by the step after which each begins.
-
-    Attributes:
-        past: those so far; the last is the current one.
-        given: those that the program has passed; with any, nothing is measured.
-        chooser: measures and chooses; None if settings were given, and with one worker.
-        streaming: the rounds of the current setting.
-    """
-
-    streaming: Streaming
-
-    def __init__(
-        self, given: dict[int, Setting], chooser: Chooser | None, *, has_gradients: bool
-    ) -> None:
-        self.past = {0: given.get(0, Setting())}
-        self.given, self.chooser, self._has_gradients = given, chooser, has_gradients
-
-    @property
-    def setting(self) -> Setting:
-        return self.past[max(self.past)]
-
-    @property
-    def period(self) -> int:
-        return self.setting.period or 1
-
-    @property
-    def warmup_steps(self) -> int:
-        """For a ``GradientStage``: the last step in which all workers average gradients."""
-        return _NEVER if self.setting.period is None and self._has_gradients else 0
-
-    @property
-    def gradient_codec(self) -> Codec | None:
-        """For a ``GradientStage``: how hosts compress these gradients."""
-        return self.setting.codec if self.warmup_steps else None
-
-    def restart(self, step: int) -> None:
-        """Counts the periods of the current setting from this step."""
-        setting = self.setting
-        period = setting.period or 1
-        if self.warmup_steps:
-            was_local = any(each.period for each in self.past.values())
-            period = _PERIOD_AFTER_LOCAL_STEPS if was_local else _NEVER
-        self.streaming = Streaming(period, setting.fragments, setting.delay, warmup_steps=step)
-
-    def due(self, step: int) -> bool:
-        is_reviewed = self.chooser is not None and self.chooser.is_due(step)
-        return is_reviewed or step in self.given or self.streaming.due(step)
-
-    def __repr__(self) -> str:
-        return "automatic"
-
-
-class AutoAverager(StreamingAverager):
+class AutoAverager(ModelAverager):
     """The averager of ``AutoSGD``, which explains the arguments.
 
     Attributes:
         plan: its schedule, with the settings.
         stopwatch: times steps for the next review.
         arguments: the beginning of the arguments in the line that it prints.
+        on_switch: functions that get each new setting, on all workers; they may be collective.
     """
 
+    supports = Supports(update_of=False, new_schedule=False)
     arguments = "optimizer"
+    _arrays_type = Streams
 
     def __init__(
         self,
@@ -114,48 +68,232 @@ class AutoAverager(StreamingAverager):
     ) -> None:
         """Collective."""
 
-        def prepare() -> tuple[float, dict[int, Setting]]:
-            if comm is not NON_MEMBER and (comm.growable or comm.joining):
-                raise ValueError(
-                    "AutoSGD cannot take in workers that join, got a job with --respawn: start it "
-                    "with --fault-tolerant, or use DiLoCo"
-                )
-            return checked_number("waiting", waiting, above=0, below=1), _checked(settings)
+        def prepare() -> tuple[float, dict[int, Setting] | None]:
+            share = checked_number("waiting", waiting, above=0, below=1)
+            return share, rehearsal(trainee) if settings is None else checked_settings(settings)
 
-        share, given = agreed_among(
-            comm, "settings", prepare, lambda made: [repr(made), f"{settings is None}, {trainee}"]
+        share, given = agreed_among(comm, "settings", prepare, lambda it: [repr(it), f"{trainee}"])
+        has_others = comm is not NON_MEMBER and (comm.size > 1 or comm.growable or comm.joining)
+        self.stopwatch = Stopwatch(comm)
+        chooser = Chooser(comm, self.stopwatch, trainee, share) if has_others else None
+        self.plan = AutoSchedule(
+            given, chooser if given is None else None, has_gradients=trainee.has_gradients
         )
-        super().__init__(1, 1, comm, guard=guard)
-        chooses = settings is None and comm is not NON_MEMBER and comm.size > 1
-        chooser = Chooser(comm, trainee, share) if chooses else None
-        self.stopwatch = Stopwatch(comm) if chooser is None else chooser.stopwatch
-        self.plan = AutoSchedule(given, chooser, has_gradients=trainee.has_gradients)
+        super().__init__(self.plan, comm, guard=guard)
         engine, self._damping = self.engine, Damping()
-        engine.counting.schedule = self.plan
-        self._rule = self._in_turn = Switching(self, self._streams, keeps_progress=False)
-        self._streams.land = weakly(self._in_turn.land)
-        self._arrange(0)
-        engine.state.declare(_KEY, Value(self, "_saved_settings"))
-        engine.state.declare("reviews", {} if chooser is None else chooser.entries())
-        engine.state.before_loading = weakly(self._arrange_for)
+        assert isinstance(engine.arrays, Streams)
+        self._streams = engine.arrays
+        self._in_turn = InTurn(self, self._streams, self.streaming, keeps_progress=False)
+        self._rule, self._checks = self._in_turn, Checks(engine, self._in_turn, self.plan)
+        self._loading = Loading(engine, self.plan, weakly(self.arrange))
+        engine.counting.ledger = Ledger(1, nested=False)
+        self.on_switch: list[Callable[[Setting], None]] = []
+        self.plan.meets_anyway = has_others and (comm.growable or comm.joining)
+        # The last step after which a flush has taken back the extrapolation of outer steps.
+        self._flushed_after = -1
+        engine.state.declare("flushed after", Value(self, "_flushed_after", missing=-1))
+        engine.state.declare("reviews", self.plan.chooser.entries() if self.plan.chooser else {})
+        self.arrange(0)
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
-        step, chooser = self.step + 1, self.plan.chooser
+        """Counts one local step; starts rounds, applies results and switches, as far as due.
+
+        Returns:
+            Whether the workers have met.
+        """
+        counting, step, chooser = self.engine.counting, self.step + 1, self.plan.chooser
+        is_due = self.is_due()
         if self.comm is not NON_MEMBER:
+            if not self.begun:
+                self.begin(params)
             # A simulation adds the time of the step when it is counted, which is no waiting.
-            self.comm.progress[0] = step - self.engine.counting.jumped
+            self.comm.progress[0] = step - counting.jumped
+        if self.outer is not None:
+            self.outer.count_step()
         if chooser is not None:
-            self.stopwatch.stop(step)
-            chooser.time_next(step)
-        return super().average_parameters(params, along)
+            chooser.count(step)
+        if is_due:
+            arenas = self.engine.trained.of(params)
+            self.engine.rounds.announce(arenas, self.comm, "round", step)
+            with self._checks.around("round", arenas, along, step):
+                self._meet(arenas, along, step)
+        counting.step, counting.ledger.of_step = step, None
+        return is_due
+
+    def _meet(self, arenas: Sequence[Arena], along: Sequence[Companion], step: int) -> None:
+        """Reviews the setting if that is due; then switches, or runs the rounds of this step."""
+        plan, chooser, rounds = self.plan, self.plan.chooser, self.engine.rounds
+        wanted = plan.given_after(step)
+        if chooser is not None and plan.is_reviewed(step):
+            wanted = chooser.review(step, plan.setting, arenas)
+        if wanted not in (None, plan.setting):
+            assert wanted is not None
+            self._switch(step, wanted, arenas, along)
+        else:
+            last = self.engine.counting.ledger.settled[0]
+            with self.stopwatch.waiting():
+                if plan.meets_in_synchronous_step(step):
+                    _join(rounds.due("round", step, self.comm, [*filter(is_buffers, along)]))
+                elif not has_come_due(every(plan.setting.buffer_period), last, step):
+                    along = [entry for entry in along if not is_buffers(entry)]
+                for due in self._in_turn.rounds_due(arenas, "round", step, self.comm, along):
+                    rounds.run(self._in_turn, arenas, due)
+        if chooser is not None and wanted is not None:
+            chooser.report(step, wanted, self.line)
+
+    def _switch(
+        self, step: int, setting: Setting, arenas: Sequence[Arena], along: Sequence[Companion]
+    ) -> None:
+        """Makes the workers equal, and begins a setting. Collective."""
+        in_turn, former = self._in_turn, self.plan.setting
+        in_turn.land(arenas)
+        # Only one round of a step can be undone, and one may just have arrived.
+        if former.period and former.bits and not self._may_fail:
+            before = in_turn.streaming, in_turn.keeps_progress
+            in_turn.streaming, in_turn.keeps_progress = replace(before[0], delay=0), False
+            try:
+                due = self.engine.rounds.due
+                indexes = range(former.fragments)
+                self._run(arenas, (due("round", step, self.comm, (), it) for it in indexes))
+            finally:
+                in_turn.streaming, in_turn.keeps_progress = before
+        if self._differ(arenas):
+            self._flush(arenas, along, step, retracts=False)
+        self._take_up(step, setting)
+        self._streams.begin(arenas)
+        for callback in self.on_switch:
+            callback(setting)
+
+    def before_gradients(self, hold: Hold) -> None:
+        """In the first steps of a process, avoids exact gradients that would take far too long."""
+        plan, chooser = self.plan, self.plan.chooser
+        if chooser is None or plan.was_local or not chooser.looks_ahead:
+            return
+        self.comm.progress[0] = self.step + 1 - self.engine.counting.jumped
+        setting = hold(lambda: chooser.look_ahead(self.step))
+        chooser.end_look()
+        if setting is not None:
+            # The workers are equal, and the training makes the arrays before the local step.
+            ledger = self.engine.counting.ledger
+            samples = ledger.of_step
+            self._take_up(self.step, setting)
+            if samples is not None:
+                ledger.record(samples)
+            chooser.report(self.step, setting, self.line)
+
+    def flush(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
+        if self.comm is NON_MEMBER:
+            return False
+        if not self.begun:
+            self.begin(params)
+        arenas = self.engine.trained.of(params)
+        self.engine.rounds.announce(arenas, self.comm, "flush", self.step)
+        with self._checks.around("flush", arenas, along, self.step):
+            self._flush(arenas, along, self.step, retracts=self._flushed_after != self.step)
+        self._flushed_after = self.step
+        return True
+
+    def _flush(
+        self, arenas: Sequence[Arena], along: Sequence[Companion], step: int, *, retracts: bool
+    ) -> None:
+        """Sets the workers to their mean: exactly, or with ``short_flush`` nearly. Collective."""
+        setting, streams, engine = self.plan.setting, self._streams.streams, self.engine
+        if not (setting.short_flush and setting.bits and len(self.comm.topology.hosts) > 1):
+            self._run(arenas, self._in_turn.rounds_due(arenas, "flush", step, self.comm, along))
+            return
+        # The outer state changes in place, which could not be undone.
+        retracts = retracts and bool(setting.outer_momentum) and not self._may_fail
+        arrived = self.streaming.arriving(step)
+        fresh = [retracts and (it.away or n in arrived) for n, it in enumerate(streams)]
+        self._in_turn.land(arenas)
+        before, differ = self.comm.traffic, self._differ(arenas)
+        _join(engine.rounds.due("flush", step, self.comm, along), engine.counting.weight(0))
+        for index, stream in enumerate(streams):
+            if differ or fresh[index]:
+                momentum = self._momentum_of(index) if fresh[index] else 0.0
+                due = engine.rounds.due("flush", step, self.comm, (), index)
+                flush_fragment(engine, stream, arenas, due, bits=setting.bits, momentum=momentum)
+            engine.counting.ledger.settle(index, step)
+        engine.rounds.complete(arenas, self.comm, "flush", step, self.comm.traffic - before)
+
+    def _momentum_of(self, fragment: int) -> float:
+        """The momentum of a fragment's last outer step."""
+        return self.plan.setting.outer_momentum
+
+    def _run(self, arenas: Sequence[Arena], rounds: Iterable[Due]) -> None:
+        for due in rounds:
+            self.engine.rounds.run(self._in_turn, arenas, due)
+
+    def _differ(self, arenas: Sequence[Arena]) -> bool:
+        """Whether the workers' parameters differ. Collective."""
+        return difference_of(self.comm, [digest_of(it.read()) for it in arenas]) is not None
+
+    @property
+    def _may_fail(self) -> bool:
+        return any(kept.may_fail for kept in self._streams)
+
+    def _take_up(self, step: int, setting: Setting) -> None:
+        self.plan.add(step, setting)
+        self.arrange(step)
+
+    def arrange(self, step: int) -> None:
+        """Replaces fragments and arrays by those of the current setting, which have not begun."""
+        setting, streams, counting = self.plan.setting, self._streams, self.engine.counting
+        self.plan.restart(step)
+        momentum = setting.outer_momentum
+        streams.optimizer = SGD(momentum=momentum, nesterov=True) if momentum else None
+        codec = None if setting.period is None else setting.codec
+        streams.divide(setting.fragments, counting, codec, error_feedback=True)
+        counting.ledger.resize(setting.fragments, step)
+        self._in_turn.streaming, self._in_turn.keeps_progress = self.streaming, setting.delay > 0
+
+    def start_period(self) -> None:
+        self.plan.restart(self.step)
+        self._in_turn.streaming = self.streaming
+        super().start_period()
 
     def sit_out(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         self.stopwatch.is_idle = True
         return super().sit_out(params, along)
 
+    def land(self, params: Arenas) -> None:
+        """As ``StreamingAverager.land``."""
+        if not self.begun and any(stream.away for stream in self._streams.streams):
+            self.begin(params)
+        self._in_turn.land(self.engine.trained.of(params))
+
+    def check_companions(self, along: Sequence[Companion]) -> None:
+        self.plan.meets_anyway |= any(map(is_buffers, along))
+        if self.plan.chooser is not None:
+            self.plan.chooser.prober.along = along
+
+    @property
+    def streaming(self) -> Streaming:
+        """The rounds of the current setting."""
+        return self.plan.streaming
+
+    @property
+    def line(self) -> str:
+        """The Python code that repeats the settings so far."""
+        return f"AutoSGD({self.arguments}, settings={self.plan.as_code})"
+
+    @property
+    def guard(self) -> Guard:
+        return self._checks.guard
+
+    # What a training asks
+
+    @property
+    def averages_gradients(self) -> bool:
+        return self.plan.averages_gradients
+
     @property
     def gradient_codec(self) -> Codec | None:
-        return self.plan.gradient_codec
+        return self.plan.setting.codec if self.plan.averages_gradients else None
+
+    @property
+    def leaves_out_gradients(self) -> bool:
+        return self.guard.not_finite == "leave out"
 
     def communicating(self) -> AbstractContextManager[None]:
         return self.stopwatch.waiting()
@@ -166,143 +304,31 @@ class AutoAverager(StreamingAverager):
     def unadjusted(self) -> AbstractContextManager[None]:
         return self._damping.suspended()
 
-    def switch(self, step: int, setting: Setting, arenas: Sequence[Arena]) -> None:
-        """Begins a setting from equal parameters. Collective."""
-        # The step may have been set back, by loading a state without this averager's.
-        earlier = {start: it for start, it in self.plan.past.items() if start < step}
-        self.plan.past = {**earlier, step: setting}
-        self._arrange(step)
-        self._streams.begin(arenas)
+    # The state
 
-    @property
-    def line(self) -> str:
-        """The Python code that repeats the settings so far."""
-        past = self.plan.past.items()
-        settings = ", ".join(f"{step}: {it}" for step, it in past if step or it != Setting())
-        return f"AutoSGD({self.arguments}, settings={{{settings}}})"
-
-    def start_period(self) -> None:
-        self.plan.restart(self.step)
-        self.streaming = self.plan.streaming
-        super().start_period()
+    def begin(self, params: Arenas) -> None:
+        """As ``ModelAverager.begin``; if a rank lacks its part of a state, all start without."""
+        if self.comm is not NON_MEMBER and self._loading.is_incomplete():
+            self.arrange(self.step)
+            arenas = self.engine.trained.of(params)
+            if self._differ(arenas):
+                self.engine.rounds.average_now(arenas)
+        super().begin(params)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        if not isinstance(state_dict, Mapping) or _KEY not in state_dict:
-            raise ValueError(
-                "AutoSGD must load a state of AutoSGD, got one of another method: load it without "
-                "its 'averager', and training continues from the model"
-            )
-        self._streams.finish_rounds()
-        before = self.engine.state.snapshot()
-        try:
-            super().load_state_dict(state_dict)
-        except BaseException:
-            self.engine.state.put_back(before)
-            raise
-        self.stopwatch.clear()
+        """As ``ModelAverager.load_state_dict``; all ranks may also load the state of one."""
+        self._loading.load(state_dict)
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
-        self._streams.finish_rounds()
-        before = self.engine.state.snapshot()
-        try:
-            self._arrange_for(saved.own)
-            return super().resized_state(saved)
-        finally:
-            self.engine.state.put_back(before)
+        return self._loading.resized(saved)
 
-    def _arrange(self, step: int) -> None:
-        """Replaces fragments and arrays by those of the current setting, which have not begun."""
-        setting, streams, counting = self.plan.setting, self._streams, self.engine.counting
-        self.plan.restart(step)
-        self.streaming = self.plan.streaming
-        momentum = setting.outer_momentum
-        streams.optimizer = SGD(momentum=momentum, nesterov=True) if momentum else None
-        codec = None if setting.period is None else setting.codec
-        streams.divide(setting.fragments, counting, codec, error_feedback=True)
-        counting.ledger.resize(setting.fragments, step)
-        self._in_turn.keeps_progress = setting.delay > 0
-
-    def _arrange_for(self, state: Mapping[str, Any]) -> None:
-        """Prepares to load a state, whose entries depend on its setting."""
-        if _KEY in state and state[_KEY] != self._saved_settings:
-            saved = state[_KEY]
-            self.plan.past = {step: Setting.of(options) for step, options in saved["past"]}
-            self._arrange(saved["since"])
-
-    @property
-    def _saved_settings(self) -> dict[str, Any]:
-        past = [[step, setting.options()] for step, setting in self.plan.past.items()]
-        return {"past": past, "since": self.streaming.warmup_steps}
-
-    @_saved_settings.setter
-    def _saved_settings(self, saved: Mapping[str, Any]) -> None:
-        self._arrange_for({_KEY: saved})
+    def words(self) -> list[str]:
+        return [f"AutoSGD with settings {self.plan.given!r} and {self.guard!r}"]
 
 
-class Switching(InTurn):
-    """The rounds of streaming, and the change to another setting instead of one of them."""
-
-    def rounds_due(
-        self,
-        arenas: Sequence[Arena],
-        kind: Kind,
-        step: int,
-        group: Communicator,
-        along: Sequence[Companion],
-    ) -> Iterator[Due]:
-        averager = self.averager
-        assert isinstance(averager, AutoAverager)
-        if kind == "flush":
-            yield from super().rounds_due(arenas, kind, step, group, along)
-            return
-        plan, chooser = averager.plan, averager.plan.chooser
-        wanted = plan.given.get(step)
-        if chooser is not None and chooser.is_due(step):
-            wanted = chooser.review(step, arenas, plan.setting)
-            chooser.time_next(step)
-        if wanted is None or wanted == plan.setting:
-            if not has_come_due(_BUFFERS, self.engine.counting.ledger.settled[0], step):
-                along = [entry for entry in along if not is_buffers(entry)]
-            with averager.stopwatch.waiting():
-                yield from super().rounds_due(arenas, kind, step, group, along)
-        else:
-            self.land(arenas)
-            # Only one round of a step can be undone, and one may just have arrived.
-            may_fail = any(kept.may_fail for kept in self.engine.arrays)
-            if plan.setting.period and plan.setting.bits and not may_fail:
-                yield from self._last_rounds(averager, step)
-            if _differ(group, arenas):
-                yield from super().rounds_due(arenas, "flush", step, group, along)
-            averager.switch(step, wanted, arenas)
-        if chooser is not None and wanted is not None and group.rank == group.part == 0:
-            log.info(f"{chooser.report(step, wanted)} To repeat this run:\n  {averager.line}")
-            if chooser.advice is not None:
-                log.warning(chooser.advice)
-
-    def _last_rounds(self, averager: AutoAverager, step: int) -> Iterator[Due]:
-        """Blocking rounds of all fragments, which make workers equal with few bytes."""
-        before = averager.streaming, self.keeps_progress
-        averager.streaming, self.keeps_progress = replace(averager.streaming, delay=0), False
-        try:
-            for index in range(averager.streaming.fragments):
-                yield self.engine.rounds.due("round", step, averager.comm, (), index)
-        finally:
-            averager.streaming, self.keeps_progress = before
-
-
-def _differ(comm: Communicator, arenas: Sequence[Arena]) -> bool:
-    """Whether the workers' parameters differ. Collective."""
-    return difference_of(comm, [digest_of(arena.read()) for arena in arenas]) is not None
-
-
-def _checked(settings: object) -> dict[int, Setting]:
-    if settings is None:
-        return {}
-    if not isinstance(settings, Mapping):
-        raise TypeError(
-            f"settings must be a dict by step, as {{0: dict(period=8, bits=2)}}, got {settings!r}"
-        )
-    # JSON and configuration files have strings as keys.
-    steps = (int(it) if isinstance(it, str) and it.isdecimal() else it for it in settings)
-    checked = [checked_count("every key of settings", step, at_least=0) for step in steps]
-    return dict(sorted(zip(checked, map(Setting.of, settings.values()), strict=True)))
+def _join(due: Due, weight: float | None = None) -> None:
+    """Averages only the companions. Collective."""
+    if due.along:
+        with due.group.as_one():
+            due.ready(weight)
+            due.join(weight)

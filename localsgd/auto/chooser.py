@@ -1,60 +1,119 @@
-"""``Chooser``: measures at some steps, and says when training should change its setting.
+"""``Chooser``: measures now and then, and says when training should change its setting.
 
 All ranks compute the choice from the same collected times, so they choose alike. A measurement
 changes no parameter; a run therefore depends only on the settings and their steps.
+
+Every few seconds the workers compare their pace, which takes one small message. If it has changed,
+and otherwise about twice a minute, they time some steps and review the setting, with probes of the
+link if needed. They can only agree on steps, so each meeting turns seconds into steps again.
 """
 
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Sequence
-from dataclasses import astuple, replace
+from dataclasses import asdict, astuple, dataclass, replace
+from statistics import median_low
 from typing import Any
 
 from localsgd.arrays import Arena
+from localsgd.auto.probes import Prober, Size
 from localsgd.auto.rule import Costs, Trainee, choose, still_suits
-from localsgd.auto.setting import CODECS, Setting
-from localsgd.auto.stopwatch import Laps, Stopwatch, probe
-from localsgd.comm import tcp_advice
+from localsgd.auto.setting import Setting
+from localsgd.auto.stopwatch import Laps, Stopwatch
 from localsgd.comm.contract import Communicator
+from localsgd.comm.log import log
 from localsgd.comm.units import seconds_in_words
 from localsgd.store import Entries, Value, count
 
-# The most steps that a review looks at. The first step of a job is never timed.
-_TIMED_STEPS = 8
+SLOW_LINK = "LOCALSGD_SLOW_LINK"
+
+# A review times this many steps, or fewer long ones. The first step of a job is never timed.
+_MOST_STEPS, _ENOUGH_STEPS, _TIMED_S = 32, 8, 4.0
 # Waiting this long, and longer than a step takes, is no noise.
 _CLEAR_S = 1.0
-# Reviews are this far apart, or so far that probes take a hundredth of the time, unless in doubt.
+# Exact gradients are not even tried if they take this long, and this many times as long as the
+# step so far. That may be only its forward pass, a third of it.
+_HOPELESS_S, _HOPELESS_STEPS = 0.1, 4
+# Workers compare their pace this often, or so that it takes a fiftieth of the time.
+_GLANCE_S, _GLANCE_IN_LATENCIES = 2.0, 50
+# The factor by which the pace must change for a review.
+_PACE_MARGIN = 1.5
+# Other reviews are this far apart, or so far that probes take a hundredth of the time.
 _INTERVAL_S, _INTERVAL_IN_PROBES = 30.0, 100
-# The first steps are slower than later ones, so a first choice to save traffic is checked soon.
-_SECOND_LOOK_STEPS = 32
-# By what factor a setting must be off for that check, and for later ones.
+# How long a setting must stay unsuitable before it changes.
+_DOUBT_S = 10.0
+# By what factor it must be off. The first steps are slower than later ones, so a first choice is
+# checked soon, and with a smaller margin.
 _FIRST_MARGIN, _MARGIN = 1.3, 2.0
+# A worker is much slower than the others if its steps take this many times as long.
+_SLOW_WORKER = 2.0
 _LABEL = "the times of the last steps"
 
 
+@dataclass(frozen=True)
+class Clock:
+    """What all ranks know of the time; durations are in seconds.
+
+    Attributes:
+        is_timed: whether the next meeting is a review.
+        pace_s: the expected time per step, with waiting; 0 if it is unknown.
+        left_s: the time until the next review, if the pace stays.
+        doubt_s: for how long the setting has seemed unsuitable; None if it suits.
+        total_s, steps: the time and the steps since the last review or change of pace.
+    """
+
+    is_timed: bool = True
+    pace_s: float = 0.0
+    left_s: float = 0.0
+    doubt_s: float | None = None
+    total_s: float = 0.0
+    steps: int = 0
+
+    def after(self, seconds: float, steps: int) -> Clock:
+        doubt_s = None if self.doubt_s is None else self.doubt_s + seconds
+        total_s, left_s = self.total_s + seconds, self.left_s - seconds
+        return Clock(self.is_timed, self.pace_s, left_s, doubt_s, total_s, self.steps + steps)
+
+
+def rehearsal(trainee: Trainee) -> dict[int, Setting] | None:
+    """The settings for a slow link, if the user wants to try a script with them."""
+    if os.environ.get(SLOW_LINK, "0") in ("", "0"):
+        return None
+    return {0: choose(Costs(step_s=1, exact_s=100, compressed_s=7, latency_s=0.1), trainee, 0.1)}
+
+
 class Chooser:
-    """Chooses in the first steps, and again if two reviews in a row find the setting unsuitable.
+    """Chooses in the first steps, and again if the setting stays unsuitable.
 
     Attributes:
         next_review: the step after which the workers compare their times.
         has_chosen: whether the first choice was made.
         is_provisional: whether the next review may correct it at once.
-        has_doubt: whether the last review found the setting unsuitable.
-        advice: how to make the network faster, if this host's kernel limits it.
         probes_s: the time that the last probes took.
         costs: those of the last review; None before it.
         correction: the wait for exact gradients, relative to what a probe predicts. It is below 1
-            if they are sent during the backward pass, or over the devices' own link.
+            if they are sent during the backward pass.
+        size: that of the model before training has begun; None if it is unknown.
     """
 
-    def __init__(self, comm: Communicator, trainee: Trainee, waiting: float) -> None:
-        self._comm, self._trainee, self._waiting = comm, trainee, waiting
-        self.stopwatch = Stopwatch(comm)
+    size: Size | None = None
+
+    def __init__(
+        self, comm: Communicator, stopwatch: Stopwatch, trainee: Trainee, waiting: float
+    ) -> None:
+        self._comm, self._stopwatch = comm, stopwatch
+        self._trainee, self._waiting, self.prober = trainee, waiting, Prober(comm)
         self.next_review, self.correction, self.probes_s = 2, 1.0, 0.0
-        self.has_chosen = self.is_provisional = self.has_doubt = False
+        self.has_chosen = self.is_provisional = self._has_named_slow_worker = False
         self.costs: Costs | None = None
-        self.advice: str | None = None
+        self._clock = Clock()
+        # Of this process: the step and the time of the last meeting, or of the first step; and the
+        # time at which the current step began, while it looks ahead.
+        self._mark: tuple[int, float] | None = None
+        self._began_s: float | None = comm.now() - comm.traffic.seconds
+        self._looks_again = True
 
     def entries(self) -> Entries:
         """The entries of the state; one that was saved with given settings has none."""
@@ -64,62 +123,194 @@ class Chooser:
             "provisional": Value(self, "is_provisional", missing=False),
             "costs": Value(self, "_saved_costs", missing=None),
             "probes": Value(self, "probes_s", missing=0.0),
-            "doubt": Value(self, "has_doubt", missing=False),
+            "clock": Value(self, "_saved_clock", missing={}),
             "correction": Value(self, "correction", missing=1.0),
         }
 
-    def is_due(self, step: int) -> bool:
-        """Whether there is a review after this step."""
-        return step >= self.next_review
+    def resume(self, step: int) -> None:
+        """Plans a review soon after a state was loaded, since the link may be another."""
+        self._stopwatch.clear()
+        self._mark, self._clock, self.costs = None, Clock(), None
+        self.is_provisional &= not self.has_chosen
+        self.next_review = min(self.next_review, step + _ENOUGH_STEPS)
 
-    def time_next(self, step: int) -> None:
-        """Starts the stopwatch after this step, if the next review needs the following one."""
-        self.stopwatch.start(is_on=step >= self.next_review - _TIMED_STEPS)
+    def count(self, step: int) -> None:
+        """Records the end of a step, and times the following one if the next review needs it."""
+        self._stopwatch.stop(step)
+        if self._mark is None:
+            self._mark = step, self._comm.computed()
+        self._began_s = self._computed_s() if self._looks_again else None
+        self._looks_again = False
+        self._stopwatch.start(is_on=self._clock.is_timed)
 
-    def review(self, step: int, arenas: Sequence[Arena], current: Setting) -> Setting | None:
+    @property
+    def looks_ahead(self) -> bool:
+        """Whether ``look_ahead`` is due, as once in each of the first two steps of a process."""
+        is_known = self._began_s is not None and self.size is not None
+        return is_known and len(self._comm.topology.hosts) > 1 and not self._comm.growable
+
+    def look_ahead(self, step: int) -> Setting | None:
+        """A setting for the step after this one, if exact gradients are hopeless. Collective."""
+        assert self._began_s is not None
+        self._stopwatch.synchronize()
+        own = [self._computed_s() - self._began_s, self.size]
+        with self._stopwatch.paused():
+            times, sizes = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
+            step_s, size = max(1e-6, *times), Size(*max(sizes))
+            begin_s = self._comm.now()
+            costs = replace(self.prober.exact(size), step_s=step_s)
+            wait_s = costs.gradients_s(None, size.nbytes / size.values)
+            self._looks_again &= wait_s >= _HOPELESS_S
+            if wait_s < max(_HOPELESS_S, _HOPELESS_STEPS * step_s):
+                return None
+            self.costs = self._compressed(costs, size, begin_s)
+        # The time of the step is a guess, so the first choice is still to come.
+        self.has_chosen, self.is_provisional, self._clock = False, True, Clock()
+        self.next_review = step + _ENOUGH_STEPS
+        return choose(self.costs, self._trainee_of(size), self._waiting)
+
+    def _computed_s(self) -> float:
+        """A clock that stands still while this rank communicates."""
+        return self._comm.computed() - self._comm.traffic.seconds
+
+    def end_look(self) -> None:
+        """Records that all ranks have completed ``look_ahead`` in this step."""
+        self._began_s = None
+
+    def review(self, step: int, current: Setting, arenas: Sequence[Arena]) -> Setting | None:
         """The setting from now on; None unless this is the first choice or a change. Collective."""
-        laps, trainee, values = self._collect(step, arenas)
-        costs = self._measured(laps, trainee, values, current) if laps.count else None
-        if costs is None:
+        laps, size, seconds, steps = self._collect(step, arenas)
+        self._clock, chosen = self._clock.after(seconds, steps), None
+        if not self._clock.is_timed:
+            self._glance(step, seconds / steps if steps else self._clock.pace_s)
+        elif laps.count and (costs := self._measured(laps, size, current)) is not None:
+            self._name_slow_worker(laps)
+            chosen = self._decide(step, current, costs, self._trainee_of(size), laps)
+            self._stopwatch.clear()
+        else:
             self.next_review = step + max(1, laps.count)
-            return None
-        self.costs, chosen = costs, choose(costs, trainee, self._waiting)
-        is_first, may_change = not self.has_chosen, self.has_doubt or self.is_provisional
+        self._mark = step, self._comm.computed()
+        self._stopwatch.start(is_on=self._clock.is_timed)
+        return chosen
+
+    def _glance(self, step: int, pace_s: float) -> None:
+        """Plans the next meeting, which is a review if the pace has changed or one is due."""
+        clock = self._clock
+        if not clock.pace_s / _PACE_MARGIN <= pace_s <= clock.pace_s * _PACE_MARGIN:
+            clock = replace(clock, pace_s=pace_s, left_s=0.0, total_s=0.0, steps=0)
+        self._plan(step, clock)
+
+    def _plan(self, step: int, clock: Clock) -> None:
+        pace_s = max(1e-6, clock.pace_s)
+        self._clock = replace(clock, is_timed=clock.left_s <= _TIMED_S)
+        if self._clock.is_timed:
+            steps = min(_MOST_STEPS, max(2, math.ceil(_TIMED_S / pace_s)))
+        else:
+            latency_s = 0.0 if self.costs is None else self.costs.latency_s
+            seconds = min(max(_GLANCE_S, _GLANCE_IN_LATENCIES * latency_s), clock.left_s)
+            steps = math.ceil(seconds / pace_s)
+        self.next_review = step + steps
+
+    def _decide(
+        self, step: int, current: Setting, costs: Costs, trainee: Trainee, laps: Laps
+    ) -> Setting | None:
+        """The setting by these costs, if it is the first or a change; plans the next meeting."""
+        self.costs, clock = costs, self._clock
+        is_first = not self.has_chosen and not self.is_provisional
         margin = _FIRST_MARGIN if self.is_provisional else _MARGIN
         suits = not is_first and still_suits(current, costs, trainee, self._waiting, margin)
-        changes = is_first or (may_change and not suits)
-        self.has_chosen, self.has_doubt = True, not (suits or changes)
-        self.is_provisional = is_first and chosen != Setting()
-        interval_s = max(_INTERVAL_S, 0 if self.has_doubt else _INTERVAL_IN_PROBES * self.probes_s)
-        pace_s = costs.step_s if changes else laps.step_s + laps.wait_s
-        steps = max(_TIMED_STEPS, math.ceil(interval_s / pace_s))
-        self.next_review = step + (_SECOND_LOOK_STEPS if self.is_provisional else steps)
+        has_lasted = clock.doubt_s is not None and clock.doubt_s >= _DOUBT_S
+        changes = not suits and (is_first or self.is_provisional or has_lasted)
+        chosen = choose(costs, trainee, self._waiting) if changes else current
+        self.is_provisional, self.has_chosen = not self.has_chosen and chosen != Setting(), True
+        doubt_s = None if suits or changes else clock.doubt_s or 0.0
+        left_s = max(_INTERVAL_S, _INTERVAL_IN_PROBES * self.probes_s)
+        pace_s = costs.step_s + (0.0 if chosen != current else laps.pace_s - laps.step_s)
+        left_s = left_s if doubt_s is None else _DOUBT_S - doubt_s
+        self._plan(step, Clock(pace_s=pace_s, left_s=left_s, doubt_s=doubt_s))
+        if self.is_provisional:
+            self.next_review, self._clock = step + _MOST_STEPS, Clock()
         return chosen if changes else None
 
-    def _measured(
-        self, laps: Laps, trainee: Trainee, values: int, current: Setting
-    ) -> Costs | None:
+    def _measured(self, laps: Laps, size: Size, current: Setting) -> Costs | None:
         """The costs by these steps and, if needed, probes; None if it is too early. Collective."""
-        step_s, wait_s = laps.step_s, laps.wait_s
-        # Few steps give noisy times, so they and the probe must both show that the link is slow.
-        is_early = not self.has_chosen and laps.count < _TIMED_STEPS
-        if is_early and laps.count * wait_s < min(_TIMED_STEPS * step_s, max(step_s, _CLEAR_S)):
-            return None
+        clock, wait_s = self._clock, laps.wait_s
+        # The timed steps may lie between the pauses of a data loader.
+        has_more = self.has_chosen and clock.steps > 2 * laps.count
+        step_s = laps.step_s + max(
+            0.0, clock.total_s / clock.steps - laps.pace_s if has_more else 0
+        )
         if self.is_provisional and self.costs is not None:
             return replace(self.costs, step_s=step_s)
+        # Few steps give noisy times, so they and the probe must both show that the link is slow.
+        is_long = laps.count >= _ENOUGH_STEPS and laps.count * (step_s + wait_s) >= _CLEAR_S
+        is_early = not self.has_chosen and not is_long and laps.count < _MOST_STEPS
+        if is_early and laps.count * wait_s < max(step_s, _CLEAR_S):
+            return None
         is_exact = current == Setting()
         if is_exact and wait_s <= self._waiting * step_s:
             self.probes_s = 0.0
             return Costs(step_s, wait_s)
         begin_s = self._comm.now()
-        costs = self._probed(step_s, values, trainee.value_bytes)
-        self.probes_s = max(self._comm.collect_ranks(self._comm.now() - begin_s, label=_LABEL))
-        if is_early and wait_s > 4 * costs.exact_s:
+        costs = self._compressed(self.prober.exact(size), size, begin_s)
+        predicted_s = max(1e-9, costs.gradients_s(None, size.nbytes / size.values))
+        if is_early and wait_s > 4 * predicted_s:
             return None
         if is_exact:
-            self.correction = wait_s / max(1e-9, costs.exact_s)
-        exact_s = min(1.0, self.correction) * costs.exact_s
-        return replace(costs, exact_s=exact_s, averages=max(1.0, self.correction))
+            self.correction = wait_s / predicted_s
+        return replace(costs, step_s=step_s, averages=self.correction)
+
+    def _compressed(self, costs: Costs, size: Size, begin_s: float) -> Costs:
+        """Ends probes that began at this time with those of compression. Collective."""
+        costs = self.prober.with_compression(costs, size)
+        self.probes_s = max(self._comm.collect_ranks(self._comm.now() - begin_s, label=_LABEL))
+        return costs
+
+    def _collect(self, step: int, arenas: Sequence[Arena]) -> tuple[Laps, Size, float, int]:
+        """The steps that all ranks have timed, the model's size, and the seconds and steps since
+        the last meeting. Collective.
+        """
+        watch, now_s = self._stopwatch, self._comm.computed()
+        watch.laps = {it: lap for it, lap in watch.laps.items() if 0 <= step - it < _MOST_STEPS}
+        since, since_s = self._mark or (step, now_s)
+        own = [[*watch.laps.items()], Size.of(arenas), [now_s - since_s, max(0, step - since)]]
+        timed, sizes, spans = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
+        seconds, steps = max(spans)
+        return Laps.of([*map(dict, timed)]), Size(*max(sizes)), seconds, steps
+
+    def _trainee_of(self, size: Size) -> Trainee:
+        value_bytes, largest = size.nbytes / size.values, size.largest / size.values
+        return replace(self._trainee, value_bytes=value_bytes, largest=largest)
+
+    def _name_slow_worker(self, laps: Laps) -> None:
+        """Warns once if all workers wait for one that is much slower."""
+        slowest_s, usual_s = max(laps.usual_s), median_low(laps.usual_s)
+        is_clear = laps.count >= _ENOUGH_STEPS and laps.count * slowest_s >= _CLEAR_S
+        if is_clear and slowest_s > _SLOW_WORKER * usual_s > 0 and not self._has_named_slow_worker:
+            self._has_named_slow_worker = True
+            self._warn(
+                f"a step takes {seconds_in_words(slowest_s)} on rank "
+                f"{[*laps.usual_s].index(slowest_s)} and {seconds_in_words(usual_s)} on others, "
+                "which wait for it: give it smaller batches and call record_samples(), or use "
+                "DecoupledDiLoCo, in which no worker waits"
+            )
+
+    def report(self, step: int, setting: Setting, line: str) -> None:
+        """Logs the reason for a choice, and the line that repeats the run."""
+        assert self.costs is not None
+        wait_s = self.costs.gradients_s(None, self._trainee.value_bytes)
+        step_takes, waits = map(seconds_in_words, (self.costs.step_s, wait_s))
+        if self._comm.rank == self._comm.part == 0:
+            log.info(
+                f"a step takes {step_takes}, and would wait {waits} for exact gradients, so from "
+                f"step {step + 1} on workers use {setting.in_words}. To repeat this run:\n  {line}"
+            )
+        if self.prober.advice is not None:
+            self._warn(self.prober.advice)
+
+    def _warn(self, message: str) -> None:
+        if self._comm.rank == self._comm.part == 0:
+            log.warning(message)
 
     @property
     def _saved_costs(self) -> list[Any] | None:
@@ -129,41 +320,10 @@ class Chooser:
     def _saved_costs(self, saved: Sequence[Any] | None) -> None:
         self.costs = None if saved is None else Costs(*saved)
 
-    def report(self, step: int, setting: Setting) -> str:
-        """The reason for the setting that the last review has chosen."""
-        assert self.costs is not None
-        wait_s = self.costs.averages * self.costs.exact_s
-        step_takes, waits = map(seconds_in_words, (self.costs.step_s, wait_s))
-        return (
-            f"a step takes {step_takes}, and would wait {waits} for exact gradients, so from step "
-            f"{step + 1} on workers use {setting.in_words}."
-        )
+    @property
+    def _saved_clock(self) -> dict[str, Any]:
+        return asdict(self._clock)
 
-    def _collect(self, step: int, arenas: Sequence[Arena]) -> tuple[Laps, Trainee, int]:
-        """The last steps that all ranks have timed, the model's shape, and its size. Collective."""
-        sizes = [it.stop - it.start for arena in arenas for it in arena.layout.parts.values()]
-        nbytes = sum(arena.layout.count * arena.dtype.itemsize for arena in arenas)
-        own = self.stopwatch.laps
-        own = self.stopwatch.laps = {it: own[it] for it in own if 0 <= step - it < _TIMED_STEPS}
-        shape = [nbytes, sum(sizes), max(sizes, default=0)]
-        found = self._comm.collect_ranks([shape, [*own.items()]], label=_LABEL)
-        laps = Laps.of([dict(timed) for _, timed in found])
-        nbytes, values, largest = (max(1, it) for it in max(shape for shape, _ in found))
-        trainee = replace(self._trainee, value_bytes=nbytes / values, largest=largest / values)
-        return laps, trainee, values
-
-    def _probed(self, step_s: float, values: int, value_bytes: float) -> Costs:
-        """Measures the link. Collective."""
-        latency_s, exact_s = probe(self._comm, math.ceil(values * value_bytes / 4), None)
-        if len(self._comm.topology.hosts) == 1:
-            return Costs(step_s, exact_s, None, latency_s)
-        topology = self._comm.topology
-        hosts, near = len(topology.hosts), len(topology.neighbours(self._comm.rank))
-        # A host sends all but its own share of the values twice.
-        sent_bits = 16 * values * value_bytes * (1 - 1 / hosts)
-        rate = sent_bits / max(1e-9, exact_s)
-        # A small average takes one trip.
-        if not self._comm.simulated:
-            self.advice = tcp_advice(2 * latency_s, rate, peers=(hosts - 1) * near)
-        latency_s, compressed_s = probe(self._comm, values, CODECS[2])
-        return Costs(step_s, exact_s, compressed_s, latency_s)
+    @_saved_clock.setter
+    def _saved_clock(self, saved: dict[str, Any]) -> None:
+        self._clock = Clock(**saved)

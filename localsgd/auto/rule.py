@@ -42,8 +42,12 @@ class Costs:
         compressed_s: a round of the whole model in 2 bits; None on one host, where nothing is
             compressed.
         latency_s: a round of very few values.
-        averages: how often a synchronous step waits for ``exact_s``, as with several backward
-            passes outside of ``no_sync``.
+        averages: how often a synchronous step waits for an average: more than once with several
+            backward passes outside of ``no_sync``, less if it overlaps the pass.
+        direct_s: an exact average over the devices' own link, which only exact gradients take.
+        copy_s: copying the model from a device to the host and back, which all else needs.
+        state_s, buffers_s: an exact average of the optimizer state that rounds carry, and of the
+            buffers. Training waits for both.
     """
 
     step_s: float
@@ -51,15 +55,27 @@ class Costs:
     compressed_s: float | None = None
     latency_s: float = 0.0
     averages: float = 1.0
+    direct_s: float | None = None
+    copy_s: float = 0.0
+    state_s: float = 0.0
+    buffers_s: float = 0.0
+
+    def gradients_s(self, bits: int | None, value_bytes: float) -> float:
+        """How long a synchronous step waits."""
+        if self.direct_s is None:
+            return self.averages * self.round_s(bits, value_bytes)
+        if bits is None:
+            return self.averages * self.direct_s
+        return max(1.0, self.averages) * self.round_s(bits, value_bytes)
 
     def round_s(self, bits: int | None, value_bytes: float) -> float:
         """The time to average the whole model, whose exact values have ``value_bytes`` each."""
         if bits is None or self.compressed_s is None:
-            return self.exact_s
+            return self.copy_s + self.exact_s
         # Every 256 values have scales of about 8 bytes.
         sending_s = (self.exact_s - self.latency_s) * (bits + 0.25) / 8 / value_bytes
         # On a fast link the codec is the limit, which takes about as long for any number of bits.
-        return max(self.latency_s + sending_s, self.compressed_s)
+        return self.copy_s + max(self.latency_s + sending_s, self.compressed_s)
 
 
 @dataclass(frozen=True)
@@ -92,7 +108,7 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
     allowed_s = costs.step_s * waiting / (1 - waiting)
     compresses = costs.compressed_s is not None
     of_gradients = {
-        bits: costs.averages * costs.round_s(bits, trainee.value_bytes)
+        bits: costs.gradients_s(bits, trainee.value_bytes)
         for bits in ((None, 8) if compresses and trainee.has_gradients else (None,))
     }
     for limit_s in (allowed_s, _TOLERANCE_OF_GRADIENTS * allowed_s):
@@ -105,6 +121,9 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
         for setting in _local_settings(costs, trainee, allowed_s, bits)
     )
     best = min(found, key=lambda setting: (setting.severity, setting.fragments))
+    # Buffers may take half of the time that workers may wait.
+    buffer_period = max(best.buffer_period, math.ceil(2 * costs.buffers_s / allowed_s))
+    best = replace(best, short_flush=compresses, buffer_period=buffer_period)
     return with_momentum(best, trainee.inner)
 
 
@@ -128,7 +147,7 @@ def _local_settings(
     for fragments in (1, 2, 4, 8):
         fragment_s = costs.latency_s + sending_s * max(1 / fragments, trainee.largest)
         for delay in sorted({0, math.floor(fragment_s / step_s), math.ceil(fragment_s / step_s)}):
-            exposed_s = fragments * max(0.0, fragment_s - delay * step_s)
+            exposed_s = costs.state_s + fragments * max(0.0, fragment_s - delay * step_s)
             # The rounds of the fragments share the link, so each ends before the next starts.
             in_turn = max(fragments, max(fragments, _PERIOD_IN_DELAYS) * delay)
             for_latency = (fragments - 1) * costs.latency_s / (_MOST_LATENCY * step_s)

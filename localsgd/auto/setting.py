@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any
 
-from localsgd.checks import checked_count, checked_number, make_fields_plain
+from localsgd.checks import checked_count, checked_flag, checked_number, make_fields_plain
 from localsgd.comm import Codec, codecs
 
 CODECS: Mapping[int, Codec] = {
@@ -31,6 +31,8 @@ class Setting:
         outer_momentum: the Nesterov momentum of the outer step.
         lr_factor, beta1: a factor for the inner learning rate, and a limit for Adam's first beta.
             Outer momentum makes up for them, and the workers drift apart less.
+        short_flush: whether ``flush()`` sends compressed changes instead of the exact model.
+        buffer_period: the steps between averages of buffers, which are exact while training waits.
 
     Raises:
         TypeError, ValueError: for a number out of range.
@@ -43,6 +45,8 @@ class Setting:
     outer_momentum: float = 0.0
     lr_factor: float = 1.0
     beta1: float | None = None
+    short_flush: bool = False
+    buffer_period: int = 100
 
     def __post_init__(self) -> None:
         make_fields_plain(self)
@@ -57,6 +61,8 @@ class Setting:
         checked_count("delay", self.delay, at_least=0, at_most=period)
         checked_number("outer_momentum", self.outer_momentum, below=1)
         checked_number("lr_factor", self.lr_factor, above=0)
+        checked_flag("short_flush", self.short_flush)
+        checked_count("buffer_period", self.buffer_period, at_least=1)
         if self.beta1 is not None:
             checked_number("beta1", self.beta1, below=1)
 
@@ -70,7 +76,8 @@ class Setting:
 
     def options(self) -> dict[str, Any]:
         """The attributes that differ from their defaults."""
-        own = vars(self)
+        # An old pickle lacks newer attributes, which the class then has.
+        own = {it.name: getattr(self, it.name) for it in fields(self)}
         return {it.name: own[it.name] for it in fields(self) if own[it.name] != it.default}
 
     @property

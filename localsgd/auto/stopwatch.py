@@ -1,22 +1,13 @@
-"""Measures what steps and communication take, for the automatic choice."""
+"""Measures how long steps compute and wait, for the automatic choice."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from statistics import median
+from statistics import fmean, median
 
-import numpy as np
-
-from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
-
-_LABEL = "a measurement of the link"
-_FEWEST_VALUES = 64
-_MOST_VALUES = 1 << 24
-# A probe grows until it takes this long, and several times as long as the smallest.
-_ENOUGH_S, _ENOUGH_LATENCIES = 0.02, 4
 
 
 class Stopwatch:
@@ -44,7 +35,7 @@ class Stopwatch:
         if self._since_s is not None:
             seconds = self._now() - self._since_s
             waited_s = seconds if self.is_idle else self._waited_s
-            self.laps[step] = (seconds - waited_s, waited_s)
+            self.laps[step] = _rounded(seconds - waited_s), _rounded(waited_s)
         self._since_s, self.is_idle = None, False
 
     def clear(self) -> None:
@@ -61,9 +52,22 @@ class Stopwatch:
         yield
         self._waited_s = before_s + self._now()
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """A block that counts as no time."""
+        before_s = self._comm.computed()
+        yield
+        if self._since_s is not None:
+            self._since_s += self._comm.computed() - before_s
+
     def _now(self) -> float:
         self.synchronize()
         return self._comm.computed()
+
+
+def _rounded(seconds: float) -> float:
+    """With few digits, since laps cross the slow link as text."""
+    return float(f"{seconds:.3g}")
 
 
 @dataclass(frozen=True)
@@ -72,50 +76,27 @@ class Laps:
 
     Attributes:
         count: the number of these steps.
-        step_s: the computation of the slowest rank.
-        wait_s: the wait of the rank that came last in each step, which waits only for the link.
+        step_s: the mean computation of the slowest rank.
+        wait_s: the mean wait of the rank that came last in each step, and waits only for the link.
+        pace_s: the mean of the whole steps.
+        usual_s: the median computation of each rank, in which a pause does not count.
     """
 
     count: int
     step_s: float = 0.0
     wait_s: float = 0.0
+    pace_s: float = 0.0
+    usual_s: Sequence[float] = ()
 
     @classmethod
     def of(cls, ranks: Sequence[Mapping[int, Sequence[float]]]) -> Laps:
-        """From the ``laps`` of each rank; medians, so that a single pause does not count."""
+        """From the ``laps`` of each rank."""
         steps = set(ranks[0]).intersection(*ranks)
         if not steps:
             return cls(0)
-        step_s = max(median(laps[step][0] for step in steps) for laps in ranks)
-        wait_s = median(min(laps[step][1] for laps in ranks) for step in steps)
+        computed = [[laps[step][0] for step in steps] for laps in ranks]
+        wait_s = fmean(min(laps[step][1] for laps in ranks) for step in steps)
+        pace_s = max(fmean(sum(laps[step]) for step in steps) for laps in ranks)
         # A clock may not show the steps of a tiny model.
-        return cls(len(steps), max(1e-6, step_s), wait_s)
-
-
-def probe(comm: Communicator, count: int, codec: Codec | None) -> tuple[float, float]:
-    """The seconds of an average of very few values, and of ``count`` float32. Collective.
-
-    Averages growing buffers only until the link shows its rate, so it is short on slow links, too.
-    """
-    size = min(count, _FEWEST_VALUES)
-    latency_s = seconds = _time_of(comm, size, codec)
-    smallest, most = size, min(count, _MOST_VALUES)
-    while size < most and seconds < max(_ENOUGH_S, _ENOUGH_LATENCIES * latency_s):
-        size = min(most, 4 * size)
-        seconds = _time_of(comm, size, codec)
-    per_value_s = max(0.0, seconds - latency_s) / max(1, size - smallest)
-    return min(latency_s, seconds), seconds + per_value_s * (count - size)
-
-
-def _time_of(comm: Communicator, count: int, codec: Codec | None) -> float:
-    """The seconds of an average on the slowest rank, as the shorter of two after a first one.
-
-    The first may load code, or pass in the burst that a limited link allows after a pause.
-    """
-    values, found = comm.allocate(count, np.float32), []
-    for _ in range(3):
-        values[:] = np.resize(np.linspace(-1, 1, 97), count)
-        begin_s = comm.computed()
-        comm.allreduce(values, "mean", codec=codec, label=_LABEL)
-        found.append(comm.now() - begin_s)
-    return float(np.max(comm.collect_ranks(found[1:], label=_LABEL), axis=0).min())
+        step_s = max(1e-6, *map(fmean, computed))
+        return cls(len(steps), step_s, wait_s, pace_s, [*map(median, computed)])

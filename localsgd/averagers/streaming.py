@@ -12,27 +12,23 @@ added to the result.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from localsgd.arrays import Arena, Arenas, FlatArrays, Plan, fragments_of
+from localsgd.arrays import Arenas, Plan, fragments_of
 from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Communicator
 from localsgd.engine.averager import ModelAverager, Options
 from localsgd.engine.counting import Ledger
-from localsgd.engine.fragment import Fragment
 from localsgd.engine.guard import RAISING, Guard
-from localsgd.engine.hooks import Companion, Kind
-from localsgd.engine.mean import Mean
+from localsgd.engine.hooks import Companion
+from localsgd.engine.in_turn import InTurn
 from localsgd.engine.merges import Merge
-from localsgd.engine.rounds import Due
-from localsgd.engine.stream import Stream
 from localsgd.engine.streams import Streams
 from localsgd.engine.supports import Supports
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import Streaming
-from localsgd.store import Owner, weakly
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -96,7 +92,6 @@ class StreamingAverager(ModelAverager):
             return [repr(made), f"mixing={mixing}", f"keep_progress={keep_progress}", *plan]
 
         self.streaming = agreed_among(comm, "fragments", prepare, words, by_part=True)
-        self.mixing = float(mixing)
         super().__init__(
             self.streaming,
             comm,
@@ -108,13 +103,24 @@ class StreamingAverager(ModelAverager):
             merge=merge,
         )
         engine = self.engine
-        engine.state.declare_numbers(self, "mixing")
         engine.counting.ledger = Ledger(self.streaming.fragments, nested=False)
         assert isinstance(engine.arrays, Streams)
         self._streams = engine.arrays
         self._streams.divide(fragments, engine.counting, compress, error_feedback=error_feedback)
-        self._rule = self._in_turn = InTurn(self, self._streams, keep_progress and delay > 0)
-        self._streams.land = weakly(self._in_turn.land)
+        self._rule = self._in_turn = InTurn(
+            self, self._streams, self.streaming, keeps_progress=keep_progress and delay > 0
+        )
+        self.mixing = float(mixing)
+        engine.state.declare_numbers(self._in_turn, "mixing")
+
+    @property
+    def mixing(self) -> float:
+        """How much of its own value a worker keeps when a result arrives; you can change it."""
+        return self._in_turn.mixing
+
+    @mixing.setter
+    def mixing(self, mixing: float) -> None:
+        self._in_turn.mixing = mixing
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; applies results that are due, and starts rounds that are due.
@@ -145,108 +151,6 @@ class StreamingAverager(ModelAverager):
         plan = plan if isinstance(plan, int) else [list(names) for names in plan]
         own = f"mixing={self.mixing}, keep_progress={self._in_turn.keeps_progress}"
         return [*super().words(), f"fragments {plan!r}, {own}"]
-
-
-class InTurn(Mean[StreamingAverager]):
-    """Starts the round of one fragment after the other, and applies results when they are due."""
-
-    def __init__(self, averager: StreamingAverager, streams: Streams, keeps_progress: bool) -> None:
-        super().__init__(averager)
-        self._arrays, self.keeps_progress = Owner(streams), keeps_progress
-
-    @property
-    def _streams(self) -> Sequence[Stream]:
-        return self._arrays().streams
-
-    def rounds_due(
-        self,
-        arenas: Sequence[Arena],
-        kind: Kind,
-        step: int,
-        group: Communicator,
-        along: Sequence[Companion],
-    ) -> Iterator[Due]:
-        """A flush waits for all running rounds, and then averages every fragment."""
-        schedule, rounds = self.averager.streaming, self.engine.rounds
-        if kind == "flush":
-            self.land(arenas)
-        else:
-            if schedule.of_all(step):
-                yield rounds.due(kind, step, group, along)
-            for index in schedule.arriving(step) if schedule.delay else ():
-                self._arrive(self._streams[index], arenas, step)
-        for index in range(len(self._streams)) if kind == "flush" else schedule.leaving(step):
-            yield rounds.due(kind, step, group, along if index == 0 else (), index)
-
-    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
-        """Starts the round of a fragment; before streaming begins, averages everything."""
-        if due.fragment is None:
-            return super().combine(arenas, due, weight)
-        stream, outer = self._streams[due.fragment], self.averager.outer
-        if due.kind == "flush":
-            return self._average(stream.fragment, arenas, weight, due.label(), due.ready)
-        label = due.label(self.begin_round(due))
-        if due.along:
-            # Now, since all later communication would wait for the round.
-            with due.group.as_one():
-                due.ready(weight)
-                due.join(weight)
-            due.along = []
-        stream.samples, due.done = self.engine.counting.ledger.samples[due.fragment], False
-        in_background = self.averager.streaming.delay > 0
-        stream.leave(
-            arenas,
-            due,
-            None if outer is None else outer.snapshot(),
-            weight,
-            label,
-            in_background=in_background,
-            keep_progress=self.keeps_progress,
-        )
-        if not in_background:
-            self._arrive(stream, arenas, due.step)
-        return weight
-
-    def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        if due.fragment is None:
-            for index, stream in enumerate(self._streams):
-                self.engine.counting.ledger.settle(index, due.step)
-                stream.set_anchor(arenas)
-
-    def evaluate(self, copies: Sequence[FlatArrays]) -> None:
-        """The mean of a fragment is weighted by the samples since its last round started."""
-        counting = self.engine.counting
-        if not self.engine.arrays.begun:
-            super().evaluate(copies)
-            return
-        for index, stream in enumerate(self._streams):
-            names = [name for part in stream.fragment.parts for name in part.names]
-            label = f"the mean of fragment {index} after step {counting.step}"
-            self._average(Fragment(names, copies), copies, counting.weight(index), label)
-
-    def land(self, arenas: Sequence[Arena]) -> None:
-        """Waits for all running rounds, and applies their results."""
-        for stream in self._streams:
-            self._arrive(stream, arenas, self.engine.counting.step)
-
-    def _arrive(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
-        if stream.arrive(arenas, self.averager.mixing):
-            self.engine.rounds.complete(arenas, self.averager.comm, "round", step, stream.traffic)
-
-    def _average(
-        self,
-        fragment: Fragment,
-        arenas: Sequence[FlatArrays],
-        weight: float | None,
-        label: str,
-        ready: Callable[[float | None], object] = lambda weight: None,
-    ) -> float | None:
-        """Sets a fragment to its mean; the anchor does not change. Collective."""
-        fragment.take(arenas)
-        comm = self.averager.comm
-        weight = self.engine.rounds.average(comm, fragment.parts, weight, label, ready=ready)
-        fragment.give(arenas)
-        return weight
 
 
 class OverlappedAverager(StreamingAverager):

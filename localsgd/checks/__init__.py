@@ -13,7 +13,13 @@ from localsgd.checks.agreement import (
     workers_of,
 )
 from localsgd.checks.files import MOST_LEVELS, parse_json, read_json_lines, read_text
-from localsgd.checks.introspection import caller_level, instances_of, is_called_by, loader_prefetch
+from localsgd.checks.introspection import (
+    caller_level,
+    calling_object,
+    instances_of,
+    is_called_by,
+    loader_prefetch,
+)
 from localsgd.checks.values import (
     check_turns,
     checked_count,
@@ -35,6 +41,7 @@ __all__ = [
     "agreed_beside",
     "as_plain",
     "caller_level",
+    "calling_object",
     "check_turns",
     "checked_count",
     "checked_flag",

@@ -1,8 +1,8 @@
 """All code that looks at the call stack or searches the objects of the process.
 
 It is the last resort for what neither the model nor a hook can tell: where the user's code is, how
-far a data loader reads ahead, whether torch.distributed.checkpoint is the caller, and which objects
-of torch manage parameters.
+far a data loader reads ahead, whether torch.distributed.checkpoint is the caller, which
+``GradScaler`` takes a step, and which objects of torch manage parameters.
 """
 
 from __future__ import annotations
@@ -28,6 +28,12 @@ def caller_level() -> int:
 def is_called_by(module: str) -> bool:
     """Whether a function of this module is on the call stack."""
     return any(_module_of(frame) == module for frame in _callers())
+
+
+def calling_object(kind: type) -> Any:
+    """The nearest object of a class that has a method on the call stack, or None."""
+    found = (frame.f_locals.get("self") for frame in _callers())
+    return next((each for each in found if issubclass(type(each), kind)), None)
 
 
 def loader_prefetch() -> int | None:

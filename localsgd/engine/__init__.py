@@ -14,10 +14,12 @@ from localsgd.engine.hooks import (
     Scheduled,
     is_buffers,
 )
+from localsgd.engine.in_turn import InTurn
 from localsgd.engine.kept_arrays import KeptArrays, Use
 from localsgd.engine.mean import Mean
 from localsgd.engine.participation import Participation
 from localsgd.engine.rounds import Due
+from localsgd.engine.streams import Streams
 from localsgd.engine.supports import Supports
 
 __all__ = [
@@ -27,6 +29,7 @@ __all__ = [
     "Due",
     "Fragment",
     "Guard",
+    "InTurn",
     "KeptArrays",
     "Kind",
     "Ledger",
@@ -37,6 +40,7 @@ __all__ = [
     "Participation",
     "Round",
     "Scheduled",
+    "Streams",
     "Supports",
     "Use",
     "agreed_schedule",

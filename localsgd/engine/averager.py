@@ -21,7 +21,7 @@ from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.counting import Counting
 from localsgd.engine.engine import Engine
 from localsgd.engine.guard import RAISING, Guard, Watch
-from localsgd.engine.hooks import WATCHERS, Companion, Observer
+from localsgd.engine.hooks import WATCHERS, Companion, Hold, Observer
 from localsgd.engine.kept_arrays import KeptArrays
 from localsgd.engine.mean import Mean
 from localsgd.engine.merges import Merge, Merges, checked_merge
@@ -310,6 +310,14 @@ class ModelAverager:
     def gradient_codec(self) -> Codec | None:
         """How hosts compress the gradients of the next step; None sends them exactly."""
         return None
+
+    @property
+    def leaves_out_gradients(self) -> bool:
+        """Whether averages of gradients should leave out a worker with NaN or infinity."""
+        return False
+
+    def before_gradients(self, hold: Hold) -> None:
+        """Called on all workers before a step's gradients are averaged or used, also repeatedly."""
 
     def communicating(self) -> AbstractContextManager[None]:
         """A block in which this worker communicates outside of rounds, as ``AutoSGD`` times it."""

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from localsgd.engine.averager import ModelAverager
 
 Kind: TypeAlias = Literal["round", "flush"]
+# Runs a collective and returns its result; again if a worker is lost in it.
+Hold: TypeAlias = Callable[[Callable[[], Any]], Any]
 
 
 @runtime_checkable

@@ -28,7 +28,7 @@ from localsgd.store import (
 )
 
 # The entry of a state that names the rank that has saved it, since each rank saves only its part.
-_SAVED_BY = "saved by"
+SAVED_BY = "saved by"
 # To compare the shards of two layouts, cut a buffer of this length.
 _LENGTH = 1 << 30
 
@@ -55,7 +55,7 @@ class State:
 
     def declare(self, key: str, entry: Entries) -> None:
         """Adds an entry; raises ValueError if there is another with this key."""
-        taken = {"schedule", "decided", "outer", "compression", _SAVED_BY, *self._entries("saved")}
+        taken = {"schedule", "decided", "outer", "compression", SAVED_BY, *self._entries("saved")}
         if key in taken:
             raise ValueError(f"key must be none of {', '.join(sorted(taken))}, got {key!r}")
         self._declared[key] = entry
@@ -104,7 +104,7 @@ class State:
         current = SavedStates(
             saved.comm, saved.before, lambda rank: current_state(saved.of(rank), entries)
         )
-        own = {key: value for key, value in current.own.items() if key != _SAVED_BY}
+        own = {key: value for key, value in current.own.items() if key != SAVED_BY}
         return {**own, **resized_state(entries, current), **self._saved_by()}
 
     def snapshot(self) -> dict[str, Any]:
@@ -179,7 +179,7 @@ class State:
         found = [*each_entry(entries, state, "an averager's state dict")]
         for name, entry, value in found:
             entry.check_state_dict(name, value)
-        self._check_saved_by(state.get(_SAVED_BY))
+        self._check_saved_by(state)
         saved, deciding = state.get("schedule"), self._counting.schedule
         same = saved == words_of(deciding)
         if isinstance(deciding, DecidingSchedule) and same:
@@ -205,21 +205,26 @@ class State:
             return {}
         topology = self._counting.comm.topology
         by = {"rank": self._counting.comm.rank, "size": topology.size, "hosts": str(topology)}
-        return {_SAVED_BY: by}
+        return {SAVED_BY: by}
 
-    def _check_saved_by(self, saved: Mapping[str, Any] | None) -> None:
-        """Raises ValueError if a state belongs to another rank.
+    def of_another_rank(self, state_dict: Mapping[str, Any]) -> bool:
+        """Whether a state has other parts of the arrays than this rank needs.
 
-        PyTorch programs often load rank 0's state on all ranks, which would give the others a wrong
-        anchor. Another layout of hosts is fine if this rank has the same shards in it. States of
-        earlier versions do not name the rank.
+        Another layout of hosts is fine if this rank has the same shards in it. States of earlier
+        versions do not name the rank.
         """
-        comm = self._counting.comm
+        comm, saved = self._counting.comm, state_dict.get(SAVED_BY)
         if saved is None or comm is NON_MEMBER:
-            return
+            return False
         rank, before = saved["rank"], Topology.parse(saved["hosts"], saved["size"])
         same_rank = (rank, before.size) == (comm.rank, comm.size)
-        if not same_rank or before.shard(_LENGTH, rank) != comm.shard(_LENGTH):
+        return not same_rank or before.shard(_LENGTH, rank) != comm.shard(_LENGTH)
+
+    def _check_saved_by(self, state_dict: Mapping[str, Any]) -> None:
+        """Raises ValueError for the state of another rank, which would give a wrong anchor."""
+        if self.of_another_rank(state_dict):
+            comm, saved = self._counting.comm, state_dict[SAVED_BY]
+            rank, before = saved["rank"], Topology.parse(saved["hosts"], saved["size"])
             without = (
                 ". If there is only this file, load it without its 'averager': outer steps then "
                 "start again from the model"

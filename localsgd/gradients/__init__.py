@@ -1,10 +1,11 @@
 """Gradient averaging during a synchronous warm-up."""
 
-from localsgd.gradients.stage import GradientStage, divide, measured, warmup_of
+from localsgd.gradients.stage import GradientStage, divide, is_left_out, measured, warmup_of
 
 __all__ = [
     "GradientStage",
     "divide",
+    "is_left_out",
     "measured",
     "warmup_of",
 ]

@@ -28,6 +28,8 @@ from localsgd.arrays import Arena, Subset
 from localsgd.checks import agreed_among, as_plain, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, NoWeight, Traffic
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.dtypes import all_finite
+from localsgd.comm.log import log
 from localsgd.engine import ModelAverager
 
 BLOCK = 32_768
@@ -142,6 +144,8 @@ class GradientStage:
         ]
         samples = averager.samples_of_step
         self.own_norm = self.norm = np.nan
+        if group is not None and averager.leaves_out_gradients and not skip:
+            skip = is_left_out(averager, all(all_finite(it.grad.flat) for it in arenas))
         if skip:
             averager.take_back_samples()
             if group is None:
@@ -199,6 +203,16 @@ def stretches_of(subset: Subset) -> list[slice]:
 def warmup_of(averager: ModelAverager) -> int:
     """The number of steps with averaged gradients; 0 if the schedule has no warm-up."""
     return int(getattr(averager.schedule, "warmup_steps", 0))
+
+
+def is_left_out(averager: ModelAverager, is_finite: bool) -> bool:
+    """Whether this worker's gradient must stay out of an average; warns if so."""
+    if not is_finite:
+        log.warning(
+            f"the gradient of worker {averager.comm.rank} is left out of step {averager.step + 1}, "
+            "since it has NaN or infinity"
+        )
+    return not is_finite
 
 
 @contextmanager

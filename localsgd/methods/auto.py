@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
-from localsgd.auto import AutoAverager, Setting, Trainee, kind_of
+from localsgd.auto import AutoAverager, Setting, Size, Trainee, kind_of
 from localsgd.checks import refuse_options, workers_of
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.engine import Guard
@@ -70,22 +70,33 @@ class AutoSGD(FrontDoor):
             TypeError, ValueError, MismatchError: as ``LocalSGD``.
         """
         check_options(self, options)
+        if any(map(_is_of_torch, optim if isinstance(optim, Sequence) else [optim])):
+            raise TypeError(
+                "an optimizer of torch needs AutoSGD(optimizer, model=model) from localsgd.torch, "
+                "got the class for numpy: write from localsgd.torch import AutoSGD"
+            )
         inner = as_one(optim)
         comm = options.pop("comm", None)
         comm = workers_of(inner.arenas[0].comm if comm is None and inner.arenas else comm)
         stage = GradientStage("host" if has_levels(comm, options) else "none", comm)
         recipe = automatic(inner, waiting, settings, has_gradients=True)
         super().__init__(inner, recipe, comm=comm, gradients=stage, **options)  # type: ignore[misc]
+        if (chooser := self._auto.plan.chooser) is not None:
+            chooser.size = Size.of(inner.arenas)
+
+    @property
+    def _auto(self) -> AutoAverager:
+        return cast(AutoAverager, self._sync.core)
 
     @property
     def setting(self) -> Setting:
         """How the workers synchronize now."""
-        return cast(AutoAverager, self._sync.core).plan.setting
+        return self._auto.plan.setting
 
     @property
     def line(self) -> str:
         """The Python code that repeats this run so far, without measuring."""
-        return cast(AutoAverager, self._sync.core).line
+        return self._auto.line
 
 
 def check_options(method: FrontDoor, options: Mapping[str, Any]) -> None:
@@ -98,12 +109,16 @@ def check_options(method: FrontDoor, options: Mapping[str, Any]) -> None:
     refuse_options(method, options.keys() - set(known), known)
 
 
+def _is_of_torch(optim: object) -> bool:
+    return any(kind.__module__.startswith("torch.") for kind in type(optim).__mro__)
+
+
 def has_levels(comm: Communicator, options: Mapping[str, Any]) -> bool:
     """Whether the workers of a host should average their gradients between rounds.
 
     With fault tolerance every such average would wait for all hosts.
     """
-    if comm is NON_MEMBER or options.get("fault_tolerant"):
+    if comm is NON_MEMBER or options.get("fault_tolerant") or comm.growable or comm.joining:
         return False
     return 1 < len(comm.topology.hosts) < comm.size
 

@@ -130,6 +130,8 @@ class Synchronizer:
         steps = not skip
         if self.gradients is not None:
             core, trained = self.core_for("gradients"), trained_by(self.optim)
+            core.before_gradients(self.hold)
+            self.begin()
             average = partial(self.gradients.average, self.params, core, skip=skip, trained=trained)
             with core.communicating():
                 steps = self.hold(average, due=self._averages_gradients())

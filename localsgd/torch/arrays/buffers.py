@@ -78,6 +78,8 @@ class ModuleBuffers:
         self._forms = {name: Form.of(tensor) for name, tensor in self._joined()}
         self._digests: dict[str, tuple[object, str]] = {}
         self._is_withdrawn = False
+        first = names_of(model)
+        self._chosen = {first[name] for name in matched_rules(list(first), rules or {})}
         unknown = self._undecided(model, rules)
         if unknown and comm.rank == 0:
             log.warning(_notice_of(unknown, self._members))
@@ -96,6 +98,11 @@ class ModuleBuffers:
             if not self._forms[name].fits(tensor)
         ]
         return ", ".join(["buffers", *changed])
+
+    @property
+    def nbytes(self) -> int:
+        """The size of what ``join`` averages."""
+        return sum(tensor.nbytes for _, tensor in self._joined())
 
     def ready(self, group: Communicator, weight: float | None) -> None:
         """Checks the buffers that must be equal on all workers."""
@@ -135,6 +142,17 @@ class ModuleBuffers:
         """Loads a ``state_dict``, in place."""
         for name, tensor in self._joined():
             tensor.detach().copy_(state_dict[name])
+
+    def affecting_steps(self) -> dict[str, Tensor]:
+        """Those that may change and affect a training step, unless the program gave them a rule.
+
+        Running statistics of normalizations are only read in evaluation.
+        """
+        return {
+            name: tensor
+            for name, tensor in self._joined()
+            if name not in self._chosen and not hasattr(self._members[name].module(), "running_var")
+        }
 
     def _joined(self) -> Iterator[tuple[str, Tensor]]:
         """The buffers that rounds change, with their current tensors."""

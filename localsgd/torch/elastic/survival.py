@@ -90,8 +90,9 @@ class TrainedTensors(Trained):
             self._training.gradients.holder = holder
 
     def check_growing(self, parts: Sequence[object]) -> None:
-        if self._training.gradients is not None:
-            raise ValueError("a GradientStage cannot be used in a job with --respawn")
+        stage = self._training.gradients
+        if stage is not None and stage.after == "host":
+            raise ValueError('a GradientStage with after="host" cannot be used with --respawn')
         has_scheduler = any("initial_lr" in group for group in self._training.param_groups)
         has_scheduler &= self._training.rate is None
         if has_scheduler and not any(isinstance(part, LRScheduler) for part in parts):

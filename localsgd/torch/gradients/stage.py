@@ -14,9 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 from weakref import WeakKeyDictionary, ref
 
 import numpy as np
@@ -27,56 +26,23 @@ from torch.utils.hooks import RemovableHandle
 
 from localsgd import averagers as core
 from localsgd.checks import agreed_among, checked_count
-from localsgd.comm import NON_MEMBER, NoWeight, Traffic, Workers
-from localsgd.comm.contract import Array, Communicator, Request
-from localsgd.gradients import measured
-from localsgd.torch.arrays import Placed, adopt, is_sharded, pipelines_of
+from localsgd.comm import NON_MEMBER, MismatchError, NoWeight, Traffic, Workers
+from localsgd.comm.contract import Array, Communicator
+from localsgd.gradients import is_left_out, measured
+from localsgd.torch.arrays import adopt, is_sharded, pipelines_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import of_host, outside_modes
 from localsgd.torch.device import Download, LinkedPass, link_for, may_link, pin, upload
+from localsgd.torch.gradients.blocks import Block, blocks_of
+from localsgd.torch.gradients.mirror import Mirror
+from localsgd.torch.gradients.sparse import as_sparse, check_sparse, rows_of_any
 from localsgd.training import Holder
 
 After = Literal["host", "none"]
+# Marks a gradient that is sparse, among those that are missing (0) or dense (1).
+_SPARSE = 2
 
 _STAGES: WeakKeyDictionary[nn.Module, GradientStage] = WeakKeyDictionary()
-
-
-@dataclass
-class Block:
-    """Adjacent gradients of one dtype that are reduced together.
-
-    Attributes:
-        memory: their memory in the arena, shape ``(n,)``.
-        params: their parameters.
-        missing: the parameters whose gradients are not complete yet in this backward pass.
-        request: the reduction, once it has started.
-    """
-
-    memory: Array
-    params: list[Tensor]
-    missing: set[int] = field(default_factory=set)
-    request: Request | None = None
-
-
-def blocks_of(params: Placed, block_bytes: int) -> list[Block]:
-    """Divides all gradients into blocks, those of the last parameters first."""
-    order = {id(param): number for number, (param, _) in enumerate(params)}
-    blocks: list[Block] = []
-    for arena in params.names:
-        placed = [
-            (arena.slice_of(place.name), param) for param, place in params if place.arena is arena
-        ]
-        placed.sort(key=lambda entry: entry[0].start)
-        end, limit = -1, block_bytes // arena.dtype.itemsize
-        for part, param in placed:
-            full = blocks and blocks[-1].memory.size >= limit
-            if part.start != end or full:
-                begin = part.start
-                blocks.append(Block(arena.grad.flat[part], []))
-            end = part.stop
-            blocks[-1].memory = arena.grad.flat[begin:end]
-            blocks[-1].params.append(param)
-    return sorted(blocks, key=lambda block: -max(order[id(param)] for param in block.params))
 
 
 class GradientStage:
@@ -91,10 +57,17 @@ class GradientStage:
         after: what is averaged after the warm-up: "host" or "none".
         on_begin: called before gradients are averaged; None for nothing.
         holder: repeats the averaging if a worker is lost; None: errors are raised.
+        mirror: copies buffers whenever all workers average gradients; None leaves them.
+        belongs_to_step: whether a backward pass is one of training; others are not averaged.
+        has_passed, is_averaged: whether such a pass has run outside of ``no_sync``, and whether
+            gradients were averaged, since the caller has reset these.
     """
 
     on_begin: Callable[[], None] | None = None
     holder: Holder | None = None
+    mirror: Mirror | None = None
+    belongs_to_step: Callable[[], bool] | None = None
+    has_passed = is_averaged = False
 
     @outside_modes()
     def __init__(
@@ -231,32 +204,41 @@ class GradientStage:
             Whether to take the step; False if all workers of the group skip it.
 
         Raises:
-            TypeError: for a gradient that is not dense.
+            TypeError: for a sparse gradient other than an embedding's, or between devices.
             ValueError: with ``Survival`` or ``uneven()``, if a parameter requires a gradient that
                 did not when the stage was made.
             MismatchError, RankFailure: from the reductions.
         """
-        group, self._averaged = self.group, True
+        group, self._averaged, self.is_averaged = self.group, True, True
         if group is not None and self._pass is None:
-            self._begin_pass(group)
+            group = self._open_pass()
         self._pass = None
         if group is not None:
             self._include_unfrozen(group)
+        params = [param for block in self._blocks for param in block.params]
+        if group is not None and self._averager.leaves_out_gradients and not skip:
+            skip = is_left_out(self._averager, all(map(_has_finite_gradient, params)))
         if skip:
             self._averager.take_back_samples()
             self._weight = 0.0
         if group is None:
             return not skip
-        params = [param for block in self._blocks for param in block.params]
-        self._used[:] = [param.grad is not None and not skip for param in params]
+        self._used[:] = [0 if skip or it.grad is None else 1 + it.grad.is_sparse for it in params]
         try:
             with measured(self._averager, group, self._traffic):
                 if self._linked is None:
                     self._average_on_host(params)
                 else:
                     self._average_on_devices(params, self._linked)
+                if self.mirror is not None and group is self._comm:
+                    self._hold(partial(self.mirror.copy_from_first, group, gives=self._weight > 0))
         except NoWeight:
             return False
+        except MismatchError as error:
+            raise MismatchError(
+                f"{error}. If only some workers run a backward pass, put it into "
+                "`with optimizer.no_sync():`; if they skip a step, call optimizer.skip_step()"
+            ) from None
         if group is self._comm:
             self._averager.forget_samples()
         return True
@@ -279,11 +261,24 @@ class GradientStage:
 
     def _average_on_host(self, params: Sequence[Tensor]) -> None:
         reduce = partial(self._reduce, self._prepared(self._blocks[self._begun :]))
-        used = reduce() if self.holder is None else self.holder.hold(reduce)
-        for param, is_used in zip(params, used, strict=True):
-            _give(param, self._homes[id(param)].tensor if is_used else None)
-        there = [param for param in params if not param.is_cpu]
-        upload((p.grad, self._homes[id(p)].tensor) for p in there if p.grad is not None)
+        copies = []
+        for param, kind in zip(params, self._hold(reduce), strict=True):
+            home = self._homes[id(param)].tensor
+            if kind == _SPARSE:
+                rows = self._hold(partial(self._rows_of_any, param))
+                param.grad = as_sparse(home, rows, param.device)
+                continue
+            _give(param, home if kind else None)
+            if param.grad is not None and not param.is_cpu:
+                copies.append((param.grad, home))
+        upload(copies)
+
+    def _rows_of_any(self, param: Tensor) -> Tensor:
+        assert self.group is not None
+        return rows_of_any(self.group, param, gives=self._weight > 0)
+
+    def _hold(self, work: Callable[[], Any]) -> Any:
+        return work() if self.holder is None else self.holder.hold(work)
 
     def _average_on_devices(self, params: Sequence[Tensor], linked: LinkedPass) -> None:
         for block in self._blocks[self._begun :]:
@@ -328,9 +323,16 @@ class GradientStage:
             self._check_trainable()
         self._averaged = False
 
-    def _begin_pass(self, group: Communicator) -> None:
+    def _open_pass(self) -> Communicator | None:
+        """Begins to average a pass, unless the averager now decides against that. Collective."""
         if self.on_begin is not None:
             self.on_begin()
+        self._averager.before_gradients(self._hold)
+        if (group := self.group) is not None:
+            self._begin_pass(group)
+        return group
+
+    def _begin_pass(self, group: Communicator) -> None:
         samples = self._averager.samples_of_step
         self._begun, self._weight = 0, 1.0 if samples is None else float(samples)
         self._label = f"gradients of step {self._averager.step + 1}"
@@ -348,7 +350,9 @@ class GradientStage:
 
     def _completed(self, param: Tensor) -> None:
         """Records a complete gradient, and starts reducing complete blocks, in order."""
-        group = self.group if self._synchronizing else None
+        if not self._synchronizing or (self.belongs_to_step and not self.belongs_to_step()):
+            return
+        group, self.has_passed = self.group, True
         if group is None:
             return
         number = torch._C._current_graph_task_id()
@@ -359,11 +363,14 @@ class GradientStage:
                 "holds another, as under checkpoint(use_reentrant=True)"
             )
         if self._pass is None:
-            self._begin_pass(group)
+            if (group := self._open_pass()) is None:
+                return
             self._pass = number
             Variable._execution_engine.queue_callback(self._end_pass)
         self._bring(param)
         self._block_of[id(param)].missing.discard(id(param))
+        if self._averager.leaves_out_gradients:
+            return
         # A background reduction could not be undone if a worker were lost during it.
         if self._linked is None and (len(group.topology.hosts) == 1 or self.holder is not None):
             return
@@ -383,12 +390,15 @@ class GradientStage:
             home = self._homes[id(param)].tensor
             if param.grad is not None:
                 self._bring(param)
+            dense = None if param.grad is None else _dense(param.grad)
             if not param.is_cpu:
                 pin(self._flats[id(param)], param.device)
                 # The last upload may still read this memory, so the host must not clear it.
-                copies.append((torch.zeros_like(param) if param.grad is None else param.grad, home))
-            elif param.grad is None:
+                copies.append((torch.zeros_like(param) if dense is None else dense, home))
+            elif dense is None:
                 home.zero_()
+            elif dense is not param.grad:
+                home.copy_(dense)
         if copies:
             Download(copies).wait()
         label, weight, codec = self._label, self._weight, self._averager.gradient_codec
@@ -403,7 +413,8 @@ class GradientStage:
         found, home = param.grad, self._homes[id(param)]
         assert found is not None
         if found.layout is not torch.strided:
-            raise TypeError(f"gradients must be dense to be averaged, got one of {found.layout}")
+            check_sparse(found, is_linked=self._linked is not None)
+            return
         if home.holds(found):
             return
         if found.dtype != home.tensor.dtype:
@@ -436,6 +447,14 @@ def close_stage_of(model: nn.Module) -> None:
     """Closes the stage of an earlier training of this model, if there is one."""
     if model in _STAGES:
         _STAGES[model].close()
+
+
+def _dense(gradient: Tensor) -> Tensor:
+    return gradient.to_dense() if gradient.is_sparse else gradient
+
+
+def _has_finite_gradient(param: Tensor) -> bool:
+    return param.grad is None or bool(_dense(param.grad).isfinite().all())
 
 
 def _give(param: Tensor, home: Tensor | None) -> None:

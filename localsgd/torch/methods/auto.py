@@ -4,19 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from statistics import fmean
 from typing import TYPE_CHECKING, Any, cast
 
-from torch.nn import Module
-from torch.optim import Optimizer
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn import Module, SyncBatchNorm
+from torch.optim import LBFGS, Optimizer
 
 from localsgd import methods
-from localsgd.auto import AutoAverager
+from localsgd.auto import Setting, Size
 from localsgd.comm import NON_MEMBER
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
+from localsgd.store import weakly
+from localsgd.torch.arrays import ModuleBuffers, adopt
 from localsgd.torch.device import wait_for_devices
-from localsgd.torch.gradients import GradientStage, can_average_gradients
+from localsgd.torch.device.timing import DeviceTasks
+from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradients
+from localsgd.torch.gradients.stage import After
 from localsgd.torch.methods.front_door import FrontDoor
 from localsgd.torch.training import as_one
+from localsgd.torch.training.loop import Loop
+from localsgd.torch.training.scales import Scales
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -24,6 +33,10 @@ if TYPE_CHECKING:
 
 class AutoSGD(methods.AutoSGD, FrontDoor):
     """Synchronizes as often as the network allows; like ``localsgd.AutoSGD``, instead of DDP."""
+
+    _synchronizes_norms = False
+    # The optimizers of a framework's model share the newest stage, which only its own follows.
+    _stage: GradientStage | None = None
 
     def __init__(
         self,
@@ -48,10 +61,89 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             return automatic(inner, waiting, settings, has_gradients=has_gradients)(comm, *others)
 
         FrontDoor.__init__(self, inner, recipe, model=model, **given)
-        averager = cast(AutoAverager, self._sync.core)
+        averager, comm = self._auto, self.comm
         averager.arguments = "optimizer, model=model"
         averager.stopwatch.synchronize = partial(wait_for_devices, inner)
-        if self.comm is not NON_MEMBER and can_average_gradients(model, self.comm):
-            levels = has_levels(self.comm, options)
-            self.gradients = GradientStage(model, averager, after="host" if levels else "none")
-            self.gradients.holder = self.survival
+        self._loop, self._scales = Loop(model), Scales()
+        if comm is NON_MEMBER:
+            return
+        adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
+        if (chooser := averager.plan.chooser) is not None:
+            chooser.size = Size.of(adopted.params.arenas)
+            chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=has_gradients)
+        if has_gradients:
+            after: After = "host" if has_levels(comm, options) else "none"
+            self.gradients = self._stage = stage = GradientStage(model, averager, after=after)
+            stage.holder, stage.belongs_to_step = self.survival, self._loop.belongs_to_step
+            buffers = [entry for entry in self.along if isinstance(entry, ModuleBuffers)]
+            stage.mirror = Mirror(buffers[0]) if buffers and comm.size > 1 else None
+        averager.on_switch.append(weakly(self._follow))
+        self._synchronizes_norms = any(isinstance(it, SyncBatchNorm) for it in model.modules())
+        if self._synchronizes_norms and comm.size > 1 and not dist.is_initialized():
+            self._sync.say_once(
+                "SyncBatchNorm only sees each worker's own batch, since torch.distributed was not "
+                "started: call localsgd.frameworks.connect() first"
+            )
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Removes the gradients. In local steps, a step that the loop has skipped is counted."""
+        if (stage := self._stage) is not None:
+            has_gradients, stage.has_passed, stage.is_averaged = stage.has_passed, False, False
+            if self._loop.clears(has_gradients=has_gradients) and self.comm.size > 1:
+                self._count_skipped_step()
+        super().zero_grad(set_to_none)
+
+    def _count_skipped_step(self) -> None:
+        self._sync.say_once(
+            "gradients were discarded without optimizer.step(). On a slow link only some workers "
+            "may do that, and the others may wait for them: call optimizer.skip_step() instead"
+        )
+        if not self._auto.averages_gradients:
+            self._loop.steps()
+            self._auto.take_back_samples()
+            self._sync.announce_checked(skips=True)
+            self._sync.count_step()
+
+    def skip_step(self) -> None:
+        self._loop.steps()
+        super().skip_step()
+        if self._stage is not None:
+            self._stage.has_passed = self._stage.is_averaged = False
+
+    def _with_gradients(self, loss: Any) -> Any:
+        """Makes a synchronous step equal on all workers, however the loop has got its gradients."""
+        stage, found_inf = self.gradients, vars(self).get("found_inf")
+        if found_inf is not None:
+            self._scales.find_scaler()
+        self._loop.steps()
+        if self._synchronizes_norms and self.setting.period and dist.is_initialized():
+            self._sync.say_once(
+                "SyncBatchNorm waits for all workers also in local steps: on a slow link, use "
+                "BatchNorm, whose statistics AutoSGD averages"
+            )
+        if stage is None:
+            if self.comm is not NON_MEMBER and not self._auto.uneven:
+                self._auto.before_gradients(self._sync.hold)
+            return loss
+        if stage is self._stage and stage.group is not None and not stage.is_averaged:
+            # As after torch.autograd.grad, or a pass that did not look like one of training.
+            stage.average()
+            if isinstance(found_inf, Tensor) and (group := stage.group) is not None:
+                found_inf.fill_(any(self._sync.hold(lambda: group.collect(bool(found_inf)))))
+                self._sync.hold(lambda: self._scales.make_equal(group, in_step=True))
+        if stage is self._stage:
+            stage.has_passed = stage.is_averaged = False
+        if isinstance(self.optim, LBFGS) and loss is not None and stage.group is not None:
+            # The loss decides how often it calls the closure.
+            losses = self._sync.hold(
+                partial(stage.group.collect, float(loss.detach()), label="the loss")
+            )
+            loss = loss.new_tensor(fmean(losses))
+        return loss
+
+    def _follow(self, setting: Setting) -> None:
+        """Prepares for a new setting. Collective."""
+        if self._auto.averages_gradients and self._auto.plan.was_local:
+            self._scales.make_equal(self.comm, in_step="found_inf" in vars(self))
+        if isinstance(self.optim, LBFGS) and setting.period is None:
+            self.optim.state.clear()

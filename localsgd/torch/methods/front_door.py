@@ -88,8 +88,6 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
         )
         if gradients is not None:
             self.gradients = GradientStage(gradients, averager)
-        if model is not None:
-            self._sync.replicas.watch(model)
         add_observers(self, made, spread, Survival if fault_tolerant else None)
 
 

@@ -6,12 +6,9 @@ import warnings
 from typing import Any
 from weakref import WeakSet
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.hooks import RemovableHandle
 
 from localsgd.checks import caller_level, instances_of
 from localsgd.comm import Communicator
@@ -28,18 +25,9 @@ class Replicas:
         # The model's parameters that this optimizer does not have, and their versions at its start.
         self._others: list[tuple[str, Tensor, int]] = []
         self._steps = 0
-        self._wrappers: _Wrappers | None = None
         _ALL.add(self)
 
-    def watch(self, model: Module) -> None:
-        """Learns from the next forward pass whether DDP wraps the model, instead of searching."""
-        self._wrappers = _Wrappers(model)
-
-    def close(self) -> list[Any] | None:
-        """Stops watching; returns the DDP modules that were seen, or None without ``watch``."""
-        return None if self._wrappers is None else self._wrappers.take()
-
-    def check_gradients(self, comm: Communicator, *, warmup: int) -> None:
+    def check_gradients(self, comm: Communicator, *, warmup: int, replaces_ddp: bool) -> None:
         """Warns if DDP averages gradients, or if nothing does in the warm-up.
 
         Call it at the first step. DDP may average gradients inside ``no_sync()``, or with a
@@ -47,8 +35,8 @@ class Replicas:
 
         Args:
             warmup: the last step of a warm-up in which only DDP could average gradients, or 0.
+            replaces_ddp: whether the method averages gradients itself, so that no hook is meant.
         """
-        found = self.close()
         if comm.rank or comm.size == 1:
             return
         own = self._parameters()
@@ -61,17 +49,20 @@ class Replicas:
                 if param.requires_grad and param not in own
             ],
         )
-        if found is None:
-            found = instances_of(DistributedDataParallel) if _has_group() else []
+        # A hook on the model would stay on its copies, and a compiled model does not call it.
+        wrappers = instances_of(DistributedDataParallel) if _has_group() else []
+        found = [module for module in wrappers if getattr(module, "_lazy_init_ran", True)]
         counts = {module: len(own.intersection(module.parameters())) for module in found}
         for module, count in counts.items():
-            averages = count and module.require_backward_grad_sync and not module._comm_hooks
+            averages = count and module.require_backward_grad_sync
+            averages = averages and (replaces_ddp or not module._comm_hooks)
             if averages and dist.get_world_size(module.process_group) >= comm.size:
+                hook = ", or register_comm_hook(PostLocalSGDState(...), post_localSGD_hook)"
+                hook = "" if replaces_ddp else hook
                 warnings.warn(
                     f"DistributedDataParallel averages the gradients of {count} parameters among "
                     f"all {comm.size} workers in every step, which keeps them equal, so that "
-                    "averaging parameters changes nothing: train the module without DDP, or "
-                    "register_comm_hook(PostLocalSGDState(...), post_localSGD_hook)",
+                    f"averaging parameters changes nothing: train the module without DDP{hook}",
                     stacklevel=caller_level(),
                 )
                 return
@@ -105,26 +96,6 @@ class Replicas:
 
     def _parameters(self) -> set[Tensor]:
         return {param for group in self._optim.param_groups for param in group["params"]}
-
-
-class _Wrappers:
-    """A hook that records the DDP modules in which a model runs, until the first step."""
-
-    def __init__(self, model: Module) -> None:
-        self._found: list[Any] = []
-        self._hook: RemovableHandle | None = None
-        if _has_group() and not isinstance(model, torch.jit.ScriptModule):
-            self._hook = model.register_forward_pre_hook(self)
-
-    def __call__(self, model: Module, inputs: object) -> None:
-        if not torch.compiler.is_compiling():
-            self._found = [*filter(None, [DistributedDataParallel._active_ddp_module])]
-
-    def take(self) -> list[Any]:
-        if self._hook is not None:
-            self._hook.remove()
-        found, self._found = self._found, []
-        return found
 
 
 def _has_group() -> bool:

@@ -216,6 +216,11 @@ class TorchState(MeanState):
         part = "" if self._key is None else f" ({self._key})"
         return f"mean state of {type(self._optim).__name__}{part}"
 
+    @property
+    def nbytes(self) -> int:
+        """The size of what ``join`` averages."""
+        return sum(part.size * part.form.array_dtype.itemsize for part in self._parts_now())
+
     def ready(self, group: Communicator, weight: float | None) -> None:
         """Also starts the copies from devices, so that the wait for the parameters covers them."""
         super().ready(group, weight)

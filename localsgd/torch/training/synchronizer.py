@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
-from localsgd.checks import later_uses
+from localsgd.checks import caller_level, later_uses
 from localsgd.comm import NON_MEMBER
 from localsgd.engine import ModelAverager
 from localsgd.gradients import warmup_of
@@ -29,7 +31,13 @@ class TensorSynchronizer(Synchronizer):
 
     def __init__(self, optim: Any, averager: Any) -> None:
         super().__init__(optim, averager)
-        self.replicas = Replicas(optim)
+        self.replicas, self._said = Replicas(optim), set[str]()
+
+    def say_once(self, warning: str) -> None:
+        """Warns, unless this training has given the same warning before."""
+        if warning not in self._said:
+            self._said.add(warning)
+            warnings.warn(warning, stacklevel=caller_level())
 
     @property
     def core(self) -> ModelAverager | None:
@@ -53,7 +61,11 @@ class TensorSynchronizer(Synchronizer):
             if core.comm is not NON_MEMBER:
                 warmup = warmup_of(core)
                 is_alone = self.gradients is None and core.step < warmup
-                self.replicas.check_gradients(core.comm, warmup=warmup if is_alone else 0)
+                self.replicas.check_gradients(
+                    core.comm,
+                    warmup=warmup if is_alone else 0,
+                    replaces_ddp=self.gradients is not None,
+                )
             averager.begin(groups)
 
         self.hold(begin)
@@ -62,11 +74,33 @@ class TensorSynchronizer(Synchronizer):
         """Takes the step of the others with the mean of their gradients, if these are averaged."""
         self.optim.zero_grad()
         if self.gradients is not None and self.gradients.average(skip=skip):
+            self.begin()
             self.step_inner()
+
+    def step_inner(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Also hides the averager's numbers from the inner optimizer's hooks."""
+        with ExitStack() as stack:
+            for optim in optimizers_in(self.optim):
+                for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"):
+                    if hooks := getattr(optim, name, None):
+                        stack.enter_context(self._unadjusted_in(hooks))
+            return super().step_inner(closure)
+
+    @contextmanager
+    def _unadjusted_in(self, hooks: dict[int, Callable[..., Any]]) -> Iterator[None]:
+        def call(hook: Callable[..., Any], *arguments: Any) -> Any:
+            with self.unadjusted():
+                return hook(*arguments)
+
+        own = dict(hooks)
+        hooks.update({key: partial(call, hook) for key, hook in own.items()})
+        try:
+            yield
+        finally:
+            hooks.update({key: hook for key, hook in own.items() if key in hooks})
 
     def close(self) -> None:
         super().close()
-        self.replicas.close()
         if self.gradients is not None:
             self.gradients.close()
 

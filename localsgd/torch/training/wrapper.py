@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cache, partial
+from inspect import signature
 from typing import Any
 
 import torch
@@ -125,8 +126,6 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         """The inner optimizer's defaults, the same object; empty if it has none."""
         return getattr(self.optim, "defaults", {})
 
-    # A compiled step would trace what the workers tell each other. type: torch does not type it
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def step(self, closure: Callable[[], Any] | None = None, *, micro_batches: int = 1) -> Any:
         """Takes a local step, then averages if a round is due.
 
@@ -145,7 +144,21 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
                 has not counted it.
             RuntimeError: while a CUDA graph is being captured.
         """
+        return self._step(closure, micro_batches, torch.compiler.is_compiling())
+
+    # Hooks are called below. torch would wrap the step for this, which costs 10 µs per step, and
+    # would call global hooks twice, since the inner optimizer calls them, too.
+    step.hooked = True  # type: ignore[attr-defined]
+
+    # A compiled step would trace what the workers tell each other. type: torch does not type it
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _step(self, closure: Callable[[], Any] | None, micro_batches: int, is_traced: bool) -> Any:
         self._sync.check_open()
+        if is_traced:
+            self._sync.say_once(
+                "torch.compile(optimizer.step) leaves the step as it is, since it communicates: "
+                "pass fused=True to the optimizer, or compile its own step before you wrap it"
+            )
         check_not_captured(self.optim)
         arguments: tuple[Any, ...] = (self,) if closure is None else (self, closure)
         named: dict[str, Any] = {}
@@ -161,6 +174,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         def prepared() -> Any:
             """Follows the closure, which may initialize, freeze or unfreeze parameters."""
             loss = None if closure is None else closure()
+            loss = self._with_gradients(loss) if counts else loss
             if counts:
                 self._sync.begin()
             if micro_batches != 1:
@@ -188,9 +202,9 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             post_hook(self, arguments, named)
         return loss
 
-    # Hooks are called above. torch would wrap the step for this, which costs 10 µs per step, and
-    # would call global hooks twice, since the inner optimizer calls them, too.
-    step.hooked = True
+    def _with_gradients(self, loss: Any) -> Any:
+        """Called when the gradients of a step are there; returns the loss for the optimizer."""
+        return loss
 
     def skip_step(self) -> None:
         """Call it instead of ``step`` if this rank skips a step, so that all ranks count the same.
@@ -222,7 +236,11 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Removes the gradients, or sets them to zero."""
-        self.optim.zero_grad(set_to_none=set_to_none)
+        # apex's and DeepSpeed's optimizers take no argument.
+        if _takes_set_to_none(type(self.optim)):
+            self.optim.zero_grad(set_to_none=set_to_none)
+        else:
+            self.optim.zero_grad()
 
     def train(self) -> None:
         """Call it before training with a schedule-free optimizer; others ignore it."""
@@ -297,6 +315,11 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     def _step_supports_amp_scaling(self) -> bool:
         """Makes a ``GradScaler`` call ``step`` even if it found infinities."""
         return True
+
+
+@cache
+def _takes_set_to_none(kind: type[Optimizer]) -> bool:
+    return not hasattr(kind, "zero_grad") or len(signature(kind.zero_grad).parameters) > 1
 
 
 def _divide_gradients(optim: Optimizer, count: int) -> None:

@@ -136,11 +136,11 @@ def test_passes_within_passes_are_refused() -> None:
             loss.backward()
 
 
-def test_gradients_that_are_not_dense_are_refused() -> None:
-    model = nn.Embedding(3, 2, sparse=True)
+def test_sparse_gradients_without_rows_are_refused() -> None:
+    model = nn.Embedding(3, 2)
     ours.GradientStage(model, averager_of(solo()))
-    with pytest.raises(TypeError, match="must be dense"):
-        model(torch.tensor([1])).sum().backward()
+    with pytest.raises(TypeError, match="pass sparse=False"):
+        torch.gather(model.weight, 0, torch.tensor([[1]]), sparse_grad=True).sum().backward()
 
 
 def test_a_model_takes_its_stage_along_when_it_goes() -> None:

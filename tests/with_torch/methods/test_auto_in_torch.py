@@ -179,7 +179,7 @@ def test_sgd_gets_neither_outer_momentum_nor_another_rate():
         return optimizer.setting
 
     setting = on_link(work, "2kbit/s")[0]
-    assert setting == Setting(setting.period, 2, setting.fragments, setting.delay)
+    assert setting == Setting(setting.period, 2, setting.fragments, setting.delay, short_flush=True)
 
 
 def test_a_layer_that_is_unfrozen_in_synchronous_training_learns_as_with_the_mean_gradient():
@@ -213,7 +213,7 @@ def test_sharded_workers_choose_alike_and_train_like_whole_ones():
                     model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("w", "s"))["s"]
                 )
             optimizer = AutoSGD(SGD(model.parameters(), lr=0.1), model=model, **options)
-            for step in range(12):
+            for step in range(12 if "settings" in options else 34):
                 optimizer.zero_grad()
                 loss_of(model, rank // shard, step).backward()
                 optimizer.step()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pickle
 import warnings
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 import localsgd.torch as ours
@@ -91,18 +93,22 @@ def test_a_warm_up_in_which_nothing_averages_gradients_is_said_once(way: str) ->
         assert first == []
 
 
-def test_with_the_model_ddp_is_found_without_a_search():
+@pytest.mark.parametrize("compiles", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_wrapper_that_was_kept_is_found_also_with_views_and_a_hook(compiles):
     def body(rank):
         model = nn.Linear(3, 1)
-        wrapped, inner = DistributedDataParallel(model), torch.optim.SGD(model.parameters(), 0.1)
+        inner = torch.optim.SGD(model.parameters(), 0.1)
+        wrapped = DistributedDataParallel(model, gradient_as_bucket_view=True)
+        wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
         with pytest.raises(TypeError, match="must not be wrapped in DistributedDataParallel"):
-            ours.LocalSGD(inner, 2, model=wrapped)
-        with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as caught:
-            patch.delattr("gc.get_objects")
+            ours.AutoSGD(inner, model=wrapped)
+        with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            optimizer = ours.LocalSGD(inner, 2, model=model)
-            wrapped(torch.ones(1, 3)).sum().backward()
+            optimizer = ours.AutoSGD(inner, model=model, settings={0: {"period": 8}})
+            assert b"localsgd" not in pickle.dumps(model)
+            called = torch.compile(wrapped, backend="eager") if compiles else wrapped
+            called(torch.ones(1, 3)).sum().backward()
             optimizer.step()
-        return [str(it.message)[:32] for it in caught], len(model._forward_pre_hooks)
+        return sum("DistributedDataParallel averages" in str(it.message) for it in caught)
 
-    assert run_ranks(2, body) == [(["DistributedDataParallel averages"], 0), ([], 0)]
+    assert run_ranks(2, body) == [1, 0]

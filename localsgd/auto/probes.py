@@ -1,0 +1,145 @@
+"""``Prober``: measures what each way to synchronize would take, with small averages."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from localsgd.arrays import Arena
+from localsgd.auto.rule import Costs
+from localsgd.auto.setting import CODECS
+from localsgd.comm import Codec, tcp_advice
+from localsgd.comm.contract import Communicator
+from localsgd.engine import Companion, is_buffers
+
+_LABEL = "a measurement of the link"
+_FEWEST_VALUES = 64
+_MOST_VALUES = 1 << 24
+# A probe grows until it takes this long, and several times as long as the smallest.
+_ENOUGH_S, _ENOUGH_LATENCIES = 0.02, 4
+
+# Prepares to work on a number of float32, and returns a function that does it and waits for it.
+Task = Callable[[int], Callable[[], None]]
+
+
+class Devices(Protocol):
+    """The devices on which a model is."""
+
+    def tasks(self) -> tuple[Task | None, Task | None]:
+        """Copying to the host and back, and a mean over the devices' own link. Collective.
+
+        Each is None on all ranks if it is not needed or not possible.
+        """
+
+
+class Size(NamedTuple):
+    """A model's bytes, its values, and those of its largest array."""
+
+    nbytes: int
+    values: int
+    largest: int
+
+    @classmethod
+    def of(cls, arenas: Sequence[Arena]) -> Size:
+        sizes = [it.stop - it.start for arena in arenas for it in arena.layout.parts.values()]
+        nbytes = sum(arena.layout.count * arena.dtype.itemsize for arena in arenas)
+        return cls(max(1, nbytes), max(1, sum(sizes)), max([1, *sizes]))
+
+
+class Prober:
+    """Probes the routes between the workers.
+
+    Attributes:
+        along: what rounds average in addition to the parameters.
+        devices: None if the model is on the host.
+        advice: how to make the network faster, if this host's kernel limits it.
+    """
+
+    along: Sequence[Companion] = ()
+    devices: Devices | None = None
+    advice: str | None = None
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+
+    def exact(self, size: Size) -> Costs:
+        """The costs of all that is sent exactly; that of a step is 0. Collective."""
+        floats = math.ceil(size.nbytes / 4)
+        latency_s, exact_s = self._probe(floats, self._average(None))
+        copying, linked = (None, None) if self.devices is None else self.devices.tasks()
+        own = [
+            sum(getattr(it, "nbytes", 0) for it in self.along if is_buffers(it) == of_buffers)
+            for of_buffers in (False, True)
+        ]
+        state_s, buffers_s = (
+            latency_s + (exact_s - latency_s) * nbytes / size.nbytes if nbytes else 0.0
+            for nbytes in (max(self._comm.collect_ranks(own, label=_LABEL)) if self.along else own)
+        )
+        return Costs(
+            step_s=0.0,
+            exact_s=exact_s,
+            latency_s=latency_s,
+            direct_s=None if linked is None else self._probe(floats, linked)[1],
+            copy_s=0.0 if copying is None else self._probe(floats, copying)[1],
+            state_s=state_s,
+            buffers_s=buffers_s,
+        )
+
+    def with_compression(self, costs: Costs, size: Size) -> Costs:
+        """Adds the time of a compressed round to the costs from ``exact``. Collective."""
+        comm, hosts = self._comm, len(self._comm.topology.hosts)
+        if hosts == 1:
+            return costs
+        if not comm.simulated:
+            # A host sends all but its own share of the values twice.
+            rate = 16 * size.nbytes * (1 - 1 / hosts) / max(1e-9, costs.exact_s)
+            peers = (hosts - 1) * len(comm.topology.neighbours(comm.rank))
+            # Two hosts swap their values in one trip; more need two.
+            ping_s = costs.latency_s * (2 if hosts == 2 else 1)
+            self.advice = tcp_advice(ping_s, rate, peers=peers)
+        latency_s, compressed_s = self._probe(size.values, self._average(CODECS[2]))
+        return replace(costs, compressed_s=compressed_s, latency_s=latency_s)
+
+    def _average(self, codec: Codec | None) -> Task:
+        # Without an update, few values go from all hosts to all, and a model's to their owners.
+        by_owners = codec is None and len(self._comm.topology.hosts) > 2
+        update = (lambda part, mean: None) if by_owners else None
+
+        def prepare(count: int) -> Callable[[], None]:
+            values = self._comm.allocate(count, np.float32)
+            values[:] = np.resize(np.linspace(-1, 1, 97, dtype=np.float32), count)
+            return lambda: self._comm.allreduce(
+                values, "mean", codec=codec, update=update, label=_LABEL
+            )
+
+        return prepare
+
+    def _probe(self, count: int, task: Task) -> tuple[float, float]:
+        """The seconds of a task for very few values, and for ``count``. Collective.
+
+        It grows only until the link shows its rate, so it is short on slow links, too.
+        """
+        size = min(count, _FEWEST_VALUES)
+        latency_s = seconds = self._time_of(task(size))
+        smallest, most = size, min(count, _MOST_VALUES)
+        while size < most and seconds < max(_ENOUGH_S, _ENOUGH_LATENCIES * latency_s):
+            size = min(most, 4 * size)
+            seconds = self._time_of(task(size))
+        per_value_s = max(0.0, seconds - latency_s) / max(1, size - smallest)
+        return min(latency_s, seconds), seconds + per_value_s * (count - size)
+
+    def _time_of(self, work: Callable[[], None]) -> float:
+        """The seconds on the slowest rank, as the shorter of two runs after a first one.
+
+        The first may load code, or pass in the burst that a limited link allows after a pause.
+        """
+        comm, found = self._comm, []
+        for _ in range(3):
+            begin_s = comm.computed()
+            work()
+            found.append(comm.now() - begin_s)
+        return float(np.max(comm.collect_ranks(found[1:], label=_LABEL), axis=0).min())

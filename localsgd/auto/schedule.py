@@ -1,0 +1,130 @@
+"""``AutoSchedule``: the settings of a training, and the steps after which workers meet."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from localsgd.auto.chooser import Chooser
+from localsgd.auto.setting import Setting
+from localsgd.checks import checked_count
+from localsgd.schedules import Schedule, Streaming
+
+_NEVER = sys.maxsize
+# After local steps the workers' optimizers differ, so equal gradients do not keep them equal.
+_PERIOD_AFTER_LOCAL_STEPS = 64
+
+
+class AutoSchedule:
+    """The settings of a training by the step after which each begins.
+
+    Attributes:
+        past: those so far; the last is the current one.
+        given: those that the program has passed; None if ``chooser`` makes them.
+        chooser: measures and chooses; None if settings were given, and with one worker.
+        streaming: the rounds of the current setting.
+        meets_anyway: whether workers also meet now and then in synchronous training.
+        verify: the steps after which they compare their parameters, if they must be equal.
+    """
+
+    streaming: Streaming
+    meets_anyway = False
+    verify: Schedule | None = None
+
+    def __init__(
+        self, given: dict[int, Setting] | None, chooser: Chooser | None, *, has_gradients: bool
+    ) -> None:
+        self.given, self.chooser, self._has_gradients = given, chooser, has_gradients
+        self.past = {0: self.given_after(0) or Setting()}
+        self.restart(0)
+
+    @property
+    def setting(self) -> Setting:
+        return self.past[max(self.past)]
+
+    @property
+    def period(self) -> int:
+        return self.setting.period or 1
+
+    @property
+    def averages_gradients(self) -> bool:
+        return self.setting.period is None and self._has_gradients
+
+    @property
+    def was_local(self) -> bool:
+        """Whether workers have ever taken local steps, so that their optimizers differ."""
+        return any(each.period for each in self.past.values())
+
+    @property
+    def keeps_equal(self) -> bool:
+        """Whether all workers have the same parameters after every step."""
+        return self.averages_gradients and not self.was_local
+
+    def given_after(self, step: int) -> Setting | None:
+        """The setting that the program wants after this step, if it has passed any."""
+        if self.given is None:
+            return None
+        starts = [start for start in self.given if start <= step]
+        return self.given[max(starts)] if starts else Setting()
+
+    def add(self, step: int, setting: Setting) -> None:
+        """Makes a setting the current one."""
+        # The step may have been set back, by loading a state without the averager's.
+        earlier = {start: it for start, it in self.past.items() if start < step}
+        self.past = {**earlier, step: setting}
+
+    def restart(self, step: int) -> None:
+        """Counts the periods of the current setting from this step."""
+        setting, period = self.setting, self.period
+        if self.averages_gradients:
+            period = _PERIOD_AFTER_LOCAL_STEPS if self.was_local else _NEVER
+        self.streaming = Streaming(period, setting.fragments, setting.delay, warmup_steps=step)
+
+    def is_reviewed(self, step: int) -> bool:
+        """Whether the workers compare their times after this step."""
+        # Otherwise they would wait for a round that runs in the background.
+        is_idle = self.setting.period is None or bool(self.streaming.leaving(step))
+        return self.chooser is not None and step >= self.chooser.next_review and is_idle
+
+    def meets_in_synchronous_step(self, step: int) -> bool:
+        """Whether buffers are averaged, and workers may join, after this step without a round."""
+        is_due = self.meets_anyway and step % self.setting.buffer_period == 0
+        return is_due and self.averages_gradients and not self.streaming.due(step)
+
+    def due(self, step: int) -> bool:
+        return (
+            self.streaming.due(step)
+            or self.is_reviewed(step)
+            or self.given_after(step) not in (None, self.setting)
+            or self.meets_in_synchronous_step(step)
+            or (self.verify is not None and self.keeps_equal and self.verify.due(step))
+        )
+
+    @property
+    def as_code(self) -> str:
+        """The ``settings`` that repeat those so far."""
+        past = ((step, it) for step, it in self.past.items() if step or it != Setting())
+        return f"{{{', '.join(f'{step}: {it}' for step, it in past)}}}"
+
+    @property
+    def saved(self) -> dict[str, Any]:
+        past = [[step, setting.options()] for step, setting in self.past.items()]
+        return {"past": past, "since": self.streaming.warmup_steps}
+
+    def __repr__(self) -> str:
+        return "automatic"
+
+
+def checked_settings(settings: object) -> dict[int, Setting] | None:
+    """The argument ``settings``, sorted; raises TypeError or ValueError if it is invalid."""
+    if settings is None:
+        return None
+    if not isinstance(settings, Mapping):
+        raise TypeError(
+            f"settings must be a dict by step, as {{0: dict(period=8, bits=2)}}, got {settings!r}"
+        )
+    # JSON and configuration files have strings as keys.
+    steps = (int(it) if isinstance(it, str) and it.isdecimal() else it for it in settings)
+    checked = [checked_count("every key of settings", step, at_least=0) for step in steps]
+    return dict(sorted(zip(checked, map(Setting.of, settings.values()), strict=True)))

@@ -1,0 +1,48 @@
+"""``DeviceTasks``: what ``AutoSGD`` times to learn the routes of a model on devices."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from localsgd.auto import Task
+from localsgd.comm import Communicator
+from localsgd.torch.comm import outside_modes
+from localsgd.torch.device.connections import link_for
+from localsgd.torch.device.transfers import Download, upload
+
+
+class DeviceTasks:
+    """The ``Devices`` of an optimizer's parameters, wherever they are now."""
+
+    def __init__(self, comm: Communicator, optim: Any, *, has_gradients: bool) -> None:
+        self._comm, self._optim, self._has_gradients = comm, optim, has_gradients
+
+    def tasks(self) -> tuple[Task | None, Task | None]:
+        params = [param for group in self._optim.param_groups for param in group["params"]]
+        device = next((it.device for it in params if not it.is_cpu), torch.device("cpu"))
+        if not any(self._comm.collect_ranks(device.type != "cpu", label="devices of the model")):
+            return None, None
+        link = link_for(self._comm, params) if self._has_gradients else None
+
+        def waited_for(work: Callable[[], object]) -> Callable[[], None]:
+            def run() -> None:
+                if device.type != "cpu":
+                    with outside_modes():
+                        work()
+                    torch.accelerator.current_stream(device).synchronize()
+
+            return run
+
+        def copying(count: int) -> Callable[[], None]:
+            pairs = [(torch.zeros(count, device=device), torch.zeros(count, device="cpu"))]
+            return waited_for(lambda: (Download(pairs).wait(), upload(pairs)))  # type: ignore[func-returns-value]
+
+        def averaging(count: int) -> Callable[[], None]:
+            assert link is not None
+            values = [torch.zeros(count, device=device)]
+            return waited_for(lambda: link.average(values, [1.0] * self._comm.size))
+
+        return copying, None if link is None else averaging

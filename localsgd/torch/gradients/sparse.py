@@ -1,0 +1,34 @@
+"""Sparse gradients are averaged as dense ones, and keep the rows that any worker has, as in DDP."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from localsgd.comm.contract import Communicator
+
+
+def check_sparse(gradient: Tensor, *, is_linked: bool) -> None:
+    """Raises TypeError unless it has rows, as that of an embedding, and goes through the host."""
+    if is_linked or not gradient.is_sparse or gradient.sparse_dim() != 1:
+        raise TypeError(
+            "only rows of embeddings can be averaged as sparse gradients, and not between GPUs, "
+            f"got one of {gradient.layout} on {gradient.device}: pass sparse=False to the layer"
+        )
+
+
+def rows_of_any(group: Communicator, param: Tensor, *, gives: bool) -> Tensor:
+    """The numbers of the rows for which any worker has a gradient. Collective."""
+    used, found = np.zeros(len(param), np.uint8), param.grad
+    if gives and found is not None:
+        used[found._indices()[0].cpu().numpy() if found.is_sparse else ...] = 1
+    group.allreduce(used, "max", label="rows of a sparse gradient")
+    return torch.from_numpy(np.flatnonzero(used))
+
+
+def as_sparse(mean: Tensor, rows: Tensor, device: torch.device) -> Tensor:
+    """These rows of a dense gradient."""
+    return torch.sparse_coo_tensor(
+        rows[None], mean[rows], mean.shape, device=device, check_invariants=False, is_coalesced=True
+    )
