@@ -38,7 +38,7 @@ class DeviceTasks:
 
         def copying(count: int) -> Callable[[], None]:
             pairs = [(torch.zeros(count, device=device), torch.zeros(count, device="cpu"))]
-            return waited_for(lambda: (Download(pairs).wait(), upload(pairs)))  # type: ignore[func-returns-value]
+            return waited_for(lambda: (Download(pairs).wait(), upload(pairs)))
 
         def averaging(count: int) -> Callable[[], None]:
             assert link is not None

@@ -40,7 +40,7 @@ class Mirror:
         parts = [values[name].contiguous().reshape(-1).view(torch.uint8) for name in names]
         message = torch.cat(parts)
         group.broadcast(message.numpy(), group.size - 1 - int(votes[0]) % group.size)
-        for name, part in zip(names, message.split([*map(len, parts)]), strict=True):
+        for name, part in zip(names, torch.split(message, [*map(len, parts)]), strict=True):
             self._agreed[name] = part.clone().view(values[name].dtype).view(values[name].shape)
         upload((tensors[i], self._agreed[name]) for i, name in zip(sent, names, strict=True))
 

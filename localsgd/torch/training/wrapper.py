@@ -237,7 +237,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Removes the gradients, or sets them to zero."""
         # apex's and DeepSpeed's optimizers take no argument.
-        if _takes_set_to_none(type(self.optim)):
+        kind: Any = type(self.optim)
+        if _takes_set_to_none(kind):
             self.optim.zero_grad(set_to_none=set_to_none)
         else:
             self.optim.zero_grad()
