@@ -13,7 +13,16 @@ import numpy as np
 import pytest
 
 from localsgd import Checkpoints, run_threads
-from released import extensions, measuring, pickles, stored, trainings, write_samples
+from released import (
+    extensions,
+    freezing,
+    measuring,
+    pickles,
+    programs,
+    stored,
+    trainings,
+    write_samples,
+)
 from released.continuing import (
     RELEASED,
     cases_of,
@@ -38,6 +47,24 @@ def test_a_state_dict_continues_as_it_did_in_its_release(release: str, name: str
 @pytest.mark.parametrize("release", releases_with("checkpoints"))
 def test_a_checkpoint_continues_as_it_did_in_its_release(release: str, tmp_path: Path) -> None:
     continue_checkpoint(release, "numpy", STATES[release], trainings.begin, Checkpoints, tmp_path)
+
+
+@pytest.mark.parametrize("release", releases_with(freezing.FILE))
+def test_a_state_with_a_frozen_parameter_continues_also_if_it_is_saved_again(release: str) -> None:
+    def work(comm: Any, name: str, samples: Any) -> None:
+        first, second = freezing.Worker(name, comm), freezing.Worker(name, comm)
+        first.load(samples[comm.rank]["saved"])
+        second.load(first.state())
+        for worker in (first, second):
+            later = samples[comm.rank]["later"]
+            require_same(release, worker.name, trainings.train_to_end(worker), later)
+
+    for name, samples in stored.read(RELEASED / release / freezing.FILE).items():
+        run_threads(trainings.RANKS, work, name, samples, hosts=trainings.HOSTS, deadline_s=WAIT_S)
+
+
+def test_programs_on_two_ranks_give_the_results_that_they_gave() -> None:
+    programs.require_released_results("core")
 
 
 @pytest.mark.parametrize("release", releases_with(measuring.FILE))

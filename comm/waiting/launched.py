@@ -41,6 +41,12 @@ _TOGETHER = {
     ),
     "SUBMITIT_LOCAL_NTASKS": "start them with localsgd run, since submitit's local executor cannot",
 }
+_SPAWNED = (
+    "this process trains alone: multiprocessing has started it as one of several, but they are not "
+    "connected. To train one model, call torch.distributed.init_process_group in each, or drop "
+    "the spawn and start the script with localsgd run. If each is meant to train its own, set "
+    "LOCALSGD_HOSTS=1"
+)
 # Stands for a descriptor that is not a connection to a launcher.
 _NONE = "none"
 # Sockets that a rank holds as long as it lives.
@@ -80,8 +86,10 @@ def is_in_pool() -> bool:
 def unconnected() -> str:
     """A warning for a group of one, if a launcher has started other processes with this one."""
     children = sys.modules.get("multiprocessing")
-    if started_by_rank() or (children is not None and children.parent_process() is not None):
+    if started_by_rank():
         return ""
+    if children is not None and children.parent_process() is not None:
+        return _SPAWNED if launcher() is None and _expects_others() else ""
     names = ["WORLD_SIZE"] if launcher() == "torchrun" else _TOGETHER
     name = next((name for name in names if name in os.environ), "")
     count = os.environ.get(name, "")
@@ -91,6 +99,21 @@ def unconnected() -> str:
         f"this process trains alone: it is one of {count} that were started together ({name}), but "
         f"they are not connected. To train one model, {_TOGETHER[name]}. If each is meant to train "
         "its own, set LOCALSGD_HOSTS=1"
+    )
+
+
+def _expects_others() -> bool:
+    """Whether a process of ``multiprocessing`` was prepared for a group that it has not joined."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+        return False
+    if "WORLD_SIZE" in os.environ:
+        return os.environ["WORLD_SIZE"] != "1"
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    spawns = [it for it in frames if it.f_globals.get("__name__") == "torch.multiprocessing.spawn"]
+    # Only a process with an index above 0 can tell that there are others.
+    return any(it.f_locals.get("i") for it in spawns) or (
+        not spawns and "MASTER_PORT" in os.environ
     )
 
 

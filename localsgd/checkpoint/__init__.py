@@ -2,7 +2,7 @@
 
 from localsgd.checkpoint.checkpoints import Checkpoints
 from localsgd.checkpoint.folder import CheckpointError
-from localsgd.checkpoint.preemption import Preempted
+from localsgd.checkpoint.preemption import Preempted, protect_children
 from localsgd.checkpoint.savable import Part, has_mean
 
 __all__ = [
@@ -11,4 +11,5 @@ __all__ = [
     "Part",
     "Preempted",
     "has_mean",
+    "protect_children",
 ]

@@ -17,6 +17,8 @@ class TrainedParameters:
     Attributes:
         known: the parameters; None before training begins.
         frozen: the names in their arenas that rounds leave out, sorted.
+        included: frozen parameters that stay in the rounds, since a loaded state of an earlier
+            version has arrays for them.
         order: the names for which there are arrays, or for which a state was loaded.
     """
 
@@ -24,6 +26,7 @@ class TrainedParameters:
         self._counting, self._arrays = counting, arrays
         self.known: Parameters | None = None
         self.frozen, self.order = list[str](), list[str]()
+        self.included = list[str]()
 
     @property
     def has_started(self) -> bool:
@@ -47,7 +50,10 @@ class TrainedParameters:
         )
 
     def _left_out(self, frozen: Collection[str]) -> list[str]:
-        return sorted(frozen) if frozen and self._arrays.leaves_out_frozen else []
+        if not frozen or not self._arrays.leaves_out_frozen:
+            return []
+        # Another freeze changes the arrays anyway, and then all are left out.
+        return [] if {*frozen} <= {*self.included} and not self.frozen else sorted(frozen)
 
     def begin(self, params: Arenas) -> None:
         """As ``ModelAverager.begin``."""
@@ -70,7 +76,7 @@ class TrainedParameters:
     def reset(self) -> None:
         """As ``ModelAverager.reset``."""
         self._arrays.clear()
-        self.order = []
+        self.order, self.included = [], []
         if not self._arrays.are_needed:
             self.known = None
 
@@ -83,6 +89,9 @@ class TrainedParameters:
         by_name: bool,
     ) -> None:
         """As ``ModelAverager.continue_with``; ``begin`` is that of the averager."""
+        if self.included:
+            stay = not self._left_out(frozen)
+            self.included = [name for name in self.included if stay and name in frozen]
         if self._counting.comm is NON_MEMBER or self.are(params, frozen):
             return
         now, arrays = Parameters(as_arenas(params), self._left_out(frozen)), self._arrays
@@ -110,14 +119,26 @@ class TrainedParameters:
     def entries(self, use: Use) -> dict[str, Entries]:
         """The entries of the state."""
         found: dict[str, Entries] = {}
-        if self._arrays.leaves_out_frozen:
+        if self._arrays.leaves_out_frozen and use == "saved":
+            found["frozen"] = Value(self, "_all_frozen", missing=[])
+        elif self._arrays.leaves_out_frozen:
             found["frozen"] = Value(self, "frozen", missing=[])
+            found["included"] = Value(self, "included", missing=[])
         if self._arrays.are_needed:
             found["order"] = Value(self, "order", self._checked_order, missing=[])
             found["missed"] = Value(self._arrays.counts, "missed", missing={})
         if use == "running":
             found.update(parameters=Value(self, "known"), order=Value(self, "order"))
         return found
+
+    @property
+    def _all_frozen(self) -> list[str]:
+        """A loaded state's ``order`` tells which of them have arrays."""
+        return sorted({*self.frozen, *self.included})
+
+    @_all_frozen.setter
+    def _all_frozen(self, saved: list[str]) -> None:
+        self.frozen, self.included = list(saved), list(saved)
 
     def _checked_order(self, name: str, saved: list[str]) -> list[str]:
         if self.known is not None and any(kept.arrays for kept in self._arrays):

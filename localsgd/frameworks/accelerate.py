@@ -19,12 +19,14 @@ from torch import nn
 from localsgd import ShardSampler
 from localsgd.checks import agreed
 from localsgd.frameworks.accelerate_states import load_state, save_state
-from localsgd.frameworks.job import connect, private_world
+from localsgd.frameworks.job import JOB, private_world, show
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.statistics import repeated
+from localsgd.frameworks.streams import count_samples
 from localsgd.frameworks.tensors import gathered, reduced
 from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, world
+from localsgd.torch.versions import require_members
 
 __all__ = ["LocalSGDAccelerator", "private_world"]
 
@@ -43,29 +45,32 @@ def attach_accelerator(
         has_started: whether its trainer has trained; None if it has no trainer, which would also
             prepare models only to evaluate them.
     """
+    if JOB.is_private and show().size != accelerator.num_processes:
+        look_again()
     if has_started is None:
         has_started = any(
             it.requires_grad for model in accelerator._models for it in model.parameters()
         )
 
     def check() -> None:
-        if isinstance(accelerator, _Hooks):
+        require_members(accelerator, ["_models", "_optimizers", "_dataloaders"])
+        if isinstance(accelerator, AcceleratorHooks):
             raise ValueError("attach must be called once for each trainer, got a second call")
         if has_started or accelerator._optimizers:
             raise ValueError(
                 "attach must come before train() or prepare(), got a model or optimizer that is "
                 "already prepared for DDP: create a new trainer"
             )
-        _check_job(accelerator)
+        check_job(accelerator)
 
     names = ("gradient_accumulation_steps", "mixed_precision", "split_batches", "dispatch_batches")
     lines = [f"{name}={getattr(accelerator, name)}" for name in names]
     agreed(world(), "arguments of accelerate", check, lambda _: lines)
-    extend(accelerator, _Hooks)
-    accelerator._attach(averaging)
+    extend(accelerator, AcceleratorHooks)
+    accelerator._attach(Trainings(averaging, world()))
 
 
-class _Hooks(Accelerator):
+class AcceleratorHooks(Accelerator):
     """Prepares models without DDP, and wraps optimizers.
 
     Attributes:
@@ -77,9 +82,8 @@ class _Hooks(Accelerator):
 
     _is_preparing = False
 
-    def _attach(self, averaging: Averaging) -> None:
-        self.comm = world()
-        self.trainings = Trainings(averaging, self.comm)
+    def _attach(self, trainings: Trainings) -> None:
+        self.comm, self.trainings = trainings.comm, trainings
         self.stays_local: Callable[[], bool] = lambda: False
         self.is_divided: Callable[[Any], bool] = lambda loader: False
 
@@ -125,7 +129,7 @@ class _Hooks(Accelerator):
         has_shards = isinstance(getattr(data_loader, "batch_sampler", None), ShardSampler)
         is_prepared = getattr(data_loader, "_is_accelerate_prepared", False)
         if is_prepared or not (has_shards or self.is_divided(data_loader)):
-            return super().prepare_data_loader(data_loader, *others, **by_name)
+            return count_samples(super().prepare_data_loader(data_loader, *others, **by_name))
         config = self.dataloader_config
         prepared = prepare_data_loader(
             data_loader,
@@ -224,7 +228,7 @@ class _Hooks(Accelerator):
             yield
 
 
-class LocalSGDAccelerator(_Hooks):
+class LocalSGDAccelerator(AcceleratorHooks):
     """An ``Accelerator`` that trains with local SGD.
 
         accelerator = LocalSGDAccelerator(partial(LocalSGD, period=8))
@@ -246,10 +250,12 @@ class LocalSGDAccelerator(_Hooks):
         Raises:
             ValueError: with DeepSpeed or FSDP1.
         """
-        connect_accelerate()
+        comm = show()
+        if PartialState._shared_state.get("num_processes", comm.size) != comm.size:
+            look_again()
         super().__init__(**by_name)
-        _check_job(self, asks_for_fsdp=by_name.get("fsdp_plugin") is not None)
-        self._attach(averaging)
+        check_job(self, asks_for_fsdp=by_name.get("fsdp_plugin") is not None)
+        self._attach(Trainings(averaging, comm, compares_buffers=False))
         if self.dataloader_config.dispatch_batches is None:
             self.dataloader_config.dispatch_batches = False
         self.rng_types = [*(by_name.get("rng_types") or ())]
@@ -295,20 +301,31 @@ class LocalSGDAccelerator(_Hooks):
             error_on_other_type=True,
         )
 
+    def wait_for_everyone(self) -> None:
+        """Waits for all workers; unlike torch.distributed, also after one of them was lost."""
+        self.comm.barrier()
 
-def connect_accelerate() -> None:
-    """``connect()``, and makes accelerate forget it if it has seen only this process."""
-    size = connect().size
-    if PartialState._shared_state.get("num_processes", size) != size:
-        AcceleratorState._reset_state(reset_partial_state=True)
+    def end_training(self) -> None:
+        """Closes the trackers; the workers stay connected."""
+        with patched(self.state, destroy_process_group=lambda *group: None):
+            super().end_training()
 
 
-def _check_job(accelerator: Any, *, asks_for_fsdp: bool = False) -> None:
+def look_again() -> None:
+    """Lets accelerate's existing objects, which have seen only this process, see the job."""
+    is_on_cpu = PartialState._shared_state.get("_cpu", False)
+    PartialState._reset_state()
+    found = vars(PartialState(cpu=is_on_cpu))
+    if AcceleratorState._shared_state:
+        AcceleratorState._shared_state.update(found)
+
+
+def check_job(accelerator: Any, *, asks_for_fsdp: bool = False) -> None:
     """Raises ValueError unless accelerate sees all ranks, and shards at most with FSDP2."""
     size, config = world().size, getattr(accelerator, "parallelism_config", None)
     if accelerator.distributed_type in (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM):
         raise ValueError(f"DeepSpeed and Megatron-LM must not be used with local SGD: {FSDP2}")
-    if accelerator.num_processes != size:
+    if accelerator.num_processes != size and not JOB.is_hidden:
         raise ValueError(
             f"accelerate must see all {size} processes, got {accelerator.num_processes}: call "
             "localsgd.frameworks.connect() before you create TrainingArguments or the Accelerator"

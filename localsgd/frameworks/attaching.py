@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
-from importlib import import_module
 from types import ModuleType
 from typing import TypeVar
 
+from localsgd.frameworks import lightning_hooks
+from localsgd.frameworks.fabric import attach_fabric
 from localsgd.frameworks.statistics import Gather
 from localsgd.frameworks.trainings import Averaging
 
@@ -22,11 +23,11 @@ def attach(trainer: T, averaging: Averaging, *, deal: bool = True, gather: Gathe
         trainer.train()
 
     The object gets a method ``flush()``, which averages the workers at once, and the attribute
-    ``comm``; with Lightning, its strategy gets them.
+    ``comm``; with Lightning's ``Trainer``, its strategy gets them.
 
     Args:
         trainer: a ``Trainer`` of transformers or any subclass, an ``Accelerator``, or a ``Trainer``
-            of Lightning. It must not have started training.
+            or ``Fabric`` of Lightning. It must not have started training.
         averaging: wraps an optimizer in a method of ``localsgd.torch``. It is a method's class, a
             ``partial`` of one, or a function of the optimizer or of ``(optimizer, model)``.
         deal: whether transformers divides ``train_dataset`` among the workers; with False it is
@@ -39,6 +40,7 @@ def attach(trainer: T, averaging: Averaging, *, deal: bool = True, gather: Gathe
         TypeError: for another object, or an option that its framework does not have.
         ValueError: if the framework does not see all processes, has started training, or uses
             DeepSpeed or FSDP1.
+        RuntimeError: if the version of the framework is not supported.
         MismatchError: on the other ranks, if only some raise that error.
     """
     if not callable(averaging):
@@ -46,29 +48,36 @@ def attach(trainer: T, averaging: Averaging, *, deal: bool = True, gather: Gathe
             "averaging must wrap an optimizer, as partial(LocalSGD, period=8) does, got "
             f"{averaging!r}"
         )
-    if _is_instance(trainer, "transformers.trainer", "Trainer"):
-        _module("transformers").attach_trainer(trainer, averaging, deal=deal, gather=gather)
+    if _package_of(trainer, "Trainer", "transformers.trainer"):
+        from localsgd.frameworks.trainer_hooks import attach_trainer
+
+        attach_trainer(trainer, averaging, deal=deal, gather=gather)
     elif not deal or gather != "auto":
         raise TypeError(
             f"deal and gather are options for transformers' Trainer, got a {type(trainer).__name__}"
         )
-    elif _is_instance(trainer, "accelerate.accelerator", "Accelerator"):
-        _module("accelerate").attach_accelerator(trainer, averaging)
-    elif _is_instance(trainer, "lightning.pytorch", "Trainer"):
-        _module("lightning").attach_trainer(trainer, averaging)
+    elif _package_of(trainer, "Accelerator", "accelerate.accelerator"):
+        from localsgd.frameworks.accelerate import attach_accelerator
+
+        attach_accelerator(trainer, averaging)
+    elif package := _package_of(trainer, "Trainer", "lightning.pytorch"):
+        from localsgd.frameworks.lightning import LocalSGDStrategy
+
+        lightning_hooks.attach_trainer(trainer, averaging, package, LocalSGDStrategy)
+    elif package := _package_of(trainer, "Trainer", "pytorch_lightning"):
+        lightning_hooks.attach_trainer(trainer, averaging, package, lightning_hooks.WholeHooks)
+    elif package := _package_of(trainer, "Fabric", "lightning.fabric", "lightning_fabric"):
+        attach_fabric(trainer, averaging, package)
     else:
         kind = type(trainer)
         raise TypeError(
-            "attach needs a transformers.Trainer, an accelerate.Accelerator or a "
-            f"lightning.pytorch.Trainer, got a {kind.__module__}.{kind.__name__}"
+            "attach needs a transformers.Trainer, an accelerate.Accelerator, or a Trainer or "
+            f"Fabric of Lightning, got a {kind.__module__}.{kind.__name__}"
         )
     return trainer
 
 
-def _is_instance(value: object, module: str, name: str) -> bool:
-    """``isinstance`` that imports nothing."""
-    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
-
-
-def _module(framework: str) -> ModuleType:
-    return import_module(f"localsgd.frameworks.{framework}")
+def _package_of(value: object, name: str, *modules: str) -> ModuleType | None:
+    """The module whose class of this name the value has, if any; it imports nothing."""
+    imported = (sys.modules[module] for module in modules if module in sys.modules)
+    return next((it for it in imported if isinstance(value, getattr(it, name))), None)

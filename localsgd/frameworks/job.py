@@ -1,24 +1,58 @@
-"""Shows a job to the frameworks as ``torchrun`` would, whatever has started it."""
+"""Shows a job to the frameworks as ``torchrun`` would, whatever has started it, or hides it."""
 
 from __future__ import annotations
 
 import os
+import sys
+import traceback
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import cache
 from importlib.util import find_spec
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from localsgd.comm import Communicator
+from localsgd.comm.addresses import own_addresses
+from localsgd.comm.log import log
 from localsgd.comm.waiting import launcher, take_rank
-from localsgd.decoupled import own_addresses
+from localsgd.frameworks.variables import export, set_privately, take_counts
 from localsgd.torch import local_device, world
 from localsgd.torch.device.connections import BACKEND
+from localsgd.torch.versions import current_accelerator
 
 # The types of devices on which accelerate runs distributed jobs.
 _KNOWN = ("cuda", "xpu", "npu", "mlu", "musa", "hpu", "sdaa", "neuron")
 _DEVICE = "ACCELERATE_TORCH_DEVICE"
+# The modules through which frameworks step an optimizer.
+_STEPPING = ("accelerate.optimizer", "lightning.", "pytorch_lightning.")
+
+
+@dataclass
+class Job:
+    """What frameworks see of this process's job.
+
+    Attributes:
+        is_private: whether the program has called ``private_world()``.
+        is_hidden: whether they see a single process at the moment.
+        is_shown: whether they have been shown all processes.
+        has_stepped: whether an optimizer has taken a step in the hidden job.
+        variables: those of the job, as far as they were removed or set here.
+        watching: ends the search for a trainer that trains alone.
+    """
+
+    is_private: bool = False
+    is_hidden: bool = False
+    is_shown: bool = False
+    has_stepped: bool = False
+    variables: dict[str, str] = field(default_factory=dict)
+    watching: ExitStack = field(default_factory=ExitStack)
+
+
+JOB = Job()
 
 
 def connect() -> Communicator:
@@ -31,41 +65,107 @@ def connect() -> Communicator:
     Raises:
         RuntimeError: if another process already has this process's rank.
     """
-    if launcher() is None or (launcher() == "MPI" and world().size == 1):
-        return world()
-    if launcher() == "MPI":
-        _set_variables(world())
-    if not dist.is_initialized():
-        take_rank()
-        dist.init_process_group(_backends(), init_method="localsgd://")
-    device = local_device()
-    is_named = device.type != "cpu" and os.environ.get(_DEVICE, "").startswith(device.type)
-    if is_named and ":" not in os.environ[_DEVICE]:
-        os.environ[_DEVICE] = str(device)
-    if device.type not in _KNOWN and is_named:
-        _treat_as_gpus()
-    elif device.type not in _KNOWN:
-        # Otherwise accelerate sees one process, unless the program asks for the CPU.
-        os.environ["ACCELERATE_USE_CPU"] = "true"
-    return world()
+    JOB.is_hidden = False
+    comm = show()
+    export(JOB.variables)
+    return comm
 
 
 def private_world() -> Communicator:
-    """Another name for ``connect``."""
-    return connect()
+    """Returns all workers, and lets frameworks see a single process. Collective.
+
+    The job stays hidden until ``connect()``, ``attach`` or one of the classes for frameworks needs
+    it, and is not hidden again.
+
+    Raises:
+        RuntimeError: if another process already has this process's rank.
+    """
+    if launcher() == "torchrun":
+        _start_distributed()
+    comm, JOB.is_private = world(), True
+    if comm.size > 1 and not (JOB.is_shown or JOB.is_hidden):
+        JOB.variables, JOB.is_hidden = take_counts(), True
+        if comm.rank == 0:
+            JOB.watching.enter_context(register_optimizer_step_pre_hook(_warn_if_alone))
+    return comm
+
+
+def show() -> Communicator:
+    """Like ``connect()``, but the programs that a rank starts do not see the job.
+
+    Collective only the first time.
+    """
+    if not JOB.is_shown and (launcher() is not None or JOB.variables):
+        _set(**{**take_counts(), **JOB.variables})
+    if launcher() is not None and (launcher() != "MPI" or world().size > 1):
+        if launcher() == "MPI":
+            _set_variables(world())
+        _start_distributed()
+        _choose_device()
+    if JOB.is_hidden and world().rank == 0:
+        log.warning(
+            "private_world() has hidden the job so far, but from here on frameworks see all "
+            "workers, as under DDP: torchmetrics sums over them (do not sum its results again), a "
+            "plain Trainer divides its data, and save_pretrained writes only on rank 0. If your "
+            "program expects that, call localsgd.frameworks.connect() instead of private_world()"
+        )
+    JOB.is_hidden, JOB.is_shown = False, True
+    JOB.watching.close()
+    return world()
+
+
+def _warn_if_alone(*unused: Any) -> None:
+    """Runs before the optimizer steps of a hidden job, and looks at the first."""
+    if JOB.has_stepped:
+        return
+    JOB.has_stepped = True
+    modules = [it.f_globals.get("__name__", "") for it, _ in traceback.walk_stack(sys._getframe(1))]
+    is_ours = any(name.startswith("localsgd.") for name in modules)
+    if not is_ours and any(name.startswith(_STEPPING) for name in modules):
+        log.warning(
+            "each worker trains its own model, since private_world() hides the job from this "
+            "trainer. To train one model with DDP, call localsgd.frameworks.connect() instead"
+        )
+
+
+def _set(**values: str) -> None:
+    """Sets those variables privately that do not have these values yet."""
+    changed = {name: value for name, value in values.items() if os.environ.get(name) != value}
+    if changed:
+        JOB.variables |= changed
+        set_privately(changed)
 
 
 def _set_variables(comm: Communicator) -> None:
     host = comm.topology.hosts[comm.topology.host_of[comm.rank]]
-    os.environ.update(
+    _set(
         RANK=str(comm.rank),
         WORLD_SIZE=str(comm.size),
         LOCAL_RANK=str(comm.local_rank),
         LOCAL_WORLD_SIZE=str(len(host)),
     )
-    if not dist.is_initialized():
+    if not JOB.is_shown:
         # accelerate asks for it with several hosts, although the ranks are connected.
-        os.environ.setdefault("MASTER_ADDR", comm.collect(own_addresses())[0][0])
+        _set(MASTER_ADDR=os.environ.get("MASTER_ADDR", comm.collect(own_addresses())[0][0]))
+
+
+def _start_distributed() -> None:
+    if not dist.is_initialized():
+        take_rank()
+        dist.init_process_group(_backends(), init_method="localsgd://")
+
+
+def _choose_device() -> None:
+    """Makes accelerate use this rank's device."""
+    device = local_device()
+    is_named = device.type != "cpu" and os.environ.get(_DEVICE, "").startswith(device.type)
+    if is_named and ":" not in os.environ[_DEVICE]:
+        _set(**{_DEVICE: str(device)})
+    if device.type not in _KNOWN and is_named:
+        _treat_as_gpus()
+    elif device.type not in _KNOWN:
+        # Otherwise accelerate sees one process, unless the program asks for the CPU.
+        _set(ACCELERATE_USE_CPU="true")
 
 
 @cache
@@ -86,7 +186,7 @@ def _treat_as_gpus() -> None:
 
 def _backends() -> str:
     """gloo, and the vendor's backend for devices if each rank has its own."""
-    device = torch.accelerator.current_accelerator(check_available=True)
+    device = current_accelerator()
     name = None if device is None else dist.Backend.default_device_backend_map.get(device.type)
     count = torch.accelerator.device_count()
     shares = int(os.environ.get("LOCAL_WORLD_SIZE", 1)) > count

@@ -1,303 +1,25 @@
-"""Local SGD with Lightning's ``Trainer``: its own strategies, without the DDP wrapper."""
+"""``LocalSGDStrategy``: local SGD as a strategy for Lightning's ``Trainer``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+import os
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal
+from pkgutil import resolve_name
+from typing import Any
 
-import torch
-import torch.distributed as dist
-from lightning.pytorch.plugins import MixedPrecision, Precision
-from lightning.pytorch.plugins.environments import LightningEnvironment
-from lightning.pytorch.strategies import (
-    DDPStrategy,
-    DeepSpeedStrategy,
-    ModelParallelStrategy,
-    ParallelStrategy,
-    SingleDeviceStrategy,
-)
-from torch import Tensor
-from torch.distributed import ReduceOp
+import lightning.pytorch
+from lightning.pytorch.strategies import DDPStrategy
 
-from localsgd.checks import agreed
-from localsgd.comm import Communicator
-from localsgd.frameworks.job import connect, private_world
-from localsgd.frameworks.lightning_checkpoints import RankFiles, copied
-from localsgd.frameworks.patching import extend, patched
-from localsgd.frameworks.rank_state import load_rank_state, rank_state
-from localsgd.frameworks.tensors import reduced
-from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
-from localsgd.torch import SharedDiLoCo
+from localsgd.frameworks.job import private_world, show
+from localsgd.frameworks.lightning_hooks import WholeHooks
+from localsgd.frameworks.trainings import Averaging, Trainings
+from localsgd.frameworks.variables import set_privately
 
 __all__ = ["LocalSGDStrategy", "private_world"]
 
-_SHARDING = (
-    "to shard each worker's model, use Lightning's ModelParallelStrategy, and call "
-    "attach(trainer, averaging)"
-)
 
-# Names of reductions in Lightning and torch.
-_OPS: dict[Any, Literal["mean", "sum", "max", "min"]] = {
-    None: "mean",
-    "mean": "mean",
-    "avg": "mean",
-    "sum": "sum",
-    "max": "max",
-    "min": "min",
-    ReduceOp.AVG: "mean",
-    ReduceOp.SUM: "sum",
-    ReduceOp.MAX: "max",
-    ReduceOp.MIN: "min",
-}
-
-
-def attach_trainer(trainer: Any, averaging: Averaging) -> None:
-    """``attach`` for a ``Trainer`` of Lightning. Collective."""
-    comm, given = connect(), trainer.strategy
-
-    def check() -> None:
-        if isinstance(given, _Hooks):
-            raise ValueError("attach must be called once for each trainer, got a second call")
-        kinds = (DDPStrategy, ModelParallelStrategy, SingleDeviceStrategy)
-        if not isinstance(given, kinds) or isinstance(given, DeepSpeedStrategy):
-            raise ValueError(
-                f'strategy must be "auto" or "ddp", got {type(given).__name__}: {_SHARDING}'
-            )
-        if trainer.global_step or given.optimizers:
-            raise ValueError("attach must come before fit(): create a new Trainer")
-        wanted = trainer.num_devices * trainer.num_nodes
-        if comm.size == 1 < wanted:
-            raise ValueError(
-                f"a launcher must start the workers, got one process for {wanted} devices: use "
-                f"localsgd run -n {wanted}, or pass devices=1"
-            )
-
-    agreed(comm, "trainers", check, lambda _: [])
-    strategy, connector = given, trainer._accelerator_connector
-    if isinstance(given, SingleDeviceStrategy):
-        parts = {"checkpoint_io": given.checkpoint_io, "precision_plugin": given.precision_plugin}
-        strategy = DDPStrategy(given.accelerator, [given.root_device], **parts)
-        connector.strategy, strategy._layer_sync = strategy, connector._layer_sync
-    extend(strategy, _Sharded if isinstance(given, ModelParallelStrategy) else LocalSGDStrategy)
-    strategy._attach(averaging, comm)
-
-
-class _Connected(LightningEnvironment):
-    """A job whose ranks are started and connected."""
-
-    def __init__(self, comm: Communicator) -> None:
-        super().__init__()
-        self._comm = comm
-
-    @property
-    def creates_processes_externally(self) -> bool:
-        return True
-
-    def world_size(self) -> int:
-        return self._comm.size
-
-    def global_rank(self) -> int:
-        return self._comm.rank
-
-    def node_rank(self) -> int:
-        return self._comm.topology.host_of[self._comm.rank]
-
-    def local_rank(self) -> int:
-        return self._comm.local_rank
-
-    def set_global_rank(self, rank: int) -> None:
-        """Lightning computes another rank from ``devices``, which need not fit the job."""
-
-    def teardown(self) -> None:
-        """Keeps the variables of the job, which continues after ``fit``."""
-
-
-class _Hooks(ParallelStrategy):
-    """What a strategy needs for local SGD, with or without sharding.
-
-    Attributes:
-        comm: all ranks.
-    """
-
-    optimizers: list[Any]
-
-    def _attach(self, averaging: Averaging, comm: Communicator) -> None:
-        self.comm, self._trainings, self._files = comm, Trainings(averaging, comm), RankFiles(comm)
-        self.cluster_environment, self._launcher = _Connected(comm), None
-        self._flushed_step: int | None = None
-        # This rank's state from before the flush for the last checkpoint, and its step.
-        self._unflushed: tuple[int, dict[str, Any]] | None = None
-        self.set_world_ranks()
-
-    @property
-    def root_device(self) -> torch.device:
-        """The device of this rank, chosen by its local rank."""
-        devices: list[torch.device] = self.parallel_devices or [torch.device("cpu")]
-        return devices[self.comm.local_rank % len(devices)]
-
-    def _configure_launcher(self) -> None:
-        """The ranks have been started."""
-
-    def setup(self, trainer: Any) -> None:
-        """Gives all workers the model of rank 0, and wraps the optimizers. Collective.
-
-        Raises:
-            ValueError: with ``sync_batchnorm``, which communicates in every forward pass.
-            MismatchError: on every rank, if models differ.
-        """
-        if self._layer_sync is not None:
-            raise ValueError(
-                "sync_batchnorm must be False with local SGD: rounds combine the statistics of all "
-                "workers instead"
-            )
-        super().setup(trainer)
-        # Lightning asks rank 0 before every batch whether it got SIGTERM, so that workers would
-        # wait for each other. Launchers send the signal to all.
-        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
-        trainer.fit_loop.on_run_end = partial(self._end_training, trainer.fit_loop)
-        self.precision_plugin.backward = partial(self._backward, self.precision_plugin)
-        if isinstance(plugin := self.precision_plugin, MixedPrecision):
-            # Lightning's refuses optimizers that can unscale gradients; see optimizer_step.
-            plugin.clip_gradients = partial(Precision.clip_gradients, plugin)
-
-    def setup_optimizers(self, trainer: Any) -> None:
-        self._trainings.clear()
-        self._trainings.adopt(self.lightning_module)
-        super().setup_optimizers(trainer)
-        self.optimizers = [self._trainings.wrap(optimizer) for optimizer in self.optimizers]
-        if any(isinstance(training, SharedDiLoCo) for training in self.optimizers):
-            raise ValueError(
-                "SharedDiLoCo must choose the batches, which Lightning reads ahead: use it with "
-                "transformers, accelerate or a loop"
-            )
-
-    def block_backward_sync(self) -> AbstractContextManager[None]:
-        """Accumulates gradients without averaging them."""
-        return self._trainings.no_sync()
-
-    def optimizer_step(
-        self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **others: Any
-    ) -> Any:
-        """Takes a step; scaled gradients are unscaled first, so that they can be clipped."""
-        scaler: Any = getattr(self.precision_plugin, "scaler", None)
-
-        def unscaled() -> Any:
-            loss = closure()
-            # In automatic optimization no loss means no gradients.
-            if loss is not None or not self.lightning_module.automatic_optimization:
-                scaler.unscale_(optimizer)
-            return loss
-
-        return super().optimizer_step(
-            optimizer, closure if scaler is None else unscaled, model, **others
-        )
-
-    def flush(self) -> None:
-        """Averages the workers now, for example before evaluating or saving. Collective."""
-        self._trainings.flush()
-        # ``WeightAveraging`` keeps a running mean of this worker's weights, and validates that.
-        for callback in self.lightning_module.trainer.callbacks if self.optimizers else ():
-            running = getattr(callback, "_average_model", None)
-            for param in () if running is None else running.parameters():
-                param.detach().copy_(reduced(self.comm, param, "mean"))
-
-    def on_train_start(self) -> None:
-        """Checks that all workers train for the same number of steps. Collective.
-
-        Raises:
-            MismatchError: on every rank, if they do not.
-        """
-        trainer, self._flushed_step = self.lightning_module.trainer, None
-        numbers = {
-            "max_steps": trainer.max_steps,
-            "max_epochs": trainer.max_epochs,
-            "batches": trainer.num_training_batches,
-            "global_step": trainer.global_step,
-            "accumulate_grad_batches": trainer.accumulate_grad_batches,
-            "check_val_every_n_epoch": trainer.check_val_every_n_epoch,
-            "val_check_batch": trainer.val_check_batch,
-        }
-        lines = [f"{name}={value}" for name, value in numbers.items()]
-        agreed(self.comm, "arguments of training", lambda: lines, list)
-
-    def on_validation_start(self) -> None:
-        trainer = self.lightning_module.trainer
-        if trainer.state.fn == "fit" and not trainer.sanity_checking:
-            self._flush_once()
-
-    def on_train_end(self) -> None:
-        self._files.remove(self.checkpoint_io, label="the end of training")
-        # Again, since a hook may have given the model other weights, such as a running mean.
-        self._trainings.flush()
-        self._trainings.waits.stop()
-        self._unflushed = None
-
-    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """The mean, sum, maximum or minimum of a tensor over all ranks. Collective.
-
-        Unlike in torch.distributed, ranks that are doing something else get an error.
-
-        Raises:
-            ValueError: for another operation.
-        """
-        if not isinstance(tensor, Tensor) or group not in (None, dist.group.WORLD):
-            return super().reduce(tensor, group, reduce_op)
-        if reduce_op not in _OPS:
-            raise ValueError(f"reduce_op must be one of {list(_OPS)}, got {reduce_op!r}")
-        self._trainings.waits.record()
-        return reduced(self.comm, tensor, _OPS[reduce_op])
-
-    def barrier(self, name: str | None = None) -> None:
-        self.comm.barrier()
-
-    def remove_checkpoint(self, filepath: Any) -> None:
-        super().remove_checkpoint(filepath)
-        self._files.remove_later(filepath)
-
-    def _backward(self, plugin: Any, *arguments: Any, **options: Any) -> None:
-        """Runs between the hooks before and after a backward pass."""
-        with self._trainings.backward():
-            type(plugin).backward(plugin, *arguments, **options)
-
-    def _end_training(self, loop: Any) -> None:
-        """Averages before the hooks ``on_train_end``, which may save or evaluate the model."""
-        # If only this rank stops, the others get an error that says so.
-        self.comm.collect(None, label=f"the end of training after step {loop.trainer.global_step}")
-        self._flush_once()
-        type(loop).on_run_end(loop)
-
-    def _flush_once(self) -> None:
-        """Averages the workers, unless they have taken no step since the last time."""
-        step = self.lightning_module.trainer.global_step
-        if self._flushed_step != step:
-            self.flush()
-            self._flushed_step = step
-
-    def _flush_if_last(self, own_state: Callable[[], dict[str, Any]]) -> dict[str, Any] | None:
-        """Averages the workers if training ends, so that its last checkpoint has the result.
-
-        Returns:
-            This rank's state from before, with which a run resumes as if it had not stopped; None
-            if no checkpoint of this step has caused a flush.
-        """
-        trainer = self.lightning_module.trainer
-        step, loop = trainer.global_step, trainer.fit_loop
-        in_last_epoch = 0 <= (trainer.max_epochs or -1) <= trainer.current_epoch + 1
-        is_last = (
-            0 <= trainer.max_steps <= step
-            or (trainer.should_stop and loop._can_stop_early)
-            or (in_last_epoch and loop.epoch_loop._num_ready_batches_reached())
-        )
-        is_due = trainer.state.fn == "fit" and self.comm.size > 1 and self._flushed_step != step
-        if is_last and is_due:
-            self._unflushed = step, copied(own_state())
-            self._flush_once()
-        return self._unflushed[1] if self._unflushed and self._unflushed[0] == step else None
-
-
-class LocalSGDStrategy(_Hooks, DDPStrategy):
+class LocalSGDStrategy(WholeHooks, DDPStrategy):
     """A Lightning strategy that trains with local SGD; ``attach`` gives a ``Trainer`` this one.
 
         strategy = LocalSGDStrategy(partial(LocalSGD, period=8))
@@ -308,134 +30,33 @@ class LocalSGDStrategy(_Hooks, DDPStrategy):
     ``last.ckpt.rank-1``, so that training continues bit for bit.
     """
 
-    strategy_name = "local_sgd"
-    # The model's state from a checkpoint, until ``setup`` has wrapped the optimizers.
-    _loaded: Callable[[], None] | None = None
-
-    def __init__(self, averaging: Averaging, **of_strategy: Any) -> None:
+    def __init__(
+        self, averaging: str | dict[str, Any] | Callable[..., Any], **of_strategy: Any
+    ) -> None:
         """Collective only if the workers are not connected yet.
 
         Args:
-            averaging: wraps an optimizer, as in ``attach``.
+            averaging: wraps an optimizer, as in ``attach``. For ``LightningCLI`` it may also be the
+                import path of a method, or a dict with its ``class_path`` and ``init_args``.
             of_strategy: arguments of Lightning's ``DDPStrategy``, such as ``precision_plugin``.
         """
-        comm = connect()
+        comm = show()
         super().__init__(**of_strategy)
-        self._attach(averaging, comm)
+        trainings = Trainings(_resolved(averaging), comm, compares_buffers=False)
+        self._attach(trainings, lightning.pytorch)
+        if "SLURM_NTASKS" in os.environ and "SLURM_NTASKS_PER_NODE" not in os.environ:
+            # The Trainer would refuse a job that was submitted with --ntasks.
+            set_privately({"SLURM_NTASKS_PER_NODE": os.environ.get("LOCAL_WORLD_SIZE", "1")})
 
-    @property
-    def is_distributed(self) -> bool:
-        """True, so that Lightning divides the data with ``DistributedSampler``."""
-        return True
 
-    @property
-    def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        return {"num_replicas": self.comm.size, "rank": self.comm.rank}
-
-    def setup_distributed(self) -> None:
-        """Connects nothing: that is done, or this is the only process."""
-        if dist.is_initialized():
-            super().setup_distributed()
-
-    def setup(self, trainer: Any) -> None:
-        """Gives all workers the model of rank 0, and wraps the optimizers. Collective."""
-        if dist.is_initialized() or trainer.state.fn == "fit":
-            super().setup(trainer)
-        else:
-            ParallelStrategy.setup(self, trainer)
-        loaded, self._loaded = self._loaded, None
-        if loaded is not None and trainer.state.fn == "fit":
-            loaded()
-
-    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Any:
-        """Stacks the tensors of all workers, also if there is only one. Collective."""
-        return (
-            super().all_gather(tensor, group, sync_grads) if dist.is_initialized() else tensor[None]
+def _resolved(averaging: str | dict[str, Any] | Averaging) -> Averaging:
+    """The method that a configuration file names."""
+    if callable(averaging):
+        return averaging
+    given: Any = {"class_path": averaging} if isinstance(averaging, str) else averaging
+    if "." not in given.get("class_path", "") or given.keys() - {"class_path", "init_args"}:
+        raise ValueError(
+            "averaging must be an import path such as localsgd.torch.AutoSGD, or have one as its "
+            f"class_path and options as its init_args, got {averaging!r}"
         )
-
-    def configure_ddp(self) -> None:
-        """Leaves the model as it is."""
-
-    def _setup_model(self, model: Any) -> Any:
-        return model
-
-    @contextmanager
-    def model_sharded_context(self) -> Iterator[None]:
-        """Runs ``configure_model``, and explains why it has no ``device_mesh``."""
-        try:
-            yield
-        except TypeError as error:
-            if "NoneType" not in str(error):
-                raise
-            raise TypeError(
-                "configure_model must make a whole model with LocalSGDStrategy, whose device_mesh "
-                f"is None: {_SHARDING}"
-            ) from error
-
-    def model_to_device(self) -> None:
-        check_whole(self.model, _SHARDING)
-        super().model_to_device()
-
-    def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
-        """Loads the model, and again after ``setup`` has given all workers that of rank 0."""
-        self._loaded = partial(super().load_model_state_dict, checkpoint, strict)
-        self._loaded()
-
-    def save_checkpoint(
-        self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
-    ) -> None:
-        """Saves the checkpoint of each rank, under the name that rank 0 has chosen. Collective."""
-        path = self._files.agree_on(filepath, self.checkpoint_io)
-        keys = checkpoint.keys() & {"state_dict", "current_model_state", "optimizer_states"}
-        # The flush changes the tensors of the checkpoint in place.
-        before = self._flush_if_last(lambda: {key: checkpoint[key] for key in keys})
-        if before is not None and before.keys() >= keys:
-            own = {**checkpoint, **{key: before[key] for key in keys}}
-            self.checkpoint_io.save_checkpoint(own, self._files.own(path), storage_options)
-        elif self.comm.rank:
-            self.checkpoint_io.save_checkpoint(checkpoint, self._files.own(path), storage_options)
-        else:
-            self.checkpoint_io.remove_checkpoint(self._files.own(path))
-        super().save_checkpoint(checkpoint, path, storage_options)
-
-    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
-        """Loads this worker's checkpoint, or that of rank 0 if there is no other. Collective.
-
-        Raises:
-            MismatchError: on every rank, if only some of the other ranks have one.
-        """
-        path, own = self._files.find(checkpoint_path)
-        module = self.lightning_module
-        # For validation, ``setup`` gives all ranks the model of rank 0.
-        if self.comm.rank == 0 and module is not None and module.trainer.state.fn != "fit":
-            own = None
-        return super().load_checkpoint(own or path, weights_only)
-
-
-class _Sharded(_Hooks, ModelParallelStrategy):
-    """Saves the model as Lightning does, and next to it the shards of each rank."""
-
-    def optimizer_state(self, optimizer: Any) -> Any:
-        # torch.distributed.checkpoint can save only the inner optimizer.
-        return super().optimizer_state(getattr(optimizer, "_optimizer", optimizer).optim)
-
-    def save_checkpoint(
-        self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
-    ) -> None:
-        path = self._files.agree_on(filepath, self.checkpoint_io)
-        own_state = partial(rank_state, [self.lightning_module], self.optimizers)
-        before = self._flush_if_last(own_state)
-        if before is not None:
-            checkpoint["state_dict"] = self.lightning_module_state_dict()
-        self.checkpoint_io.save_checkpoint(before or own_state(), self._files.own(path))
-        super().save_checkpoint(checkpoint, path, storage_options)
-
-    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
-        path, own = self._files.find(checkpoint_path)
-        resumes = self.lightning_module.trainer.state.fn == "fit"
-        with patched(self, _optimizers=[it.optim for it in self.optimizers if resumes]):
-            checkpoint = super().load_checkpoint(path, weights_only)
-        if own is not None and resumes:
-            state = self.checkpoint_io.load_checkpoint(own, weights_only=True)
-            load_rank_state(state, [self.lightning_module], self.optimizers)
-        return checkpoint
+    return partial(resolve_name(given["class_path"]), **given.get("init_args", {}))

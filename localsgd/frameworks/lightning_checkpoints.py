@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from lightning.fabric.utilities.cloud_io import get_filesystem
+from fsspec.core import url_to_fs  # type: ignore[import-untyped]
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
@@ -24,7 +24,12 @@ class RankFiles:
 
     def own(self, path: str) -> str:
         """The file of this rank for a checkpoint."""
-        return f"{path}.rank-{self._comm.rank}"
+        return _rank_file(path, self._comm.rank)
+
+    def remove_all(self, path: Any, io: Any) -> None:
+        """Removes the files that ranks have saved for an earlier checkpoint of this name."""
+        for rank in range(self._comm.size):
+            io.remove_checkpoint(_rank_file(_resolved(path, follows_links=False), rank))
 
     def agree_on(self, path: Any, io: Any) -> str:
         """The name that rank 0 has for a new checkpoint. Collective."""
@@ -49,19 +54,38 @@ class RankFiles:
         """
         path = _resolved(given, follows_links=True)
         first = self._comm.collect(path)[0]
-        files = [self.own(it) for it in (first, path)]
-        own = next((file for file in files if get_filesystem(file).exists(file)), None)
+        files = [self.own(first), self.own(path), f"{path}.rank-{self._comm.rank}"]
+        own = next((file for file in files if _exists(file)), None)
         have = self._comm.collect(own is not None)
         if any(have) and not all(have[1:]):
             self._comm.agree(
                 have[self._comm.rank] or not self._comm.rank, f"files of ranks at {given}"
             )
-        return first if get_filesystem(first).exists(first) else path, own
+        return first if _exists(first) else path, own
 
 
 def copied(state: dict[str, Any]) -> dict[str, Any]:
     """A state with copies of its tensors on the host."""
     return {**tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), state)}
+
+
+def for_all(checkpoint: dict[str, Any]) -> dict[str, Any]:
+    """One rank's checkpoint without its part of the outer state, so that all ranks can load it."""
+    if "optimizer_states" not in checkpoint:
+        return checkpoint
+    states = checkpoint["optimizer_states"]
+    common = [{key: it for key, it in state.items() if key != "averager"} for state in states]
+    return {**checkpoint, "optimizer_states": common}
+
+
+def _rank_file(path: str, rank: int) -> str:
+    folder, slash, name = path.rpartition("/")
+    # After a requeue, Lightning looks for the highest number in any name with "hpc_ckpt_".
+    return f"{folder}{slash}{name.replace('hpc_ckpt_', 'hpc-ckpt-')}.rank-{rank}"
+
+
+def _exists(path: str) -> bool:
+    return bool(url_to_fs(path)[0].exists(path))
 
 
 def _resolved(path: Any, *, follows_links: bool) -> str:

@@ -24,6 +24,7 @@ _COUNTING = ("transformers.trainer", "_get_num_items_in_batch")
 # Functions that gather only for the log.
 _LOGGING = {
     ("transformers.trainer", "_track_num_input_tokens"),
+    ("transformers.trainer", "_inner_training_loop"),  # counts the tokens in version 4
     ("trl.trainer.sft_trainer", "compute_loss"),
     ("trl.trainer.dpo_trainer", "_compute_loss"),
 }

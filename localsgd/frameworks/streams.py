@@ -7,10 +7,11 @@ other in every step. Here each reads the whole stream, and keeps every n-th batc
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from contextlib import contextmanager
 from typing import Any
 
+from accelerate.data_loader import IterableDatasetShard
 from torch.utils.data import IterableDataset
 
 from localsgd.frameworks.patching import patched
@@ -36,6 +37,39 @@ def dividing_by_batch(accelerator: Any) -> Iterator[None]:
         patched(accelerator, prepare_data_loader=prepare_whole),
     ):
         yield
+
+
+def count_samples(loader: Any) -> Any:
+    """Lets ``gather_for_metrics`` drop the samples that fill up the last batch of a stream.
+
+    accelerate does that only for data with a length. Returns the prepared loader.
+    """
+    shard = getattr(loader, "dataset", None)
+    if isinstance(shard, IterableDatasetShard) and not shard.drop_last:
+        is_unknown = not isinstance(shard.dataset, Sized | _Counted)
+        if is_unknown and not loader.num_workers:
+            shard.dataset = _Counted(shard.dataset, loader)
+    return loader
+
+
+class _Counted:
+    """A stream that tells its loader how many samples the last batch of all workers has."""
+
+    def __init__(self, dataset: Any, loader: Any) -> None:
+        self._dataset, self._loader = dataset, loader
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._dataset, name)
+
+    def __iter__(self) -> Iterator[Any]:
+        count = 0
+        for sample in self._dataset:
+            count += 1
+            yield sample
+        # The loader reads one batch ahead, so this comes before its last one.
+        self._loader.remainder = count % self._loader.total_batch_size
 
 
 class _Whole(IterableDataset[Any]):

@@ -35,8 +35,11 @@ class Trainings:
         waits: warns if local steps wait for other workers.
     """
 
-    def __init__(self, averaging: Averaging, comm: Communicator) -> None:
-        self.comm, self._averaging = comm, averaging
+    def __init__(
+        self, averaging: Averaging, comm: Communicator, *, compares_buffers: bool = True
+    ) -> None:
+        """Without ``compares_buffers``, caches and masks may differ between workers."""
+        self.comm, self._averaging, self._compares_buffers = comm, averaging, compares_buffers
         self.optimizers: list[PostLocalSGDOptimizer] = []
         self.models: list[nn.Module] = []
         self.waits = Waits(comm)
@@ -45,7 +48,13 @@ class Trainings:
     def adopt(self, model: nn.Module) -> None:
         """Gives all workers the model of rank 0, unless it is frozen. Collective."""
         if model not in self.models and any(it.requires_grad for it in model.parameters()):
-            adopt(model)
+            buffers = adopt(model).buffers
+            if buffers is not None and not self._compares_buffers:
+                rules = buffers.rules
+                if "equal" in rules.values():
+                    adopt(
+                        model, rules={k: "keep" if it == "equal" else it for k, it in rules.items()}
+                    )
             self.models.append(model)
 
     def wrap(self, optimizer: Optimizer) -> PostLocalSGDOptimizer:

@@ -28,6 +28,7 @@ _COLLECTIVES = (
 # Modules that only pass a collective on.
 _BETWEEN = (
     *("torch.", "localsgd.", "contextlib", "lightning_utilities.", "lightning.fabric."),
+    *("lightning_fabric.", "pytorch_lightning.strategies."),
     *("accelerate.utils.", "accelerate.accelerator", "accelerate.state"),
     *("transformers.trainer_pt_utils", "lightning.pytorch.strategies."),
 )
@@ -39,6 +40,7 @@ _REMEDIES = {
     "accelerate.data_loader:": "set dispatch_batches=False, so that each worker reads its batches",
     "trl.trainer.grpo_trainer:": "this cannot be avoided, since GRPO compares all workers' rewards",
     "lightning.pytorch.trainer.": "log with on_step=False, or without sync_dist",
+    "pytorch_lightning.trainer.": "log with on_step=False, or without sync_dist",
     "sentence_transformers.": "pass gather_across_devices=False to the loss",
     "": (
         "do this only in steps with a round; if a trainer of transformers gathers only statistics, "

@@ -25,10 +25,12 @@ from transformers import Trainer, TrainingArguments
 # These arguments come too early to see the job, which only the class can repair.
 args = TrainingArguments("run", max_steps=3, optim="sgd", report_to=[], save_strategy="no")
 early = Trainer(Model(), args)
-comm, averaging, model = private_world(), partial(LocalSGD, period=2), Model()
+averaging, model = partial(LocalSGD, period=2), Model()
 with pytest.raises(ValueError, match="must see all 2 processes, got 1: call .*connect"):
     attach(early, averaging)
+comm = private_world()
 trainer = LocalSGDTrainer(model, args, train_dataset=Samples(), averaging=averaging)
+assert str(next(model.parameters()).device) == f"sim:{comm.rank}"
 trainer.train()
 found = [args.device, trainer.accelerator.device, next(model.parameters()).device]
 accelerator = LocalSGDAccelerator(averaging)

@@ -30,7 +30,7 @@ from typing import Any
 import numpy as np
 
 import localsgd
-from released import extensions, measuring, pickles, shared_runs, stored, trainings
+from released import stored, trainings
 from released.trainings import HOSTS, RANKS, SAVED_AFTER, STOPPED_AFTER
 
 # Of the training that is planned. It is so large that bandwidth decides, and not latency.
@@ -221,7 +221,9 @@ def require_all_methods() -> None:
 
 
 def write_all(folder: Path) -> None:
+    # Here, since earlier releases lack what these import.
     import localsgd.torch
+    from released import extensions, measuring, pickles, shared_runs
     from released.torch_trainings import NAMES, TorchWorker
 
     require_all_methods()

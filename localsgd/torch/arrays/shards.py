@@ -22,6 +22,7 @@ from torch.nn import Parameter
 from torch.utils.weak import WeakIdKeyDictionary
 
 from localsgd.checks import instances_of
+from localsgd.torch.versions import SHARDING_TORCH, require_version
 
 _GROUPS = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
 _NEEDED = (
@@ -106,11 +107,13 @@ def find_managed(tensors: Iterable[Tensor]) -> None:
 
     Raises:
         NotImplementedError: if this release of torch has other private names.
+        RuntimeError: if it is too old.
     """
     new = {id(tensor): tensor for tensor in tensors if is_sharded(tensor)}
     new = {key: tensor for key, tensor in new.items() if handle_of(tensor) not in _MANAGED}
     if not new:
         return
+    require_version("torch", SHARDING_TORCH, "a sharded model")
     module: Any = sys.modules.get(_GROUPS)
     if module is None and hasattr(sys.modules.get("torch.distributed.fsdp"), "fully_shard"):
         raise _unknown()
@@ -225,6 +228,7 @@ def dimensions_around(mesh: Any) -> list[tuple[str, list[int]]]:
     Returns:
         The name of each dimension, and the ranks whose other coordinates are those of this rank.
     """
+    require_version("torch", SHARDING_TORCH, "a sharded model")
     whole = mesh._get_root_mesh()
     at = whole.get_coordinate()
     names = whole.mesh_dim_names or [f"dimension {index}" for index in range(whole.ndim)]

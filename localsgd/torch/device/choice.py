@@ -9,6 +9,7 @@ import torch
 from localsgd.comm.transports import current_group
 from localsgd.comm.waiting import launcher
 from localsgd.torch.comm import world
+from localsgd.torch.versions import current_accelerator
 
 
 def local_device() -> torch.device:
@@ -21,7 +22,7 @@ def local_device() -> torch.device:
     ``init_process_group``.
     """
     rank = local_rank()
-    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    accelerator = current_accelerator()
     if accelerator is None:
         return torch.device("cpu")
     count = torch.accelerator.device_count()

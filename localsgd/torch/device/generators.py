@@ -7,6 +7,8 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
+from localsgd.torch.versions import current_accelerator
+
 
 class DefaultGenerator:
     """The default generator of a device, which torch has no general way to return."""
@@ -24,7 +26,7 @@ class DefaultGenerator:
 
 def default_generators(tensors: Iterable[Tensor]) -> list[DefaultGenerator]:
     """Those of the accelerators with these tensors; if there are none, of the one in use."""
-    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    accelerator = current_accelerator()
     if accelerator is None:
         return []
     devices = dict.fromkeys(tensor.device for tensor in tensors)

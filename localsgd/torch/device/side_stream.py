@@ -22,6 +22,7 @@ from localsgd.torch.comm import outside_modes
 from localsgd.torch.device.access import Slot
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.pinning import pinned
+from localsgd.torch.versions import device_index
 
 
 class Outgoing:
@@ -89,7 +90,7 @@ def using(stream: torch.Stream) -> Iterator[None]:
 
     ``with stream`` keeps the former one in the stream object, which threads share.
     """
-    with torch.accelerator.device_index(stream.device_index):
+    with device_index(stream.device_index):
         before = torch.accelerator.current_stream()
         torch.accelerator.set_stream(stream)
         try:

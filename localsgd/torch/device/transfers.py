@@ -17,6 +17,7 @@ from torch import Tensor
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.pinning import pinned
+from localsgd.torch.versions import device_index
 
 # A tensor, and a dense one on the host with its shape and dtype.
 Pair: TypeAlias = "tuple[Tensor, Tensor]"
@@ -138,7 +139,7 @@ def _pieces(
     """Divides bytes into pieces: the parts on the device, in a new pinned buffer, on the host."""
     rest, left = [*reversed(pairs)], sum(len(here) for _, here in pairs)
     while left:
-        with torch.accelerator.device_index(device.index):
+        with device_index(device.index):
             room, piece = pinned(min(left, PIECE_BYTES)), []
         left -= len(room)
         while len(room):

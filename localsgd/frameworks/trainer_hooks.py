@@ -1,0 +1,464 @@
+"""What ``attach`` adds to transformers' ``Trainer`` and its subclasses.
+
+The trainer's accelerator gets the hooks of accelerate. Those here average the workers before an
+evaluation and at the end, keep local steps free of collectives, and save the state of every rank.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sized
+from contextlib import ExitStack, closing, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate import PartialState
+from accelerate.optimizer import AcceleratedOptimizer
+from torch.utils.data import DistributedSampler, RandomSampler, SequentialSampler
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import has_length
+
+from localsgd.checkpoint import protect_children
+from localsgd.checks import agreed
+from localsgd.frameworks.accelerate import FSDP2, AcceleratorHooks, attach_accelerator, look_again
+from localsgd.frameworks.accelerate_states import alone
+from localsgd.frameworks.job import JOB, show
+from localsgd.frameworks.patching import extend, patched
+from localsgd.frameworks.rank_state import load_rank_state, rank_state
+from localsgd.frameworks.shared_runs import SiteBatches
+from localsgd.frameworks.statistics import Gather, Statistics
+from localsgd.frameworks.stopping import Stopping
+from localsgd.frameworks.streams import dividing_by_batch
+from localsgd.frameworks.trainer_checkpoints import Checkpoint, find_checkpoint, rank_file
+from localsgd.frameworks.trainings import Averaging, check_whole
+from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
+from localsgd.torch.versions import require_members, require_version
+
+# Ranks that differ in these would wait for each other in different places.
+_SCHEDULE = (
+    *("gradient_accumulation_steps", "eval_strategy", "save_strategy", "logging_strategy"),
+    *("eval_on_start", "load_best_model_at_end", "include_num_input_tokens_seen"),
+)
+# Ranks that differ in these would train differently, or divide the samples inconsistently.
+_TRAINING = (
+    *("per_device_train_batch_size", "per_device_eval_batch_size", "learning_rate", "optim"),
+    *("weight_decay", "adam_beta1", "adam_beta2", "max_grad_norm", "lr_scheduler_type"),
+    *("warmup_steps", "dataloader_drop_last", "average_tokens_across_devices", "bf16", "fp16"),
+)
+
+
+# The private methods that the hooks override or call, in every supported version.
+_PRIVATE = (
+    *("_get_train_sampler", "_get_output_dir", "_load_best_model", "_load_from_checkpoint"),
+    *("_save_checkpoint", "_save_optimizer_and_scheduler", "_save_rng_state", "_evaluate"),
+    *("_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
+    *("_maybe_log_save_evaluate", "_report_to_hp_search", "_move_model_to_device"),
+)
+
+
+def attach_trainer(trainer: Any, averaging: Averaging, *, deal: bool, gather: Gather) -> None:
+    """``attach`` for a ``Trainer``. Collective."""
+
+    def check() -> Statistics:
+        check_trainer(trainer)
+        return Statistics(gather)
+
+    statistics = agreed(world(), "trainers", check, lambda _: [f"gather={gather}"])
+    if JOB.is_private:
+        show_to(trainer)
+    has_started = trainer.is_in_train or trainer.state.global_step > 0
+    attach_accelerator(trainer.accelerator, averaging, has_started=has_started)
+    extend(trainer, TrainerHooks)
+    trainer._attach(statistics, deal=deal)
+
+
+def check_trainer(trainer: Any) -> None:
+    """Raises ValueError if a trainer shards its model, RuntimeError for an unknown version."""
+    require_version("transformers", "4.57", "local SGD")
+    require_members(Trainer, _PRIVATE)
+    if trainer.args.deepspeed:
+        raise ValueError(f"deepspeed must not be set with local SGD: {FSDP2}")
+    if trainer.accelerator.is_fsdp2:
+        require_version("transformers", "5.6", "FSDP2 with local SGD")
+    elif trainer.model is not None:
+        check_whole(trainer.model, FSDP2)
+
+
+def show_to(trainer: Any) -> None:
+    """Lets a trainer that was made while the job was hidden see all ranks. Collective."""
+    args, size = trainer.args, show().size
+    if trainer.accelerator.num_processes == size:
+        return
+    if hasattr(args, "generation_batch_size"):
+        raise ValueError(
+            f"{type(args).__name__} must see all {size} processes, from which it computes batch "
+            "sizes: call localsgd.frameworks.connect() before it, instead of private_world()"
+        )
+    look_again()
+    vars(args).update(_setup_devices=PartialState().device, _n_gpu=min(args.n_gpu, 1))
+    if trainer.place_model_on_device and trainer.model is not None:
+        trainer._move_model_to_device(trainer.model, args.device)
+
+
+class TrainerHooks(Trainer):
+    """What a trainer needs besides the hooks of its accelerator.
+
+    Attributes:
+        comm: all ranks.
+    """
+
+    model: Any
+    # Whether to divide the samples with a ``DistributedSampler``, instead of batch by batch.
+    _interleaves = False
+    _resumed: Checkpoint | None = None
+    _takes_steps = False
+    _flushed_step: int | None = None
+    # The loader for training, as it was before accelerate divided it.
+    _unprepared: Any = None
+    # Only while a training with ``enable_jit_checkpoint`` runs.
+    _stopping: Stopping | None = None
+    _is_preempted = _was_signaled = False
+    # The result of a trial, which a search releases only on rank 0.
+    _last_model: Any = None
+
+    def _attach(self, statistics: Statistics, *, deal: bool) -> None:
+        self.comm, self._trainings = self.accelerator.comm, self.accelerator.trainings
+        self._statistics, self._deals = statistics, deal
+        self._hook_accelerator()
+        self.add_callback(_Ends(self))
+        for callback in self.callback_handler.callbacks:
+            if getattr(callback, "jit_manager", None) and self.comm.size > 1:
+                require_members(callback.jit_manager, ["_enable_checkpoint"])
+                # Otherwise each rank would save at the step at which its own timer ends.
+                callback.jit_manager._enable_checkpoint = self._request_checkpoint
+
+    def _hook_accelerator(self) -> None:
+        self.accelerator.stays_local = lambda: self._is_local() and self._statistics.stays_local()
+        # Also for a loader that a subclass makes itself.
+        self.accelerator.is_divided = lambda loader: self._takes_steps and self._is_divided(loader)
+
+    def create_accelerator_and_postprocess(self) -> None:
+        """Gives the hooks to the new accelerator of each trial of ``hyperparameter_search``."""
+        before = getattr(self, "accelerator", None)
+        super().create_accelerator_and_postprocess()
+        if hasattr(before, "trainings"):
+            extend(self.accelerator, AcceleratorHooks)
+            self.accelerator._attach(self._trainings)
+            self._hook_accelerator()
+
+    def hyperparameter_search(self, *others: Any, **by_name: Any) -> Any:
+        """Searches like ``Trainer``; all ranks then have the model of the last trial."""
+        with patched(self, _last_model=None):
+            best = super().hyperparameter_search(*others, **by_name)
+            if self.model is None:
+                self.model = self.model_wrapped = self._last_model
+        return best
+
+    @property
+    def averaged(self) -> PostLocalSGDOptimizer | None:
+        """The wrapped optimizer; None before training."""
+        optimizer = self.optimizer
+        inner = optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer
+        return inner if isinstance(inner, PostLocalSGDOptimizer) else None
+
+    def flush(self) -> None:
+        """Averages the workers now, for example before evaluating or saving. Collective."""
+        self._trainings.flush()
+
+    def train(self, resume_from_checkpoint: Any = None, *others: Any, **by_name: Any) -> Any:
+        """Trains like ``Trainer.train``. Collective.
+
+        Args:
+            resume_from_checkpoint: a checkpoint, or True for the last one that all ranks have.
+            others, by_name: arguments of ``Trainer.train``.
+
+        Raises:
+            FileNotFoundError: if this rank has no such checkpoint.
+            MismatchError: on every rank, if models, checkpoints or arguments differ.
+        """
+        found = find_checkpoint(self.comm, resume_from_checkpoint, self.args.output_dir)
+        self._resumed, self._flushed_step = found, None
+        interleaves = self._interleaves
+        if found is not None and found.layout == "files":
+            interleaves = self._saved_state(found)["interleaves"]
+        elif found is not None and found.layout == "folders":
+            interleaves = True
+        self._last_model = None
+        # Without optuna, nothing raises its exception.
+        pruned = getattr(sys.modules.get("optuna"), "TrialPruned", ()) if self.comm.rank else ()
+        try:
+            with patched(self, _takes_steps=True, _interleaves=interleaves), self._preemptible():
+                return super().train(found and str(found.folder), *others, **by_name)
+        except pruned:
+            return None  # only rank 0 has the study that catches it
+        finally:
+            self._last_model = None if self.hp_search_backend is None else self.model
+
+    def evaluate(self, *others: Any, **by_name: Any) -> Any:
+        """Evaluates like ``Trainer.evaluate``; during training, the mean of the workers."""
+        with self._evaluating("evaluate()"):
+            return super().evaluate(*others, **by_name)
+
+    def predict(self, *others: Any, **by_name: Any) -> Any:
+        """Predicts like ``Trainer.predict``; during training, with the mean of the workers."""
+        with self._evaluating("predict()"):
+            return super().predict(*others, **by_name)
+
+    def get_train_dataloader(self) -> Any:
+        """The data loader of the trainer, which does not communicate."""
+
+        def is_divided(loader: Any) -> bool:
+            self._unprepared = loader
+            return self._is_divided(loader)
+
+        with patched(self.accelerator, is_divided=is_divided), dividing_by_batch(self.accelerator):
+            return super().get_train_dataloader()
+
+    def get_batch_samples(self, *others: Any, **by_name: Any) -> Any:
+        """The batches of a step and their number of tokens; a sharded worker counts together."""
+        batches, tokens = super().get_batch_samples(*others, **by_name)
+        counts = self.args.average_tokens_across_devices and torch.is_tensor(tokens)
+        if counts and self.accelerator.is_fsdp2:
+            mesh = self.accelerator.torch_device_mesh["dp_shard"]
+            dist.all_reduce(tokens, group=mesh.get_group())
+            tokens = tokens / mesh.size()
+        return batches, tokens
+
+    def store_flos(self) -> None:
+        """Also combines the workers' statistics, since every log and checkpoint calls this."""
+        self._statistics.combine(self, self.comm)
+        super().store_flos()
+
+    def _is_divided(self, loader: Any) -> bool:
+        """Whether a loader for training has only this worker's samples."""
+        sampler = getattr(loader.batch_sampler, "sampler", loader.batch_sampler) or loader.sampler
+        if not self._deals or getattr(sampler, "num_replicas", None) == self.comm.size:
+            return True
+        if not (isinstance(sampler, Sized) and has_length(self.train_dataset)):
+            return False
+        is_whole = sampler is loader.batch_sampler or len(sampler) == len(self.train_dataset)
+        return not is_whole and abs(len(sampler) - len(self.train_dataset) / self.comm.size) < 1
+
+    def _request_checkpoint(self) -> None:
+        self._was_signaled = True
+        if (stopping := self._stopping) is not None:
+            stopping.request("SIGTERM")
+
+    @contextmanager
+    def _preemptible(self) -> Iterator[None]:
+        """A training that saves and stops at one step on all ranks, if one of them gets SIGTERM."""
+        self._is_preempted = False
+        if self.comm.size == 1 or not getattr(self.args, "enable_jit_checkpoint", False):
+            yield
+            return
+        protect_children()
+        with closing(Stopping(self.comm)) as stopping, patched(self, _stopping=stopping):
+            if self._was_signaled:
+                stopping.request("SIGTERM")
+            yield
+        self._was_signaled = False
+
+    def _report_to_hp_search(self, trial: Any, step: int, metrics: Any) -> None:
+        """Ends a trial on all ranks if the study, which only rank 0 has, prunes it."""
+        pruned = getattr(sys.modules.get("optuna"), "TrialPruned", None)
+        if trial is None or pruned is None:
+            super()._report_to_hp_search(trial, step, metrics)
+            return
+        is_pruned, end = False, self.callback_handler.on_train_end
+        with patched(self.callback_handler, on_train_end=lambda *given: self.control):
+            try:
+                super()._report_to_hp_search(trial, step, metrics)
+            except pruned:
+                is_pruned = True
+        if self.comm.collect(is_pruned, label="the report of a trial")[0]:
+            end(self.args, self.state, self.control)
+            raise pruned
+
+    def log(self, logs: dict[str, float], *others: Any, **by_name: Any) -> None:
+        """Logs like ``Trainer``; averages before the summary, and so before ``on_train_end``."""
+        if "train_runtime" in logs:
+            self._flush_once()
+        super().log(logs, *others, **by_name)
+
+    def _run_epoch(self, **epoch: Any) -> Any:
+        if not isinstance(self.averaged, SharedDiLoCo):
+            return super()._run_epoch(**epoch)
+        batches = SiteBatches(self, self.averaged, self._unprepared)
+        self.add_callback(batches)
+        try:
+            # The store has the state from which a site resumes.
+            with patched(self.args, save_only_model=True):
+                return super()._run_epoch(**{**epoch, **batches.as_epoch()})
+        finally:
+            self.remove_callback(batches)
+
+    def _is_local(self) -> bool:
+        return self._takes_steps and not self._trainings.is_synchronous
+
+    def _flush_once(self) -> None:
+        """Averages the workers, unless they have taken no step since the last time."""
+        if self._takes_steps and self._flushed_step != self.state.global_step:
+            self.flush()
+            self._flushed_step = self.state.global_step
+
+    def _agreed_arguments(self) -> dict[str, Any]:
+        steps = ("max_steps", "global_step", "eval_steps", "save_steps", "logging_steps")
+        values = {name: getattr(self.state, name) for name in steps}
+        return {**values, **{name: getattr(self.args, name) for name in _SCHEDULE}}
+
+    def _training_arguments(self) -> dict[str, Any]:
+        values = {name: getattr(self.args, name) for name in _TRAINING}
+        seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
+        return {**values, "deal": self._deals, "data_seed or seed": self._deals and seed}
+
+    @contextmanager
+    def _evaluating(self, call: str) -> Iterator[None]:
+        # A rank that does this alone gets an error here, instead of waiting in torch.distributed.
+        self.comm.collect(None, label=f"{call}, which all ranks must call")
+        self._flush_once()
+        with patched(self, _takes_steps=False):
+            yield
+
+    def _get_train_sampler(self, *dataset: Any, **by_name: Any) -> Any:
+        sampler = super()._get_train_sampler(*dataset, **by_name)
+        is_plain = type(sampler) in (RandomSampler, SequentialSampler)
+        if not (self._interleaves and self._deals and is_plain):
+            return sampler
+        seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
+        shuffle = isinstance(sampler, RandomSampler)
+        size, rank = self.comm.size, self.comm.rank
+        return DistributedSampler(sampler.data_source, size, rank, shuffle, seed)
+
+    def _load_best_model(self) -> None:
+        # Otherwise a round that is still running would change the model that is kept.
+        self._flush_once()
+        super()._load_best_model()
+        self._trainings.restart()
+
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        folder = Path(self._get_output_dir(trial)) / f"checkpoint-{self.state.global_step}"
+        folder.mkdir(parents=True, exist_ok=True)
+        own = rank_file(folder, self.comm.rank)
+        if self.args.save_only_model:
+            own.touch()
+        else:
+            self._save_rank_state(own)
+        label = f"the checkpoint of step {self.state.global_step}"
+        stops = self.comm.collect(self.control.should_training_stop, label=label)
+        # Without a shared file system, the first rank of each disk saves the model there.
+        is_first = not any(rank_file(folder, rank).is_file() for rank in range(self.comm.rank))
+        if self.args.save_only_model:
+            self.comm.barrier()
+            own.unlink()
+        # The last checkpoint has the trained model. The ranks' files are from before this flush, so
+        # that a resumed run continues as if it had not stopped. After a signal, time is too short.
+        if any(stops) and not self._is_preempted:
+            self._flush_once()
+        saves_too = is_first and self.comm.rank > 0 and not self.accelerator.is_fsdp2
+        with self._as_main_process() if saves_too else nullcontext():
+            super()._save_checkpoint(model, trial)
+
+    @contextmanager
+    def _as_main_process(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            stack.enter_context(patched(self.args, save_on_each_node=True))
+            stack.enter_context(patched(PartialState(), local_process_index=0))
+            # ``save_pretrained`` would only write on rank 0.
+            for module in self.model.modules():
+                if hasattr(type(module), "should_save_on_this_rank"):
+                    stack.enter_context(patched(module, should_save_on_this_rank=bool))
+            yield
+
+    def _save_rank_state(self, path: Path) -> None:
+        scaler = self.accelerator.scaler
+        state = {
+            **rank_state([self.model], [self.optimizer]),
+            "scheduler": self.lr_scheduler.state_dict(),
+            "scaler": None if scaler is None else scaler.state_dict(),
+            "interleaves": self._interleaves,
+        }
+        unfinished = path.with_suffix(".part")
+        torch.save(state, unfinished)
+        unfinished.replace(path)
+
+    def _saved_state(self, checkpoint: Checkpoint) -> Any:
+        path = rank_file(checkpoint.folder, self.comm.rank)
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        if not self.accelerator.is_fsdp2:
+            super()._save_optimizer_and_scheduler(output_dir)
+            return
+        # torch.distributed.checkpoint can save only the inner optimizer.
+        with patched(self, optimizer=self.optimizer.optimizer.optim):
+            super()._save_optimizer_and_scheduler(output_dir)
+
+    def _save_rng_state(self, output_dir: str) -> None:
+        super()._save_rng_state(output_dir)
+        # Only after this may rank 0 complete the checkpoint, and delete older ones.
+        self.comm.barrier()
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str) -> None:
+        found = self._resumed
+        if isinstance(self.averaged, SharedDiLoCo):
+            raise ValueError(
+                "resume_from_checkpoint must not be set with SharedDiLoCo, which resumes the run "
+                "in its store"
+            )
+        if found is None or found.layout != "files":
+            if found is not None and found.layout == "folders":
+                # Again, since all workers have got the model of rank 0 in the meantime.
+                self._load_from_checkpoint(checkpoint)
+            super()._load_optimizer_and_scheduler(checkpoint)
+            return
+        state = torch.load(rank_file(found.folder, self.comm.rank), "cpu", weights_only=True)
+        load_rank_state(state, [self.model], [self.optimizer])
+        self.lr_scheduler.load_state_dict(state["scheduler"])
+        if state["scaler"] is not None and self.accelerator.scaler is not None:
+            self.accelerator.scaler.load_state_dict(state["scaler"])
+
+    def _load_scaler(self, checkpoint: str) -> None:
+        if self._resumed is None or self._resumed.layout != "files":
+            super()._load_scaler(checkpoint)
+
+    def _load_rng_state(self, checkpoint: str) -> None:
+        is_earlier = self._resumed is not None and self._resumed.layout == "folders"
+        with alone(self.accelerator) if is_earlier else nullcontext():
+            super()._load_rng_state(checkpoint)
+
+
+class _Ends(TrainerCallback):
+    """The collective operations at the start and end of training."""
+
+    def __init__(self, trainer: TrainerHooks) -> None:
+        self._trainer = trainer
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        if isinstance(self._trainer.averaged, SharedDiLoCo):
+            require_version("transformers", "5.6", "SharedDiLoCo in a Trainer")
+            require_members(Trainer, ["_run_epoch"])
+        values = {**self._trainer._agreed_arguments(), **self._trainer._training_arguments()}
+        lines = [f"{name}={getattr(value, 'value', value)}" for name, value in values.items()]
+        agreed(self._trainer.comm, "arguments of training", lambda: lines, list)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        trainer = self._trainer
+        if trainer._stopping is not None and trainer._stopping.after_step():
+            trainer._is_preempted = state.global_step < state.max_steps
+            control.should_save = control.should_training_stop = True
+            control.should_evaluate &= not trainer._is_preempted
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        # Before the collectives of ``Trainer``, in which a rank that stops alone would wait.
+        if control.should_training_stop:
+            label = f"the end of training after step {state.global_step}"
+            self._trainer.comm.collect(None, label=label)
+        # DefaultFlowCallback would evaluate and save again, as at the end of any epoch.
+        if self._trainer._is_preempted:
+            control.should_evaluate = control.should_save = False
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        self._trainer._flush_once()
+        self._trainer._trainings.waits.stop()

@@ -1,0 +1,66 @@
+"""What differs between the supported versions of torch and of the frameworks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from importlib.metadata import version
+from typing import Any
+
+import torch
+
+# The first version of torch with which sharded models are tested.
+SHARDING_TORCH = "2.13"
+
+
+def is_older(found: str, wanted: str) -> bool:
+    """Compares the first two numbers of versions, so that a release's previews count as it."""
+    first, second = ([*map(int, re.findall(r"\d+", it)[:2])] for it in (found, wanted))
+    return first < second
+
+
+def require_version(package: str, wanted: str, feature: str) -> None:
+    """Raises RuntimeError if a package is too old for a feature."""
+    found = torch.__version__ if package == "torch" else version(package)
+    if is_older(found, wanted):
+        raise RuntimeError(
+            f"{feature} needs {package} {wanted} or later, got {found}: "
+            f"pip install '{package}>={wanted}'"
+        )
+
+
+def require_members(owner: object, names: Iterable[str]) -> None:
+    """Raises RuntimeError if a framework lacks private members that localsgd overrides or calls."""
+    if missing := [name for name in names if not hasattr(owner, name)]:
+        kind = owner if isinstance(owner, type) else type(owner)
+        raise RuntimeError(
+            f"this version of {kind.__module__.partition('.')[0]} is not supported, since its "
+            f"{kind.__name__} lacks {', '.join(missing)}: upgrade localsgd, or install a version "
+            "from tests/requirements-frameworks.txt in its repository"
+        )
+
+
+def current_accelerator() -> torch.device | None:
+    """The type of accelerator that this process can use; None if there is none."""
+    return torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+
+
+def device_index(index: int | None) -> AbstractContextManager[Any]:
+    """A block in which this accelerator is the current one."""
+    return getattr(torch.accelerator, "device_index", _device_index)(index)
+
+
+@contextmanager
+def _device_index(index: int | None) -> Iterator[None]:
+    before = torch.accelerator.current_device_index()
+    torch.accelerator.set_device_index(before if index is None else index)
+    try:
+        yield
+    finally:
+        torch.accelerator.set_device_index(before)
+
+
+def listening_store_options() -> dict[str, bool]:
+    """What ``TCPStore`` needs besides ``master_listen_fd``, which libuv once refused."""
+    return {"use_libuv": False} if is_older(torch.__version__, SHARDING_TORCH) else {}
