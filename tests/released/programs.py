@@ -22,6 +22,7 @@ LIMIT_S = 600
 
 # Results that differ today, by release and program, with the reason.
 CORRECTED = {
+    ("58ef1dd", "a_child_process_is_no_rank"): "the child took the place of its parent",
     ("4fa9198", "diloco"): "a flush took another outer step",
     ("4fa9198", "workers_wait_after_end_training"): "pad_across_processes did not pad",
     ("4fa9198", "a_trainer_logs_its_loss"): "it was the loss of one worker",
