@@ -66,7 +66,10 @@ def autosgd_prints_the_line_of_its_choice():
     logging.getLogger("localsgd").addHandler(handler)
     params, inner = _start()
     training = localsgd.AutoSGD(inner)
-    _train(params, training, 20)
+    for _ in range(10_000):
+        _train(params, training, 10)
+        if any("To repeat" in it for own in world().collect(messages) for it in own):
+            break
     logging.getLogger("localsgd").removeHandler(handler)
     return training.line in [message.splitlines()[-1].strip() for message in messages]
 

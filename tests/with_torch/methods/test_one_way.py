@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
-from torch.optim import SGD, AdamW, Muon
+from torch.optim import SGD, AdamW
 
 import localsgd.torch as ours
 from localsgd import LowRankAverager, run_threads, solo
@@ -76,7 +76,7 @@ def muon_and_adam(comm, **options):
     model = nn.Linear(2, 2)
     for param in model.parameters():
         nn.init.constant_(param, 0.5)
-    optimizers = [Muon([model.weight], lr=0.1), AdamW([model.bias], lr=0.1)]
+    optimizers = [torch.optim.Muon([model.weight], lr=0.1), AdamW([model.bias], lr=0.1)]
     if comm is None:
         return model, optimizers
     return model, DiLoCo(optimizers, 2, model=model, comm=comm, **options)
