@@ -32,8 +32,8 @@ def link_name(link: str) -> str:
 BASELINE, UNTUNED = Entry(DDP), Entry(AUTOMATIC)
 MUON_BASELINE = Entry(DDP, inner="Muon", lr=0.016, beta=0.9)
 # By the rule of AutoSGD, with the shortest periods that send 100 times fewer bytes than DDP.
-FEW_BYTES = Entry(BY_HAND, with_momentum(Setting(9, 2), "adam").options())
-_OF_MUON = with_momentum(Setting(10, 2), "muon").options()
+FEW_BYTES = Entry(BY_HAND, with_momentum(Setting(9, 2), "adam", workers=WORKERS["gpt"]).options())
+_OF_MUON = with_momentum(Setting(10, 2), "muon", workers=WORKERS["gpt"]).options()
 MUON_FEW_BYTES = replace(MUON_BASELINE, method=BY_HAND, options=_OF_MUON)
 
 

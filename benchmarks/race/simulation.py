@@ -29,6 +29,7 @@ _BLOCK, _STEPS_PER_CALL = 256, 100
 _SIZE = -(-_ENDS[-1] // _BLOCK) * _BLOCK
 _DEFAULTS = {"period": 1, "fragments": 1, "delay": 0, "bits": 32, "alpha": 0.0}
 _DEFAULTS |= {"outer_lr": 1.0, "outer_momentum": 0.0, "lr_factor": 1.0, "beta1": 1.0}
+_DEFAULTS |= {"direct": 0, "outer_ramp": 0, "beta2_root": 1, "decay_factor": 1, "moment_period": 0}
 
 
 class State(NamedTuple):
@@ -162,12 +163,14 @@ def _inner_step(
     decayed = 0.525 + 0.475 * jnp.cos(jnp.pi * (step - rise) / (numbers["steps"] - rise))
     lr = numbers["lr"] * numbers["lr_factor"] * jnp.where(step < rise, (step + 1) / rise, decayed)
     beta = jnp.minimum(numbers["beta"], numbers["beta1"])
-    mean, square = beta * state.mean + (1 - beta) * grads, 0.95 * state.square + 0.05 * grads**2
-    move = mean / (1 - beta ** (step + 1)) / (jnp.sqrt(square / (1 - 0.95 ** (step + 1))) + 1e-8)
+    beta2 = 0.95 ** (1 / numbers["beta2_root"])
+    mean = beta * state.mean + (1 - beta) * grads
+    square = beta2 * state.square + (1 - beta2) * grads**2
+    move = mean / (1 - beta ** (step + 1)) / (jnp.sqrt(square / (1 - beta2 ** (step + 1))) + 1e-8)
     if inner == "Muon":
         matrices = _parts(grads + beta * (mean - grads))[: 4 * LAYERS]
         move = _replaced(move, [_orthogonalized(matrix) for matrix in matrices])
-    move += 0.1 * state.params * (np.arange(_SIZE) < _ENDS[-2])
+    move += 0.1 * numbers["decay_factor"] * state.params * (np.arange(_SIZE) < _ENDS[-2])
     return state._replace(params=state.params - lr * move, mean=mean, square=square)
 
 
@@ -189,27 +192,42 @@ def _rounds(state: State, step: Array, numbers: Mapping[str, Array], overwrites:
     first = (fragment + 1) * period // fragments
     starts, ends = ((at >= first) & ((at - first) % period == 0) for at in (step, step - delay))
 
+    is_direct, every = numbers["direct"] > 0, numbers["moment_period"]
+
     def end(state: State, where: Array) -> State:
         own = state.params
         kept = numbers["alpha"] * (own - state.agreed) if overwrites else own - state.snapshot
         return state._replace(params=jnp.where(where, state.agreed + kept, own))
 
     def start(state: State) -> State:
-        momentum = numbers["outer_momentum"]
+        number = (step - first) // period + 1
+        momentum = jnp.minimum(numbers["outer_momentum"], number / (number + numbers["outer_ramp"]))
         sent = _quantized(own := state.params - state.agreed + state.error, numbers["bits"])
         delta = state.anchor - state.agreed - sent.mean(0)
         velocity = momentum * state.velocity + delta
         anchor = state.anchor - numbers["outer_lr"] * (delta + momentum * velocity)
         change = anchor - state.agreed + state.error_of_mean
-        result = _quantized(change, numbers["bits"])
-        new = {"error": own - sent, "snapshot": state.params, "velocity": velocity}
+        result = jnp.where(is_direct, change, _quantized(change, numbers["bits"]))
+        # In direct rounds, what was not sent counts as progress since the snapshot.
+        kept = is_direct * (own - sent)
+        new = {"error": own - sent - kept, "snapshot": state.params - kept, "velocity": velocity}
         new |= {"anchor": anchor, "agreed": state.agreed + result, "error_of_mean": change - result}
         return state._replace(
             **{k: jnp.where(starts, v, getattr(state, k)) for k, v in new.items()}
         )
 
-    state = end(state, ends & (delay > 0))
+    shares = starts[0] & (every > 0) & (step % jnp.maximum(every, 1) < period)
+    state = end(jax.lax.cond(shares, _share_moments, lambda it: it, state), ends & (delay > 0))
     return end(jax.lax.cond(starts.any(), start, lambda same: same, state), ends & (delay == 0))
+
+
+def _share_moments(state: State) -> State:
+    def raised(own: Array) -> Array:
+        rows, columns = own.mean((0, 2)), own.mean((0, 1))
+        return jnp.maximum(own, jnp.outer(rows / (rows.mean() + 1e-30), columns))
+
+    matrices = _parts(state.square)[:-1]
+    return state._replace(square=_replaced(state.square, [raised(it) for it in matrices]))
 
 
 def _quantized(values: Array, bits: Array) -> Array:

@@ -59,6 +59,10 @@ class PlacedCodec(Protocol):
 
     It treats all hosts alike: the owner's host also encodes and decodes its values before they are
     added.
+
+    If it has a true attribute ``is_direct``, a mean has no owners: every host sends its message to
+    all others, and updates all elements that its ranks hold. It ends with the result plus what its
+    own message has lost, so hosts differ afterwards.
     """
 
     name: str
@@ -73,6 +77,11 @@ class PlacedCodec(Protocol):
 def is_placed(codec: object) -> TypeGuard[PlacedCodec]:
     """Whether a codec has state; ``isinstance`` with a protocol takes as long as decoding."""
     return hasattr(codec, "at")
+
+
+def is_direct(codec: object) -> bool:
+    """Whether hosts exchange the messages of this ``PlacedCodec`` directly."""
+    return getattr(codec, "is_direct", False)
 
 
 def at(codec: Codec | PlacedCodec, part: slice, way: Way) -> Codec:

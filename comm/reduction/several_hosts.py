@@ -12,7 +12,7 @@ keeps slow links busy and needs little memory on fast ones. The first chunks are
 ranks still compare their calls.
 
 Two hosts *swap* their values of a plain reduction, and both combine all chunks. That moves the same
-number of bytes in one step instead of two.
+number of bytes in one step instead of two. With a direct codec, any number of hosts swap.
 
 Where nothing has to be converted, a rank sends from the memory of the buffers and receives into it.
 """
@@ -27,7 +27,7 @@ from typing import Any
 
 import numpy as np
 
-from ..codecs import Codec, PlacedCodec, Way, at, is_placed
+from ..codecs import Codec, PlacedCodec, Way, at, is_direct, is_placed
 from ..contract import Array, Pending
 from ..dtypes import is_power_of_two, not_finite
 from ..meeting import Board, Handshake, Header, Sent
@@ -62,11 +62,12 @@ class PassBetweenHosts(Pass):
         # Suits the network. Each chunk in transit needs a buffer per other host.
         self._length = max(1, BLOCK_BYTES // (len(topology.hosts) * dtype.itemsize))
         is_plain = job.op is not None and job.codec is None and job.update is None
-        self._swaps = len(topology.hosts) == 2 and is_plain and job.spread
+        self._is_direct = is_direct(job.codec)
+        self._swaps = self._is_direct or (len(topology.hosts) == 2 and is_plain and job.spread)
         self._owned = [(i, a) for i, a in self._held if self._swaps or a.home == self._home]
         self._lent = [(i, a) for i, a in self._held if not self._swaps and a.home != self._home]
-        # The values of this host that were sent, by atom and chunk, if it needs them again.
-        self._sums: dict[tuple[int, int], Array] = {}
+        # The values of this host and their message, by atom and chunk, if it needs them again.
+        self._sums: dict[tuple[int, int], tuple[Array, Array]] = {}
         self._most_under_way = self._offered = 0
         self.weigh(job.weights)
 
@@ -176,12 +177,14 @@ class PassBetweenHosts(Pass):
             return sent
         for i, atom in self._owned if self._swaps else self._lent:
             values = self._of_host([memory[where(i, index)] for memory in local])
-            if self._swaps:
-                self._sums[i, index] = values
             message = self._transfers.encoded(values, atom.chunk(index, self.chunks), "values")
-            dest = atom.holders[1 - self._home] if self._swaps else atom.owner
-            self._transfers.send(message, dest, MEAN, index)
-            sent.append((dest, message.nbytes))
+            dests: Sequence[int] = [atom.owner]
+            if self._swaps:
+                self._sums[i, index] = values, message
+                dests = atom.holders[self._home + 1 :] + atom.holders[: self._home]
+            for dest in dests:
+                self._transfers.send(message, dest, MEAN, index)
+                sent.append((dest, message.nbytes))
         return sent
 
     def _of_host(self, parts: Sequence[Array]) -> Array:
@@ -207,13 +210,15 @@ class PassBetweenHosts(Pass):
             transfers.receive(mine.size, self._dtype, atom.owner, RESULT, index, i, into)
         for i, atom in self._owned:
             part, parts = atom.chunk(index, self.chunks), [m[where(i, index)] for m in local]
-            result = parts[self._me]
+            result, unsent = parts[self._me], None
             if job.op is not None:
-                result = self._sum_hosts(parts, part, i, atom, index)
+                result, unsent = self._sum_hosts(parts, part, i, atom, index)
             for update, here, values in self._updates(part, result):
                 update(here, values)
+            if unsent is not None:
+                result += unsent
             message = result = self._rounded(result, parts[self._me])
-            if job.codec is not None and job.spread:
+            if job.codec is not None and job.spread and not self._is_direct:
                 message = transfers.encoded(result, part, "result")
                 result[...] = transfers.decoded(message, part, "result")
             for host, holder in enumerate(atom.holders):
@@ -223,16 +228,18 @@ class PassBetweenHosts(Pass):
 
     def _sum_hosts(
         self, parts: Sequence[Array], part: slice, i: int, atom: Atom, index: int
-    ) -> Array:
-        """Reduces the values of all hosts."""
-        means, transfers = [], self._transfers
+    ) -> tuple[Array, Array | None]:
+        """The reduced values of all hosts, and what a direct codec has not sent of this host's."""
+        means, transfers, unsent = [], self._transfers, None
         for host, weight in enumerate(self._host_weights):
             if weight == 0:
                 continue
             if host != self._home:
                 values = transfers.take(MEAN, index, i, atom.holders[host], part, "values")
             elif self._swaps:
-                values = self._sums.pop((i, index))
+                own, message = self._sums.pop((i, index))
+                values = transfers.decoded(message, part, "values")
+                unsent = own - values if self._is_direct else None
             else:
                 values = self._of_host(parts)
                 if is_placed(self._job.codec):
@@ -245,7 +252,7 @@ class PassBetweenHosts(Pass):
         is_apart = self._apart or self._wide != self._dtype
         out = np.empty(parts[0].size, self._wide) if is_apart else parts[self._me]
         assert self._job.op is not None
-        return self._scratch.combine(self._job.op, means, weights, out)
+        return self._scratch.combine(self._job.op, means, weights, out), unsent
 
     def _accept(self, local: Sequence[Array], where: Where, index: int) -> None:
         for i, atom in self._lent if self._job.spread else ():

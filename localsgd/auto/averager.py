@@ -32,12 +32,12 @@ from localsgd.engine import (
     InTurn,
     Ledger,
     ModelAverager,
+    Scheduled,
     Streams,
     Supports,
     is_buffers,
 )
 from localsgd.engine.hooks import Hold, has_come_due
-from localsgd.outer import SGD
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Streaming, every
 from localsgd.store import Value, weakly
@@ -56,6 +56,7 @@ class AutoAverager(ModelAverager):
     supports = Supports(update_of=False, new_schedule=False)
     arguments = "optimizer"
     _arrays_type = Streams
+    _moments: Companion | None = None
 
     def __init__(
         self,
@@ -65,12 +66,16 @@ class AutoAverager(ModelAverager):
         waiting: float = 0.1,
         settings: Mapping[int, Mapping[str, Any]] | None = None,
         guard: Guard | None = RAISING,
+        moments: Companion | None = None,
     ) -> None:
-        """Collective."""
+        """Collective; ``moments`` shares the inner optimizer's, for ``moment_period``."""
 
         def prepare() -> tuple[float, dict[int, Setting] | None]:
             share = checked_number("waiting", waiting, above=0, below=1)
-            return share, rehearsal(trainee) if settings is None else checked_settings(settings)
+            given = rehearsal(trainee, comm) if settings is None else checked_settings(settings)
+            if given and trainee.inner == "other":
+                given = {step: it.plain if it.cautious else it for step, it in given.items()}
+            return share, given
 
         share, given = agreed_among(comm, "settings", prepare, lambda it: [repr(it), f"{trainee}"])
         has_others = comm is not NON_MEMBER and (comm.size > 1 or comm.growable or comm.joining)
@@ -80,7 +85,7 @@ class AutoAverager(ModelAverager):
             given, chooser if given is None else None, has_gradients=trainee.has_gradients
         )
         super().__init__(self.plan, comm, guard=guard)
-        engine, self._damping = self.engine, Damping()
+        engine, self._damping, self._moments = self.engine, Damping(), moments
         assert isinstance(engine.arrays, Streams)
         self._streams = engine.arrays
         self._in_turn = InTurn(self, self._streams, self.streaming, keeps_progress=False)
@@ -136,6 +141,8 @@ class AutoAverager(ModelAverager):
                     _join(rounds.due("round", step, self.comm, [*filter(is_buffers, along)]))
                 elif not has_come_due(every(plan.setting.buffer_period), last, step):
                     along = [entry for entry in along if not is_buffers(entry)]
+                if self._moments is not None and (period := plan.setting.moment_period):
+                    along = [*along, Scheduled(self._moments, every(period))]
                 for due in self._in_turn.rounds_due(arenas, "round", step, self.comm, along):
                     rounds.run(self._in_turn, arenas, due)
         if chooser is not None and wanted is not None:
@@ -148,7 +155,7 @@ class AutoAverager(ModelAverager):
         in_turn, former = self._in_turn, self.plan.setting
         in_turn.land(arenas)
         # Only one round of a step can be undone, and one may just have arrived.
-        if former.period and former.bits and not self._may_fail:
+        if former.period and former.bits and not (former.direct or self._may_fail):
             before = in_turn.streaming, in_turn.keeps_progress
             in_turn.streaming, in_turn.keeps_progress = replace(before[0], delay=0), False
             try:
@@ -158,7 +165,7 @@ class AutoAverager(ModelAverager):
             finally:
                 in_turn.streaming, in_turn.keeps_progress = before
         if self._differ(arenas):
-            self._flush(arenas, along, step, retracts=False)
+            self._flush(arenas, along, step, retracts=False, is_brief=former.direct)
         self._take_up(step, setting)
         self._streams.begin(arenas)
         for callback in self.on_switch:
@@ -194,7 +201,13 @@ class AutoAverager(ModelAverager):
         return True
 
     def _flush(
-        self, arenas: Sequence[Arena], along: Sequence[Companion], step: int, *, retracts: bool
+        self,
+        arenas: Sequence[Arena],
+        along: Sequence[Companion],
+        step: int,
+        *,
+        retracts: bool,
+        is_brief: bool = False,
     ) -> None:
         """Sets the workers to their mean: exactly, or with ``short_flush`` nearly. Collective."""
         setting, streams, engine = self.plan.setting, self._streams.streams, self.engine
@@ -203,22 +216,20 @@ class AutoAverager(ModelAverager):
             return
         # The outer state changes in place, which could not be undone.
         retracts = retracts and bool(setting.outer_momentum) and not self._may_fail
-        arrived = self.streaming.arriving(step)
+        # Training repairs what a switch rounds away; a flush may give the final model.
+        bits, arrived = max(setting.bits, 2 if is_brief else 4), self.streaming.arriving(step)
         fresh = [retracts and (it.away or n in arrived) for n, it in enumerate(streams)]
         self._in_turn.land(arenas)
         before, differ = self.comm.traffic, self._differ(arenas)
         _join(engine.rounds.due("flush", step, self.comm, along), engine.counting.weight(0))
         for index, stream in enumerate(streams):
             if differ or fresh[index]:
-                momentum = self._momentum_of(index) if fresh[index] else 0.0
+                number = stream.group.kept["outer"].rounds
+                momentum = setting.momentum_in(number) if fresh[index] else 0.0
                 due = engine.rounds.due("flush", step, self.comm, (), index)
-                flush_fragment(engine, stream, arenas, due, bits=setting.bits, momentum=momentum)
+                flush_fragment(engine, stream, arenas, due, bits=bits, momentum=momentum)
             engine.counting.ledger.settle(index, step)
         engine.rounds.complete(arenas, self.comm, "flush", step, self.comm.traffic - before)
-
-    def _momentum_of(self, fragment: int) -> float:
-        """The momentum of a fragment's last outer step."""
-        return self.plan.setting.outer_momentum
 
     def _run(self, arenas: Sequence[Arena], rounds: Iterable[Due]) -> None:
         for due in rounds:
@@ -240,10 +251,11 @@ class AutoAverager(ModelAverager):
         """Replaces fragments and arrays by those of the current setting, which have not begun."""
         setting, streams, counting = self.plan.setting, self._streams, self.engine.counting
         self.plan.restart(step)
-        momentum = setting.outer_momentum
-        streams.optimizer = SGD(momentum=momentum, nesterov=True) if momentum else None
+        streams.optimizer = setting.outer
         codec = None if setting.period is None else setting.codec
-        streams.divide(setting.fragments, counting, codec, error_feedback=True)
+        streams.divide(
+            setting.fragments, counting, codec, error_feedback=True, direct=setting.direct
+        )
         counting.ledger.resize(setting.fragments, step)
         self._in_turn.streaming, self._in_turn.keeps_progress = self.streaming, setting.delay > 0
 

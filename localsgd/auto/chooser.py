@@ -19,9 +19,10 @@ from typing import Any
 
 from localsgd.arrays import Arena
 from localsgd.auto.probes import Prober, Size
-from localsgd.auto.rule import Costs, Trainee, choose, still_suits
+from localsgd.auto.rule import Costs, Trainee, caution, choose, still_suits
 from localsgd.auto.setting import Setting
 from localsgd.auto.stopwatch import Laps, Stopwatch
+from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
 from localsgd.comm.units import seconds_in_words
@@ -77,10 +78,13 @@ class Clock:
         return Clock(self.is_timed, self.pace_s, left_s, doubt_s, total_s, self.steps + steps)
 
 
-def rehearsal(trainee: Trainee) -> dict[int, Setting] | None:
+def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None:
     """The settings for a slow link, if the user wants to try a script with them."""
     if os.environ.get(SLOW_LINK, "0") in ("", "0"):
         return None
+    # A worker that joins must find the same settings as the others.
+    if comm is not NON_MEMBER and not (comm.growable or comm.joining):
+        trainee = trainee.among(comm.size, len(comm.topology.hosts))
     return {0: choose(Costs(step_s=1, exact_s=100, compressed_s=7, latency_s=0.1), trainee, 0.1)}
 
 
@@ -99,6 +103,7 @@ class Chooser:
     """
 
     size: Size | None = None
+    _has_cautioned = False
 
     def __init__(
         self, comm: Communicator, stopwatch: Stopwatch, trainee: Trainee, waiting: float
@@ -230,6 +235,9 @@ class Chooser:
         self._plan(step, Clock(pace_s=pace_s, left_s=left_s, doubt_s=doubt_s))
         if self.is_provisional:
             self.next_review, self._clock = step + _MOST_STEPS, Clock()
+        elif not self._has_cautioned and (warning := caution(chosen, trainee.workers)):
+            self._has_cautioned = True
+            self._warn(warning)
         return chosen if changes else None
 
     def _measured(self, laps: Laps, size: Size, current: Setting) -> Costs | None:
@@ -280,7 +288,8 @@ class Chooser:
 
     def _trainee_of(self, size: Size) -> Trainee:
         value_bytes, largest = size.nbytes / size.values, size.largest / size.values
-        return replace(self._trainee, value_bytes=value_bytes, largest=largest)
+        trainee = self._trainee.among(self._comm.size, len(self._comm.topology.hosts))
+        return replace(trainee, value_bytes=value_bytes, largest=largest)
 
     def _name_slow_worker(self, laps: Laps) -> None:
         """Warns once if all workers wait for one that is much slower."""

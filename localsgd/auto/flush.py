@@ -17,14 +17,13 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.auto.setting import CODECS
-from localsgd.comm.contract import Array
+from localsgd.comm.contract import Array, Communicator
 from localsgd.engine.compressed_rounds import Compression
 from localsgd.engine.engine import Engine
 from localsgd.engine.rounds import Due
 from localsgd.engine.stream import Stream
 from localsgd.outer import ANCHOR
 
-_FEWEST_BITS = 4
 _MOMENTUM = "momentum_buffer"
 
 
@@ -44,14 +43,18 @@ def flush_fragment(
     """
     comm, fragment, kept = engine.counting.comm, stream.fragment, stream.group.kept
     fragment.take(arenas)
-    codec, parts = CODECS[max(bits, _FEWEST_BITS)], fragment.parts
+    parts, is_direct = fragment.parts, not kept["compression"].is_needed
+    # After direct rounds, every host has the whole anchor and momentum.
+    source, name = ("outer", ANCHOR) if is_direct else ("compression", "agreed")
     codecs = [
-        Compression(codec, {"agreed": of["agreed"].copy()}, comm.held(part.flat.size), comm.rank, 0)
-        for part, of in zip(parts, kept["compression"].arrays, strict=True)
+        Compression(
+            CODECS[bits], {"agreed": of[name].copy()}, comm.held(it.flat.size), comm.rank, 0
+        )
+        for it, of in zip(parts, kept[source].arrays, strict=True)
     ]
     outer = kept["outer"].arrays if momentum else []
     updates = [
-        partial(_retract, of[_MOMENTUM], momentum, comm.shard(part.flat.size).start)
+        partial(_retract, of[_MOMENTUM], momentum, _start(comm, part.flat.size, held=is_direct))
         for part, of in zip(parts, outer, strict=False)
     ]
     weight = engine.counting.weight(due.fragment or 0)
@@ -61,6 +64,12 @@ def flush_fragment(
     for of in outer:
         _postpone(of, momentum)
     fragment.give(arenas)
+
+
+def _start(comm: Communicator, count: int, *, held: bool) -> int:
+    """What to subtract from a position in this rank's shard, for that in its outer arrays."""
+    parts = comm.held(count)[: comm.topology.host_of[comm.rank]] if held else ()
+    return comm.shard(count).start - sum(part.stop - part.start for part in parts)
 
 
 def _retract(buffer: Array, momentum: float, start: int, part: slice, mean: Array) -> None:

@@ -13,10 +13,14 @@ from copy import copy
 from dataclasses import replace
 from typing import Any
 
-from localsgd.arrays import Arena
+import numpy as np
+
+from localsgd.arrays import Arena, FlatArrays, Layout
 from localsgd.auto.schedule import AutoSchedule
 from localsgd.engine import Companion, InTurn, Kind
 from localsgd.engine.engine import Engine
+from localsgd.engine.stream import Stream
+from localsgd.outer import ANCHOR
 
 
 class Checks:
@@ -50,8 +54,17 @@ class Checks:
         schedule = self._plan.streaming
         for stream in (self._in_turn.streams[index] for index in schedule.arriving(step)):
             if stream.held and not stream.away and (stream in was_running or not schedule.delay):
-                results: Any = stream.fragment.parts
+                is_direct = self._plan.setting.direct
+                results: Any = [self._checksum(stream)] if is_direct else stream.fragment.parts
                 self._verifier.verify(results, replace(due, before=step - schedule.period))
+
+    def _checksum(self, stream: Stream) -> FlatArrays:
+        """That of this host's anchor: after direct rounds, nothing else is equal. Collective."""
+        comm, anchors = self._engine.counting.comm, stream.group.kept["outer"].arrays
+        own = sum(int(of[ANCHOR].view(np.uint16).sum(dtype=np.uint64)) for of in anchors)
+        sums = comm.collect(own, label="the anchor's checksum")
+        total = np.array([sum(sums[it] for it in comm.topology.neighbours(comm.rank))], np.float64)
+        return FlatArrays(Layout.of({"checksum of the anchor": total}), total)
 
     def _repair(
         self, kind: Kind, arenas: Sequence[Arena], along: Sequence[Companion], step: int

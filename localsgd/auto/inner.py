@@ -5,29 +5,73 @@ Closures, schedulers, loggers and checkpoints see the program's own values.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from localsgd.auto.rule import Inner
+from localsgd.auto.rule import BETA1, Inner
 from localsgd.auto.setting import Setting
+
+# PyTorch's default. A longer memory would not follow the gradients as they shrink.
+_MOST_BETA2 = 0.999
+_LIKE_ADAM = ("Adam", "RMSprop", "Adafactor")
+# These find their own rate or average their steps, and outer momentum would interfere.
+_ON_THEIR_OWN = ("ScheduleFree", "DAdapt", "Prodigy")
+# The states of optax's transformations.
+_OPTAX_ADAM = {"ScaleByAdamState", "ScaleByAmsgradState", "ScaleByRmsState", "FactoredState"}
+_OPTAX_SGD = {"TraceState"}
+_OPTAX_NEUTRAL = {
+    *("EmptyState", "ScaleByScheduleState", "MaskedState", "MaskedNode", "PartitionState"),
+    *("InjectHyperparamsState", "InjectStatefulHyperparamsState", "WrappedScheduleState"),
+    *("ApplyIfFiniteState", "WeightDecaySchedule"),
+}
 
 
 def kind_of(optimizers: Sequence[Any]) -> Inner:
     """By the names of the classes, so that it also knows those of other libraries."""
-    names = [" ".join(it.__name__ for it in type(each).__mro__) for each in optimizers]
-    if any("Muon" in name for name in names):
+    kinds = {_kind_of(each) for each in optimizers}
+    if kinds == {"muon", "adam"}:
         return "muon"
-    is_adam = all("Adam" in name and "ScheduleFree" not in name for name in names)
-    groups = (group for each in optimizers for group in each.param_groups)
-    return "adam" if is_adam and all(it.keys() >= {"lr", "betas"} for it in groups) else "other"
+    return kinds.pop() if len(kinds) == 1 else "other"
+
+
+def _kind_of(optimizer: Any) -> Inner:
+    classes = [it.__name__ for it in type(optimizer).__mro__]
+    names, groups = " ".join(classes), optimizer.param_groups
+    if "Optax" in classes:
+        return _kind_of_optax(optimizer.state["optax"])
+    if any(it in names for it in _ON_THEIR_OWN) or any(it.get("lr") is None for it in groups):
+        return "other"
+    if "Muon" in names:
+        return "muon"
+    if any(it in names for it in _LIKE_ADAM):
+        # A program lowers beta1 this far where momentum harms, as in GANs.
+        return "other" if any(it.get("betas", [1])[0] <= BETA1 for it in groups) else "adam"
+    return "sgd" if {"SGD", "FusedSGD"} & set(classes) else "other"
+
+
+def _kind_of_optax(state: Any) -> Inner:
+    found = set(_states_in(state)) - _OPTAX_NEUTRAL
+    if found and found <= _OPTAX_SGD:
+        return "sgd"
+    return "optax" if found and found <= {*_OPTAX_ADAM, *_OPTAX_SGD, "MuonState"} else "other"
+
+
+def _states_in(tree: Any) -> Iterator[str]:
+    """The classes of all named tuples of optax in a state."""
+    if type(tree).__module__.startswith("optax"):
+        yield type(tree).__name__
+    if isinstance(tree, tuple | list | Mapping):
+        for child in tree.values() if isinstance(tree, Mapping) else tree:
+            yield from _states_in(child)
 
 
 class Damping:
-    """Applies ``lr_factor`` and ``beta1`` of a setting to an optimizer."""
+    """Applies a setting's changes of rate, betas and weight decay to an optimizer."""
 
     def __init__(self) -> None:
         self._originals: list[tuple[dict[str, Any], str, Any]] = []
+        self._rates: list[tuple[Any, Any]] = []
         self._applied: tuple[Any, Setting] | None = None
 
     @contextmanager
@@ -52,19 +96,38 @@ class Damping:
 
     def _apply(self, optim: Any, setting: Setting) -> None:
         self._applied = optim, setting
-        for group in optim.param_groups:
-            if setting.lr_factor != 1 and "lr" in group:
-                self._replace(group, "lr", group["lr"] * setting.lr_factor)
-            elif setting.lr_factor != 1:
-                # optax has its rate inside the transformation, so ``Optax`` scales the updates.
-                self._replace(vars(optim), "update_scale", optim.update_scale * setting.lr_factor)
-            if setting.beta1 is not None and "betas" in group:
-                first, *others = group["betas"]
-                # ``0 * first`` keeps the type: torch refuses a float beside a tensor.
-                self._replace(group, "betas", (min(first, setting.beta1 + 0 * first), *others))
+        for each in getattr(optim, "optimizers", [optim]):
+            for group in each.param_groups:
+                self._change(each, group, setting)
+
+    def _change(self, optim: Any, group: dict[str, Any], setting: Setting) -> None:
+        if setting.lr_factor != 1 and hasattr(group.get("lr"), "mul_"):
+            # Captured graphs hold the address of a tensor, and groups may share one.
+            if all(group["lr"] is not rate for rate, _ in self._rates):
+                self._rates.append((group["lr"], group["lr"].clone()))
+                group["lr"].mul_(setting.lr_factor)
+        elif setting.lr_factor != 1 and "lr" in group:
+            self._replace(group, "lr", group["lr"] * setting.lr_factor)
+        elif setting.lr_factor != 1:
+            # optax has its rate inside the transformation, so ``Optax`` scales the updates.
+            self._replace(vars(optim), "update_scale", optim.update_scale * setting.lr_factor)
+        if setting.beta1 is not None and "betas" in group:
+            first, *others = group["betas"]
+            # ``0 * first`` keeps the type: torch refuses a float beside a tensor.
+            self._replace(group, "betas", (min(first, setting.beta1 + 0 * first), *others))
+        if setting.beta2_root != 1 and "betas" in group:
+            first, second, *others = group["betas"]
+            self._replace(group, "betas", (first, _root(second, setting.beta2_root), *others))
+        elif setting.beta2_root != 1 and "alpha" in group:
+            self._replace(group, "alpha", _root(group["alpha"], setting.beta2_root))
+        if setting.decay_factor != 1 and group.get("weight_decay") and _is_decoupled(optim, group):
+            self._replace(group, "weight_decay", group["weight_decay"] * setting.decay_factor)
 
     def _undo(self) -> None:
         self._applied = None
+        while self._rates:
+            rate, value = self._rates.pop()
+            rate.copy_(value)
         while self._originals:
             group, key, value = self._originals.pop()
             group[key] = value
@@ -72,3 +135,15 @@ class Damping:
     def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
         self._originals.append((group, key, group[key]))
         group[key] = value
+
+
+def _root(beta2: Any, root: int) -> Any:
+    """A beta2 whose mean remembers ``root`` times as many steps, within the limit."""
+    return max(beta2, min(beta2 ** (1 / root), _MOST_BETA2 + 0 * beta2))
+
+
+def _is_decoupled(optim: Any, group: Mapping[str, Any]) -> bool:
+    """Whether the weight decay shrinks the parameters itself, and is no part of the gradient."""
+    names = " ".join(it.__name__ for it in type(optim).__mro__)
+    by_name = any(it in names for it in ("AdamW", "Muon", "Adafactor"))
+    return by_name or bool(group.get("decoupled_weight_decay") or getattr(optim, "adam_w_mode", 0))

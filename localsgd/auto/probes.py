@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.auto.rule import Costs
+from localsgd.auto.rule import Costs, fewest_bits
 from localsgd.auto.setting import CODECS
 from localsgd.comm import Codec, tcp_advice
 from localsgd.comm.contract import Communicator
@@ -101,7 +101,9 @@ class Prober:
             # Two hosts swap their values in one trip; more need two.
             ping_s = costs.latency_s * (2 if hosts == 2 else 1)
             self.advice = tcp_advice(ping_s, rate, peers=peers)
-        latency_s, compressed_s = self._probe(size.values, self._average(CODECS[2]))
+        latency_s, compressed_s = self._probe(
+            size.values, self._average(CODECS[fewest_bits(hosts)])
+        )
         return replace(costs, compressed_s=compressed_s, latency_s=latency_s)
 
     def _average(self, codec: Codec | None) -> Task:

@@ -8,7 +8,9 @@ It takes the mildest setting with which workers wait for at most a given share o
 
 A step of delay costs about as much loss as three more steps in the period, and each fragment's
 rounds take processor time. So the rule minimizes ``period + 3 · delay + fragments``.
-``make bench-tuning`` measures the loss of the settings.
+
+With local steps, outer momentum and the inner optimizer's numbers follow from the number of workers
+and the kind of that optimizer. ``make bench-tasks`` measures what they cost (docs/loss.md).
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ from typing import Literal, TypeAlias
 
 from localsgd.auto.setting import Setting
 
-Inner: TypeAlias = Literal["adam", "muon", "other"]
+# "optax" stands for its Adam and Muon, of which only the rate can be changed.
+Inner: TypeAlias = Literal["adam", "muon", "optax", "sgd", "other"]
 
 # Local steps cost some loss and processor time, so a small saving is not worth them.
 _TOLERANCE_OF_GRADIENTS = 2
@@ -30,6 +33,18 @@ _SHORTEST_PERIOD = 8
 _MOST_LATENCY = 0.25
 # Outer momentum oscillates if results arrive later than this part of a period.
 _PERIOD_IN_DELAYS = 4
+# Up to here, 1 bit from every host to all others is less than 2 bits to owners and back.
+_MOST_DIRECT_HOSTS = 3
+# Outer momentum multiplies the progress by this times √workers. Inner and outer momentum together
+# oscillate, so Adam, whose own can be lowered to ``BETA1``, takes the most.
+_GAINS = {"adam": 2.0, "sgd": 1.4, "muon": 1.0, "optax": 1.0}
+BETA1 = 0.5
+# Outer momentum is a half in this round. It needs no length of the training to suit a short one.
+_RAMP = 4
+# Second moments change slowly, and training waits for their exchange.
+_MOMENT_STEPS, _MOMENT_ROUNDS = 128, 8
+# Where the tasks of the benchmark lose half of their computation, and from where to say so.
+_ROUNDS_PER_WORKER, _MANY_WORKERS, _SHORT_TRAINING = 4, 4, 2000
 
 
 @dataclass(frozen=True)
@@ -39,8 +54,8 @@ class Costs:
     Attributes:
         step_s: a step without communication.
         exact_s: an exact average of the whole model.
-        compressed_s: a round of the whole model in 2 bits; None on one host, where nothing is
-            compressed.
+        compressed_s: a round of the whole model in ``fewest_bits``; None on one host, where nothing
+            is compressed.
         latency_s: a round of very few values.
         averages: how often a synchronous step waits for an average: more than once with several
             backward passes outside of ``no_sync``, less if it overlaps the pass.
@@ -68,12 +83,17 @@ class Costs:
             return self.averages * self.direct_s
         return max(1.0, self.averages) * self.round_s(bits, value_bytes)
 
-    def round_s(self, bits: int | None, value_bytes: float) -> float:
-        """The time to average the whole model, whose exact values have ``value_bytes`` each."""
+    def round_s(self, bits: int | None, value_bytes: float, *, copies: float = 1.0) -> float:
+        """The time to average the whole model, whose exact values have ``value_bytes`` each.
+
+        Args:
+            copies: how many times the values of an ordinary average are sent.
+        """
         if bits is None or self.compressed_s is None:
             return self.copy_s + self.exact_s
-        # Every 256 values have scales of about 8 bytes.
-        sending_s = (self.exact_s - self.latency_s) * (bits + 0.25) / 8 / value_bytes
+        # Every 256 values have scales of up to 8 bytes, in 1 bit of 4.
+        sent_bytes = copies * (bits + min(bits, 2) / 8) / 8
+        sending_s = (self.exact_s - self.latency_s) * sent_bytes / value_bytes
         # On a fast link the codec is the limit, which takes about as long for any number of bits.
         return self.copy_s + max(self.latency_s + sending_s, self.compressed_s)
 
@@ -87,12 +107,22 @@ class Trainee:
         value_bytes: the mean size of a parameter's values.
         largest: the share of the largest array in the model, which no fragment can divide.
         has_gradients: whether gradients can be averaged; otherwise parameters are, in every step.
+        workers: how many replicas take local steps; workers that average gradients count as one.
+        hosts: their number; None if it is unknown.
+        has_levels: whether the workers of a host average their gradients in local steps.
     """
 
     inner: Inner = "adam"
     value_bytes: float = 4
     largest: float = 0.0
     has_gradients: bool = True
+    workers: int = 4
+    hosts: int | None = None
+    has_levels: bool = False
+
+    def among(self, workers: int, hosts: int) -> Trainee:
+        """This trainee in a job of this size."""
+        return replace(self, workers=hosts if self.has_levels else workers, hosts=hosts)
 
 
 def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
@@ -117,14 +147,14 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
                 return Setting(bits=bits)
     found = (
         setting
-        for bits in ((8, 2) if compresses else (None,))
+        for bits in ((8, 2, fewest_bits(trainee.hosts)) if compresses else (None,))
         for setting in _local_settings(costs, trainee, allowed_s, bits)
     )
     best = min(found, key=lambda setting: (setting.severity, setting.fragments))
     # Buffers may take half of the time that workers may wait.
     buffer_period = max(best.buffer_period, math.ceil(2 * costs.buffers_s / allowed_s))
     best = replace(best, short_flush=compresses, buffer_period=buffer_period)
-    return with_momentum(best, trainee.inner)
+    return _with_momentum(best, trainee.inner, trainee.workers)
 
 
 def still_suits(
@@ -142,8 +172,9 @@ def _local_settings(
     costs: Costs, trainee: Trainee, allowed_s: float, bits: int | None
 ) -> Iterator[Setting]:
     """For some numbers of fragments and delays, the shortest period that waits little enough."""
-    step_s = costs.step_s
-    sending_s = max(0.0, costs.round_s(bits, trainee.value_bytes) - costs.latency_s)
+    step_s, is_direct = costs.step_s, bits is not None and _is_direct(trainee.hosts)
+    copies = (trainee.hosts or 2) / 2 if is_direct else 1
+    sending_s = max(0.0, costs.round_s(bits, trainee.value_bytes, copies=copies) - costs.latency_s)
     for fragments in (1, 2, 4, 8):
         fragment_s = costs.latency_s + sending_s * max(1 / fragments, trainee.largest)
         for delay in sorted({0, math.floor(fragment_s / step_s), math.ceil(fragment_s / step_s)}):
@@ -152,19 +183,65 @@ def _local_settings(
             in_turn = max(fragments, max(fragments, _PERIOD_IN_DELAYS) * delay)
             for_latency = (fragments - 1) * costs.latency_s / (_MOST_LATENCY * step_s)
             period = math.ceil(max(_SHORTEST_PERIOD, in_turn, for_latency, exposed_s / allowed_s))
-            yield Setting(period, bits, fragments, delay)
+            yield Setting(period, bits, fragments, delay, direct=is_direct)
 
 
-def with_momentum(setting: Setting, inner: Inner) -> Setting:
-    """The setting with the outer momentum that suits it.
+def with_momentum(setting: Setting, inner: Inner, *, workers: int = 4) -> Setting:
+    """The setting with the outer momentum, and the changes of the inner optimizer, that suit it.
 
-    Adam and Muon normalize their steps, so noise moves each worker far and the mean little. Smaller
-    local steps keep the workers close, and outer momentum restores the progress. With other
-    optimizers the mean moves as fast as in synchronous training.
+    It is ``cautious``, since the kind does not show an Adam with the low beta1 of a GAN.
+
+    >>> found = with_momentum(Setting(8, 2), "adam", workers=16)
+    >>> found.outer_momentum, found.lr_factor, found.decay_factor
+    (0.875, 0.397, 0.25)
     """
-    if inner == "other":
+    found = _with_momentum(setting, inner, workers)
+    return found if found == setting else replace(found, cautious=True)
+
+
+def _with_momentum(setting: Setting, inner: Inner, workers: int) -> Setting:
+    """The numbers for so many workers.
+
+    Each of n workers has n times the noise in its gradients. An optimizer that normalizes its steps
+    turns that into √n times less progress, while the workers drift apart. So local steps get
+    smaller, and outer momentum m makes up for both: it multiplies the progress by 1 / (1 - m).
+    """
+    if inner == "other" or setting.period is None:
         return setting
-    if inner == "muon":
-        momentum = 0.6 if setting.severity > 24 else 0.4 if setting.delay else 0.5
-        return replace(setting, outer_momentum=momentum, lr_factor=0.6)
-    return replace(setting, outer_momentum=0.75, lr_factor=0.45, beta1=0.5)
+    noise = math.sqrt(workers)
+    momentum = round(max(0.0, 1 - 1 / (_GAINS[inner] * noise)), 3)
+    # SGD loses no progress, so its mean must move just as fast as in synchronous training.
+    lr_factor = round(1 - momentum if inner == "sgd" else workers ** (-1 / 3), 3)
+    setting = replace(setting, outer_momentum=momentum, outer_ramp=_RAMP, lr_factor=lr_factor)
+    if inner in ("sgd", "optax"):
+        return setting
+    return replace(
+        setting,
+        beta1=BETA1 if inner == "adam" else None,
+        # The second moment then remembers as many samples as in synchronous training.
+        beta2_root=workers,
+        # Noise slows the gradient's part of a step, but not the decay, which would then prevail.
+        decay_factor=round(1 / noise, 3),
+        moment_period=max(_MOMENT_STEPS, _MOMENT_ROUNDS * (setting.period or 1)),
+    )
+
+
+def caution(setting: Setting, workers: int) -> str | None:
+    """A warning if a training of ordinary length loses most of its computation."""
+    steps = _ROUNDS_PER_WORKER * workers * (setting.period or 0)
+    if workers < _MANY_WORKERS or steps < _SHORT_TRAINING:
+        return None
+    return (
+        f"with {workers} workers and a round every {setting.period} steps, a training of fewer "
+        f"than {steps:,} steps probably needs more than twice the steps of DDP for the same loss. "
+        "Fewer hosts, a faster link, and larger batches or gradient accumulation all help."
+    )
+
+
+def fewest_bits(hosts: int | None) -> int:
+    """The strongest compression that the rule uses between so many hosts."""
+    return 1 if _is_direct(hosts) else 2
+
+
+def _is_direct(hosts: int | None) -> bool:
+    return hosts is not None and 1 < hosts <= _MOST_DIRECT_HOSTS

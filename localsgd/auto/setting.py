@@ -8,6 +8,8 @@ from typing import Any
 
 from localsgd.checks import checked_count, checked_flag, checked_number, make_fields_plain
 from localsgd.comm import Codec, codecs
+from localsgd.outer import SGD, OuterOptimizer
+from localsgd.outer.ramped import Ramped
 
 CODECS: Mapping[int, Codec] = {
     8: codecs.Int8(),
@@ -17,6 +19,7 @@ CODECS: Mapping[int, Codec] = {
 }
 # Gradients have no error feedback, so small ones must not be rounded to zero.
 _OF_GRADIENTS = codecs.E5M2()
+_OF_ROUNDS = ("period", "bits", "fragments", "delay", "direct", "short_flush", "buffer_period")
 
 
 @dataclass(frozen=True)
@@ -31,6 +34,13 @@ class Setting:
         outer_momentum: the Nesterov momentum of the outer step.
         lr_factor, beta1: a factor for the inner learning rate, and a limit for Adam's first beta.
             Outer momentum makes up for them, and the workers drift apart less.
+        direct: whether every host sends its change to all others, and keeps what ``bits`` have lost
+            in its parameters. For few hosts.
+        outer_ramp: limits the outer momentum of round k to ``k / (k + outer_ramp)``.
+        beta2_root: Adam's second moment remembers so many times as many steps, up to 1,000.
+        decay_factor: a factor for decoupled weight decay.
+        moment_period: the steps between exchanges of the second moment's rows and columns.
+        cautious: whether to use ``plain`` instead with an optimizer that the rule leaves alone.
         short_flush: whether ``flush()`` sends compressed changes instead of the exact model.
         buffer_period: the steps between averages of buffers, which are exact while training waits.
 
@@ -45,6 +55,12 @@ class Setting:
     outer_momentum: float = 0.0
     lr_factor: float = 1.0
     beta1: float | None = None
+    direct: bool = False
+    outer_ramp: int = 0
+    beta2_root: int = 1
+    decay_factor: float = 1.0
+    moment_period: int | None = None
+    cautious: bool = False
     short_flush: bool = False
     buffer_period: int = 100
 
@@ -61,6 +77,14 @@ class Setting:
         checked_count("delay", self.delay, at_least=0, at_most=period)
         checked_number("outer_momentum", self.outer_momentum, below=1)
         checked_number("lr_factor", self.lr_factor, above=0)
+        if checked_flag("direct", self.direct) and self.bits is None:
+            raise ValueError(f"a setting with direct=True must have bits, got {self}")
+        checked_count("outer_ramp", self.outer_ramp, at_least=0)
+        checked_count("beta2_root", self.beta2_root, at_least=1)
+        checked_number("decay_factor", self.decay_factor)
+        if self.moment_period is not None:
+            checked_count("moment_period", self.moment_period, at_least=1)
+        checked_flag("cautious", self.cautious)
         checked_flag("short_flush", self.short_flush)
         checked_count("buffer_period", self.buffer_period, at_least=1)
         if self.beta1 is not None:
@@ -85,6 +109,23 @@ class Setting:
         if self.bits is None:
             return None
         return _OF_GRADIENTS if self.period is None else CODECS[self.bits]
+
+    @property
+    def plain(self) -> Setting:
+        """The same rounds, without outer momentum and changes of the inner optimizer."""
+        return Setting(**{name: it for name, it in self.options().items() if name in _OF_ROUNDS})
+
+    @property
+    def outer(self) -> OuterOptimizer | None:
+        if self.outer_momentum and self.outer_ramp:
+            return Ramped(self.outer_momentum, self.outer_ramp)
+        if self.outer_momentum:
+            return SGD(momentum=self.outer_momentum, nesterov=True)
+        return SGD() if self.direct else None
+
+    def momentum_in(self, number: int) -> float:
+        """The outer momentum in the round with this number, from 1."""
+        return min(self.outer_momentum, number / max(1, number + self.outer_ramp))
 
     @property
     def severity(self) -> float:

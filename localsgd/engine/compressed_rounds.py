@@ -110,18 +110,8 @@ class CompressedRounds:
             TypeError, ValueError, MismatchError: if the codec does not work with a buffer, or the
                 ranks' values differ.
         """
-
-        def prepare() -> list[str]:
-            for buffer in buffers:
-                if self._codec is not None:
-                    check(self._codec, buffer.dtype, buffer.layout.count)
-            if self.kept.is_loaded:
-                return []
-            return [f"parameters with digest {digest_of(b.flat)[:16]}" for b in buffers]
-
-        if self.acts:
-            what = "initial values of compressed rounds"
-            agreed_among(self._comm, what, prepare, lambda lines: lines, by_part=True)
+        if self._codec is not None and self.acts:
+            require_equal(buffers, self._codec, self._comm, is_loaded=self.kept.is_loaded)
         self.kept.begin(buffers)
 
     def codecs(self, buffers: Sequence[Flat]) -> list[Compression]:
@@ -141,6 +131,22 @@ class CompressedRounds:
             self.kept.set("agreed", buffers)
         elif self.kept.arrays:
             self.kept.rounds += 1
+
+
+def require_equal(
+    buffers: Sequence[Flat], codec: Codec, comm: Communicator, *, is_loaded: bool
+) -> None:
+    """Checks that the codec can encode the buffers, and that new ones are equal. Collective."""
+
+    def prepare() -> list[str]:
+        for buffer in buffers:
+            check(codec, buffer.dtype, buffer.layout.count)
+        if is_loaded:
+            return []
+        return [f"parameters with digest {digest_of(b.flat)[:16]}" for b in buffers]
+
+    what = "initial values of compressed rounds"
+    agreed_among(comm, what, prepare, lambda lines: lines, by_part=True)
 
 
 class Compression:

@@ -9,12 +9,13 @@ mean and distributing it. So it keeps only its shard of the anchor: on a host wi
 array needs 1/n of the model per rank, and a round sends no more than a plain average.
 
 An optimizer that needs whole parameters cannot work in shards. Then every rank keeps the whole
-anchor, and takes the whole step when it has the mean.
+anchor, and takes the whole step when it has the mean. In direct rounds every host has the whole
+anchor, divided among its ranks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 
 import numpy as np
@@ -22,7 +23,7 @@ import numpy as np
 from localsgd.comm.contract import Array, Communicator, Update
 from localsgd.comm.dtypes import work_dtype
 from localsgd.outer import ANCHOR, Anchor, Numbers, OuterOptimizer
-from localsgd.store import SHARD, Entries, Flat, Form, Keep, Kept, Lendable
+from localsgd.store import SAME_ON_HOSTS, SHARD, Entries, Flat, Form, Keep, Kept, Lendable
 
 _FORM = Form(
     lambda rounds, arrays: {"rounds": rounds, "arrays": list(arrays)},
@@ -61,8 +62,20 @@ class OuterSteps:
             were rounded to half precision, by the buffer's number as a string.
     """
 
-    def __init__(self, outer: OuterOptimizer | None, comm: Communicator, counts: Counts) -> None:
+    # Pickles of earlier releases do not have it.
+    _on_every_host = False
+
+    def __init__(
+        self,
+        outer: OuterOptimizer | None,
+        comm: Communicator,
+        counts: Counts,
+        *,
+        on_every_host: bool = False,
+    ) -> None:
+        """``on_every_host`` says that each host takes the whole step, as in direct rounds."""
         self.outer, self._comm, self._counts = outer, comm, counts
+        self._on_every_host = on_every_host
         # Numbers may be set to 0 during training, and back, so the state stays complete.
         self._keys = () if outer is None else outer.kept
         self.kept = Kept(comm, self._keeps, _FORM)
@@ -71,7 +84,8 @@ class OuterSteps:
     def _keeps(self) -> dict[str, Keep]:
         if self.outer is None:
             return {}
-        place = None if self.outer.by_parameter else SHARD
+        divided = SAME_ON_HOSTS if self._on_every_host else SHARD
+        place = None if self.outer.by_parameter else divided
         state = dict.fromkeys([*self._keys, *self.outer.kept], Keep(place=place))
         return {ANCHOR: Keep("values", place, wide=False), **state}
 
@@ -96,6 +110,8 @@ class OuterSteps:
                     self.means[str(index)] = np.zeros(buffer.layout.count, wide)
             means = [self.means.get(str(index)) for index in range(len(buffers))]
             return [None if mean is None else mean.__setitem__ for mean in means]
+        if self._on_every_host:
+            return [_in_parts(self.held(index, it, outer)) for index, it in enumerate(buffers)]
         found: list[Update | None] = []
         shards = self.kept.next_arrays
         shards[:] = [of if isinstance(of, Lendable) else Lendable(of) for of in shards]
@@ -103,6 +119,16 @@ class OuterSteps:
             numbers = self._counts.of(buffer, self.kept.rounds + 1)
             start = self._comm.shard(buffer.layout.count).start
             found.append(Anchor(arrays, buffer.dtype, outer, numbers, start=start))
+        return found
+
+    def held(self, index: int, buffer: Flat, outer: OuterOptimizer | None) -> dict[int, Anchor]:
+        """If every host steps: the anchors of the parts that this rank holds, by their starts."""
+        arrays, begin, found = self.kept.next_arrays[index], 0, {}
+        numbers = self._counts.of(buffer, self.kept.rounds + 1)
+        for part in self._comm.held(buffer.layout.count):
+            here = slice(begin, begin := begin + part.stop - part.start)
+            own = {name: array[here] for name, array in arrays.items()}
+            found[part.start] = Anchor(own, buffer.dtype, outer, numbers, start=part.start)
         return found
 
     def share_means(self, group: Communicator) -> None:
@@ -143,6 +169,15 @@ class OuterSteps:
         """The anchor for some elements of buffer number ``index``, all in this rank's shard."""
         start = self._comm.shard(count).start
         return self.kept.arrays[index][ANCHOR][part.start - start : part.stop - start]
+
+
+def _in_parts(anchors: Mapping[int, Anchor]) -> Update:
+    return lambda part, mean: anchors[start_of(part, anchors)](part, mean)
+
+
+def start_of(part: slice, starts: Iterable[int]) -> int:
+    """Of the starts of a rank's parts, that of the one which contains these elements."""
+    return max(start for start in starts if start <= part.start)
 
 
 def in_turn(first: Update | None, then: Update | None) -> Update | None:

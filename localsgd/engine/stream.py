@@ -19,6 +19,7 @@ from localsgd.arrays import Arena, FlatArrays
 from localsgd.comm import NotFiniteError, NoWeight, RankFailure
 from localsgd.comm.contract import Communicator, Request, Traffic
 from localsgd.engine.compressed_rounds import CompressedRounds
+from localsgd.engine.direct_rounds import DirectRounds
 from localsgd.engine.fragment import Fragment
 from localsgd.engine.merges import Merges
 from localsgd.engine.outer_steps import OuterSteps
@@ -43,7 +44,7 @@ class Stream:
         self,
         comm: Communicator,
         outer: OuterSteps,
-        compressed: CompressedRounds,
+        compressed: CompressedRounds | DirectRounds,
         merges: Merges | None,
         rounds: Rounds,
     ) -> None:
@@ -73,8 +74,8 @@ class Stream:
         """Uses the current parameters, or loaded values, as anchor. Collective."""
         self.fragment, self._has_fragment = fragment, True
         fragment.take(arenas)
-        self._outer.kept.begin(fragment.parts)
         self._compressed.begin(fragment.parts)
+        self._outer.kept.begin(fragment.parts)
         if self._merges is not None:
             self._merges.kept.begin(fragment.parts)
         if self.away and self._loaded is not None:

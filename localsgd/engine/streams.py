@@ -11,6 +11,7 @@ from localsgd.comm import Codec
 from localsgd.comm.changes import Change
 from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.counting import Counting
+from localsgd.engine.direct_rounds import DirectRounds
 from localsgd.engine.fragment import Fragment
 from localsgd.engine.kept_arrays import KeptArrays, Use
 from localsgd.engine.merges import Merges
@@ -32,22 +33,37 @@ class Streams(KeptArrays):
     land: Callable[[Sequence[Arena]], None]
 
     def divide(
-        self, plan: int | Plan, counting: Counting, codec: Codec | None, *, error_feedback: bool
+        self,
+        plan: int | Plan,
+        counting: Counting,
+        codec: Codec | None,
+        *,
+        error_feedback: bool,
+        direct: bool = False,
     ) -> None:
-        """Creates the streams, each with its own anchor, compression and arrays of a method."""
+        """Creates the streams, each with its own anchor, compression and arrays of a method.
+
+        Args:
+            direct: whether hosts exchange their changes directly; needs a codec and ``optimizer``.
+        """
         comm, outer, merges = self._comm, self.optimizer, self.merges
         self.plan, self._counting = plan, counting
         may_fail = any(kept.may_fail for kept in self)
-        self.streams = [
-            Stream(
+
+        def stream() -> Stream:
+            stepping = outer if merges is None else None
+            steps = OuterSteps(stepping, comm, self.counts, on_every_host=direct)
+            return Stream(
                 comm,
-                OuterSteps(outer if merges is None else None, comm, self.counts),
-                CompressedRounds(codec, comm, error_feedback=error_feedback),
+                steps,
+                DirectRounds(codec, steps, comm)
+                if direct and codec is not None
+                else CompressedRounds(codec, comm, error_feedback=error_feedback),
                 None if merges is None else Merges(comm, merges.method, outer, self.counts),
                 self._rounds,
             )
-            for _ in range(fragments_of(plan))
-        ]
+
+        self.streams = [stream() for _ in range(fragments_of(plan))]
         compresses = self.streams[0].group.kept["compression"].is_needed
         self.is_always_divided = outer is not None or compresses
         for kept in self:

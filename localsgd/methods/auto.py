@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
-from localsgd.auto import AutoAverager, Setting, Size, Trainee, kind_of
+from localsgd.auto import AutoAverager, SecondMoments, Setting, Size, Trainee, kind_of
 from localsgd.checks import refuse_options, workers_of
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.engine import Guard
@@ -78,8 +78,9 @@ class AutoSGD(FrontDoor):
         inner = as_one(optim)
         comm = options.pop("comm", None)
         comm = workers_of(inner.arenas[0].comm if comm is None and inner.arenas else comm)
-        stage = GradientStage("host" if has_levels(comm, options) else "none", comm)
-        recipe = automatic(inner, waiting, settings, has_gradients=True)
+        levels = has_levels(comm, options)
+        stage = GradientStage("host" if levels else "none", comm)
+        recipe = automatic(inner, waiting, settings, has_gradients=True, levels=levels)
         super().__init__(inner, recipe, comm=comm, gradients=stage, **options)  # type: ignore[misc]
         if (chooser := self._auto.plan.chooser) is not None:
             chooser.size = Size.of(inner.arenas)
@@ -129,9 +130,11 @@ def automatic(
     settings: Mapping[int, Mapping[str, Any]] | None,
     *,
     has_gradients: bool,
+    levels: bool,
 ) -> Recipe:
     """Makes the averager of ``AutoSGD``."""
-    trainee = Trainee(kind_of(optimizers_in(inner)), has_gradients=has_gradients)
+    trainee = Trainee(kind_of(optimizers_in(inner)), has_gradients=has_gradients, has_levels=levels)
+    moments = SecondMoments(inner) if has_gradients else None
     return lambda comm, steps, rounds: AutoAverager(
-        comm, trainee, waiting=waiting, settings=settings, guard=rounds["guard"]
+        comm, trainee, waiting=waiting, settings=settings, guard=rounds["guard"], moments=moments
     )

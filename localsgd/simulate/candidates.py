@@ -41,6 +41,7 @@ class Candidate:
         exact: whether the result equals training by one worker with all samples.
         waits: whether all workers wait for the slowest in a round.
         outer: whether there is an outer optimizer.
+        direct: whether every host sends its whole change to all others.
     """
 
     method: str
@@ -54,6 +55,7 @@ class Candidate:
     exact: bool = False
     waits: bool = True
     outer: bool = False
+    direct: bool = False
 
     def __str__(self) -> str:
         return f"{self.method} ({self.settings})"
@@ -127,6 +129,7 @@ def automatic(setting: Setting, *, has_levels: bool, waiting: float) -> Candidat
         codec=setting.codec,
         exact=setting == Setting(),
         outer=bool(setting.outer_momentum),
+        direct=setting.direct,
     )
 
 

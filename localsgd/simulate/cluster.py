@@ -199,6 +199,7 @@ class Cluster:
         codec: Codec | None = None,
         *,
         updates: bool = False,
+        direct: bool = False,
     ) -> Round:
         """The cost of a round of all workers; a codec applies between hosts.
 
@@ -212,6 +213,7 @@ class Cluster:
 
         Args:
             updates: whether an outer optimizer changes the mean.
+            direct: whether every host sends all its values to all others, in one trip.
         """
         itemsize = np.dtype(dtype).itemsize
         within = self.host_round(parameters, dtype)
@@ -219,11 +221,11 @@ class Cluster:
             return within
         piece = -(-parameters // self.size)
         message = piece * itemsize if codec is None else codec.encoded_bytes(piece)
-        sent = 2 * (self.hosts - 1) * message
+        sent = (self.hosts if direct else 2) * (self.hosts - 1) * message
         # Workers share the link of their host.
         sums_s = 8 * self.workers * sent / 2 / self.between.bandwidth_bit_s
         latency_s = self.between.latency_s
-        swaps = self.hosts == 2 and codec is None and not updates
+        swaps = direct or (self.hosts == 2 and codec is None and not updates)
         seconds = latency_s + sums_s + (sums_s if swaps else max(sums_s, latency_s))
         return Round(within.host_bytes, sent, within.seconds + seconds)
 

@@ -21,7 +21,7 @@ from typing import Literal, TypeAlias, get_args
 import numpy as np
 from numpy.typing import DTypeLike
 
-from localsgd.auto import CODECS, Costs, Trainee, choose
+from localsgd.auto import CODECS, Costs, Trainee, choose, fewest_bits
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm.dtypes import FLOATS
 from localsgd.simulate.candidates import Candidate, automatic, catalogue
@@ -164,12 +164,14 @@ def _automatic(job: Workload, target: float) -> Candidate:
     cluster, waiting = job.cluster, min(max(1 - target, 0.001), 0.999)
     exact_s = cluster.round_of(job.parameters, job.dtype).seconds
     compressed_s, latency_s = (
-        cluster.round_of(count, job.dtype, CODECS[2], updates=True).seconds
+        cluster.round_of(count, job.dtype, CODECS[fewest_bits(cluster.hosts)], updates=True).seconds
         for count in (job.parameters, 1)
     )
     costs = Costs(job.step_time_s, exact_s, compressed_s if cluster.hosts > 1 else None, latency_s)
-    setting = choose(costs, Trainee(value_bytes=np.dtype(job.dtype).itemsize), waiting)
-    return automatic(setting, has_levels=1 < cluster.hosts < cluster.size, waiting=waiting)
+    has_levels = 1 < cluster.hosts < cluster.size
+    trainee = Trainee(value_bytes=np.dtype(job.dtype).itemsize, has_levels=has_levels)
+    setting = choose(costs, trainee.among(cluster.size, cluster.hosts), waiting)
+    return automatic(setting, has_levels=has_levels, waiting=waiting)
 
 
 def recommend(rows: Sequence[Row], target: float) -> tuple[Row, str]:
@@ -267,7 +269,9 @@ def _row(candidate: Candidate, job: Workload, model: Model, troubles: Troubles |
 def _round_of(candidate: Candidate, job: Workload, cluster: Cluster) -> Round:
     """The cost of a round of one fragment."""
     count = -(-job.parameters // candidate.fragments)
-    return cluster.round_of(count, job.dtype, candidate.codec, updates=candidate.outer)
+    return cluster.round_of(
+        count, job.dtype, candidate.codec, updates=candidate.outer, direct=candidate.direct
+    )
 
 
 def _utilization(

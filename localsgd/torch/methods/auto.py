@@ -58,7 +58,9 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
 
         def recipe(comm: Any, *others: Any) -> Any:
             has_gradients = comm is not NON_MEMBER and can_average_gradients(model, comm)
-            return automatic(inner, waiting, settings, has_gradients=has_gradients)(comm, *others)
+            levels = has_gradients and has_levels(comm, options)
+            made = automatic(inner, waiting, settings, has_gradients=has_gradients, levels=levels)
+            return made(comm, *others)
 
         FrontDoor.__init__(self, inner, recipe, model=model, **given)
         averager, comm = self._auto, self.comm

@@ -1,0 +1,1 @@
+"""What local steps cost on tasks of many kinds: ``make bench-tasks``."""

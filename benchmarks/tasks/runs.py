@@ -1,0 +1,55 @@
+"""``Runs``: the results of trainings, which are kept in a file so that none is repeated."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import astuple, replace
+from pathlib import Path
+from statistics import mean
+from typing import Any
+
+from benchmarks.tasks.baselines import SHARES, efficiency, synchronous
+from benchmarks.tasks.library import Outcome, trained
+from benchmarks.tasks.simulation import simulated
+from benchmarks.tasks.suite import TASKS
+from benchmarks.tasks.task import Task
+from localsgd.tuning import Setting
+
+
+class Runs:
+    """Losses are means over the seeds. Delete the file after you change a model or the library."""
+
+    def __init__(self, path: Path, seeds: Sequence[int]) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        lines = path.read_text().splitlines() if path.exists() else []
+        self._path, self._seeds, self._known = path, seeds, dict(map(json.loads, lines))
+
+    def synchronous(self, name: str, task: Task | None = None) -> float:
+        """The loss of a task, or of a variant of it."""
+        task = task or TASKS[name]
+        return mean(self._each(name, task, "synchronous", lambda seed: synchronous(task, seed)))
+
+    def simulated(self, name: str, setting: Setting, workers: int) -> float:
+        task, words = TASKS[name], f"{workers} workers, {setting}"
+        return mean(self._each(name, task, words, lambda it: simulated(task, setting, workers, it)))
+
+    def in_library(self, name: str, workers: int, link_steps: float) -> Outcome:
+        task, words = TASKS[name], f"{workers} workers, link of {link_steps} steps"
+        found = self._each(name, task, words, lambda it: trained(task, workers, link_steps, it))
+        losses, shares, settings = zip(*found, strict=True)
+        return Outcome(mean(losses), mean(shares), settings[0])
+
+    def efficiency(self, name: str, loss: float) -> float:
+        task = TASKS[name]
+        shortened = (replace(task, steps=int(share * task.steps)) for share in SHARES)
+        return efficiency(loss, [self.synchronous(name, it) for it in shortened])
+
+    def _each(self, name: str, task: Task, words: str, run: Callable[[int], Any]) -> list[Any]:
+        keys = {seed: f"{name} {astuple(task)[1:]}, {words}, seed {seed}" for seed in self._seeds}
+        for seed, key in keys.items():
+            if key not in self._known:
+                self._known[key] = run(seed)
+                with self._path.open("a") as file:
+                    print(json.dumps([key, self._known[key]]), file=file)
+        return [self._known[key] for key in keys.values()]

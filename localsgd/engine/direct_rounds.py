@@ -1,0 +1,85 @@
+"""Direct rounds, for few hosts: each sends its compressed change to all others.
+
+With a the anchor and C a codec, a host with the parameters x does this:
+
+    sends   s = C(x - a)      a' = outer step from a to a + mean of all s      x = a' + (x - a - s)
+
+So it keeps what it has not sent in its parameters, and trains on with it. Compared with
+``compressed_rounds.py``, a round takes one latency instead of two, its result is not rounded again,
+and there are no buffers of errors. Hosts differ after a round, and n of them send n / 2 times the
+bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from localsgd.comm.codecs import Codec, Way
+from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.dtypes import work_dtype
+from localsgd.engine.compressed_rounds import require_equal
+from localsgd.engine.outer_steps import OuterSteps, start_of
+from localsgd.outer import ANCHOR, Anchor
+from localsgd.store import Flat, Kept
+
+
+class DirectRounds:
+    """Takes the place of ``CompressedRounds``; its only array is the outer steps' anchor."""
+
+    acts = False
+
+    def __init__(self, codec: Codec, outer: OuterSteps, comm: Communicator) -> None:
+        self._codec, self._outer, self._comm = codec, outer, comm
+        self.kept = Kept(comm)
+
+    def begin(self, buffers: Sequence[Flat]) -> None:
+        """Checks the buffers before their values become the anchor. Collective."""
+        require_equal(buffers, self._codec, self._comm, is_loaded=self._outer.kept.is_loaded)
+
+    def codecs(self, buffers: Sequence[Flat]) -> list[Exchange]:
+        """The codec of every buffer in a round."""
+        held = (self._outer.held(index, buffer, None) for index, buffer in enumerate(buffers))
+        return [Exchange(self._codec, anchors) for anchors in held]
+
+    def settle(self, buffers: Sequence[Flat], *, initial: bool = False) -> None:
+        """There is nothing to record."""
+
+
+class Exchange:
+    """The codec of one round for one buffer, with the anchors of the parts that this rank holds."""
+
+    is_direct = True
+
+    def __init__(self, codec: Codec, anchors: Mapping[int, Anchor]) -> None:
+        self.name = f"{codec.name}, direct"
+        self._codec, self._anchors = codec, anchors
+
+    def encoded_bytes(self, count: int) -> int:
+        return self._codec.encoded_bytes(count)
+
+    def at(self, part: slice, way: Way) -> Codec:
+        start = start_of(part, self._anchors)
+        anchor = self._anchors[start].arrays[ANCHOR][part.start - start : part.stop - start]
+        return _Difference(self.name, self._codec, anchor)
+
+
+@dataclass
+class _Difference:
+    """Encodes how far values are from an anchor."""
+
+    name: str
+    codec: Codec
+    anchor: Array
+
+    def encoded_bytes(self, count: int) -> int:
+        return self.codec.encoded_bytes(count)
+
+    def encode(self, values: Array, message: Array) -> None:
+        self.codec.encode(np.subtract(values, self.anchor, dtype=work_dtype(values.dtype)), message)
+
+    def decode(self, message: Array, values: Array) -> None:
+        self.codec.decode(message, values)
+        values += self.anchor

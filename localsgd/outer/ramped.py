@@ -1,0 +1,30 @@
+"""``Ramped``: Nesterov momentum that rises over the first rounds."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from localsgd.outer.outer_optimizer import Block, OuterOptimizer
+
+
+class Ramped(OuterOptimizer):
+    """As ``SGD(momentum=m, nesterov=True)``, with m = min(momentum, k / (k + ramp)) in round k.
+
+    The first changes are the largest, and mostly not noise. Full momentum would repeat them for
+    many rounds, from which a training with few rounds does not recover.
+    """
+
+    state_keys = ("momentum_buffer",)
+
+    def __init__(self, momentum: float, ramp: int) -> None:
+        self.momentum, self._ramp = momentum, ramp
+
+    def update(self, block: Block) -> None:
+        momentum = min(self.momentum, block.round / (block.round + self._ramp))
+        buffer = block.state["momentum_buffer"]
+        buffer *= momentum
+        buffer += block.delta
+        block.mean -= np.multiply(buffer, momentum, out=block.scratch)
+
+    def __repr__(self) -> str:
+        return f"outer.Ramped({self.momentum}, {self._ramp})"

@@ -1,0 +1,189 @@
+"""What ``AutoSGD`` does for a number of workers and a kind of optimizer, and its direct rounds."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import numpy as np
+import pytest
+
+import localsgd
+from localsgd import Arena, AutoSGD, optim, run_threads
+from localsgd.auto import kind_of
+from localsgd.auto.rule import caution
+from localsgd.simulate import simulate
+from localsgd.tuning import Costs, Setting, Trainee, choose, with_momentum
+
+DIRECT = {"period": 2, "bits": 1, "direct": True, "outer_momentum": 0.4, "outer_ramp": 3}
+
+
+def gradient(rank, step, size):
+    return np.random.default_rng([rank, step]).normal(size=size).astype(np.float32)
+
+
+def train(params, training, until):
+    while training.steps < until:
+        params.grad.flat[:] = gradient(training.comm.rank, training.steps, params.flat.size)
+        training.step()
+    return params.flat.copy()
+
+
+@pytest.mark.parametrize(
+    ("inner", "workers", "momentum", "lr_factor", "others"),
+    [
+        ("adam", 4, 0.75, 0.63, {"beta1": 0.5, "beta2_root": 4, "decay_factor": 0.5}),
+        ("muon", 64, 0.875, 0.25, {"beta2_root": 64, "decay_factor": 0.125}),
+        ("optax", 4, 0.5, 0.63, {}),
+        ("sgd", 25, 0.857, 0.143, {}),
+    ],
+)
+def test_the_numbers_follow_from_workers_and_optimizer(inner, workers, momentum, lr_factor, others):
+    wanted = {"period": 32, "outer_momentum": momentum, "outer_ramp": 4, "lr_factor": lr_factor}
+    wanted |= others | ({"moment_period": 256} if others else {}) | {"cautious": True}
+    assert with_momentum(Setting(32), inner, workers=workers).options() == wanted
+
+
+def test_optimizers_that_outer_momentum_may_harm_are_left_alone():
+    def kind(*makers):
+        names = [f"w{index}" for index in range(len(makers))]
+        params = Arena({name: np.zeros((2, 2)) for name in names}, localsgd.solo())
+        return kind_of([it(params.subset([n]), 0.1) for it, n in zip(makers, names, strict=True)])
+
+    assert [kind(it) for it in (optim.AdamW, optim.RMSprop, optim.SGD)] == ["adam", "adam", "sgd"]
+    assert kind(optim.Muon, optim.AdamW) == "muon"
+    assert kind(optim.Lion) == kind(optim.SGD, optim.AdamW) == "other"
+    assert kind(lambda params, lr: optim.Adam(params, lr, betas=(0.5, 0.999))) == "other"
+    assert with_momentum(Setting(8, 2), "other", workers=16) == Setting(8, 2)
+
+
+def test_two_players_do_not_circle_with_the_setting_for_adam():
+    """A generator's mean g and a linear critic's weight w, which settle at g = 1 and w = 0."""
+    setting = with_momentum(Setting(8, 2), "adam").options()
+
+    def work(comm, setting):
+        params, errors = Arena({"g": np.zeros(8), "w": np.zeros(8)}, comm), []
+        inner = optim.Adam(params, 0.025, betas=(0.5, 0.999))
+        training, random = AutoSGD(inner, settings={0: setting}), np.random.default_rng(comm.rank)
+        for _ in range(400):
+            params.grad["g"] -= params["w"]
+            params.grad["w"] += params["g"] - random.normal(1, 0.5, 8) + 0.6 * params["w"]
+            training.step()
+            errors.append(np.abs(params["g"] - 1).mean())
+        return np.mean(errors[300:])
+
+    found, with_force = (
+        run_threads(2, work, it, hosts="1+1")[0] for it in (setting, {**setting, "cautious": False})
+    )
+    print(found, with_force)
+    assert found < 0.15 and with_force > 3 * found
+
+
+def test_up_to_three_hosts_exchange_one_bit_directly():
+    def chosen(hosts):
+        costs = Costs(step_s=1, exact_s=3200, compressed_s=1)
+        found = choose(costs, Trainee(workers=hosts, hosts=hosts), 0.1)
+        return found.bits, found.direct, found.period
+
+    # The link is busy all the time, with 1.125 bits to every other host or 2.25 in 32.
+    assert [chosen(it) for it in (2, 3, 4)] == [(1, True, 112), (1, True, 168), (2, False, 224)]
+
+
+def test_it_counts_the_workers_of_a_host_as_one():
+    def work(comm):
+        params = Arena({"w": np.zeros(10_000, np.float32)}, comm)
+        training = AutoSGD(optim.AdamW(params, 0.1))
+        train(params, training, 3)
+        return training.setting.beta2_root, training.setting.direct
+
+    network = "host=10GB/s,1us; wan=1kbit/s,1ms"
+    assert (
+        simulate(work, workers=6, hosts="3+3", network=network, step_time_s=1).results
+        == [(2, True)] * 6
+    )
+
+
+def test_it_warns_only_of_many_workers_with_rare_rounds():
+    assert "fewer than 8,192 steps" in caution(Setting(128), 16)
+    assert caution(Setting(8), 16) is caution(Setting(512), 2) is caution(Setting(), 64) is None
+
+
+@pytest.mark.parametrize(("inner", "decay"), [(optim.AdamW, 0.05), (optim.Adam, 0.1)])
+def test_a_step_has_the_root_of_beta2_and_less_decoupled_decay(inner, decay):
+    start, setting = {"w": np.ones(5)}, {"period": 9, "beta2_root": 2, "decay_factor": 0.5}
+    params, alone = (Arena(start, localsgd.solo()) for _ in range(2))
+    training = AutoSGD(
+        inner(params, 0.1, betas=(0.9, 0.81), weight_decay=0.1), settings={0: setting}
+    )
+    wanted = AutoSGD(inner(alone, 0.1, betas=(0.9, 0.9), weight_decay=decay), settings={})
+    np.testing.assert_allclose(train(params, training, 4), train(alone, wanted, 4), rtol=1e-12)
+    (group,) = training.param_groups
+    assert (group["betas"], group["weight_decay"]) == ((0.9, 0.81), 0.1)
+
+
+@pytest.mark.parametrize("hosts", [[[0], [1]], [[0, 1], [2], [3]]], ids=["1+1", "2+1+1"])
+def test_in_direct_rounds_hosts_send_signs_and_keep_the_rest(hosts):
+    size, count = 60, sum(map(len, hosts))
+    # Each part that a rank holds has its own scale.
+    part = size // len(hosts) // len(hosts[0])
+
+    def work(comm):
+        params = Arena({"w": np.zeros(size, np.float32)}, comm)
+        return train(params, AutoSGD(optim.SGD(params, 1.0), settings={0: DIRECT}), 6)
+
+    found = run_threads(count, work, hosts=hosts)
+    own, anchor, velocity = np.zeros((len(hosts), size)), 0, 0
+    for number, momentum in enumerate([1 / 4, 0.4, 0.4]):
+        for step in (2 * number, 2 * number + 1):
+            own -= [np.mean([gradient(it, step, size) for it in ranks], 0) for ranks in hosts]
+        change = (own - anchor).reshape(len(hosts), -1, part)
+        sent = (np.sign(change) * np.abs(change).mean(2, keepdims=True)).reshape(own.shape)
+        mean = np.average(sent, 0, weights=[len(ranks) for ranks in hosts])
+        velocity = momentum * velocity + mean
+        own += mean + momentum * velocity - sent
+        anchor = anchor + mean + momentum * velocity
+    wanted = np.repeat(own, [len(ranks) for ranks in hosts], 0)
+    np.testing.assert_allclose(found, wanted, atol=1e-5)
+
+
+def test_direct_rounds_resume_to_the_bit_and_end_in_equal_workers_with_few_bytes():
+    size = 8192
+    first = {**DIRECT, "period": 4, "fragments": 2, "delay": 1, "moment_period": 4}
+    settings = {0: {**first, "short_flush": True}, 9: {**DIRECT, "short_flush": True}}
+
+    def start(comm):
+        params = Arena({name: np.zeros((64, 64), np.float32) for name in "ab"}, comm)
+        return params, AutoSGD(optim.AdamW(params, 0.01), settings=settings)
+
+    def work(comm):
+        params, training = start(comm)
+        values, state = train(params, training, 6), deepcopy(training.state_dict())
+        sent = comm.traffic.sent
+        before = train(params, training, 14)
+        training.flush()
+        after, sent = params.flat.copy(), comm.traffic.sent - sent
+        params, training = start(comm)
+        params.flat[:] = values
+        training.load_state_dict(state)
+        np.testing.assert_array_equal(train(params, training, 14), before)
+        return before, after, sent
+
+    before, after, sent = zip(*run_threads(2, work, hosts="1+1"), strict=True)
+    np.testing.assert_array_equal(*after)
+    assert np.std(after[0] - np.mean(before, 0)) < 0.6 * np.std(before[0] - np.mean(before, 0))
+    # Four rounds in 1 bit, and a switch in 2 and a flush in 4.
+    assert max(sent) < size * 14 / 8
+
+
+def test_a_worker_learns_how_large_the_gradients_are_that_only_others_have():
+    def work(comm):
+        params = Arena({"w": np.zeros((8, 8)), "b": np.zeros(8)}, comm)
+        inner = optim.Adam(params, 0.1, betas=(0.9, 0.5))
+        training = AutoSGD(inner, settings={0: {"period": 1, "moment_period": 1}})
+        params.grad["w"][comm.rank] = params.grad["b"][comm.rank] = 4
+        training.step()
+        return inner.state["w"]["exp_avg_sq"][:3, 0], inner.state["b"]["exp_avg_sq"][:3]
+
+    matrix, vector = run_threads(2, work, hosts="1+1")[0]
+    # Its own is 4² / 2, and the mean half of that; 8 bits round by up to a ninth.
+    np.testing.assert_allclose(matrix, [8, 4, 0], rtol=0.12)
+    np.testing.assert_array_equal(vector, [8, 0, 0])
