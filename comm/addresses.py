@@ -1,4 +1,7 @@
-"""Chooses where a worker listens for other workers, and the addresses that it tells them."""
+"""Chooses where a worker listens for other workers, and the addresses that it tells them.
+
+It needs only the standard library, since the launcher sends its source to other hosts.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ _SIOCGIFADDR = 0x8915
 
 def own_addresses() -> list[str]:
     """The IPv4 addresses of this host; loopback last, for workers on the same host."""
-    found = dict.fromkeys(_interfaces().values())
+    found = dict.fromkeys(own_interfaces().values())
     return [*(address for address in found if not address.startswith("127.")), _LOOPBACK]
 
 
@@ -38,31 +41,31 @@ def listening_address(others: Iterable[str], *, anyone: bool) -> str:
     """
     elsewhere, wanted = {*others}.difference(own_addresses()), os.environ.get(LISTEN)
     if wanted:
-        address = _chosen(wanted)
+        address = chosen_address(wanted)
         if elsewhere and address.startswith("127."):
             raise ValueError(f"{LISTEN} must be an address that other hosts reach, got {wanted!r}")
         return address
     if anyone and not elsewhere:
         return ""
     # Some interfaces lead to no other host: listen on one only if all the others are behind it.
-    routes = {_route_to(address) for address in elsewhere} or {_LOOPBACK}
+    routes = {route_to(address) for address in elsewhere} or {_LOOPBACK}
     return routes.pop() if len(routes) == 1 else ""
 
 
 def interface_with(address: str) -> str:
     """The name of the interface with an address of this host; empty for none."""
-    return next((name for name, own in _interfaces().items() if own == address), "")
+    return next((name for name, own in own_interfaces().items() if own == address), "")
 
 
-def listen(address: str) -> socket.socket:
-    """A socket that listens there, on a port of ``LOCALSGD_PORTS`` if that is set.
+def listen(address: str, ports: str | None = None) -> socket.socket:
+    """A socket that listens there, on one of ``ports``, by default of ``LOCALSGD_PORTS``, or any.
 
     Raises:
         OSError: if this is impossible.
         ValueError: if ``LOCALSGD_PORTS`` is not a range of ports, or none of them is free.
     """
-    wanted, failure = os.environ.get(PORTS), None
-    for port in _ports(wanted) if wanted else (0,):
+    wanted, failure = os.environ.get(PORTS) if ports is None else ports, None
+    for port in port_range(wanted) if wanted else (0,):
         try:
             made = socket.create_server((address, port), backlog=1024)
         except OSError as error:
@@ -70,16 +73,16 @@ def listen(address: str) -> socket.socket:
             continue
         made.setblocking(False)
         return made
-    if wanted is None and failure is not None:
+    if not wanted and failure is not None:
         raise failure
     raise ValueError(
         f"{PORTS} must have a free port for every worker of a host, got {wanted!r}: {failure}"
     )
 
 
-def _chosen(wanted: str) -> str:
+def chosen_address(wanted: str) -> str:
     """The address that ``LOCALSGD_LISTEN`` names: an interface, an address, or a network."""
-    interfaces = _interfaces()
+    interfaces = own_interfaces()
     if wanted in interfaces:
         return interfaces[wanted]
     with suppress(ValueError):
@@ -96,15 +99,16 @@ def _chosen(wanted: str) -> str:
     )
 
 
-def _ports(wanted: str) -> range:
+def port_range(wanted: str, name: str = PORTS) -> range:
+    """The ports of a text like ``50000-50099``; raises a ValueError that names the setting."""
     match = re.fullmatch(r"\s*(\d+)(?:\s*[-:]\s*(\d+))?\s*", wanted)
     first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not 0 < first <= last < 1 << 16:
-        raise ValueError(f"{PORTS} must be a range of ports such as 50000-50099, got {wanted!r}")
+        raise ValueError(f"{name} must be a range of ports such as 50000-50099, got {wanted!r}")
     return range(first, last + 1)
 
 
-def _route_to(address: str) -> str:
+def route_to(address: str) -> str:
     """This host's address on the way to another; nothing is sent."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
@@ -114,7 +118,15 @@ def _route_to(address: str) -> str:
         return str(probe.getsockname()[0])
 
 
-def _interfaces() -> dict[str, str]:
+def resolved(name: str) -> str:
+    """The IPv4 address that a name has on this host; empty if it has none."""
+    try:
+        return socket.gethostbyname(name)
+    except (OSError, ValueError):
+        return ""
+
+
+def own_interfaces() -> dict[str, str]:
     """The IPv4 address of each interface, by name."""
     found = dict[str, str]()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:

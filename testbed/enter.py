@@ -22,6 +22,8 @@ from pathlib import Path
 # In the memory file system that the hosts of one testbed share.
 AGENT = "/dev/shm/agent"
 HOLDERS = "/dev/shm/holders"
+# Further names of hosts, as in the configuration of ssh: for each, an address and the host.
+ALIASES = "/dev/shm/aliases"
 TEMPORARY = "/dev/shm/tmp"
 # Where the ports of all hosts are.
 SWITCH = "switch"
@@ -45,8 +47,18 @@ def main() -> None:
     while words[0].startswith("-"):
         if words.pop(0) == "-o":
             words.pop(0)
-    _require_answer(words[0])
-    sys.exit(_ask(words[0], words[1:]))
+    aliases = json.loads(Path(ALIASES).read_text()) if os.path.exists(ALIASES) else {}
+    name = words[0].rpartition("@")[2]
+    address, host = aliases.get(name, (name, name))
+    _require_answer(address)
+    sys.exit(_ask(host, [*(_connection(address) if name in aliases else []), *words[1:]]))
+
+
+def _connection(address: str) -> list[str]:
+    """Sets the variable in which sshd tells both ends of its connection."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect((address, _SSH))
+        return [f"export SSH_CONNECTION='{probe.getsockname()[0]} 1 {address} {_SSH}';"]
 
 
 def _enter(host: str, folder: str) -> None:

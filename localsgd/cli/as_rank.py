@@ -36,6 +36,8 @@ from typing import TextIO
 FOLDER, _CALLED = "LOCALSGD_ERRORS", "LOCALSGD_CALLED"
 # The variable with the path from which rank 0 reads its standard input, such as /proc/12/fd/3.
 INPUT = "LOCALSGD_INPUT"
+# The variable with each host's address and interface, and the variables that depend on them.
+NETWORK = "LOCALSGD_NETWORK"
 # Encloses messages to the launcher on standard error.
 MARK = "\x1e"
 # The module that ends an MPI job, if the program has imported it.
@@ -48,6 +50,7 @@ _TOGETHER_S, _NAP_S = 0.5, 0.01
 
 def main() -> None:
     """Runs the program; its errors end this process as usual."""
+    _use_network()
     if sys.argv[1] == "--exec":
         _read_input(is_first=_rank() == "0")
         os.execv(sys.argv[2], sys.argv[2:])
@@ -70,6 +73,19 @@ def main() -> None:
             _show_once(notes.write_error(error))
         raise
     notes.write_exit(None)
+
+
+def _use_network() -> None:
+    """Sets the variables for the network that the launcher has chosen, as this host names it."""
+    interfaces, variables = json.loads(os.environ.get(NETWORK) or "[{}, {}]")
+    for address, interface in interfaces.items():
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            # This sends nothing. Only the way to a host's own address begins at that address.
+            probe.connect((address, 9))
+            if probe.getsockname()[0] == address:
+                for name, value in variables.items():
+                    os.environ[name] = value.format(address=address, interface=interface)
+                return
 
 
 def _abort_mpi_at_exit(code: int) -> None:

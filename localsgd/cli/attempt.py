@@ -88,6 +88,8 @@ class JobOptions:
     restarts: int = 0
     host_deadline_s: float = 30.0
     grace_s: float = 30.0
+    ports: str | None = None
+    no_check: bool = False
 
 
 @dataclass(frozen=True)

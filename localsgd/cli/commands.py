@@ -15,6 +15,7 @@ from localsgd.cli.options import (
     COUNT,
     FILE,
     FOLDER,
+    HOSTS,
     JOB,
     PLACEMENT,
     PROGRAM,
@@ -180,17 +181,21 @@ def new(name: str) -> None:
     click.echo(f"{path} is written; run it: localsgd run -n 4 {path}")
 
 
-@localsgd.command()
-def info() -> None:
-    """Show MPI library, shared memory, cores, and versions.
+@localsgd.command(cls=OneLine, params=[*HOSTS])
+def info(hosts: str | None, hostfile: Path | None, ports: str | None) -> None:
+    """Show MPI library, shared memory, cores and versions, or the links between hosts.
 
     \b
     localsgd info                       this environment
     localsgd run -n 4 localsgd info     workers on each host
+    localsgd info --hosts a,b           route, ping, rate, MTU, and what differs
     """
-    from localsgd.cli.info import show
+    from localsgd.cli.info import show, show_hosts
 
-    show()
+    if hosts is None and hostfile is None:
+        show()
+    else:
+        show_hosts(hosts, hostfile, ports)
 
 
 @localsgd.command(cls=OneLine)

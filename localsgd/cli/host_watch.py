@@ -2,7 +2,7 @@
 
 When a network link is cut, mpirun and all ranks wait, some of them forever. And when mpirun ends,
 it does not say whether it lost the host or only its own daemon there. A host is lost if it has
-answered before, but not for as long as the deadline.
+answered before, but no question since one that is as old as the deadline.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Agent:
 def is_here(host: str) -> bool:
     """Whether a name belongs to this host: a socket can be bound to one of its addresses."""
     try:
-        addresses = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        addresses = socket.getaddrinfo(host.rpartition("@")[2], 0, type=socket.SOCK_STREAM)
     except OSError:
         return False
     for family, kind, protocol, _, address in addresses:
@@ -86,6 +86,13 @@ def is_here(host: str) -> bool:
     return False
 
 
+def last_line(file: IO[bytes]) -> str:
+    """The last line that a program has printed to a file."""
+    file.seek(0)
+    lines = file.read().decode(errors="replace").split("\n")
+    return next(filter(None, map(str.strip, reversed(lines))), "")
+
+
 @dataclass(eq=False)
 class _Host:
     """The state of a host.
@@ -95,6 +102,8 @@ class _Host:
         answered: whether it has ever answered.
         asked_s: the time of the last question.
         question: the agent's process, until it has ended.
+        earlier: the processes of earlier questions that are still open; their answers count, too.
+        is_asked: whether a question has had no answer.
         errors: what the agent has printed. A pipe would stay open, because ssh may keep a
             connection for the next command.
         problem: why the last question has failed; otherwise empty.
@@ -105,6 +114,8 @@ class _Host:
     answered: bool = False
     asked_s: float = -math.inf
     question: subprocess.Popen[bytes] | None = None
+    earlier: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    is_asked: bool = False
     errors: IO[bytes] = field(default_factory=TemporaryFile)
     problem: str = ""
 
@@ -115,12 +126,12 @@ class _Host:
 
     def is_lost(self) -> bool:
         """Whether it has answered before, but not for too long; call it repeatedly."""
-        return self.silence.too_long(0, is_so=self.answered)
+        return self.silence.too_long(0, is_so=self.answered and self.is_asked)
 
     def ask(self, words: Sequence[str]) -> None:
         """Starts the agent, which ends with this process."""
-        self.forget_question()
-        self.asked_s = time.monotonic()
+        self.earlier += filter(None, [self.question])
+        self.question, self.asked_s, self.is_asked = None, time.monotonic(), True
         self.errors.seek(0)
         self.errors.truncate()
         try:
@@ -137,23 +148,20 @@ class _Host:
     def has_answered(self) -> bool:
         """Whether the question has just ended well."""
         code = None if self.question is None else self.question.poll()
-        if code is None:
-            return False
-        self.question, self.problem = None, ""
-        if code == 0:
-            self.answered = True
+        if code == 0 or any(question.poll() == 0 for question in self.earlier):
+            self.forget_question()
+            self.answered, self.is_asked, self.problem = True, False, ""
             self.silence.too_long(0, is_so=False)
             return True
-        self.errors.seek(0)
-        lines = self.errors.read().decode(errors="replace").split("\n")
-        self.problem = next(filter(None, map(str.strip, reversed(lines))), f"exit code {code}")
+        if code is not None:
+            self.question, self.problem = None, last_line(self.errors) or f"exit code {code}"
         return False
 
     def forget_question(self) -> None:
-        if self.question is not None:
-            self.question.kill()
-            self.question.wait()
-            self.question = None
+        for question in filter(None, [*self.earlier, self.question]):
+            question.kill()
+            question.wait()
+        self.question, self.earlier = None, []
 
 
 class HostWatch:
@@ -179,9 +187,18 @@ class HostWatch:
                 problem = host.problem or f"no answer within {self._deadline_s:g} s"
                 raise LaunchError(f"{host.name} cannot be reached by `{self._agent}`: {problem}")
 
+    def note_answers(self) -> None:
+        """Notes that all hosts have just answered the check before the job."""
+        for host in self._hosts:
+            host.answered, host.asked_s = True, time.monotonic()
+
     def look(self) -> list[str]:
         """Asks hosts if it is time; returns the lost ones. Does not wait."""
-        self._look_at(self._hosts, ["true"], self._deadline_s / _QUESTIONS, self._deadline_s)
+        pause_s = self._deadline_s / _QUESTIONS
+        # TCP tries ever more rarely, so after an outage a new question is answered first.
+        for host in self._hosts:
+            may_repeat = host.answered and len(host.earlier) < _QUESTIONS
+            self._look_at([host], ["true"], pause_s, pause_s if may_repeat else math.inf)
         if time.monotonic() - self._begin_s > self._deadline_s and not self._told:
             self._told = True
             if never := [host.name for host in self._hosts if not host.answered]:
@@ -211,6 +228,7 @@ class HostWatch:
     def start(self, command: Sequence[str]) -> None:
         """Starts a command on every host without waiting for it."""
         for host in self._hosts:
+            host.forget_question()
             host.ask(self._agent.command(host.name, command))
 
     def forget(self, names: Sequence[str]) -> None:

@@ -1,24 +1,35 @@
-"""``localsgd info``: a table of the machine, the MPI library and the installed versions."""
+"""``localsgd info``: a table of the machine, the MPI library and the installed versions.
+
+With hosts, tables of the links between them, and of what differs.
+"""
 
 from __future__ import annotations
 
 import os
 import platform
 import re
+import sys
 from collections.abc import Iterator
 from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 
 from rich import box
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from localsgd.cli.attempt import JobOptions
+from localsgd.cli.connections import open_ports, port_variables
+from localsgd.cli.host_check import Checked, check_hosts
+from localsgd.cli.host_watch import Agent
+from localsgd.cli.hosts import Placement, hosts_of
 from localsgd.cli.launcher import find_mpirun
 from localsgd.cli.messages import LaunchError
 from localsgd.cli.processes import Leftovers
 from localsgd.comm import world
 from localsgd.comm.memory import available_bytes, why_not_shared
 from localsgd.comm.transports import set_defaults
+from localsgd.comm.units import seconds_in_words
 
 PACKAGES = ("localsgd", "numpy", "mpi4py", "ml_dtypes", "torch")
 
@@ -31,6 +42,49 @@ def show() -> None:
         table.add_row(name, Text(value))
     if world().rank == 0:
         Console().print(table)
+
+
+def show_hosts(hosts: str | None, hostfile: Path | None, ports: str | None) -> None:
+    """Prints the links between hosts, and what differs between them.
+
+    Raises:
+        LaunchError: if they cannot reach each other.
+    """
+    mpirun, names = find_mpirun(), Placement(0, hosts_of(hosts, hostfile)).names
+    given = {**mpirun.given, **(port_variables(ports, mpirun) if ports is not None else {})}
+    agent, deadline_s = Agent(mpirun.library, given), JobOptions.host_deadline_s
+    checked = check_hosts(
+        names, agent, deadline_s, script="", ports=open_ports(given), measured=True
+    )
+    if not checked.facts:
+        raise LaunchError(
+            f"--hosts must name another host that runs Python, got {', '.join(names)}"
+        )
+    # Lines are not cut if they go to a file.
+    console = Console(width=None if sys.stdout.isatty() else 200)
+    if checked.network.measured:
+        console.print(_links(checked))
+    console.print(_differences(checked))
+    if checked.error:
+        raise LaunchError(checked.error)
+
+
+def _links(checked: Checked) -> Table:
+    table = Table("from", "to", "route", "ping", "rate", "MTU", box=box.SIMPLE)
+    addresses, interfaces, measured = checked.network
+    for to, source, ping_s, bit_s, mtu in sorted(measured, key=lambda link: link[1]):
+        route = " to ".join(f"{addresses[it]} ({interfaces[it]})" for it in (source, to))
+        figures = seconds_in_words(ping_s), f"{bit_s / 1e6:,.1f} Mbit/s", str(mtu)
+        table.add_row(*map(Text, (checked.names[source], checked.names[to], route, *figures)))
+    return table
+
+
+def _differences(checked: Checked) -> Table | str:
+    table = Table("differs", "on", "there", f"on {checked.names[0]}", box=box.SIMPLE)
+    for host, what, theirs, own in checked.differences():
+        name = sys.executable if what == "Python" else what
+        table.add_row(*map(Text, (name, host, theirs, own)))
+    return table if table.rows else "  Versions and paths are the same on all hosts."
 
 
 def _launcher() -> Iterator[tuple[str, str]]:

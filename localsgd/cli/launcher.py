@@ -12,7 +12,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -86,6 +86,21 @@ class Job:
 
 
 @dataclass(frozen=True)
+class Remote:
+    """What a job needs for its other hosts.
+
+    Attributes:
+        variables: further environment variables.
+        options: further options of mpirun.
+        own: the names of variables that each host keeps as it has them.
+    """
+
+    variables: Mapping[str, str] = field(default_factory=dict)
+    options: Sequence[str] = ()
+    own: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
 class Mpirun:
     """An installed mpirun, the MPI library to which it belongs, and the major version."""
 
@@ -104,20 +119,22 @@ class Mpirun:
         fault_tolerant: bool = False,
         variables: Mapping[str, str] | None = None,
         respawn: bool = False,
+        remote: Remote | None = None,
     ) -> Job:
         """The job that runs ``command``, with additional environment variables for every rank.
 
         Raises:
             LaunchError: with ``fault_tolerant``, unless the library is Open MPI 5 or later.
         """
-        added = {**self._settings(), **(variables or {})}
+        remote = remote or Remote()
+        added = {**self._settings(), **remote.variables, **(variables or {})}
         if fault_tolerant:
             added.update(FAULT_TOLERANT)
         if respawn:
             added.update(RESPAWNING, LOCALSGD_RESPAWN=str(ranks))
         if layout is not None:
             added["LOCALSGD_HOSTS"] = layout
-        words = [str(self.path), "-n", str(ranks)]
+        words = [str(self.path), *remote.options, "-n", str(ranks)]
         if tag_output:
             # Lines begin with [3], or with [1,3] before Open MPI 5.
             new = ["--output", "rank"] if self.major >= 5 else ["--tag-output"]
@@ -134,6 +151,7 @@ class Mpirun:
         is_open_mpi, is_here = self.library == "Open MPI", hosts is None and not self.finds_hosts
         in_batch = not BATCH_SYSTEMS.isdisjoint(environment)
         shared = [name for name in environment if not (in_batch and _DEVICES.fullmatch(name))]
+        shared = [name for name in shared if name not in remote.own]
         if is_open_mpi and not is_here:
             # MPICH passes all variables on to other hosts, Open MPI only those that are named.
             for name in shared:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from difflib import get_close_matches
 from importlib.machinery import PathFinder
@@ -13,11 +13,13 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 from localsgd.cli import as_rank
-from localsgd.cli.as_rank import INPUT, open_input
+from localsgd.cli.as_rank import INPUT, NETWORK, open_input
 from localsgd.cli.attempt import JobOptions, Plan
+from localsgd.cli.connections import open_ports, port_variables, remote_of
+from localsgd.cli.host_check import check_hosts, require_program
 from localsgd.cli.host_watch import Agent, HostWatch, is_here
 from localsgd.cli.hosts import Placement, hosts_of
-from localsgd.cli.launcher import BLAS, Job, find_mpirun
+from localsgd.cli.launcher import BLAS, Job, Mpirun, Remote, find_mpirun
 from localsgd.cli.messages import LaunchError, Misused, say
 from localsgd.cli.monitoring import terminal, watched
 from localsgd.cli.processes import own_folder, remove_folders
@@ -63,6 +65,8 @@ def launched(options: JobOptions) -> int:
         own["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     if options.door is not None:
         own[DOOR] = str(options.door.resolve())
+    if options.ports is not None:
+        own.update(port_variables(options.ports, mpirun))
     all_here = not hosts and not mpirun.finds_hosts
     if all_here and placement.ranks > _MOST_HERE:
         raise Misused(f"-n must be at most {_MOST_HERE:,} on one host, got {placement.ranks:,}")
@@ -70,8 +74,17 @@ def launched(options: JobOptions) -> int:
         say_if_crowded(placement.ranks)
     if all_here or (is_python and any(map(is_here, placement.names[:1]))):
         own.update(_input_of_rank_0())
-        if not is_python:
-            words = [sys.executable, "-I", "-S", AS_RANK, "--exec", *words]
+    agent = Agent(mpirun.library, mpirun.given)
+    watch = HostWatch(placement.names, agent, options.host_deadline_s)
+    remote = Remote()
+    if agent.starts_ranks and options.no_check:
+        watch.require_answers()
+    elif agent.starts_ranks:
+        script = None if not is_python else "" if options.module else words[2]
+        remote = _checked(options, placement, mpirun, agent, script, {**mpirun.given, **own})
+        watch.note_answers()
+    if not is_python and (all_here or NETWORK in remote.variables):
+        words = [sys.executable, "-I", "-S", AS_RANK, "--exec", *words]
 
     def job(placement: Placement, variables: dict[str, str]) -> Job:
         return mpirun.job(
@@ -83,19 +96,38 @@ def launched(options: JobOptions) -> int:
             fault_tolerant=options.fault_tolerant,
             respawn=options.respawn,
             variables={**variables, **own},
+            remote=remote,
         )
 
-    agent = Agent(mpirun.library, mpirun.given)
-    watch = HostWatch(placement.names, agent, options.host_deadline_s)
     with watched(options.telemetry, options.timeline), _own_door(options.door):
-        if agent.starts_ranks:
-            watch.require_answers()
         notes = Path(tempfile.mkdtemp(prefix="localsgd-"))
         segments = own_folder() if all_here and mpirun.takes_segments else None
         try:
             return run_job(Plan(options, job, placement, watch, is_python, notes, segments))
         finally:
             remove_folders(notes, segments)
+
+
+def _checked(
+    options: JobOptions,
+    placement: Placement,
+    mpirun: Mpirun,
+    agent: Agent,
+    script: str | None,
+    variables: Mapping[str, str],
+) -> Remote:
+    """Checks the other hosts, if there are any; returns what the job needs for them.
+
+    Raises:
+        LaunchError: if the job cannot run there.
+    """
+    ports, deadline_s = open_ports(variables), options.host_deadline_s
+    checked = check_hosts(placement.names, agent, deadline_s, script=script, ports=ports)
+    for warning in require_program(checked, script):
+        say(warning)
+    if checked.error:
+        raise LaunchError(checked.error)
+    return remote_of(checked, mpirun)
 
 
 def joined(door: Path, command: Sequence[str], module: bool) -> None:

@@ -104,6 +104,11 @@ FILE = _HomePath(dir_okay=False, path_type=Path)
 FOLDER = _HomePath(file_okay=False, path_type=Path)
 
 
+HOSTS = [
+    click.Option(["--hosts"], help="Hosts and workers on each, e.g. a:2,b:2. Default: this host."),
+    click.Option(["--hostfile"], type=FILE, help="File with a line for each host: node1 slots=4."),
+    click.Option(["--ports"], help="TCP ports to use, e.g. 50000-50099. Default: any."),
+]
 # Where a job runs.
 PLACEMENT = [
     click.Option(
@@ -111,8 +116,8 @@ PLACEMENT = [
         type=click.IntRange(1, MOST_RANKS),
         help="Number of workers. Default: those of --hosts.",
     ),
-    click.Option(["--hosts"], help="Hosts and workers on each, e.g. a:2,b:2. Default: this host."),
-    click.Option(["--hostfile"], type=FILE, help="File with a line for each host: node1 slots=4."),
+    *HOSTS,
+    click.Option(["--no-check"], is_flag=True, help="Do not test and choose the hosts' network."),
     click.Option(["--layout"], help="Pretend that workers are on several hosts, e.g. 2+1."),
     click.Option(["--tag-output"], is_flag=True, help="Prefix every line of output with its rank."),
 ]

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from cli.jobs import SHARED, run, script
+from localsgd.cli.connections import port_variables
 from localsgd.cli.launcher import ALLOCATIONS, MAPPING, PLACEMENT, Mpirun, find_mpirun
-from localsgd.cli.messages import LaunchError
+from localsgd.cli.messages import LaunchError, Misused
 from localsgd.comm.transports import OPEN_MPI
 
 # Prints what a rank sees as one line, short enough to be written to a pipe at once.
@@ -199,3 +200,16 @@ def test_each_host_of_a_batch_job_keeps_its_own_gpus(name, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     job = mpirun.job(["true"], 2)
     assert name not in job.command and job.environment[name] == "2,3"
+
+
+def test_one_range_of_ports_is_divided_between_launcher_mpi_and_localsgd() -> None:
+    open_mpi = Mpirun(Path("mpirun"), "Open MPI", 5)
+    assert port_variables("50000-50099", open_mpi) == {
+        "PRTE_MCA_oob_tcp_dynamic_ipv4_ports": "50000-50009",
+        "OMPI_MCA_btl_tcp_port_min_v4": "50010",
+        "OMPI_MCA_btl_tcp_port_range_v4": "45",
+        "LOCALSGD_PORTS": "50055-50099",
+    }
+    for wrong in ("50000-50003", "many"):
+        with pytest.raises(Misused, match=f"--ports must .* got '{wrong}'"):
+            port_variables(wrong, open_mpi)
