@@ -19,6 +19,7 @@ from .mpi_ending import Ending, end_the_job_on_errors, end_together, vanish
 from .mpi_library import ANNOUNCED, FAULT_TOLERANT, GIVEN_UP, MPI, RESPAWN, is_of_lost
 from .parent import end_when_stopped
 from .replacing import SUMMONS, WAITING, Waiting, joined
+from .start_watch import has_other_hosts, watched_connections
 from .tcp import Connections
 
 T = TypeVar("T")
@@ -27,6 +28,7 @@ _TAGS_PER_GROUP = 8
 # The tag of announcements to any group, so that a process also receives those for groups that it
 # has closed.
 _NEWS = 6
+_TRIAL, _MOST_NETWORKS = 7, 8
 _LOOK_EVERY_S = 0.02
 
 
@@ -84,11 +86,14 @@ class MpiTransport(Transport):
         if not _ALL:
             everyone = MPI.COMM_WORLD
             others = [rank for rank in range(everyone.Get_size()) if rank != everyone.Get_rank()]
-            if Connections.per_peer > 1:
-                opening = _open_connections(everyone)
-                waiter.until(lambda: MPI.Request.Testall(opening), lambda: others)
-            comm, request = everyone.Idup()
-            waiter.until(request.Test, lambda: others)
+            with watched_connections():
+                if Connections.per_peer > 1:
+                    opening = _open_connections(everyone)
+                    waiter.until(lambda: MPI.Request.Testall(opening), lambda: others)
+                comm, request = everyone.Idup()
+                waiter.until(request.Test, lambda: others)
+                trials = _try_networks(comm) if has_other_hosts() and not is_new else []
+                waiter.until(lambda: MPI.Request.Testall(trials), lambda: others)
             _ALL.append(cls(comm, range(comm.Get_size())))
             end_together(lambda: _ALL[0])
         if is_new and not _ALL[0]._has_joined:
@@ -276,6 +281,20 @@ def _open_connections(comm: MPI.Intracomm) -> list[MPI.Request]:
         )
         for _ in range(Connections.per_peer)
     ]
+
+
+def _try_networks(comm: MPI.Intracomm) -> list[MPI.Request]:
+    """Starts to send messages to the next rank, for which Open MPI takes its networks in turn.
+
+    Otherwise it may first use one that leads nowhere at the end of the job. Collective.
+    """
+    rank, requests = comm.Get_rank(), []
+    for _ in range(_MOST_NETWORKS):
+        if rank + 1 < comm.Get_size():
+            requests.append(comm.Issend([b"", MPI.BYTE], rank + 1, _TRIAL))
+        if rank > 0:
+            requests.append(comm.Irecv([bytearray(), MPI.BYTE], rank - 1, _TRIAL))
+    return requests
 
 
 def _has_ended(working: threading.Thread) -> bool:

@@ -11,14 +11,14 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ..errors import RankFailure
-from ..waiting import check_all, fail_all, leave_all
+from ..errors import RankFailure, RankSilent
+from ..waiting import Late, Monitor, Patience, Waiter, check_all, fail_all, leave_all
 from .mpi_library import ANNOUNCED, FAULT_TOLERANT, MPI, RESPAWN, is_of_lost
 from .output import wait_until_read
 from .replacing import SUMMONS, WAITING
@@ -69,7 +69,11 @@ def end_together(everyone: Callable[[], MpiTransport]) -> None:
     def wait_for_all() -> None:
         all_here: MPI.Request | None = None
         end_s = math.inf if Ending.code in (0, _SAVED) else time.monotonic() + _GRACE_S
-        while all_here is None or not all_here.Test():
+
+        def have_ended() -> bool:
+            nonlocal all_here
+            if all_here is not None and all_here.Test():
+                return True
             if time.monotonic() > end_s:
                 _fail(Ending.code)
             everyone().sort_news()
@@ -81,6 +85,16 @@ def end_together(everyone: Callable[[], MpiTransport]) -> None:
             if taken:
                 all_here = everyone().comm.Ibarrier()
             time.sleep(_NAP_S)
+            return False
+
+        others = [rank for rank in range(everyone().size) if rank != everyone().rank]
+        # Workers of a fault-tolerant job may leave long before the others.
+        patience = Patience(math.inf) if FAULT_TOLERANT else Patience.of_job()
+        try:
+            Waiter(patience, _AtTheEnd(everyone().rank)).until(have_ended, lambda: others)
+        except RankSilent as error:
+            _show(f"localsgd: rank {everyone().rank} {error}\n")
+            _fail(1)
 
     def end_mpi() -> None:
         is_here = not MPI.Is_finalized() and os.getpid() == process
@@ -92,6 +106,23 @@ def end_together(everyone: Callable[[], MpiTransport]) -> None:
     # For programs that end MPI themselves: MPI first deletes the attributes of this communicator.
     key = MPI.Comm.Create_keyval(delete_fn=lambda *_: end())
     MPI.COMM_SELF.Set_attr(key, None)
+
+
+class _AtTheEnd(Monitor):
+    """What a rank knows of the others after its program has ended: not which of them is late."""
+
+    def __init__(self, rank: int) -> None:
+        self.world_rank = rank
+
+    def check(self, missing: Sequence[int]) -> None:
+        pass
+
+    def late(self, missing: Sequence[int]) -> Late:
+        words = "one of them still runs its program, or cannot be reached"
+        return Late([*missing], [words], known_as="the other ranks to end")
+
+    def should_report(self, missing: Sequence[int], since: float) -> bool:
+        return self.world_rank <= 1 and not FAULT_TOLERANT
 
 
 class Ending:

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
+from contextlib import nullcontext
 
-from ..waiting import Background
+from ..waiting import Background, Patience
 from .settings import set_defaults, spread_messages
+from .start_watch import watched_start
 from .tcp import Connections
 
 set_defaults()
@@ -22,6 +25,8 @@ _START_S = 120
 # Processes that replace others could not open their connections in order.
 _connections = 1 if FAULT_TOLERANT else spread_messages()
 
+_is_later = RESPAWN and not os.environ.get("PMIX_NAMESPACE", "@1").endswith("@1")
+
 try:
     if FAULT_TOLERANT:
         import mpi4py
@@ -30,10 +35,11 @@ try:
         mpi4py.rc.finalize = False
     # A replacement waits here for the rank that has started it, even if that is lost. No Python
     # thread runs meanwhile, so an alarm ends it.
-    _is_later = RESPAWN and not os.environ.get("PMIX_NAMESPACE", "@1").endswith("@1")
     if _is_later:
         signal.alarm(_START_S)
-    from mpi4py import MPI as MPI
+    _waits = not _is_later and "mpi4py.MPI" not in sys.modules
+    with watched_start(Patience.of_job().fail_after_s(0.0)) if _waits else nullcontext():
+        from mpi4py import MPI as MPI
 
     if _is_later:
         signal.alarm(0)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias, get_args
 
 OnLate: TypeAlias = Literal["fail", "wait"]
@@ -58,6 +58,16 @@ class Patience:
             on_late = _named(os.environ.get("LOCALSGD_ON_LATE") or "fail")
         stopped_s = _seconds("LOCALSGD_STOPPED_S")
         return cls(deadline_s, on_late, _STOPPED_S if stopped_s is None else stopped_s)
+
+    @classmethod
+    def of_job(cls) -> Patience:
+        """For the start and the end of a job, which have a deadline only if the user has set one.
+
+        A rank may prepare data for an hour before its first collective, or upload a model after its
+        last one.
+        """
+        patience = cls.of(None, None)
+        return patience if patience.deadline_s else replace(patience, on_late="wait")
 
     def say_after_s(self, usual_s: float) -> float:
         """How long a rank waits before it prints a message, if waits usually take ``usual_s``."""
