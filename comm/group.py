@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NoReturn, TypeVar
 
@@ -291,6 +292,31 @@ class Group(Messages):
 
     def split(self, color: int | None) -> Communicator:
         return self._split(color, Group) or NON_MEMBER
+
+    def subgroup(self, members: Sequence[int], *, usual_deadline_s: float | None = None) -> Group:
+        """A new group of these ranks, in this order. Unlike ``split``, only they call it.
+
+        Args:
+            usual_deadline_s: the new group's deadline, unless the user has set one.
+        """
+        first, *others = members
+        number = np.array([self.transport.next_number])
+        if self.rank == first:
+            theirs = {rank: np.empty_like(number) for rank in others}
+            self.exchange({}, theirs)
+            number = np.max([number, *theirs.values()], axis=0)
+            self.exchange(dict.fromkeys(others, number), {})
+        else:
+            self.exchange({first: number.copy()}, {first: number})
+        patience = self._setting.patience
+        patience = replace(patience, deadline_s=patience.deadline_s or usual_deadline_s)
+        return Group(
+            self.transport.split(members, int(number[0])),
+            self.topology.restrict(members),
+            [self._world_ranks[rank] for rank in members],
+            digest(self._number, [*members], int(number[0])),
+            replace(self._setting, patience=patience),
+        )
 
     def _split(self, color: int | None, make: Callable[..., T]) -> T | None:
         """Calls ``make`` with the arguments of a ``Group`` of the ranks with this color."""

@@ -47,7 +47,7 @@ ip addr add 192.168.1.5/24 dev eth1; ip link set eth1 up
 nft 'table ip firewall { chain in { type filter hook input priority 0; policy drop;
     iifname != eth0 accept; ct state established,related accept; udp dport 51820 accept; }; }'
 """
-_OUTAGE = "table ip outage { chain all { type filter hook forward priority 0; policy drop; }; }"
+_OUTAGE = "table ip outage { chain out { type filter hook forward priority 0; policy drop; }; }"
 
 
 def shell(hosts: Hosts, host: int, script: str, env: Mapping[str, str] | None = None) -> str:

@@ -12,6 +12,7 @@ from localsgd.torch.comm.communicators import (
     world,
 )
 from localsgd.torch.comm.modes import outside_modes, owner_of
+from localsgd.torch.comm.starting import start_distributed
 
 __all__ = [
     "ProcessGroup",
@@ -24,5 +25,6 @@ __all__ = [
     "outside_modes",
     "owner_of",
     "rendezvous",
+    "start_distributed",
     "world",
 ]

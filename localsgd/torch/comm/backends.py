@@ -13,8 +13,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from localsgd.comm.addresses import interface_with, listening_address, own_addresses
-from localsgd.torch.comm.rendezvous import GLOO_INTERFACE, TIMEOUT
+from localsgd.comm.addresses import interface_with
+from localsgd.comm.network import GLOO_INTERFACE
+from localsgd.torch.comm.interfaces import interface_by_store
+from localsgd.torch.comm.rendezvous import TIMEOUT
 
 # type: the classes of backends depend on the build of torch
 _DIST: Any = dist
@@ -27,9 +29,9 @@ def gloo_beside(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
     # A destroyed group of the same name may have left its keys.
     number = (shared.add("localsgd/arrived", 1) - 1) // size
     store = _DIST.PrefixStore(f"localsgd/{number}", shared)
-    store.set(f"addresses/{rank}", " ".join(own_addresses()))
-    addresses = b" ".join(store.get(f"addresses/{other}") for other in range(size)).decode()
-    interface = interface_with(listening_address(addresses.split(), anyone=False))
+    interface = interface_by_store(_DIST.PrefixStore("network", store), rank, size, TIMEOUT)
+    if interface == "":
+        interface = interface_with("127.0.0.1")
     gloo, timeout = _DIST.ProcessGroupGloo, TIMEOUT
     if interface and GLOO_INTERFACE not in os.environ:
         options = gloo._Options()

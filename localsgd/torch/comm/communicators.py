@@ -20,7 +20,7 @@ from localsgd.comm.nonmember import NonMember
 from localsgd.comm.transports import current_group
 from localsgd.comm.waiting import end_copy_early, launcher, mark_copy, take_rank
 from localsgd.torch.comm.ending import wait_for_gloo
-from localsgd.torch.comm.rendezvous import choose_interface
+from localsgd.torch.comm.own_backend import OwnGroup
 
 ProcessGroup: TypeAlias = "Communicator | dist.ProcessGroup | int | None"
 
@@ -50,8 +50,7 @@ def world() -> Communicator:
         if launcher() != "torchrun":
             return communication.world()
         take_rank()
-        choose_interface()
-        dist.init_process_group("gloo")
+        dist.init_process_group("gloo", init_method="localsgd://")
         _STARTED.add(dist.group.WORLD)
     if dist.group.WORLD in _INHERITED:
         return communication.world()
@@ -138,6 +137,9 @@ def _connected(process_group: dist.ProcessGroup | None) -> Group:
     if known is None or known.closed:
         for destroyed in _CONNECTED.keys() - dist.distributed_c10d._world.pg_map.keys():
             del _CONNECTED[destroyed]
+        if isinstance(process_group, OwnGroup):
+            known = _CONNECTED[process_group] = process_group.new_communicator()
+            return known
         # LOCALSGD_HOSTS describes all ranks; the hosts of a smaller group are detected.
         hosts = os.environ.get("LOCALSGD_HOSTS") if process_group is dist.group.WORLD else None
         if launcher() == "torchrun":
