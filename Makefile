@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet bench-tasks check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -75,9 +75,13 @@ test-frameworks: .venv-frameworks/ready ## transformers, Lightning, accelerate a
 test-torch-long: .venv-bench/ready
 	.venv-bench/bin/pytest -q $(LONG) tests/with_torch
 
-test-slurm: .venv/ready .venv-mpich4/ready ## Jobs under a real Slurm: launch, signal, requeue (root; installs Debian's packages)
+test-slurm: .venv/ready .venv-mpich4/ready .venv-frameworks/ready ## Jobs under a real Slurm: launch, signal, requeue (root; installs Debian's packages)
 	.venv/bin/python -m testbed.packages
-	LOCALSGD_MPICH_PYTHON=$(CURDIR)/.venv-mpich4/bin/python LOCALSGD_REQUIRE_HOSTS=1 $(LIMIT) .venv/bin/pytest -q tests/slurm
+	LOCALSGD_MPICH_PYTHON=$(CURDIR)/.venv-mpich4/bin/python LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1200 .venv/bin/pytest -q tests/slurm
+
+test-internet: .venv-frameworks/ray ## Two hosts over a real WireGuard tunnel, and Ray (root; installs Debian's packages)
+	.venv-frameworks/bin/python -m testbed.packages wireguard
+	LOCALSGD_REQUIRE_HOSTS=1 $(LIMIT) .venv-frameworks/bin/pytest -q tests/internet
 
 test-versions: .venv/ready .venv-mpich/ready ## The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick
 	.venv/bin/python tests/versions.py $(QUICK) $(VERSIONS)
@@ -113,6 +117,10 @@ bench-race: .venv-frameworks/race ## Time and bytes to the same loss, against DD
 # It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.
 bench-tuning: .venv-frameworks/ready ## Tune all methods of the race by one search, on simulated trainings
 	PYTHONPATH=examples .venv-frameworks/bin/python -m benchmarks.race.search
+
+# It continues from out/tasks.jsonl; delete that file after a change to the library.
+bench-tasks: .venv-frameworks/ready ## Measure what AutoSGD's local steps cost on 20 tasks, by workers and bytes
+	.venv-frameworks/bin/python -m benchmarks.tasks
 
 bench-torch: .venv-bench/ready ## Measure the torch adapter against torch's own classes, and a GPT's loss by method
 	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks torch_step torch_sync gpt_loss sharded
@@ -190,6 +198,10 @@ SITES_PYTHON ?= python3.12
 .venv-frameworks/ready: pyproject.toml tests/requirements-frameworks.txt
 	$(PYTHON) -m venv .venv-frameworks
 	.venv-frameworks/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,test]' -r tests/requirements-frameworks.txt
+	touch $@
+
+.venv-frameworks/ray: .venv-frameworks/ready
+	.venv-frameworks/bin/python -m pip install --quiet --no-compile 'ray[train]' -c tests/requirements-torch.txt
 	touch $@
 
 .venv-frameworks/race: .venv-frameworks/ready benchmarks/race/requirements.txt

@@ -22,6 +22,7 @@ import optax
 from jax.tree_util import keystr, tree_flatten_with_path, tree_leaves
 
 from localsgd.arrays import Arena
+from localsgd.checks import workers_of
 from localsgd.comm import Communicator
 
 
@@ -42,8 +43,10 @@ class Optax:
         self,
         params: Any,
         transformation: optax.GradientTransformation,
-        loss: Callable[..., jax.Array] | Communicator | None = None,
+        loss: Callable[..., Any] | Communicator | None = None,
         comm: Communicator | None = None,
+        *,
+        has_aux: bool = False,
     ) -> None:
         """Copies the parameters; all workers get those of rank 0. Collective.
 
@@ -54,6 +57,7 @@ class Optax:
                 together with its gradient. Leave it out if you use ``value_and_grad``. A
                 communicator here is used as ``comm``.
             comm: the workers; None means ``localsgd.world()``.
+            has_aux: whether the loss returns a number and other results, as for ``jax.grad``.
 
         Raises:
             TypeError, ValueError, MismatchError: as ``Arena`` does.
@@ -63,6 +67,11 @@ class Optax:
                 raise TypeError(f"loss must be a function of params and data, got {loss!r}")
             loss, comm = None, loss
         arrays, self._form = _flattened(params)
+        if others := [name for name, array in arrays.items() if array.dtype.kind in "biuOU"]:
+            raise TypeError(
+                f"params must have only arrays of floats, got {others[0]!r}: leave out the rest, "
+                "as with eqx.partition(model, eqx.is_inexact_array) or nnx.split"
+            )
         self.arenas = (Arena(arrays, comm),)
         self.param_groups: list[dict[str, Any]] = [{"params": list(arrays)}]
         self.update_scale = 1.0
@@ -79,7 +88,7 @@ class Optax:
             return jax.numpy.concatenate([leaf.reshape(-1) for leaf in leaves]), state
 
         self._take = jax.jit(take, static_argnames="scale")
-        self._add = None if loss is None else self.value_and_grad(loss)
+        self._add = None if loss is None else self.value_and_grad(loss, has_aux=has_aux)
 
     @property
     def params(self) -> Any:
@@ -91,8 +100,10 @@ class Optax:
         """The transformation's state, a pytree, under the key ``"optax"``."""
         return {"optax": self._state}
 
-    def add_gradient(self, *data: Any) -> float:
+    def add_gradient(self, *data: Any) -> Any:
         """Adds the gradient of ``loss(params, *data)`` to the arena's, and returns the loss.
+
+        With ``has_aux`` it returns the loss and the other results.
 
         Raises:
             TypeError: if no loss was given.
@@ -104,23 +115,27 @@ class Optax:
             )
         return self._add(*data)
 
-    def value_and_grad(self, loss: Callable[..., jax.Array]) -> Callable[..., float]:
+    def value_and_grad(
+        self, loss: Callable[..., Any], *, has_aux: bool = False
+    ) -> Callable[..., Any]:
         """Compiles a loss with its gradient, for programs with several losses.
 
         Returns:
             ``add(*data)``, which adds the gradient of ``loss(params, *data)`` to the arena's
-            gradient and returns the loss.
+            gradient and returns the loss; with ``has_aux`` also the other results.
         """
-        compute = jax.jit(jax.value_and_grad(lambda flat, *data: loss(self._cut(flat), *data)))
+        compute = jax.jit(
+            jax.value_and_grad(lambda flat, *data: loss(self._cut(flat), *data), has_aux=has_aux)
+        )
 
-        def add(*data: Any) -> float:
+        def add(*data: Any) -> Any:
             value, gradient = compute(_seen(self.arenas[0].flat), *data)
             self.arenas[0].grad.flat[...] += np.asarray(gradient)
-            return float(value)
+            return (float(value[0]), value[1]) if has_aux else float(value)
 
         return add
 
-    def step(self, closure: Callable[[], float] | None = None) -> float | None:
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Takes one step with the arena's gradient, and sets the gradient to zero."""
         loss, arena = None if closure is None else closure(), self.arenas[0]
         moved, self._state = self._take(
@@ -153,12 +168,7 @@ class Optax:
         Raises:
             ValueError: if it does not fit; the state does not change then.
         """
-        saved, (own, form) = state_dict["state"].get("optax", {}), _flattened(self._state)
-        wanted, found = _forms(own), _forms(saved)
-        if wanted != found:
-            raise ValueError(f"the state of optax must be {wanted}, got {found}")
-        leaves = zip(own, tree_leaves(self._state), strict=True)
-        state = form.unflatten([_like(leaf, saved[name]) for name, leaf in leaves])
+        state = _restored("the state of optax", self._state, state_dict["state"].get("optax", {}))
         self._state = self._own_keys(state, state_dict.get("rank"))
 
     def _own_keys(self, state: Any, rank: int | None) -> Any:
@@ -174,6 +184,107 @@ class Optax:
         layout = self.arenas[0].layout
         parts = zip(layout.parts.values(), layout.shapes, strict=True)
         return self._form.unflatten([flat[part].reshape(shape) for part, shape in parts])
+
+
+class TrainStep(Optax):
+    """An inner optimizer for a ``TrainState`` and the function that trains it, as it is.
+
+        model = TrainStep(state, train_step)
+        training = AutoSGD(model)
+        for batch in batches:
+            metrics = model.add_gradient(batch)
+            training.step()
+
+    The function gets a state whose transformation only records the gradients. So workers can
+    average them, and the real transformation then takes the step.
+    """
+
+    def __init__(
+        self, state: Any, train_step: Callable[..., Any], comm: Communicator | None = None
+    ) -> None:
+        """Collective, with errors as ``Optax``.
+
+        Args:
+            state: a ``TrainState`` of Flax, or a subclass with further fields.
+            train_step: ``train_step(state, *data)`` calls ``state.apply_gradients`` once, and
+                returns the new state, or a tuple that has it.
+        """
+        super().__init__(state.params, state.tx, comm=comm)
+        self._state = self._own_keys(state.opt_state, 0)
+        self._train_step, self._transformation = train_step, state.tx
+        # The other fields, such as batch statistics, and random keys that differ between workers.
+        self._rest = self._own_keys(state.replace(params=None, opt_state=None, tx=_RECORD), 0)
+
+    @property
+    def train_state(self) -> Any:
+        """The current state, with a copy of the parameters."""
+        own = {"params": self.params, "opt_state": self._state, "tx": self._transformation}
+        return self._rest.replace(**own)
+
+    def add_gradient(self, *data: Any) -> Any:
+        """Calls ``train_step``, and adds its gradients to the arena's.
+
+        Returns:
+            Its results without the state: None, the only one, or a tuple.
+
+        Raises:
+            TypeError: if it returns no state to which it has applied gradients.
+        """
+        found = self._train_step(self._rest.replace(params=self.params), *data)
+        results = [*found] if isinstance(found, tuple) else [found]
+        states = [it for it in results if isinstance(it, type(self._rest))]
+        if len(states) != 1 or states[0].opt_state is None:
+            raise TypeError(
+                "train_step must return the result of state.apply_gradients, also in a tuple, got "
+                f"{', '.join(type(it).__name__ for it in results)}"
+            )
+        for name, gradient in _flattened(states[0].opt_state)[0].items():
+            self.arenas[0].grad[name] += gradient
+        self._rest = states[0].replace(params=None, opt_state=None)
+        others = tuple(it for it in results if it is not states[0])
+        return others if len(others) > 1 else next(iter(others), None)
+
+    def state_dict(self) -> dict[str, Any]:
+        """As ``Optax.state_dict``, with the other fields of the state."""
+        return {**super().state_dict(), "fields": _flattened(self._rest)[0]}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        rest = _restored("the fields of the state", self._rest, state_dict.get("fields", {}))
+        super().load_state_dict(state_dict)
+        self._rest = self._own_keys(rest, state_dict.get("rank"))
+
+
+# Changes no parameter, and has the last gradients as its state.
+_RECORD = optax.GradientTransformation(
+    lambda params: None,
+    lambda gradients, state, params=None: (optax.tree_utils.tree_zeros_like(gradients), gradients),
+)
+
+
+def average(tree: Any, comm: Communicator | None = None) -> Any:
+    """A pytree whose floats are the workers' means, as for batch statistics. Collective."""
+    leaves, form = jax.tree_util.tree_flatten(tree)
+    arrays = [np.array(leaf) if _is_float(leaf) else None for leaf in leaves]
+    comm = workers_of(comm)
+    for array in (it for it in arrays if it is not None):
+        comm.allreduce(array.reshape(-1), "mean", label="a pytree")
+    pairs = zip(leaves, arrays, strict=True)
+    return form.unflatten([leaf if it is None else jax.numpy.asarray(it) for leaf, it in pairs])
+
+
+def _is_float(leaf: Any) -> bool:
+    is_array = isinstance(leaf, jax.Array | np.ndarray)
+    return is_array and jax.dtypes.issubdtype(leaf.dtype, np.floating)
+
+
+def _restored(what: str, tree: Any, saved: Mapping[str, Any]) -> Any:
+    """A pytree like this one with saved leaves; raises ValueError if they do not fit."""
+    own, form = _flattened(tree)
+    wanted, found = _forms(own), _forms(saved)
+    if wanted != found:
+        raise ValueError(f"{what} must be {wanted}, got {found}")
+    leaves = zip(own, tree_leaves(tree), strict=True)
+    return form.unflatten([_like(leaf, saved[name]) for name, leaf in leaves])
 
 
 def _flattened(tree: Any) -> tuple[dict[str, np.ndarray[Any, Any]], Any]:

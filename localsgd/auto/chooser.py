@@ -225,6 +225,9 @@ class Chooser:
         margin = _FIRST_MARGIN if self.is_provisional else _MARGIN
         suits = not is_first and still_suits(current, costs, trainee, self._waiting, margin)
         has_lasted = clock.doubt_s is not None and clock.doubt_s >= _DOUBT_S
+        # Workers that hardly compute need not wait for a second review.
+        measured_s = laps.count * laps.pace_s + self.probes_s
+        has_lasted |= laps.wait_s > laps.step_s and measured_s >= _DOUBT_S
         changes = not suits and (is_first or self.is_provisional or has_lasted)
         chosen = choose(costs, trainee, self._waiting) if changes else current
         self.is_provisional, self.has_chosen = not self.has_chosen and chosen != Setting(), True

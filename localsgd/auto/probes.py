@@ -21,6 +21,10 @@ _FEWEST_VALUES = 64
 _MOST_VALUES = 1 << 24
 # A probe grows until it takes this long, and several times as long as the smallest.
 _ENOUGH_S, _ENOUGH_LATENCIES = 0.02, 4
+# If the smallest takes this long, noise matters little, and repeating probes costs much.
+_SLOW_S = 0.25
+# A link that needs this long for an exact value limits a compressed round more than any codec.
+_SLOW_VALUE_S = 1e-6
 
 # Prepares to work on a number of float32, and returns a function that does it and waits for it.
 Task = Callable[[int], Callable[[], None]]
@@ -101,9 +105,9 @@ class Prober:
             # Two hosts swap their values in one trip; more need two.
             ping_s = costs.latency_s * (2 if hosts == 2 else 1)
             self.advice = tcp_advice(ping_s, rate, peers=peers)
-        latency_s, compressed_s = self._probe(
-            size.values, self._average(CODECS[fewest_bits(hosts)])
-        )
+        is_slow = costs.exact_s > _SLOW_VALUE_S * size.values
+        values = min(size.values, _FEWEST_VALUES) if is_slow else size.values
+        latency_s, compressed_s = self._probe(values, self._average(CODECS[fewest_bits(hosts)]))
         return replace(costs, compressed_s=compressed_s, latency_s=latency_s)
 
     def _average(self, codec: Codec | None) -> Task:
@@ -125,23 +129,29 @@ class Prober:
 
         It grows only until the link shows its rate, so it is short on slow links, too.
         """
-        size = min(count, _FEWEST_VALUES)
-        latency_s = seconds = self._time_of(task(size))
-        smallest, most = size, min(count, _MOST_VALUES)
-        while size < most and seconds < max(_ENOUGH_S, _ENOUGH_LATENCIES * latency_s):
-            size = min(most, 4 * size)
-            seconds = self._time_of(task(size))
-        per_value_s = max(0.0, seconds - latency_s) / max(1, size - smallest)
-        return min(latency_s, seconds), seconds + per_value_s * (count - size)
+        size = smallest = min(count, _FEWEST_VALUES)
+        first_s = seconds = self._time_of(task(size), runs=2)
+        is_slow = first_s > _SLOW_S
+        if not is_slow:
+            first_s = seconds = min(first_s, self._time_of(task(size), runs=2))
+        enough_s = 2 * first_s if is_slow else max(_ENOUGH_S, _ENOUGH_LATENCIES * first_s)
+        while size < min(count, _MOST_VALUES) and seconds < enough_s:
+            size = min(count, _MOST_VALUES, 4 * size)
+            seconds = self._time_of(task(size), runs=1 if is_slow else 3)
+        per_value_s = max(0.0, seconds - first_s) / max(1, size - smallest)
+        latency_s = max(0.0, min(first_s, seconds) - per_value_s * smallest)
+        return latency_s, seconds + per_value_s * (count - size)
 
-    def _time_of(self, work: Callable[[], None]) -> float:
-        """The seconds on the slowest rank, as the shorter of two runs after a first one.
+    def _time_of(self, work: Callable[[], None], *, runs: int) -> float:
+        """The seconds on the slowest rank, as the shortest of some runs.
 
-        The first may load code, or pass in the burst that a limited link allows after a pause.
+        A first one does not count: it may load code, or pass in the burst that a limited link
+        allows after a pause.
         """
         comm, found = self._comm, []
-        for _ in range(3):
+        for _ in range(runs):
             begin_s = comm.computed()
             work()
-            found.append(comm.now() - begin_s)
-        return float(np.max(comm.collect_ranks(found[1:], label=_LABEL), axis=0).min())
+            found.append(float(f"{comm.now() - begin_s:.3g}"))
+        times = comm.collect_ranks(found[1:] or found, label=_LABEL)
+        return float(np.max(times, axis=0).min())

@@ -139,7 +139,11 @@ class State:
 
     def take_over(self, state: Mapping[str, Any]) -> None:
         """Loads another rank's ``for_new``, except what concerns only that one. Not collective."""
+        if self.before_loading is not None:
+            self.before_loading(state)
         self._trained.begin_alone(state.get("frozen", []))
+        if not self._arrays.begun and self._trained.known is not None:
+            self._arrays.begin_alone(self._trained.known)
         self._load(state, "joining")
         for kept in self._arrays:
             kept.clear_own()

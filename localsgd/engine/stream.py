@@ -82,6 +82,10 @@ class Stream:
             fragment.content = self._checked("away", self._loaded)
         self._loaded = None
 
+    def begin_alone(self, fragment: Fragment) -> None:
+        """In a joining worker, takes the fragment whose values it then gets."""
+        self.fragment, self._has_fragment = fragment, True
+
     def reset(self) -> None:
         """Discards the fragment and the result of its current round, for which it waits."""
         self.finish()

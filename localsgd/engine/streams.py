@@ -104,7 +104,7 @@ class Streams(KeptArrays):
 
     def begin_alone(self, parameters: Parameters) -> None:
         for stream, names in zip(self.streams, _names(self.plan, parameters.arenas), strict=True):
-            stream.fragment = Fragment(names, parameters.arenas)
+            stream.begin_alone(Fragment(names, parameters.arenas))
         super().begin_alone(parameters)
 
     def clear(self) -> None:

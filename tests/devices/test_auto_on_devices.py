@@ -41,3 +41,30 @@ def test_it_has_the_bits_of_the_cpu(hosts, options, mode):
         assert torch.equal(trained(comm, device, **options), expected)
 
     on_connected_devices(3, body, hosts)
+
+
+def test_it_measures_the_link_between_devices_and_the_copies_to_the_host():
+    def body(comm, device):
+        model = nn.Linear(40, 40, device=device)
+        optimizer = AutoSGD(torch.optim.SGD(model.parameters()), model=model, comm=comm)
+        chooser = optimizer.averager.averager.plan.chooser
+        costs = chooser.prober.exact(chooser.size)
+        assert costs.copy_s > 0 and costs.gradients_s(None, 4) == costs.direct_s > 0
+
+    on_connected_devices(2, body, "1+1")
+
+
+def test_a_buffer_that_steps_read_is_that_of_rank_0_in_synchronous_steps():
+    def body(comm, device):
+        model = nn.ParameterList([torch.zeros(2, device=device)])
+        model.register_buffer("seen", torch.zeros(2, device=device))
+        optimizer = AutoSGD(
+            torch.optim.SGD(model.parameters()), model=model, comm=comm, settings={}
+        )
+        for _ in range(2):
+            model.seen += 1 + comm.rank
+            model[0].sum().backward()
+            optimizer.step()
+        assert model.seen.tolist() == [2, 2]
+
+    on_connected_devices(2, body, "1+1")

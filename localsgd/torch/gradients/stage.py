@@ -133,6 +133,9 @@ class GradientStage:
         close_stage_of(model)
         _STAGES[model], self._is_closed = self, False
 
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(after={self.after!r}, block_bytes={self._block_bytes})"
+
     def _follow(self, model: nn.Module) -> None:
         """Averages the gradients of the parameters that require one now. Collective."""
         params = adopt(model, self._comm).params

@@ -77,8 +77,9 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             after: After = "host" if has_levels(comm, options) else "none"
             self.gradients = self._stage = stage = GradientStage(model, averager, after=after)
             stage.holder, stage.belongs_to_step = self.survival, self._loop.belongs_to_step
-            buffers = [entry for entry in self.along if isinstance(entry, ModuleBuffers)]
-            stage.mirror = Mirror(buffers[0]) if buffers and comm.size > 1 else None
+            for entry in self.along if comm.size > 1 or comm.growable or comm.joining else ():
+                if isinstance(entry, ModuleBuffers) and entry.affecting_steps():
+                    stage.mirror = Mirror(entry)
         averager.on_switch.append(weakly(self._follow))
         self._synchronizes_norms = any(isinstance(it, SyncBatchNorm) for it in model.modules())
         if self._synchronizes_norms and comm.size > 1 and not dist.is_initialized():

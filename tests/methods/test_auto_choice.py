@@ -1,0 +1,166 @@
+"""When ``AutoSGD`` chooses, and what measuring and flushing cost, on the simulated clock."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from localsgd import Arena, AutoSGD, Buffers, optim, run_threads
+from localsgd.auto import Costs, Setting, Trainee, choose
+from localsgd.simulate import simulate
+
+VALUES = 20_000
+
+
+def start(comm, **options):
+    params = Arena({f"w{i}": np.zeros(VALUES // 4, np.float32) for i in range(4)}, comm)
+    return params, AutoSGD(optim.SGD(params, lr=0.01), **options)
+
+
+def step(params, training):
+    params.grad.flat[:] = params.flat - 1 - training.comm.rank
+    training.step()
+
+
+def link(exact_s):
+    """For two workers."""
+    return f"wan={32 * VALUES / exact_s:.0f}bit/s,0.1ms"
+
+
+def test_no_exact_step_is_taken_on_a_very_slow_link_and_a_flush_takes_a_few_rounds():
+    def work(comm):
+        params, training = start(comm)
+        begin_s = comm.computed()
+        step(params, training)
+        first_s = comm.computed() - begin_s
+        training.flush()
+        return first_s, comm.computed() - begin_s - first_s, params.flat.copy()
+
+    first, second = simulate(work, workers=2, step_time_s=0.1, network=link(40)).results
+    assert first[0] < 40 / 3 and first[1] < 40 / 6
+    np.testing.assert_array_equal(first[2], second[2])
+
+
+def test_a_job_that_resumes_on_a_slower_link_leaves_exact_gradients_at_once():
+    def first(comm):
+        params, training = start(comm)
+        for _ in range(40):
+            step(params, training)
+        assert training.setting == Setting()
+        return training.state_dict()
+
+    def resumed(comm):
+        params, training = start(comm)
+        training.load_state_dict(saved[comm.rank])
+        for _ in range(2):
+            step(params, training)
+        return training.setting.period
+
+    saved = simulate(first, workers=2, step_time_s=0.02, network=link(1e-4)).results
+    assert all(simulate(resumed, workers=2, step_time_s=0.02, network=link(1)).results)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("exact_s", [0.05, 0.2, 10.0])
+def test_it_changes_within_a_minute_if_the_link_becomes_ten_times_slower(exact_s):
+    """From exact gradients, from 8 bits, and from rounds in the background."""
+    slow_from = 60
+
+    def work(comm):
+        params, training = start(comm)
+        while training.steps < slow_from:
+            step(params, training)
+        before, allreduce, begin_s = training.setting, type(comm).allreduce, comm.computed()
+
+        def slowly(group, buffer, op, **options):
+            """The same bytes nine more times."""
+            for _ in range(9 if op == "mean" else 0):
+                codec = options.get("codec")
+                count = buffer.size if codec is None else codec.encoded_bytes(buffer.size) // 4
+                allreduce(group, np.zeros(count, np.float32), "sum")
+            allreduce(group, buffer, op, **options)
+
+        vars(comm)["allreduce"] = lambda *given, **named: slowly(comm, *given, **named)
+        while training.setting == before and comm.computed() - begin_s < 70:
+            step(params, training)
+        return training.setting.severity > before.severity, comm.computed() - begin_s
+
+    is_severer, seconds = simulate(work, workers=2, step_time_s=0.5, network=link(exact_s)).results[
+        0
+    ]
+    assert is_severer and seconds < 60
+
+
+def test_a_loader_that_delivers_in_bursts_counts_with_its_mean_time():
+    def work(comm):
+        params, training = start(comm)
+        for _ in range(40):
+            step(params, training)
+        return training.line
+
+    stalls = {(rank, number): 1.18 for rank in (0, 1) for number in range(1, 40, 4)}
+    found = simulate(work, workers=2, step_time_s=0.005, network=link(0.015), stragglers=stalls)
+    assert found.results == ["AutoSGD(optimizer, settings={})"] * 2
+
+
+def test_a_much_slower_worker_is_named_once_with_the_method_for_it(caplog):
+    def work(comm):
+        params, training = start(comm)
+        for _ in range(30):
+            step(params, training)
+
+    simulate(work, workers=2, step_time_s=1.0, network=link(0.01), speeds=[1, 0.25])
+    (warning,) = [message for message in caplog.messages if "DecoupledDiLoCo" in message]
+    assert "takes 4 s on rank 1 and 1 s on others" in warning
+
+
+def test_large_buffers_are_averaged_so_rarely_that_they_take_a_twentieth_of_the_time():
+    def work(comm):
+        buffers = Buffers({"queue": np.zeros(2 * VALUES, np.float32)}, comm=comm)
+        params, training = start(comm, buffers=buffers)
+        step(params, training)
+        return training.setting.buffer_period
+
+    found = simulate(work, workers=2, step_time_s=1.0, network=link(50)).results[0]
+    assert found == pytest.approx(2 * 50 * 18, rel=0.1)
+
+
+def test_the_rule_counts_optimizer_state_and_the_route_of_gradients():
+    slow = Costs(step_s=1, exact_s=10, compressed_s=0.5, state_s=10)
+    assert choose(slow, Trainee(), 0.1).period >= 90
+    # 8 bits go through the host, where they would take longer than exact ones between devices.
+    linked = Costs(step_s=1, exact_s=0.6, compressed_s=0.01, direct_s=0.2, copy_s=0.1)
+    assert choose(linked, Trainee(), 0.1) == Setting()
+
+
+def test_buffers_are_averaged_every_hundred_synchronous_steps():
+    def work(comm):
+        buffers, seen = Buffers({"seen": np.zeros(1)}, comm=comm), []
+        params, training = start(comm, buffers=buffers, settings={})
+        for _ in range(101):
+            buffers["seen"] += comm.rank
+            step(params, training)
+            seen.append(buffers["seen"].item())
+        return seen[98:]
+
+    assert run_threads(2, work) == [[0, 50, 50], [99, 50, 51]]
+
+
+def test_a_short_flush_takes_the_extrapolation_back_once_and_loses_no_progress():
+    """Every period moves the mean by 1, so with momentum 0.5 a round moves it by 2 in the end."""
+
+    def work(comm, flushes):
+        params = Arena({"w": np.zeros(512, np.float32)}, comm)
+        setting = {"period": 2, "bits": 8, "outer_momentum": 0.5, "short_flush": True}
+        training, seen = AutoSGD(optim.SGD(params, lr=0.5), settings={0: setting}), []
+        while training.steps < 40:
+            params.grad.flat[:] = -2 * comm.rank
+            training.step()
+            for _ in range(flushes if training.steps == 2 else 0):
+                training.flush()
+                seen.append(params.flat[0])
+        return seen, params.flat[0]
+
+    (_, wanted), _ = run_threads(2, work, 0, hosts="1+1")
+    for seen, last in run_threads(2, work, 2, hosts="1+1"):
+        assert seen == pytest.approx([1, 1], abs=0.01) and last == pytest.approx(wanted, abs=0.05)
