@@ -229,20 +229,22 @@ def recipe(simulator: Simulator) -> Report:
     report.columns = ["inner optimizer", "setting", "above synchronous training"]
 
     def local(period: int, delay: int = 0, inner: Inner = "adam") -> Setting:
-        return with_momentum(Setting(period, 2, delay=delay), inner)
+        workers = entries.WORKERS["gpt"]
+        return with_momentum(Setting(period, 2, delay=delay), inner, workers=workers)
 
-    of_adam = [local(period) for period in (2, 4, 8, 16, 32, 64)]
-    of_adam += [local(8, delay) for delay in (1, 2, 4)]
-    of_adam += [replace(local(8), bits=1), replace(local(8), lr_factor=1.0), Setting(8, 2)]
+    of_adam = [local(9), local(32), local(8, delay=2), Setting(8, 2)]
     groups = [
         (entries.BASELINE, [{"bits": 8}, {"bits": 2}, *(it.options() for it in of_adam)]),
-        (entries.MUON_BASELINE, [local(period, inner="muon").options() for period in (8, 32)]),
+        (entries.MUON_BASELINE, [local(period, inner="muon").options() for period in (10, 32)]),
     ]
     for baseline, settings in groups:
         synchronous = simulator.trial(baseline).loss
         for options in settings:
             loss = simulator.trial(replace(baseline, method=BY_HAND, options=options)).loss
-            words = ", ".join(f"{name}={value}" for name, value in options.items())
+            shown = (
+                name for name in ("period", "bits", "delay", "outer_momentum") if name in options
+            )
+            words = ", ".join(f"{name}={options[name]}" for name in shown)
             report.rows.append(
                 [baseline.inner, f"`{words}`", f"{100 * (loss / synchronous - 1):.1f} %"]
             )

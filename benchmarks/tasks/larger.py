@@ -15,6 +15,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache
+from itertools import product
 from typing import Any
 
 import torch
@@ -94,7 +95,7 @@ TRAININGS = {
         loss_of,
         workers=8,
         batch=2,
-        steps=512,
+        steps=256,
         adamw={"lr": 2e-3, "betas": (0.9, 0.95), "weight_decay": 0.1},
     ),
     "fine-tuning": Training(
@@ -140,8 +141,8 @@ def main() -> None:
     _RESULTS.parent.mkdir(exist_ok=True)
     _RESULTS.touch()
     known = dict(map(json.loads, _RESULTS.read_text().splitlines()))
-    for name in sys.argv[1:] or TRAININGS:
-        for seed, period in ((seed, it) for seed in SEEDS for it in (None, *PERIODS)):
+    for seed, name in product(SEEDS, sys.argv[1:] or TRAININGS):
+        for period in (None, *PERIODS):
             key = f"{name}, seed {seed}, {f'period {period}' if period else 'synchronous'}"
             if key not in known:
                 known[key] = last_loss(TRAININGS[name], period, seed)

@@ -87,6 +87,6 @@ class Rounds:
 def _share_moments(workers: Workers) -> None:
     workers.squares = np.array(workers.squares)
     for own in workers.named(workers.squares).values():
-        if own.ndim == 3 and 4 * sum(own.shape[1:]) <= own[0].size:
+        if own.ndim == 3 and 16 * sum(own.shape[1:]) <= own[0].size:
             rows, columns = own.mean((0, 2)), own.mean((0, 1))
             np.maximum(own, np.outer(rows / (rows.mean() + 1e-30), columns), out=own)

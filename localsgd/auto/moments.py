@@ -22,7 +22,7 @@ from localsgd.comm.contract import Array, Communicator
 
 _KEYS = ("exp_avg_sq", "square_avg")
 # Rows and columns of vectors and of thin matrices would be about as many bytes as a round.
-_MOST_SHARE = 1 / 4
+_MOST_SHARE = 1 / 16
 
 
 class SecondMoments:

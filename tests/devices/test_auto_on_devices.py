@@ -10,7 +10,8 @@ from accelerator import on_connected_devices
 from localsgd.torch import AutoSGD
 
 LOCAL = {"period": 4, "bits": 2, "fragments": 2, "delay": 1, "outer_momentum": 0.5}
-SETTINGS = {2: {"bits": 8}, 4: {**LOCAL, "lr_factor": 0.5}, 11: {"period": 2}, 16: {}}
+DIRECT = {"period": 2, "bits": 1, "direct": True, "beta2_root": 2, "moment_period": 2}
+SETTINGS = {2: {"bits": 8}, 4: {**LOCAL, "lr_factor": 0.5}, 9: DIRECT, 13: {"period": 2}, 16: {}}
 
 
 def trained(comm, device, **options):

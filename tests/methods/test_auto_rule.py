@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext, suppress
 from copy import deepcopy
+from itertools import count
 
 import numpy as np
 import pytest
 
 import localsgd
-from localsgd import Arena, AutoSGD, optim, run_threads
+from localsgd import Arena, AutoSGD, Checkpoints, Guard, MismatchError, every, optim, run_threads
 from localsgd.auto import kind_of
 from localsgd.auto.rule import caution
 from localsgd.simulate import simulate
 from localsgd.tuning import Costs, Setting, Trainee, choose, with_momentum
+from losing import Lost, die_before
 
 DIRECT = {"period": 2, "bits": 1, "direct": True, "outer_momentum": 0.4, "outer_ramp": 3}
 
@@ -121,7 +124,7 @@ def test_a_step_has_the_root_of_beta2_and_less_decoupled_decay(inner, decay):
 
 @pytest.mark.parametrize("hosts", [[[0], [1]], [[0, 1], [2], [3]]], ids=["1+1", "2+1+1"])
 def test_in_direct_rounds_hosts_send_signs_and_keep_the_rest(hosts):
-    size, count = 60, sum(map(len, hosts))
+    size, workers = 60, sum(map(len, hosts))
     # Each part that a rank holds has its own scale.
     part = size // len(hosts) // len(hosts[0])
 
@@ -129,7 +132,7 @@ def test_in_direct_rounds_hosts_send_signs_and_keep_the_rest(hosts):
         params = Arena({"w": np.zeros(size, np.float32)}, comm)
         return train(params, AutoSGD(optim.SGD(params, 1.0), settings={0: DIRECT}), 6)
 
-    found = run_threads(count, work, hosts=hosts)
+    found = run_threads(workers, work, hosts=hosts)
     own, anchor, velocity = np.zeros((len(hosts), size)), 0, 0
     for number, momentum in enumerate([1 / 4, 0.4, 0.4]):
         for step in (2 * number, 2 * number + 1):
@@ -173,9 +176,87 @@ def test_direct_rounds_resume_to_the_bit_and_end_in_equal_workers_with_few_bytes
     assert max(sent) < size * 14 / 8
 
 
+def two_matrices(comm, settings, **options):
+    params = Arena({name: np.zeros((32, 32), np.float32) for name in "ab"}, comm)
+    return params, AutoSGD(optim.AdamW(params, 0.01), settings=settings, **options)
+
+
+def test_a_flush_right_after_a_direct_round_takes_the_extrapolation_back():
+    def work(comm):
+        params = Arena({"w": np.zeros(60, np.float32)}, comm)
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**DIRECT, "short_flush": True}})
+        for _ in range(2):
+            params.grad.flat[:] = np.repeat([1, 2, 4], 20)
+            training.step()
+        ahead = params.flat[::20].tolist()
+        training.flush()
+        return ahead, params.flat[::20].tolist()
+
+    assert run_threads(4, work, hosts="1+2+1") == [([-2.5, -5, -10], [-2, -4, -8])] * 4
+
+
+@pytest.mark.parametrize("spoils", [False, True])
+def test_a_guard_verifies_the_anchors_of_direct_rounds(spoils):
+    def work(comm):
+        params, training = two_matrices(comm, {0: DIRECT}, guard=Guard(verify=every(1)))
+        train(params, training, 3)
+        if spoils and comm.rank == 2:
+            training.averager.engine.arrays.streams[0].group.kept["outer"].arrays[0]["anchor"] += 1
+        with pytest.raises(MismatchError, match="anchor") if spoils else nullcontext():
+            train(params, training, 4)
+
+    run_threads(3, work, hosts="2+1")
+
+
+@pytest.mark.filterwarnings("ignore:the checkpoint was saved by 3 ranks")
+@pytest.mark.parametrize("hosts", ["1+1", "2"])
+def test_other_hosts_continue_direct_rounds_from_a_checkpoint(hosts, tmp_path):
+    def work(comm):
+        params, training = two_matrices(comm, {0: {**DIRECT, "fragments": 2, "delay": 1}})
+        parts = {"params": params, "training": training}
+        with Checkpoints(tmp_path, parts, comm, when=every(100)) as saves:
+            saves.load()
+            if training.steps:
+                return params.flat.copy(), train(params, training, 9)
+            values = train(params, training, 5)
+            saves.save(5)
+            return values
+
+    saved = np.mean(run_threads(3, work, hosts="1+1+1"), 0)
+    for loaded, later in run_threads(2, work, hosts=hosts):
+        np.testing.assert_allclose(loaded, saved, atol=1e-7)
+        assert 0 < np.abs(later - saved).max() < 0.2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("delay", [0, 1])
+def test_a_host_may_be_lost_in_every_collective_of_a_direct_round(delay):
+    """The guard shows that the others keep equal anchors."""
+    settings, outlived = {0: {**DIRECT, "delay": delay, "moment_period": 2}}, []
+
+    def work(comm, number):
+        options = {"fault_tolerant": True, "guard": Guard(verify=every(1))}
+        params, training = two_matrices(comm, settings, **options)
+        train(params, training, 3)
+        if comm.rank == 1:
+            die_before(comm, number)
+            with suppress(Lost):
+                train(params, training, 5)
+                outlived.append(number)
+            raise KeyError
+        return train(params, training, 9)
+
+    for number in count():
+        first, second = run_threads(3, work, number, hosts="1+1+1", fault_tolerant=True)
+        assert np.abs(first - second).max() < 0.1, number
+        if outlived:
+            break
+    assert number > 2
+
+
 def test_a_worker_learns_how_large_the_gradients_are_that_only_others_have():
     def work(comm):
-        params = Arena({"w": np.zeros((8, 8)), "b": np.zeros(8)}, comm)
+        params = Arena({"w": np.zeros((32, 32)), "b": np.zeros(32)}, comm)
         inner = optim.Adam(params, 0.1, betas=(0.9, 0.5))
         training = AutoSGD(inner, settings={0: {"period": 1, "moment_period": 1}})
         params.grad["w"][comm.rank] = params.grad["b"][comm.rank] = 4

@@ -16,7 +16,6 @@ from torch.optim.lr_scheduler import OneCycleLR
 from localsgd import run_threads
 from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD, Checkpoints, every
-from localsgd.tuning import Setting
 from torch_ranks import run_ranks
 
 
@@ -171,7 +170,7 @@ def test_while_it_is_synchronous_all_ranks_may_load_the_state_of_rank_0():
 
 
 @pytest.mark.long
-def test_sgd_gets_neither_outer_momentum_nor_another_rate():
+def test_with_sgd_outer_momentum_just_makes_up_for_the_lower_rate():
     def work(comm):
         model = model_of()
         optimizer = AutoSGD(SGD(model.parameters(), lr=0.1, momentum=0.9), model=model, comm=comm)
@@ -179,7 +178,8 @@ def test_sgd_gets_neither_outer_momentum_nor_another_rate():
         return optimizer.setting
 
     setting = on_link(work, "2kbit/s")[0]
-    assert setting == Setting(setting.period, 2, setting.fragments, setting.delay, short_flush=True)
+    assert setting.outer_momentum > 0 and setting.beta1 is None
+    assert setting.lr_factor / (1 - setting.outer_momentum) == pytest.approx(1)
 
 
 def test_a_layer_that_is_unfrozen_in_synchronous_training_learns_as_with_the_mean_gradient():

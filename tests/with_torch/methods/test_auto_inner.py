@@ -1,0 +1,66 @@
+"""What ``AutoSGD`` does to the optimizers of torch."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn, optim
+
+from localsgd import run_threads, solo
+from localsgd.auto import kind_of
+from localsgd.torch import AutoSGD
+
+
+def test_it_knows_the_kinds():
+    def kind(name, **options):
+        return kind_of([getattr(optim, name)([nn.Parameter(torch.zeros(2, 2))], **options)])
+
+    assert {kind(it) for it in ("Adam", "AdamW", "NAdam", "RMSprop", "Adafactor")} == {"adam"}
+    assert (kind("SGD"), kind("Muon")) == ("sgd", "muon")
+    assert kind("ASGD") == kind("Rprop") == kind("Adam", betas=(0.5, 0.999)) == "other"
+
+
+@pytest.mark.parametrize(
+    ("inner", "given", "wanted"),
+    [
+        (optim.AdamW, {"betas": (0.9, 0.25)}, {"betas": (0.9, 0.5), "weight_decay": 0.25}),
+        (optim.Adam, {"betas": (0.9, 0.9995)}, {}),
+        (optim.RMSprop, {"alpha": 0.25}, {"alpha": 0.5}),
+        (optim.Adafactor, {}, {"weight_decay": 0.25}),
+    ],
+)
+def test_steps_have_the_changed_numbers_and_the_program_its_own(inner, given, wanted):
+    """Both groups share one tensor as their rate."""
+    setting = {"period": 9, "lr_factor": 0.5, "beta2_root": 2, "decay_factor": 0.5}
+
+    def trained(settings, rate, options):
+        model = nn.ParameterList([torch.ones(3), torch.ones(3)])
+        groups, rate = [{"params": [it]} for it in model], torch.tensor(rate)
+        made = inner(groups, rate, **{"weight_decay": 0.5, **options})
+        optimizer = AutoSGD(made, model=model, comm=solo(), settings=settings)
+        for step in range(3):
+            for param in model:
+                param.grad = torch.tensor([1.0, -2.0, 3.0]) ** step
+            optimizer.step()
+        assert all(group["lr"] is rate for group in made.param_groups)
+        return torch.cat([*model]), rate.item()
+
+    found, rate = trained({0: setting}, 0.25, given)
+    assert rate == 0.25 and torch.equal(found, trained({}, 0.125, given | wanted)[0])
+
+
+def test_workers_share_second_moments_also_if_one_has_none():
+    def work(comm):
+        model = nn.ParameterList([torch.zeros(32, 8, 2, 2) for _ in range(2)])
+        inner = optim.Adam(model.parameters(), betas=(0.9, 0.5))
+        settings = {0: {"period": 1, "moment_period": 1}}
+        optimizer = AutoSGD(inner, model=model, comm=comm, settings=settings)
+        for param in model[: 1 + comm.rank]:
+            param.grad = torch.zeros_like(param)
+            param.grad[comm.rank] = 4
+        optimizer.step()
+        return inner.state[model[0]]["exp_avg_sq"][:3, -1, -1, -1].tolist()
+
+    first, second = run_threads(2, work, hosts="1+1")
+    assert first == pytest.approx([8, 4, 0], rel=0.12)
+    assert second == pytest.approx([4, 8, 0], rel=0.12)
