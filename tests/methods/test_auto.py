@@ -219,7 +219,7 @@ def test_a_choice_from_slow_first_steps_is_soon_corrected_without_an_exact_avera
         train(params, training, 48)
         return first.period, training.setting.period, 8 * (comm.traffic.sent - sent) / STEP_BITS
 
-    cold = {(rank, step): 2.0 for rank in range(4) for step in (1, 2)}
+    cold = {(rank, step): 5.0 for rank in range(4) for step in (1, 2)}
     first, corrected, exact_steps = on_link(100, work, stragglers=cold).results[0]
     assert first < corrected == pytest.approx(on_link(100, work).results[0][0], rel=0.3)
     # Rounds in 2 bits, and a last one of each setting.
