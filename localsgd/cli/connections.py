@@ -9,6 +9,7 @@ import json
 import os
 import pwd
 from collections.abc import Mapping
+from ipaddress import IPv4Address, IPv4Network
 
 from localsgd.cli.as_rank import NETWORK
 from localsgd.cli.host_check import Checked
@@ -90,9 +91,9 @@ def remote_of(checked: Checked, mpirun: Mpirun) -> Remote:
     else:
         if NOT_NETWORKS not in given:
             of_ranks[NETWORKS] = "{interface}"
-        if _OF_DAEMONS.isdisjoint(given):
+        if _OF_DAEMONS.isdisjoint(given) and (common := _common_name(checked)):
             name = "PRTE_MCA_prte" if mpirun.major >= 5 else "OMPI_MCA_oob_tcp"
-            variables[f"{name}_if_include"] = ",".join(dict.fromkeys(network.interfaces))
+            variables[f"{name}_if_include"] = common
     if any(facts["same"][what] == MISSING for facts in checked.facts for what in _FOR_RANKS):
         # A program that is not Python; ``as_rank.py`` cannot run before it.
         return Remote(variables, options, own)
@@ -100,6 +101,23 @@ def remote_of(checked: Checked, mpirun: Mpirun) -> Remote:
     of_ranks = {name: value for name, value in of_ranks.items() if name not in given}
     variables[NETWORK] = json.dumps([interfaces, of_ranks], separators=(",", ":"))
     return Remote(variables, options, own)
+
+
+def _common_name(checked: Checked) -> str:
+    """One name or subnet that means the chosen interface on every host; empty if there is none.
+
+    Open MPI's daemons all get the same setting, and crash at random if it is a list.
+    """
+    addresses, interfaces, _ = checked.network
+    if len(set(interfaces)) == 1:
+        return interfaces[0]
+    subnet = IPv4Network(addresses[0])
+    while not all(IPv4Address(address) in subnet for address in addresses):
+        subnet = subnet.supernet()
+    counts = (
+        sum(IPv4Address(it) in subnet for it in facts["addresses"]) for facts in checked.facts
+    )
+    return str(subnet) if set(counts) == {1} else ""
 
 
 def _has_other_logins(checked: Checked) -> bool:

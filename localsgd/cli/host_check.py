@@ -44,6 +44,7 @@ module.main({request!r})
 """
 # The part of the deadline in which hosts must answer, so that the command ends within it.
 _ANSWERING = 0.9
+_STALLS = ". If ping works, a firewall may drop ssh, or the MTU of a tunnel is too large: try 1280"
 # The exit codes of ssh without a connection, and of a shell without the program.
 _NOT_REACHED, _NOT_FOUND = 255, 127
 
@@ -113,13 +114,15 @@ def check_hosts(
     modules = (addresses, probe, network, on_host)
     sources = [(it.__name__, Path(str(it.__file__)).read_text("utf-8")) for it in modules]
     others = [(index, name.rpartition("@")[2]) for index, name in enumerate(hosts) if index]
+    # A single other host can only be measured from here.
+    is_pair = measured and len(hosts) == 2
     with ExitStack() as running:
         lines = []
         for index, name in enumerate(hosts):
             words = ["sh", "-c", _SHELL, sys.executable, _PYTHON]
             line = _Line(name, agent.command(name, words) if index else words, agent)
             lines.append(running.enter_context(closing(line)))
-            own = {"index": index, "name": name, "has_ranks": bool(index or here)}
+            own = {"index": index, "name": name, "has_ranks": bool(index or here or is_pair)}
             own["resolve"] = [] if index else others
             line.send(_PROGRAM.format(sources=sources, request={**request, **own}))
         return _relay(lines, deadline_s, needs_python=script is not None)
@@ -157,7 +160,7 @@ def _receive(lines: Sequence[_Line], limit_s: float) -> list[Any]:
     while waiting := [line for line in lines if line not in said]:
         ready, _, _ = select.select(waiting, [], [], max(0.0, end_s - time.monotonic()))
         if not ready:
-            raise waiting[0].not_reached(f"no answer within {limit_s:g} s")
+            raise waiting[0].not_reached(f"no answer within {limit_s:g} s{_STALLS}")
         for line in ready:
             said.update((line, message) for message in line.read())
     for line in lines:

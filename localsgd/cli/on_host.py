@@ -16,7 +16,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from localsgd.comm.addresses import resolved
+from localsgd.comm.addresses import own_addresses, resolved
 from localsgd.comm.network import Unreachable, find_network
 
 # Begins our lines; login scripts may print others.
@@ -78,6 +78,7 @@ def _facts(request: dict[str, Any]) -> dict[str, Any]:
         "same": same,
         "user": os.environ.get("USER", ""),
         "home": os.environ.get("HOME", ""),
+        "addresses": own_addresses(),
         "has_rdma": any(Path("/sys/class/infiniband").glob("*")),
     }
 
