@@ -34,7 +34,7 @@ from localsgd.frameworks.streams import dividing_by_batch
 from localsgd.frameworks.trainer_checkpoints import Checkpoint, find_checkpoint, rank_file
 from localsgd.frameworks.trainings import Averaging, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
-from localsgd.torch.versions import require_members, require_version
+from localsgd.torch.versions import keeping_epoch, require_members, require_version
 
 # Ranks that differ in these would wait for each other in different places.
 _SCHEDULE = (
@@ -185,11 +185,15 @@ class TrainerHooks(Trainer):
             interleaves = self._saved_state(found)["interleaves"]
         elif found is not None and found.layout == "folders":
             interleaves = True
-        self._last_model = None
+        self._last_model, module = None, sys.modules[Trainer.__module__]
         # Without optuna, nothing raises its exception.
         pruned = getattr(sys.modules.get("optuna"), "TrialPruned", ()) if self.comm.rank else ()
         try:
-            with patched(self, _takes_steps=True, _interleaves=interleaves), self._preemptible():
+            with (
+                patched(self, _takes_steps=True, _interleaves=interleaves),
+                patched(module, skip_first_batches=keeping_epoch(module.skip_first_batches)),
+                self._preemptible(),
+            ):
                 return super().train(found and str(found.folder), *others, **by_name)
         except pruned:
             return None  # only rank 0 has the study that catches it

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from importlib.metadata import version
 from typing import Any
 
@@ -12,6 +13,13 @@ import torch
 
 # The first version of torch with which sharded models are tested.
 SHARDING_TORCH = "2.13"
+
+_FORMER_METHODS = {"all_to_all_single": "alltoall_base", "all_gather_single": "_allgather_base"}
+_FORMER_FUNCTIONS = {
+    "get_group_store": "_get_process_group_store",
+    "abort": "_abort_backend",
+    "shutdown": "_shutdown_backend",
+}
 
 
 def is_older(found: str, wanted: str) -> bool:
@@ -61,6 +69,27 @@ def _device_index(index: int | None) -> Iterator[None]:
         torch.accelerator.set_device_index(before)
 
 
+def method_of(group: Any, name: str) -> Callable[..., Any]:
+    """A method of a process group, or what did its work before it had this name."""
+    if hasattr(group, name):
+        return getattr(group, name)  # type: ignore[no-any-return]
+    if name in _FORMER_FUNCTIONS:
+        return partial(getattr(torch.distributed.distributed_c10d, _FORMER_FUNCTIONS[name]), group)
+    return getattr(group, _FORMER_METHODS[name])  # type: ignore[no-any-return]
+
+
 def listening_store_options() -> dict[str, bool]:
     """What ``TCPStore`` needs besides ``master_listen_fd``, which libuv once refused."""
     return {"use_libuv": False} if is_older(torch.__version__, SHARDING_TORCH) else {}
+
+
+def keeping_epoch(skip_first_batches: Callable[..., Any]) -> Callable[..., Any]:
+    """accelerate's function, with which transformers 4 would resume in the order of epoch 0."""
+
+    def skip(loader: Any, *others: Any, **by_name: Any) -> Any:
+        rest = skip_first_batches(loader, *others, **by_name)
+        if hasattr(loader, "iteration"):
+            rest.iteration = loader.iteration
+        return rest
+
+    return skip

@@ -22,6 +22,7 @@ from transformers import (
     T5ForConditionalGeneration,
     Trainer,
     TrainerCallback,
+    TrainingArguments,
 )
 
 from frameworks.small import Model, Samples, alike, assert_close, digest, shared_folder
@@ -100,7 +101,11 @@ SITUATIONS = {
             "eval_dataset": {"a": sentences(7), "b": sentences(1)},
         },
     },
-    "grouping by length": lambda: {"train_sampling_strategy": "group_by_length"},
+    "grouping by length": lambda: (
+        {"group_by_length": True}
+        if hasattr(TrainingArguments, "group_by_length")
+        else {"train_sampling_strategy": "group_by_length"}
+    ),
     "split batches": lambda: {
         "accelerator_config": {"split_batches": True},
         "per_device_train_batch_size": 6,
@@ -370,6 +375,7 @@ def test_a_second_training_of_one_trainer_is_that_of_ddp(comm):
     assert_close(ours.model, theirs.model)
 
 
+@pytest.mark.skipif(not hasattr(Trainer, "_run_epoch"), reason="it needs transformers 5")
 def test_two_jobs_in_turn_train_each_sample_of_a_shared_run_once_per_epoch(comm):
     """The first leaves after three steps. The schedule follows the run, not the job."""
     folder, numbers, rates = shared_folder(comm), [], []
@@ -387,6 +393,15 @@ def test_two_jobs_in_turn_train_each_sample_of_a_shared_run_once_per_epoch(comm)
     assert max(rates[3:]) < 0.75 * rates[0]
     saved = LlamaForCausalLM.from_pretrained(folder / f"checkpoint-{made.state.global_step}")
     assert digest(saved.state_dict()) == digest(made.model.state_dict()) and alike(comm, saved)
+
+
+def test_a_shared_run_names_the_version_that_it_needs(comm, monkeypatch):
+    monkeypatch.setattr("localsgd.torch.versions.version", lambda package: "4.57.6")
+    folder = shared_folder(comm)
+    made = attach(trainer(folder), partial(SharedDiLoCo, store=folder / "run", period=2))
+    with pytest.raises(RuntimeError, match="needs transformers 5.6 or later, got 4.57.6"):
+        made.train()
+    made.averaged.close()
 
 
 def test_other_ranks_wait_for_the_main_process(comm):

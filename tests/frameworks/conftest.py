@@ -10,6 +10,11 @@ import pytest
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 
 
+def pytest_configure(config):
+    # transformers 4 says so if checkpoints are less than a second apart.
+    config.addinivalue_line("filterwarnings", "ignore:mtime may not be reliable")
+
+
 @pytest.fixture(scope="session")
 def comm():
     import torch

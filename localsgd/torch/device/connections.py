@@ -29,6 +29,7 @@ from localsgd.torch.comm import chosen_backend, device_group, outside_modes
 from localsgd.torch.comm.rendezvous import TIMEOUT, open_store
 from localsgd.torch.device.mean import Link
 from localsgd.torch.device.side_stream import using
+from localsgd.torch.versions import method_of
 
 BACKEND = "LOCALSGD_DEVICE_BACKEND"
 TRIAL_S = 120.0
@@ -149,7 +150,7 @@ class _Trial:
 
 def _abort(group: Any) -> None:
     with suppress(RuntimeError):
-        group.abort()
+        method_of(group, "abort")()
 
 
 @atexit.register
@@ -161,7 +162,7 @@ def _shut_down() -> None:
     for links in reversed([*_KNOWN.values()]):
         for link in filter(None, (links or {}).values()):
             with suppress(RuntimeError):
-                link.group.shutdown()
+                method_of(link.group, "shutdown")()
 
 
 if hasattr(os, "register_at_fork"):

@@ -25,6 +25,7 @@ from localsgd.comm.reduction import scaled_weights
 from localsgd.comm.topology import Topology
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.transfers import Pair
+from localsgd.torch.versions import method_of
 
 # A piece needs up to eight times its size: to send and receive it, and for float32 in between.
 PIECE_BYTES = 24 << 20
@@ -122,12 +123,13 @@ class Link:
         """Replaces each row by the result that its rank computes; ours is ``part`` of our shard."""
         received = torch.empty_like(rows)
         # As bytes, since a backend may not know every dtype.
-        self.group.all_to_all_single(_bytes(received), _bytes(rows), [], []).wait()
+        method_of(self.group, "all_to_all_single")(_bytes(received), _bytes(rows), [], []).wait()
         mean = mean_of_hosts(received.unbind(), weights, self.topology, wide=step is not None)
         if step is not None:
             own = mean[: part.stop - part.start]
             own.copy_(step(part, own))
-        self.group.all_gather_single(_bytes(rows), _bytes(mean.to(rows.dtype))).wait()
+        gather = method_of(self.group, "all_gather_single")
+        gather(_bytes(rows), _bytes(mean.to(rows.dtype))).wait()
 
 
 class _Buffer:
