@@ -3,6 +3,7 @@ training, its schedule shortened, reaches the same held-out loss. Means are geom
 
     tasks     all tasks with 2, 4 and 16 workers, at the bytes of 2 bits every 8, 32 and 128 steps
     many      two tasks with 64 workers
+    race      the race's GPT, simulated, with 100 times fewer bytes than DDP
     links     AutoSGD itself chooses on simulated links; speed is efficiency · share of computing
     tune      the best rate, beta2 and decay of synchronous training; not run by default
 """
@@ -19,6 +20,8 @@ from pathlib import Path
 from statistics import geometric_mean
 
 from benchmarks.jobs import ROOT
+from benchmarks.race import entries
+from benchmarks.race.search import Simulator
 from benchmarks.report import Goal
 from benchmarks.tasks.baselines import tuned
 from benchmarks.tasks.rules import automatic, fixed, plain
@@ -113,6 +116,13 @@ def links(runs: Runs, names: Sequence[str], workers: Sequence[int] = WORKERS) ->
         _row(name, count, _percent(found), _percent(speeds))
 
 
+def race(names: Sequence[str]) -> None:
+    trial = Simulator().trial
+    above = 100 * (trial(entries.FEW_BYTES).loss / trial(entries.BASELINE).loss - 1)
+    goal = Goal("the race's GPT", "simulated", above, 2.5, False, "% above synchronous loss")
+    print(f"\n{goal}", flush=True)
+
+
 def tune(runs: Runs, names: Sequence[str]) -> None:
     for name in (it for it in names if it != "GAN"):
         best = tuned(TASKS[name], partial(runs.synchronous, name))
@@ -123,7 +133,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("parts", nargs="*", default=["tasks", "many", "links"])
+    parser.add_argument("parts", nargs="*", default=["tasks", "many", "race", "links"])
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS), metavar="NAME")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
     parser.add_argument("--link-workers", nargs="+", type=int, default=WORKERS)
@@ -133,7 +143,10 @@ def main() -> None:
     logging.getLogger("localsgd").setLevel(logging.ERROR)
     runs = Runs(given.results, given.seeds)
     on_links = partial(links, Runs(given.results, given.seeds[:1]), workers=given.link_workers)
-    parts = {it.__name__: partial(it, runs) for it in (tasks, many, tune)} | {"links": on_links}
+    parts = {it.__name__: partial(it, runs) for it in (tasks, many, tune)} | {
+        "links": on_links,
+        "race": race,
+    }
     if unknown := set(given.parts) - set(parts):
         parser.error(f"parts must be of {', '.join(parts)}, got {', '.join(unknown)}")
     for part in given.parts:
