@@ -143,10 +143,8 @@ def main() -> None:
     logging.getLogger("localsgd").setLevel(logging.ERROR)
     runs = Runs(given.results, given.seeds)
     on_links = partial(links, Runs(given.results, given.seeds[:1]), workers=given.link_workers)
-    parts = {it.__name__: partial(it, runs) for it in (tasks, many, tune)} | {
-        "links": on_links,
-        "race": race,
-    }
+    parts: dict[str, Callable[[Sequence[str]], None]] = {"links": on_links, "race": race}
+    parts |= {it.__name__: partial(it, runs) for it in (tasks, many, tune)}
     if unknown := set(given.parts) - set(parts):
         parser.error(f"parts must be of {', '.join(parts)}, got {', '.join(unknown)}")
     for part in given.parts:

@@ -120,7 +120,7 @@ def last_loss(training: Training, period: int | None, seed: int) -> float:
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda it: rate(it, training.steps))
         for rows in order.flatten(1) if comm is None else order[:, comm.rank]:
             optimizer.zero_grad()
-            training.loss(model, learn[rows]).backward()
+            torch.autograd.backward(training.loss(model, learn[rows]))
             nn.utils.clip_grad_norm_(trained, 1.0)
             optimizer.step()
             schedule.step()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import cache
 from statistics import mean
 from typing import Any, NamedTuple
@@ -11,8 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from benchmarks.tasks.data import Array
-from benchmarks.tasks.models import Model, Params
+from benchmarks.tasks.models import Model
 from benchmarks.tasks.task import Task
 from benchmarks.tasks.workers import is_for_muon
 from localsgd import Arena, AutoSGD, lr, optim
@@ -68,7 +67,7 @@ def trained(
 
 
 @cache
-def _gradient(model: Model) -> Callable[[Params, Array], Params]:
+def _gradient(model: Model) -> Any:
     return jax.jit(jax.grad(model.loss))
 
 

@@ -44,7 +44,7 @@ def _matrix(random: Random, rows: int, columns: int, gain: float = 1.0) -> Array
 
 
 def _layers(random: Random, *sizes: int, tag: str = "") -> Params:
-    params = {}
+    params: Params = {}
     for i, (inputs, outputs) in enumerate(pairwise(sizes)):
         params |= {f"w{tag}{i}": _matrix(random, inputs, outputs), f"b{tag}{i}": np.zeros(outputs)}
     return params
@@ -208,7 +208,7 @@ def diffusion() -> Model:
     """Predicts the noise that was added to a point."""
 
     def loss(p: Params, rows: Array) -> Array:
-        waves = (rows[:, :3, None] * np.float32([2, 4])).reshape(len(rows), -1)
+        waves = (rows[:, :3, None] * np.array([2, 4], np.float32)).reshape(len(rows), -1)
         x = jnp.hstack([rows[:, :3], jnp.sin(waves), jnp.cos(waves)])
         return ((_mlp(p, x, act=jax.nn.silu) - rows[:, 3:]) ** 2).mean()
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, replace
+from functools import partial
 from pathlib import Path
-from statistics import mean
+from statistics import fmean
 from typing import Any
 
 from benchmarks.tasks.baselines import SHARES, efficiency, synchronous
@@ -28,17 +29,17 @@ class Runs:
     def synchronous(self, name: str, task: Task | None = None) -> float:
         """The loss of a task, or of a variant of it."""
         task = task or TASKS[name]
-        return mean(self._each(name, task, "synchronous", lambda seed: synchronous(task, seed)))
+        return fmean(self._each(name, task, "synchronous", lambda seed: synchronous(task, seed)))
 
     def simulated(self, name: str, setting: Setting, workers: int) -> float:
         task, words = TASKS[name], f"{workers} workers, {setting}"
-        return mean(self._each(name, task, words, lambda it: simulated(task, setting, workers, it)))
+        return fmean(self._each(name, task, words, partial(simulated, task, setting, workers)))
 
     def in_library(self, name: str, workers: int, link_steps: float) -> Outcome:
         task, words = TASKS[name], f"{workers} workers, link of {link_steps} steps"
         found = self._each(name, task, words, lambda it: trained(task, workers, link_steps, it))
         losses, shares, settings = zip(*found, strict=True)
-        return Outcome(mean(losses), mean(shares), settings[0])
+        return Outcome(fmean(losses), fmean(shares), settings[0])
 
     def efficiency(self, name: str, loss: float) -> float:
         task = TASKS[name]

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, lru_cache
-from typing import Literal
+from typing import Any, Literal
 
 import jax
 import numpy as np
@@ -81,5 +81,5 @@ def _drawn(model: Model, seed: int, steps: int, batch: int) -> Array:
 
 
 @cache
-def _evaluator(model: Model) -> Callable[[Params, Array], Array]:
+def _evaluator(model: Model) -> Any:
     return jax.jit(model.error or model.loss)

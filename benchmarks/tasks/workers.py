@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -51,8 +50,8 @@ class Workers:
         while self.step < until:
             count = min(_STEPS_PER_CALL, until - self.step)
             steps = np.minimum(self.step + np.arange(_STEPS_PER_CALL), self.task.steps - 1)
-            given = np.float32([count, self.step, self.task.clip, *numbers, *self._rates[steps]])
-            state = self._loop(state, self._batches[steps], given)
+            given = [count, self.step, self.task.clip, *numbers, *self._rates[steps]]
+            state = self._loop(state, self._batches[steps], np.array(given, np.float32))
             self.step += count
         self.params, self.means, self.squares = np.array(state[0]), state[1], state[2]
 
@@ -76,7 +75,7 @@ def is_for_muon(name: str, shape: tuple[int, ...]) -> bool:
 
 
 @cache
-def _compiled(model: Model, inner: str, shapes: Shapes) -> Callable[..., tuple[Array, ...]]:
+def _compiled(model: Model, inner: str, shapes: Shapes) -> Any:
     is_matrix = np.concatenate([np.full(math.prod(it), len(it) > 1) for _, it in shapes])
 
     def flat(parts: Params) -> Array:

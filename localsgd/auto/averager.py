@@ -227,7 +227,15 @@ class AutoAverager(ModelAverager):
                 number = stream.group.kept["outer"].rounds
                 momentum = setting.momentum_in(number) if fresh[index] else 0.0
                 due = engine.rounds.due("flush", step, self.comm, (), index)
-                flush_fragment(engine, stream, arenas, due, bits=bits, momentum=momentum)
+                flush_fragment(
+                    engine,
+                    stream,
+                    arenas,
+                    due,
+                    bits=bits,
+                    momentum=momentum,
+                    is_direct=setting.direct,
+                )
             engine.counting.ledger.settle(index, step)
         engine.rounds.complete(arenas, self.comm, "flush", step, self.comm.traffic - before)
 

@@ -35,16 +35,17 @@ def flush_fragment(
     *,
     bits: int,
     momentum: float,
+    is_direct: bool,
 ) -> None:
     """Sets a fragment, whose round must have arrived, to about its weighted mean. Collective.
 
     Args:
         momentum: that of the outer step whose extrapolation to take back; 0 for none.
+        is_direct: whether its rounds are, so that every host has the whole anchor and momentum.
     """
     comm, fragment, kept = engine.counting.comm, stream.fragment, stream.group.kept
     fragment.take(arenas)
-    parts, is_direct = fragment.parts, not kept["compression"].is_needed
-    # After direct rounds, every host has the whole anchor and momentum.
+    parts = fragment.parts
     source, name = ("outer", ANCHOR) if is_direct else ("compression", "agreed")
     codecs = [
         Compression(
@@ -69,7 +70,7 @@ def flush_fragment(
 def _start(comm: Communicator, count: int, *, held: bool) -> int:
     """What to subtract from a position in this rank's shard, for that in its outer arrays."""
     parts = comm.held(count)[: comm.topology.host_of[comm.rank]] if held else ()
-    return comm.shard(count).start - sum(part.stop - part.start for part in parts)
+    return int(comm.shard(count).start - sum(part.stop - part.start for part in parts))
 
 
 def _retract(buffer: Array, momentum: float, start: int, part: slice, mean: Array) -> None:

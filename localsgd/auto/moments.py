@@ -66,7 +66,7 @@ class SecondMoments:
             shape = tuple((named[param] if isinstance(param, str) else param).shape)
             if shape and 0 < shape[0] + math.prod(shape[1:]) <= _MOST_SHARE * math.prod(shape):
                 own = state.get(param, {})
-                moment = next((own[key] for key in _KEYS if key in own), None)
+                moment: Any = next((own[key] for key in _KEYS if key in own), None)
                 # Not one that is quantized, factored, sharded or complex.
                 is_plain = type(moment).__name__ in ("ndarray", "Tensor") and moment.shape == shape
                 yield shape, moment if is_plain and "float" in str(moment.dtype) else None

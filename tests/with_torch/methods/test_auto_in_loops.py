@@ -232,6 +232,9 @@ def test_verify_finds_workers_that_differ_in_synchronous_steps():
         pytest.param(None, marks=pytest.mark.long),
         pytest.param({}, marks=pytest.mark.long),
         {2: {**SLOW, "fragments": 2, "delay": 1}},
+        pytest.param(
+            {2: {**SLOW, "delay": 1, "direct": True, "short_flush": True}}, marks=pytest.mark.long
+        ),
     ],
     ids=repr,
 )

@@ -63,9 +63,9 @@ def trained(start, loss_of, steps, settings, inner=AdamW, lr=0.003, flush_every=
     return train([0, 1]), run_threads(2, lambda comm: train([comm.rank], comm), hosts="1+1")[0]
 
 
-def progress(start, steps, **options):
+def progress(start, steps, settings=LOCAL, **options):
     """How far the loss falls with local steps, relative to synchronous training."""
-    models = start, *trained(start, copying, steps, LOCAL, **options)
+    models = start, *trained(start, copying, steps, settings, **options)
     first, synchronous, local = (copying(it, 9, 0, 2000).item() for it in models)
     return (first - local) / (first - synchronous)
 
@@ -113,8 +113,9 @@ def test_outer_momentum_makes_up_for_the_lower_rate_within_a_few_rounds(inner):
 
 
 @pytest.mark.long
-def test_the_lower_rate_does_not_stall_parameters_in_bfloat16():
-    assert progress(network().bfloat16(), 200, lr=5e-4) > 0.75
+@pytest.mark.parametrize("settings", [LOCAL, DIRECT], ids=["2", "1"])
+def test_the_lower_rate_does_not_stall_parameters_in_bfloat16(settings):
+    assert progress(network().bfloat16(), 200, settings, lr=5e-4) > 0.75
 
 
 @pytest.mark.long
