@@ -17,6 +17,7 @@ from localsgd.comm.addresses import interface_with
 from localsgd.comm.network import GLOO_INTERFACE
 from localsgd.torch.comm.interfaces import interface_by_store
 from localsgd.torch.comm.rendezvous import TIMEOUT
+from localsgd.torch.versions import method_of
 
 # type: the classes of backends depend on the build of torch
 _DIST: Any = dist
@@ -25,7 +26,7 @@ _DIST: Any = dist
 def gloo_beside(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
     """A gloo group with the ranks of a group that cannot send CPU tensors. Collective."""
     rank, size = process_group.rank(), process_group.size()
-    shared = process_group.get_group_store()
+    shared = method_of(process_group, "get_group_store")()
     # A destroyed group of the same name may have left its keys.
     number = (shared.add("localsgd/arrived", 1) - 1) // size
     store = _DIST.PrefixStore(f"localsgd/{number}", shared)

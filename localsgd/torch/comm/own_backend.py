@@ -16,7 +16,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import _create_work_from_future
 
 from localsgd.comm import Request
 from localsgd.comm.group import Group
@@ -26,6 +25,9 @@ from localsgd.torch.comm.mailbox import Mailbox
 NAME = "localsgd"
 # In older versions of torch, native code does not keep a work of Python alive.
 _NOT_WAITED: deque[_Running] = deque(maxlen=256)
+
+# type: torch's stubs do not have all of it
+_NATIVE: Any = torch._C._distributed_c10d
 
 Tensors = Sequence[Tensor]
 
@@ -93,7 +95,7 @@ class OwnGroup(_Base):  # type: ignore[misc]
         super().__init__(members.index(parent.rank), len(members))
         self._parent, self._members, self._name, self._purpose = parent, members, "", ""
         self._comm = parent.subgroup(members, usual_deadline_s=timeout.total_seconds())
-        self._mailbox, self._lock = Mailbox(self._comm), threading.RLock()
+        self._mailbox, self._lock, self._count = Mailbox(self._comm), threading.RLock(), 0
 
     def new_communicator(self) -> Group:
         """A group of the same ranks for rounds, which run beside the program's collectives."""
@@ -105,12 +107,15 @@ class OwnGroup(_Base):  # type: ignore[misc]
         # Another thread would not see the caller's stream of a device.
         is_async = getattr(options, "asyncOp", True) and all(it.is_cpu for it in result)
         with self._lock:
-            if is_async and result:
+            self._count += 1
+            # While Python ends, no work can start in another thread.
+            if is_async and result and threading.main_thread().is_alive():
                 return _Running(comm, lambda: work(comm), result)
             work(comm)
         future = torch.futures.Future[Any]()
         future.set_result([*result])
-        return _create_work_from_future(future)
+        done: dist.Work = _NATIVE._create_work_from_future(future)
+        return done
 
     def barrier(self, opts: Any = None) -> dist.Work:
         return self._run(Group.barrier, [torch.empty(0)], opts)
@@ -233,6 +238,9 @@ class OwnGroup(_Base):  # type: ignore[misc]
     @property
     def _device_types(self) -> list[torch.device]:
         return [torch.device("cpu")]
+
+    def _get_sequence_number_for_group(self) -> int:
+        return self._count
 
     def getBackendName(self) -> str:  # noqa: N802
         return NAME

@@ -22,6 +22,7 @@ from localsgd.torch.comm.rendezvous import TIMEOUT, offer_store
 
 # type: torch does not say what it exports
 _DIST: Any = dist
+_WITHOUT_GLOO, _WITHOUT_NCCL = "run without --fault-tolerant", "set LOCALSGD_DEVICE_BACKEND=none"
 # torch keeps only the native part of a store.
 _STORES: list[_LazyStore] = []
 # The group from which those of torch are made, for each start.
@@ -38,12 +39,13 @@ def start_distributed(backends: str) -> None:
         UserWarning: if ports were chosen for a job on several hosts, but a backend has its own.
     """
     comm = communication.world() if launcher() == "MPI" else None
-    if not isinstance(comm, Group) or backends != "gloo":
+    # Groups that are split from the world cannot continue without lost ranks, or end then.
+    if not isinstance(comm, Group) or backends != "gloo" or comm.transport.fault_tolerant:
         is_reporter = comm is not None and comm.rank == 0 and len(comm.topology.hosts) > 1
         if is_reporter and os.environ.get(PORTS):
             warnings.warn(
                 f"{backends} uses random ports, not those of --ports or {PORTS}. If a firewall "
-                "closes them, set LOCALSGD_DEVICE_BACKEND=none",
+                f"closes them, {_WITHOUT_GLOO if backends == 'gloo' else _WITHOUT_NCCL}",
                 stacklevel=caller_level(),
             )
         dist.init_process_group(backends, init_method="localsgd://")
@@ -93,7 +95,7 @@ def _call_it_gloo(group: object) -> object:
     return group
 
 
-class _LazyStore(dist.Store):
+class _LazyStore(_DIST.Store):  # type: ignore[misc]
     """Connects to the store on rank 0 only if the program or another backend uses it."""
 
     def __init__(self, connect: Callable[[], Any]) -> None:
