@@ -80,6 +80,8 @@ nav:
       - With other libraries: libraries.md
   - Run:
       - On a cluster: cluster.md
+      - Two machines over the internet: internet.md
+      - Ray, Kubernetes and SkyPilot: engines.md
       - Fault tolerance: faults.md
       - Planning: planning.md
       - Monitoring: monitoring.md
