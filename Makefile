@@ -79,7 +79,7 @@ test-slurm: .venv/ready .venv-mpich4/ready .venv-frameworks/ready ## Jobs under 
 	.venv/bin/python -m testbed.packages
 	LOCALSGD_MPICH_PYTHON=$(CURDIR)/.venv-mpich4/bin/python LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1200 .venv/bin/pytest -q tests/slurm
 
-test-internet: .venv-frameworks/ray ## Two hosts over a real WireGuard tunnel, and Ray (root; installs Debian's packages)
+test-internet: .venv-frameworks/ray .venv-mpich/ready ## Two hosts over a real WireGuard tunnel, and Ray (root; installs Debian's packages)
 	.venv-frameworks/bin/python -m testbed.packages wireguard
 	LOCALSGD_REQUIRE_HOSTS=1 $(LIMIT) .venv-frameworks/bin/pytest -q tests/internet
 

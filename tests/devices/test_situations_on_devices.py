@@ -35,6 +35,7 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("cell", cells)
 
 
+@pytest.mark.filterwarnings("ignore:torch.compile.optimizer.step. leaves")
 @pytest.mark.filterwarnings("ignore:Loaded state dict does not contain a step")
 @pytest.mark.filterwarnings("ignore:the checkpoint was saved by")
 def test_every_method_has_the_values_of_the_cpu(cell, tmp_path):

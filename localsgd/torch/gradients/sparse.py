@@ -24,7 +24,7 @@ def rows_of_any(group: Communicator, param: Tensor, *, gives: bool) -> Tensor:
     if gives and found is not None:
         used[found._indices()[0].cpu().numpy() if found.is_sparse else ...] = 1
     group.allreduce(used, "max", label="rows of a sparse gradient")
-    return torch.from_numpy(np.flatnonzero(used))
+    return torch.from_numpy(used).nonzero()[:, 0]
 
 
 def as_sparse(mean: Tensor, rows: Tensor, device: torch.device) -> Tensor:

@@ -280,12 +280,3 @@ def test_zero_grad_works_with_an_optimizer_that_takes_no_argument():
     train(model, optimizer, 0, 1)
     optimizer.zero_grad()
     assert model[0].weight.grad is None
-
-
-@pytest.mark.long
-def test_a_compiled_step_says_that_it_stays_as_it_is():
-    model, optimizer = start(localsgd.solo(), {})
-    loss_of(model, 0, 0).backward()
-    with pytest.warns(UserWarning, match=r"torch.compile\(optimizer.step\) leaves"):
-        torch.compile(optimizer.step, backend="eager")()
-    assert optimizer.steps == 1

@@ -188,6 +188,7 @@ OF_TORCH = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:torch.compile.optimizer.step. leaves")
 @pytest.mark.parametrize("hosts", ["2+1", "1+1", "1"])
 @cells({**SITUATIONS, **OF_TORCH})
 def test_every_method_is_as_written_out_by_hand_or_refuses(cell, hosts, tmp_path):
