@@ -70,6 +70,7 @@ nav:
       - In a notebook: notebook.md
   - Train:
       - PyTorch: pytorch.md
+      - What local steps cost: loss.md
       - Other frameworks: frameworks.md
       - JAX: jax.md
       - Training options: training.md

@@ -1,4 +1,4 @@
-"""The models of the tasks, each with its data; they have 200 to 9,000 parameters."""
+"""The models of the tasks, each with its data; they have 300 to 9,000 parameters."""
 
 from __future__ import annotations
 
