@@ -107,7 +107,8 @@ def by_samples(make: Callable[..., Any], comm: Communicator) -> PostLocalSGDOpti
 
 
 def state_averaged(make: Callable[..., Any], comm: Communicator) -> PostLocalSGDOptimizer:
-    training = make(optim.SGD(arena(comm, "a"), lr=0.1, momentum=0.5), comm, state="mean")
+    momentum = 0.0 if make is METHODS["`SCAFFOLD`"] else 0.5  # which it would refuse first
+    training = make(optim.SGD(arena(comm, "a"), lr=0.1, momentum=momentum), comm, state="mean")
     train(training, 9)
     return training
 
@@ -116,6 +117,12 @@ COLUMNS: dict[str, Callable[[Callable[..., Any], Communicator], PostLocalSGDOpti
     "gradients averaged at first": with_gradients,
     "weights by samples": by_samples,
     '`state="mean"`': state_averaged,
+}
+# What a refusal must name, so that no other error passes for one.
+NAMED = {
+    "gradients averaged at first": "synchronous_steps|gradients",
+    "weights by samples": "record_samples",
+    '`state="mean"`': "state",
 }
 
 
@@ -132,9 +139,7 @@ def works(method: str, column: str) -> bool:
     try:
         run_threads(2, work, hosts="1+1", deadline_s=10)
     except (TypeError, ValueError) as error:
-        if not any(
-            words in str(error) for words in (" got ", " does not work with ", " has no option ")
-        ):
+        if not re.search(NAMED[column], str(error)):
             raise
         return False
     return True

@@ -62,9 +62,14 @@ def test_one_average_of_a_mapping_goes_by_name() -> None:
 
 
 def test_one_average_by_no_member_changes_nothing() -> None:
-    array = np.ones(2)
-    average_parameters([array], NON_MEMBER)
-    assert array.tolist() == [1, 1]
+    def work(comm: Communicator) -> list[float]:
+        pair = comm.split(0 if comm.rank < 2 else None)
+        assert (pair is NON_MEMBER) == (comm.rank == 2)
+        array = np.full(2, 2.0**comm.rank)
+        average_parameters([array], pair)
+        return array.tolist()
+
+    assert run_threads(3, work) == [[1.5, 1.5], [1.5, 1.5], [4.0, 4.0]]
 
 
 @pytest.mark.parametrize(

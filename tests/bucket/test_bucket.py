@@ -49,6 +49,8 @@ def test_three_jobs_train_each_sample_once_and_the_commands_read_the_run(server,
         assert ran.returncode == 0 and "300 of 300 samples" in ran.stdout, ran.stderr
     store = server.store("three")
     stored = [store.get(key, 1 << 20) for it in ("log", "snapshots") for key in store.keys(it)]
+    # An object above the limit is read as empty, and would pass unseen.
+    assert len(stored) > 1 and all(stored)
     assert not any(b"dummy" in data for data in stored)
 
 
