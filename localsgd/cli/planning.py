@@ -217,9 +217,7 @@ def _draw(made: Plan, target: float, path: Path) -> None:
         from matplotlib.figure import Figure
         from matplotlib.ticker import EngFormatter
     except ImportError:
-        raise click.ClickException(
-            "--picture needs matplotlib: pip install 'localsgd[examples]'"
-        ) from None
+        raise click.ClickException("--picture needs matplotlib: pip install matplotlib") from None
     cluster = made.job.cluster
     link = cluster.between if cluster.hosts > 1 else cluster.host
     if link is None or cluster.size == 1:

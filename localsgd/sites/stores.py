@@ -99,7 +99,7 @@ class Bucket:
         try:
             from obstore import exceptions, store
         except ImportError:
-            raise ImportError(f"{url} needs obstore: install localsgd[bucket]") from None
+            raise ImportError(f"{url} needs obstore: pip install obstore") from None
         self._url, self._errors = url, exceptions
         # The default of 30 seconds for a request is too short for a piece on a slow link.
         # These options replace all that the environment has for the connection.

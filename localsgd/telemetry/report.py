@@ -67,7 +67,7 @@ def write_page(runs: Sequence[Run], out: str | Path) -> list[Path]:
     try:
         drawn = figures(runs)
     except ImportError:
-        raise ValueError("a report needs matplotlib: pip install 'localsgd[report]'") from None
+        raise ValueError("a report needs matplotlib: pip install matplotlib") from None
     out.parent.mkdir(parents=True, exist_ok=True)
     paths = {name: out.with_name(f"{out.stem}-{name}.png") for name in drawn}
     for name, figure in drawn.items():

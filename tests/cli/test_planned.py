@@ -117,7 +117,7 @@ def test_a_picture_without_matplotlib_says_what_to_install(monkeypatch: pytest.M
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     assert invoke(*JOB, "--hosts", "4x8", *NETWORK, "--picture", "plan.png") == (
         1,
-        "Error: --picture needs matplotlib: pip install 'localsgd[examples]'\n",
+        "Error: --picture needs matplotlib: pip install matplotlib\n",
     )
 
 
