@@ -2,7 +2,7 @@
 # is not in docs/: the README as first page, files that pages link to, and the reference.
 
 site_name: localsgd
-site_description: Data-parallel training that synchronizes every N steps
+site_description: Train one model over a slow network
 docs_dir: docs
 site_dir: out/site
 strict: true
@@ -66,30 +66,37 @@ nav:
   - Overview: index.md
   - Start:
       - Quick start: start.md
-      - Concepts: concepts.md
-      - In a notebook: notebook.md
-  - Train:
-      - PyTorch: pytorch.md
-      - What local steps cost: loss.md
-      - Other frameworks: frameworks.md
-      - JAX: jax.md
-      - Training options: training.md
+      - From DDP: pytorch.md
+      - AutoSGD: autosgd.md
+      - Two machines: internet.md
       - Checkpoints: checkpoints.md
-      - Methods: methods.md
-      - Asynchronous training: asynchronous.md
-      - Independent jobs: sites.md
-      - With other libraries: libraries.md
-  - Run:
-      - On a cluster: cluster.md
-      - Two machines over the internet: internet.md
+      - Trainers: frameworks.md
+      - What local steps cost: loss.md
+      - Troubleshooting: troubleshooting.md
+  - Your model:
+      - GPUs: gpus.md
+      - Sharded models: sharding.md
+      - JAX: jax.md
+      - Examples: examples/README.md
+  - Your job:
+      - Clusters: cluster.md
       - Ray, Kubernetes and SkyPilot: engines.md
       - Fault tolerance: faults.md
       - Planning: planning.md
       - Monitoring: monitoring.md
-      - Troubleshooting: troubleshooting.md
-  - Look up:
       - Settings: settings.md
-      - Coming from other libraries: migrating.md
+      - Security: SECURITY.md
+  - Other methods:
+      - The published methods: methods.md
+      - Their options: training.md
+      - Asynchronous training: asynchronous.md
+      - Independent jobs: sites.md
+      - From other libraries: migrating.md
+  - Without PyTorch:
+      - numpy: numpy.md
+      - Notebooks: notebook.md
+      - mpi4py and scikit-learn: libraries.md
+  - Benchmarks:
       - Speed: benchmarks/README.md
       - Methods compared: benchmarks/methods/README.md
   - API reference:
@@ -108,10 +115,13 @@ nav:
       - optim: reference/localsgd.optim.md
       - outer: reference/localsgd.outer.md
       - simulate: reference/localsgd.simulate.md
+      - sites: reference/localsgd.sites.md
       - telemetry: reference/localsgd.telemetry.md
       - torch: reference/localsgd.torch.md
+      - tuning: reference/localsgd.tuning.md
       - Command line: reference/command.md
   - Develop:
+      - Concepts: concepts.md
       - Contributing: CONTRIBUTING.md
       - Tests: tests/README.md
       - Architecture: architecture.md

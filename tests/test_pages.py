@@ -32,7 +32,7 @@ WITH_PROGRAM = [
 ]
 
 
-START = ROOT / "docs/start.md"
+START = ROOT / "docs/numpy.md"
 TODAYS = [page for page in WITH_PROGRAM if not is_long(page)]
 
 # Loading the library takes longer than most programs: each runs in a fork of a process that has.
@@ -99,13 +99,29 @@ def test_every_shell_block_and_program_is_seen() -> None:
     """A fence with another word would not be run, and nobody would notice."""
     for page in PAGES:
         languages = re.findall(r"^```(.+)$", page.read_text("utf-8"), re.MULTILINE)
-        assert set(languages) <= {"python", "bash", "text", "diff"}, page
+        assert set(languages) <= {"python", "bash", "text", "diff", "yaml"}, page
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_links_lead_to_files_that_exist(page: Path) -> None:
-    for target in re.findall(r"\]\((?!https?:)([^)#]+)", page.read_text("utf-8")):
-        assert (page.parent / target).exists(), target
+def anchors(page: Path) -> set[str]:
+    """Those of the headings, as GitHub makes them."""
+    headings = re.findall(r"^#+ (.+)$", page.read_text("utf-8"), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", it.lower()).replace(" ", "-") for it in headings}
+
+
+@pytest.mark.parametrize(
+    "page",
+    sorted({*PAGES, *ROOT.glob("*.md"), *ROOT.glob("[!.]*/README.md")}),
+    ids=lambda page: str(page.relative_to(ROOT)),
+)
+def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
+    for name, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)", page.read_text("utf-8")):
+        target = page.parent / name if name else page
+        assert target.exists() and (not anchor or anchor in anchors(target)), (name, anchor)
+
+
+def test_the_index_names_every_example() -> None:
+    named = re.findall(r"`(\w+\.py)`", (ROOT / "examples/README.md").read_text())
+    assert set(named) == {path.name for path in ROOT.glob("examples/*.py")}
 
 
 @pytest.mark.parametrize("page", [*PAGES, ROOT / "CONTRIBUTING.md"], ids=lambda page: page.stem)

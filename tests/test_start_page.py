@@ -1,4 +1,4 @@
-"""docs/start.md: its commands one after another, and the lines that it changes in its program."""
+"""The first programs in PyTorch and numpy, and the commands and changes of the page on numpy."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from localsgd.cli.new_program import PROGRAM
+from localsgd.cli.new_program import PROGRAM, TORCH_PROGRAM
 from pages import ROOT, blocks, commands
 from watchdog import run_program
 
-PAGE = ROOT / "docs/start.md"
+PAGE = ROOT / "docs/numpy.md"
 HERE = {"python": [sys.executable], "localsgd": [sys.executable, "-m", "localsgd.cli"]}
 
 
@@ -43,18 +43,20 @@ def saved_in(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.glob("saved/step-*"))
 
 
-def test_the_page_shows_the_program_that_localsgd_new_writes() -> None:
+def test_pages_and_example_show_the_programs_that_localsgd_new_writes() -> None:
     assert blocks(PAGE, "python") == [PROGRAM]
+    assert blocks(ROOT / "docs/start.md", "python") == [TORCH_PROGRAM]
+    assert (ROOT / "examples/minimal_torch.py").read_text() == TORCH_PROGRAM
 
 
 @pytest.mark.long
 def test_the_commands_do_what_the_page_says(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PROGRAM)
-    on_four, watched, report = [line for line in commands(PAGE) if line.split()[0] in HERE][1:4]
+    on_four = commands(PAGE)[0]
     (printed,) = blocks(PAGE, "text")
     assert run(on_four, tmp_path) == printed
-    run(watched, tmp_path)
-    run(report, tmp_path)
+    for line in commands(ROOT / "docs/monitoring.md"):
+        run(line, tmp_path)
     assert {"report.html", "timeline.json", "runs"} <= set(os.listdir(tmp_path))
 
 

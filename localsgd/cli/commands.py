@@ -173,11 +173,12 @@ def export(run: str, file: Path) -> None:
 
 @localsgd.command(cls=OneLine)
 @click.argument("name")
-def new(name: str) -> None:
+@click.option("--torch", is_flag=True, help="Use PyTorch and AutoSGD instead of numpy.")
+def new(name: str, torch: bool) -> None:
     """Write NAME.py, a small training program to start from."""
-    from localsgd.cli.new_program import write_first
+    from localsgd.cli.new_program import PROGRAM, TORCH_PROGRAM, write_first
 
-    path = write_first(name)
+    path = write_first(name, TORCH_PROGRAM if torch else PROGRAM)
     click.echo(f"{path} is written; run it: localsgd run -n 4 {path}")
 
 

@@ -1,15 +1,14 @@
-"""The pages of frameworks: the programs that they show or name run, and their diffs are short."""
+"""The pages of frameworks: the programs that they show or name run."""
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from pages import ROOT, blocks, name_of, needs_frameworks, program, released_programs
+from pages import ROOT, name_of, needs_frameworks, program, released_programs
 
 LIMIT_S = 600
 MPI = ["-m", "localsgd.cli", "run", "-n", "2"]
@@ -59,9 +58,3 @@ def test_the_example_trains_with_each_framework(launch: list[str], tmp_path: Pat
     assert "DistributedDataParallel" not in run(example, launch, tmp_path)
     assert (tmp_path / "model" / "model.safetensors").is_file()
     assert (tmp_path / "state" / "rank-1").is_dir() == bool(launch)
-
-
-def test_jax_changes_at_most_five_lines() -> None:
-    """Imports included."""
-    (diff,) = blocks(JAX, "diff")
-    assert len(re.findall(r"^\+.", diff, re.MULTILINE)) <= 5

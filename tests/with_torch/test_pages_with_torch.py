@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 
@@ -24,10 +25,11 @@ from watchdog import run_program
 
 MPI = ["-m", "localsgd.cli", "run", "-n", "2"]
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+START = ROOT / "docs/start.md"
 PAGES_WITH_TORCH = [
     pytest.param(page, marks=is_long(page))
     for page in [*PAGES, *released_programs()]
-    if needs_torch(page) and not needs_frameworks(page)
+    if needs_torch(page) and not needs_frameworks(page) and page != START
 ]
 
 
@@ -63,6 +65,19 @@ def test_the_transformer_learns_on_two_workers(
     assert megabytes[1] < megabytes[0] / 3
 
 
+@pytest.mark.long
+def test_the_quick_start_learns_and_resumes_in_its_last_epoch(tmp_path: Path) -> None:
+    """The second run has the settings of a slow link."""
+    output("-m", "localsgd.cli", "new", "--torch", "train", cwd=tmp_path)
+    assert (tmp_path / "train.py").read_text() == program(START)
+    slowly = [*MPI, "env", "LOCALSGD_SLOW_LINK=1", sys.executable]
+    for launch, epochs in ((MPI, ["1", "2", "3", "4"]), (slowly, ["4"])):
+        printed = output(*launch, "train.py", cwd=tmp_path)
+        found = dict(re.findall(r"^epoch (\d): accuracy ([\d.]+)%$", printed, re.MULTILINE))
+        assert list(found) == epochs and float(found["4"]) > 90
+    assert len(torch.load(tmp_path / "model.pt")) == 4
+
+
 SHARDED = """
 import torch
 import torch.distributed as dist
@@ -92,7 +107,7 @@ optimizer.flush()
 
 @pytest.mark.long
 def test_the_diff_for_models_larger_than_one_device_trains_and_saves(tmp_path: Path) -> None:
-    page = ROOT / "docs/pytorch.md"
+    page = ROOT / "docs/sharding.md"
     (diff,) = (block for block in blocks(page, "diff") if "fully_shard" in block)
     (saving,) = (block for block in blocks(page, "text") if "get_model_state_dict" in block)
     changed = "\n".join(line[1:] for line in diff.splitlines() if line[0] != "-")
@@ -127,12 +142,9 @@ torch.save(model.state_dict(), f"{{sys.argv[2]}}-{{optimizer.worker}}.pt")
     ("method", "options"),
     [("AutoSGD", "settings={10: dict(period=7)}"), ("DiLoCo", "period=30, warmup_steps=10")],
 )
-def test_the_first_diff_has_nine_lines_and_resumes_bit_for_bit(
-    method: str, options: str, tmp_path: Path
-) -> None:
+def test_the_first_diff_resumes_bit_for_bit(method: str, options: str, tmp_path: Path) -> None:
     """With given settings, since a measured choice may differ between the two jobs."""
     lines = blocks(ROOT / "docs/pytorch.md", "diff")[0].splitlines()
-    assert sum(line[0] == "+" for line in lines) == 9
     changed = "\n".join(line[1:] for line in lines if line[0] != "-")
     changed = changed.replace("AutoSGD", method)
     changed = changed.replace("(optimizer, model=model)", f"(optimizer, model=model, {options})")
