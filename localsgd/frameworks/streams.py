@@ -48,15 +48,16 @@ def count_samples(loader: Any) -> Any:
     if isinstance(shard, IterableDatasetShard) and not shard.drop_last:
         is_unknown = not isinstance(shard.dataset, Sized | _Counted)
         if is_unknown and not loader.num_workers:
-            shard.dataset = _Counted(shard.dataset, loader)
+            batch_size = shard.batch_size * (1 if shard.split_batches else shard.num_processes)
+            shard.dataset = _Counted(shard.dataset, loader, batch_size)
     return loader
 
 
 class _Counted:
     """A stream that tells its loader how many samples the last batch of all workers has."""
 
-    def __init__(self, dataset: Any, loader: Any) -> None:
-        self._dataset, self._loader = dataset, loader
+    def __init__(self, dataset: Any, loader: Any, batch_size: int) -> None:
+        self._dataset, self._loader, self._batch_size = dataset, loader, batch_size
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -69,7 +70,7 @@ class _Counted:
             count += 1
             yield sample
         # The loader reads one batch ahead, so this comes before its last one.
-        self._loader.remainder = count % self._loader.total_batch_size
+        self._loader.remainder = count % self._batch_size
 
 
 class _Whole(IterableDataset[Any]):

@@ -406,7 +406,7 @@ class TrainerHooks(Trainer):
 
     def _load_optimizer_and_scheduler(self, checkpoint: str) -> None:
         found = self._resumed
-        if isinstance(self.averaged, SharedDiLoCo):
+        if found is not None and isinstance(self.averaged, SharedDiLoCo):
             raise ValueError(
                 "resume_from_checkpoint must not be set with SharedDiLoCo, which resumes the run "
                 "in its store"

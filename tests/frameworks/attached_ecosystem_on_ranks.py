@@ -10,7 +10,6 @@ import optuna
 import pytest
 import pytorch_lightning
 import torch
-from accelerate import Accelerator
 from lightning.pytorch.cli import LightningCLI
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback
@@ -73,15 +72,14 @@ def test_a_version_without_a_private_method_is_refused(comm, monkeypatch):
 def test_metrics_over_a_stream_have_each_sample_once(comm):
     class Stream(IterableDataset):
         def __iter__(self):
-            return iter(range(9))
+            return iter(range(11))
 
     accelerator = LocalSGDAccelerator(DILOCO, cpu=True)
     loader = accelerator.prepare(DataLoader(Stream(), batch_size=2))
     for _ in range(2):
         assert torch.cat([accelerator.gather_for_metrics(it) for it in loader]).tolist() == [
-            *range(9)
+            *range(11)
         ]
-    assert isinstance(accelerator, Accelerator)
 
 
 def with_fabric(comm, averaging, epochs, *, load=None, save=None):

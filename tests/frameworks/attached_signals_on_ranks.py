@@ -21,7 +21,7 @@ from frameworks.trainers import sentences, trainer
 from localsgd.frameworks import attach, stopping
 from localsgd.frameworks.lightning import LocalSGDStrategy
 from localsgd.frameworks.transformers import LocalSGDTrainer
-from localsgd.torch import DiLoCo
+from localsgd.torch import AutoSGD, DiLoCo
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -115,18 +115,20 @@ class Module(LightningModule):
         return torch.optim.AdamW(self.parameters(), 0.01)
 
 
-def fit(module, folder, way="attach", callbacks=(), **options):
+def fit(module, folder, way="attach", callbacks=(), averaging=DILOCO, **options):
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     made = Trainer(
         max_steps=12,
         accelerator="cpu",
         default_root_dir=folder,
-        strategy=LocalSGDStrategy(DILOCO) if way == "class" else "auto",
+        strategy=LocalSGDStrategy(averaging) if way == "class" else "auto",
         callbacks=[*callbacks],
         enable_checkpointing=bool(callbacks),
         **quiet,
     )
-    (made if way == "class" else attach(made, DILOCO)).fit(module, DataLoader(range(99)), **options)
+    (made if way == "class" else attach(made, averaging)).fit(
+        module, DataLoader(range(99)), **options
+    )
     return module
 
 
@@ -188,3 +190,13 @@ def test_after_exceptions_in_different_steps_all_resume_from_one_worker(comm, mo
     assert [path.name for path in folder.glob("*.ckpt*")] == ["step=6.ckpt"]
     resumed = fit(Module(), folder, ckpt_path=folder / "step=6.ckpt")
     assert resumed.steps == [*range(7, 13)] and alike(comm, resumed)
+
+
+def test_a_checkpoint_after_an_exception_has_the_programs_rate_and_betas(comm, monkeypatch):
+    monkeypatch.setattr(stopping, "_FAILING_S", 100)
+    settings = {0: {"period": 8, "outer_momentum": 0.75, "lr_factor": 0.45, "beta1": 0.5}}
+    folder, averaging = shared_folder(comm), partial(AutoSGD, settings=settings)
+    with pytest.raises(MemoryError):
+        fit(failing_in(4), folder, callbacks=saving(folder), averaging=averaging)
+    (group,) = torch.load(folder / "step=3.ckpt")["optimizer_states"][0]["param_groups"]
+    assert (group["lr"], group["betas"][0]) == (0.01, 0.9)

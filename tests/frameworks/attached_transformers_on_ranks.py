@@ -111,7 +111,11 @@ SITUATIONS = {
         "per_device_train_batch_size": 6,
     },
     "a stream of several files": lambda: {"data": stream(4), "max_steps": 4},
-    "LoRA with activation checkpointing": lambda: {"model": lora(), "gradient_checkpointing": True},
+    "LoRA with activation checkpointing": lambda: {
+        "model": lora(),
+        "gradient_checkpointing": True,
+        "gradient_checkpointing_kwargs": {"use_reentrant": False},
+    },
     "reentrant checkpointing": lambda: {
         "gradient_checkpointing": True,
         "gradient_checkpointing_kwargs": {"use_reentrant": True},

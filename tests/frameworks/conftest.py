@@ -26,3 +26,10 @@ def comm():
     gc.collect()
     gc.freeze()
     return connect()
+
+
+@pytest.fixture(autouse=True)
+def _without_compiling():
+    """transformers 4 leaves this variable behind, with which later tests would compile."""
+    yield
+    os.environ.pop("ACCELERATE_DYNAMO_BACKEND", None)
