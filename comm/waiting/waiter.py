@@ -45,6 +45,9 @@ Pause = Callable[[Callable[[], bool]], bool]
 # Whether this thread runs in the background of a computation.
 IN_BACKGROUND: ContextVar[bool] = ContextVar("IN_BACKGROUND", default=False)
 
+# What usually causes a long wait in a collective, by a part of its label.
+ADVICE: dict[str, str] = {}
+
 
 class Late(NamedTuple):
     """The ranks that cause a delay.
@@ -63,9 +66,10 @@ class Late(NamedTuple):
 
     @property
     def lines(self) -> list[str]:
-        """The words, unless they are too many."""
+        """The words, unless they are too many, and advice if there is any."""
         left_out = len(self.words) - _MOST_LINES
-        return [*self.words[:_MOST_LINES], *([f"and {left_out} more"] if left_out > 0 else [])]
+        advice = [text for label, text in ADVICE.items() if label in self.where]
+        return [*self.words[:_MOST_LINES], *[f"and {left_out} more"] * (left_out > 0), *advice]
 
     def __str__(self) -> str:
         place = f"in {self.where} " if self.where else ""

@@ -24,6 +24,7 @@ from localsgd.auto.stopwatch import Stopwatch
 from localsgd.checks import agreed_among, checked_number, difference_of, digest_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Communicator
+from localsgd.comm.waiting import ADVICE
 from localsgd.engine import (
     RAISING,
     Companion,
@@ -41,6 +42,8 @@ from localsgd.engine.hooks import Hold, has_come_due
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Streaming, every
 from localsgd.store import Value, weakly
+
+ADVICE["round of fragment"] = "a worker that skips a step must call skip_step() instead of step()"
 
 
 class AutoAverager(ModelAverager):

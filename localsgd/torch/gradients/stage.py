@@ -28,6 +28,7 @@ from localsgd import averagers as core
 from localsgd.checks import agreed_among, checked_count
 from localsgd.comm import NON_MEMBER, MismatchError, NoWeight, Traffic, Workers
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.waiting import ADVICE
 from localsgd.gradients import is_left_out, measured
 from localsgd.torch.arrays import adopt, is_sharded, pipelines_of
 from localsgd.torch.averagers import CoreAverager
@@ -41,6 +42,10 @@ from localsgd.training import Holder
 After = Literal["host", "none"]
 # Marks a gradient that is sparse, among those that are missing (0) or dense (1).
 _SPARSE = 2
+_REMEDY = ADVICE["gradients of step"] = (
+    "if only some workers run a backward pass, put it into `with optimizer.no_sync():`, and if "
+    "they skip a step, call optimizer.skip_step()"
+)
 
 _STAGES: WeakKeyDictionary[nn.Module, GradientStage] = WeakKeyDictionary()
 
@@ -238,10 +243,7 @@ class GradientStage:
         except NoWeight:
             return False
         except MismatchError as error:
-            raise MismatchError(
-                f"{error}. If only some workers run a backward pass, put it into "
-                "`with optimizer.no_sync():`; if they skip a step, call optimizer.skip_step()"
-            ) from None
+            raise MismatchError(f"{error}; {_REMEDY}") from None
         if group is self._comm:
             self._averager.forget_samples()
         return True

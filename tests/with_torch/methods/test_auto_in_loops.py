@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 import warnings
 from contextlib import suppress
@@ -13,7 +14,7 @@ from torch import nn
 from torch.optim import LBFGS, SGD, AdamW
 
 import localsgd
-from localsgd import Guard, MismatchError, run_threads
+from localsgd import Guard, MismatchError, RankFailure, run_threads
 from localsgd.torch import AutoSGD, Survival, every
 from watchdog import WAIT_S
 
@@ -280,3 +281,24 @@ def test_zero_grad_works_with_an_optimizer_that_takes_no_argument():
     train(model, optimizer, 0, 1)
     optimizer.zero_grad()
     assert model[0].weight.grad is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("settings", "remedy"), [({}, "no_sync"), ({0: SLOW}, "skip_step")])
+def test_a_worker_that_waits_in_vain_names_the_remedy(settings, remedy):
+    has_ended = threading.Event()
+
+    def work(comm):
+        model, optimizer = start(comm, settings)
+        train(model, optimizer, comm.rank, 3)
+        if comm.rank == 1:
+            # As in a collective of torch.distributed.
+            has_ended.wait(WAIT_S)
+            return
+        try:
+            with pytest.raises(RankFailure, match=remedy):
+                train(model, optimizer, 0, 4)
+        finally:
+            has_ended.set()
+
+    run_threads(2, work, deadline_s=5)

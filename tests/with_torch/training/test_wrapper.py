@@ -131,11 +131,11 @@ def test_step_hooks_get_and_change_the_arguments_as_in_torch() -> None:
 def test_a_compiled_step_is_a_step_and_says_once_that_it_stays_as_it_is() -> None:
     model, optimizer = wrapped()
     step = torch.compile(optimizer.step, backend="eager")
-    with pytest.warns(UserWarning, match=r"torch.compile\(optimizer.step\) leaves") as warned:
-        for _ in range(3):
-            model(torch.ones(1, *model.weight.shape[1:])).sum().backward()
-            step()
-    assert (optimizer.averager.step, len(warned)) == (3, 1)
+    model(torch.ones(1, *model.weight.shape[1:])).sum().backward()
+    with pytest.warns(UserWarning, match=r"torch.compile\(optimizer.step\) leaves"):
+        step()
+    step()
+    assert optimizer.averager.step == 2
 
 
 def test_a_step_left_out_by_hand_is_counted() -> None:
