@@ -113,9 +113,11 @@ class Waits:
             return call
 
         _WRAPPERS.close()
-        for name in vars(dist.ProcessGroup).keys() & _COLLECTIVES:
-            _WRAPPERS.callback(setattr, dist.ProcessGroup, name, vars(dist.ProcessGroup)[name])
-            setattr(dist.ProcessGroup, name, recording(getattr(dist.ProcessGroup, name)))
+        # localsgd's own backend overrides the collectives of torch's class.
+        for kind in {dist.ProcessGroup, type(dist.group.WORLD)}:
+            for name in vars(kind).keys() & _COLLECTIVES:
+                _WRAPPERS.callback(setattr, kind, name, vars(kind)[name])
+                setattr(kind, name, recording(getattr(kind, name)))
 
     def _warn(self) -> None:
         first, *others = self._steps
