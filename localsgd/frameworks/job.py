@@ -21,6 +21,7 @@ from localsgd.comm.log import log
 from localsgd.comm.waiting import launcher, take_rank
 from localsgd.frameworks.variables import export, set_privately, take_counts
 from localsgd.torch import local_device, world
+from localsgd.torch.comm import start_distributed
 from localsgd.torch.device.connections import BACKEND
 from localsgd.torch.versions import current_accelerator
 
@@ -152,7 +153,7 @@ def _set_variables(comm: Communicator) -> None:
 def _start_distributed() -> None:
     if not dist.is_initialized():
         take_rank()
-        dist.init_process_group(_backends(), init_method="localsgd://")
+        start_distributed(_backends())
 
 
 def _choose_device() -> None:
