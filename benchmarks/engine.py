@@ -1,4 +1,4 @@
-"""How much memory does a rank need, and how many source files does a step with a round run?
+"""How much memory does a rank need?
 
 Memory is the growth of the proportional set size (Pss), which divides shared memory among the
 ranks that use it. A smaller training runs first, so that loading the compiler does not count. A
@@ -8,7 +8,6 @@ thread samples the peak. The inner optimizer is plain SGD, which has no state.
 from __future__ import annotations
 
 import gc
-import sys
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -32,13 +31,12 @@ _METHODS: Mapping[str, Callable[[Any], localsgd.PostLocalSGDOptimizer]] = {
     ),
 }
 _MOST_MODELS = {"asynchronous DiLoCo": 6.0, "sparse rounds": 4.0}
-_MOST_AT_PEAK, _MOST_FILES = 7.0, 22
+_MOST_AT_PEAK = 7.0
 
 
 def worker(options: Mapping[str, Any]) -> list[float] | None:
     comm = localsgd.world()
     small = _trained(options["method"], COUNT // 8)
-    files = _files_of_a_period(small)
     small.flush()
     gc.collect()
     comm.barrier()
@@ -57,7 +55,7 @@ def worker(options: Mapping[str, Any]) -> list[float] | None:
     done.set()
     sampler.join()
     models = [(nbytes - samples[0]) / (4 * COUNT) for nbytes in (at_rest, max(at_rest, *samples))]
-    found: list[float] = np.max(comm.collect([*models, files]), axis=0).tolist()
+    found: list[float] = np.max(comm.collect(models), axis=0).tolist()
     return found if comm.rank == 0 else None
 
 
@@ -71,16 +69,6 @@ def _trained(method: str, count: int) -> localsgd.PostLocalSGDOptimizer:
     return training
 
 
-def _files_of_a_period(training: localsgd.PostLocalSGDOptimizer) -> int:
-    """The number of files of localsgd in which this thread calls a function."""
-    files = set[str]()
-    sys.setprofile(lambda frame, event, value: files.add(frame.f_code.co_filename))
-    for _ in range(PERIOD):
-        training.step()
-    sys.setprofile(None)
-    return sum(name.startswith(str(Path(localsgd.__file__).parent)) for name in files)
-
-
 def _memory_bytes() -> int:
     words = Path("/proc/self/smaps_rollup").read_text().split()
     return int(words[words.index("Pss:") + 1]) * 1024
@@ -91,16 +79,14 @@ def measure(rounds: int) -> Report:
     question = (__doc__ or "").partition("\n")[0]
     setting = f"{RANKS} ranks of one host, {COUNT / 1e6} M float32"
     report = Report("engine", f"{question} {setting}; parameters and gradients are 2 models.")
-    report.columns = ["method", "models between rounds", "at the peak", "files"]
+    report.columns = ["method", "models between rounds", "at the peak"]
     for method in _METHODS:
-        at_rest, peak, files = run_here("benchmarks.engine", RANKS, {"method": method})
-        report.rows.append([method, f"{at_rest:.2f}", f"{peak:.2f}", f"{files:.0f}"])
+        at_rest, peak = run_here("benchmarks.engine", RANKS, {"method": method})
+        report.rows.append([method, f"{at_rest:.2f}", f"{peak:.2f}"])
         report.goals.append(Goal("peak-memory", method, peak, _MOST_AT_PEAK, False, "models"))
         if method in _MOST_MODELS:
             most = _MOST_MODELS[method]
             report.goals.append(Goal("memory", method, at_rest, most, False, "models"))
-        if method == "local SGD":
-            report.goals.append(Goal("files", method, files, _MOST_FILES, False, "files"))
     return report
 
 

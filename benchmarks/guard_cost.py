@@ -38,7 +38,7 @@ def measure(rounds: int) -> Report:
     report = Report("guard_cost", f"{(__doc__ or '').splitlines()[0]} {COUNT / 1e6} M float32.")
     for ranks in (2, 4):
         found = run_here("benchmarks.guard_cost", ranks, {"rounds": rounds})
-        spreads = report.add_times(f"{ranks} ranks", found, baseline=OFF)
+        spreads = report.add_times(f"{ranks} ranks", found, baseline=OFF, only_ratios=True)
         for name in (OURS, "leave out"):
             ratio = spreads[name].median / spreads[OFF].median
             setting = f"{ranks} ranks" + (f", {name}" if name != OURS else "")

@@ -1,4 +1,4 @@
-"""On one host: how much faster is an average than torch's over gloo?"""
+"""On one host: how long does torch's average over gloo take, relative to that of localsgd?"""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def measure(rounds: int) -> Report:
     report = Report("host_torch", f"{__doc__} {COUNT / 1e6} M float32 in {PIECES} tensors.")
     for ranks, least in LEAST.items():
         times = run_here("benchmarks.host_torch", ranks, {"rounds": rounds})
-        spreads = report.add_times(f"{ranks} ranks", times)
+        spreads = report.add_times(f"{ranks} ranks", times, only_ratios=True)
         report.want_faster(f"{ranks} ranks", spreads, TORCH, least)
     return report
 

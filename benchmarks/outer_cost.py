@@ -44,7 +44,7 @@ def measure(rounds: int) -> Report:
     model = COUNT * 4 / 2**20
     for ranks in (2, 4):
         found = run_here("benchmarks.outer_cost", ranks, {"rounds": rounds})
-        report.add_times(f"{ranks} ranks", found["times"], baseline=PLAIN)
+        report.add_times(f"{ranks} ranks", found["times"], baseline=PLAIN, only_ratios=True)
         if ranks == 4:
             wanted = model * 2 / ranks + _EXTRA_MIB
             report.goals.append(

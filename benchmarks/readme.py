@@ -23,8 +23,6 @@ _TITLES = {
     "decoupled_quality": "Loss",
     "decoupled_replay": "Replay",
     "engine": "Memory by method",
-    "extra_memory": "Memory",
-    "goodput": "Failing workers with Survival",
     "gpt_loss": "Loss of a GPT",
     "guard_cost": "Check for NaN and infinity",
     "host_mpi": "Compared with MPI",
@@ -38,9 +36,7 @@ _TITLES = {
     "race": "Time to the same loss",
     "race_entries": "All entries",
     "race_fine_tuning": "Fine-tuning",
-    "race_goals": "Goals",
     "race_large_batches": "Where the network is no limit",
-    "race_recipe": "The recipe",
     "race_trials": "Tuning",
     "recovery": "Continuing without a worker",
     "rejoin": "Replacing a worker",
@@ -51,24 +47,16 @@ _TITLES = {
     "torch_step": "Training step with post-local SGD",
     "torch_sync": "Training step with averaged gradients",
 }
-# Printed where a target is missed.
-_REASONS = {
-    "guard_cost": "Not known.",
-    "host_torch": "An average runs at the speed of memory, which varies between runs here.",
-}
 
 
 def rewrite(path: Path, reports: Sequence[Report]) -> None:
-    """Replaces the sections of the scripts that ran, and appends new ones."""
+    """Replaces the sections of the scripts that ran; those without marks are only printed."""
     text = path.read_text()
     for report in reports:
         begin, end = f"<!-- {report.name} -->", f"<!-- end of {report.name} -->"
         part = f"{begin}\n{section(report, usual=machine() in text)}\n{end}"
         found = re.compile(f"{re.escape(begin)}.*?{re.escape(end)}", re.DOTALL)
-        if found.search(text):
-            text = found.sub(part.replace("\\", r"\\"), text)
-        else:
-            text = f"{text.rstrip()}\n\n{part}\n"
+        text = found.sub(part.replace("\\", r"\\"), text)
     path.write_text(text)
 
 
@@ -79,9 +67,6 @@ def section(report: Report, *, usual: bool) -> str:
         usual: whether the top of the page names the machine.
     """
     lines = [f"### {_TITLES.get(report.name, report.name)}", report.markdown()]
-    missed = any(goal.measured is not None and not goal.kept for goal in report.goals)
-    if missed and report.name in _REASONS:
-        lines[-1] = f"{lines[-1].rstrip()}\n- Reason: {_REASONS[report.name]}\n"
     where = commit() if usual else f"{commit()}; {machine()}"
     command = report.command or f"python -m benchmarks.{report.name}"
     return "\n".join([*lines, f"`{command}`, {where}"])

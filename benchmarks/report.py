@@ -81,15 +81,25 @@ class Report:
     command: str = ""
 
     def add_times(
-        self, setting: str, times: Mapping[str, Sequence[float]], baseline: str = OURS
+        self,
+        setting: str,
+        times: Mapping[str, Sequence[float]],
+        baseline: str = OURS,
+        *,
+        only_ratios: bool = False,
     ) -> dict[str, Spread]:
-        """Adds medians of one setting, with ratios to the baseline; returns the spreads."""
+        """Adds medians of one setting, with ratios to the baseline; returns the spreads.
+
+        Args:
+            only_ratios: leaves out the baseline, whose time another report has, and all seconds.
+        """
         spreads = {name: Spread.of(seconds) for name, seconds in times.items()}
         for name, spread in spreads.items():
-            cell = in_cell(spread)
+            cell, ratio = in_cell(spread), spread.median / spreads[baseline].median
             if name != baseline:
-                cell += f" ({spread.median / spreads[baseline].median:.2f})"
-            self.times.setdefault(setting, {})[name] = cell
+                cell = f"{ratio:.2f} times" if only_ratios else f"{cell} ({ratio:.2f})"
+            if name != baseline or not only_ratios:
+                self.times.setdefault(setting, {})[name] = cell
         return spreads
 
     def want_faster(
@@ -101,13 +111,13 @@ class Report:
         self.goals.append(Goal(name, setting, faster, least, True, "times faster"))
 
     def markdown(self) -> str:
-        """Table, notes and missed targets; without a table all targets."""
+        """Table and notes; without a table, the numbers that have targets."""
         lines = [self.question, ""]
         for columns, rows in (self._of_times(), (self.columns, self.rows)):
             if rows:
                 table = [columns, ["---"] * len(columns), *rows]
                 lines += [f"| {' | '.join(cells)} |" for cells in table] + [""]
-        found = targets(self.goals, only_missed=bool(self.times or self.rows))
+        found = [] if self.times or self.rows else figures(self.goals)
         bullets = [*(f"- {note}" for note in self.notes), *found]
         return "\n".join([*lines, *bullets, *[""] * bool(bullets)])
 
@@ -138,28 +148,19 @@ def in_cell(spread: Spread) -> str:
     return f"{shown(median)} [{shown(low)} - {shown(high)}]"
 
 
-def targets(goals: Sequence[Goal], *, only_missed: bool) -> list[str]:
-    """A line for each target, with the settings in which it was missed."""
+def figures(goals: Sequence[Goal]) -> list[str]:
+    """A line for each unit, with what was measured in it."""
     lines = []
-    for bound in dict.fromkeys(goal.bound for goal in goals):
-        those = [goal for goal in goals if goal.bound == bound]
-        if only_missed and all(goal.kept for goal in those):
-            continue
-        results = [f"not measured: {goal.reason}" for goal in those if goal.measured is None]
-        missed = [goal for goal in those if goal.measured is not None and not goal.kept]
-        if len(missed) > 3:
-            found = sorted(missed, key=lambda goal: goal.measured or 0)
-            range_of = f"{found[0].number} to {found[-1].number}"
-            results.append(f"**missed** in {len(missed)} settings, {range_of}")
-        elif missed:
-            results.append(f"**missed**, {'; '.join(goal.result for goal in missed)}")
-        met = sorted((goal for goal in those if goal.kept), key=lambda goal: goal.measured or 0)
-        if len(met) == 1:
-            results.append(f"met, {met[0].result}")
-        elif met:
-            numbers = dict.fromkeys((met[0].number, met[-1].number))
-            results.append(f"met in {len(met)} settings, {' to '.join(numbers)}")
-        lines.append(f"- Target {bound}: {'; '.join(results)}")
+    for unit in dict.fromkeys(goal.unit for goal in goals):
+        those = [goal for goal in goals if goal.unit == unit]
+        lines += {f"- Not measured: {it.reason}": 0 for it in those if it.measured is None}
+        found = sorted(
+            (it for it in those if it.measured is not None), key=lambda it: it.measured or 0
+        )
+        if found:
+            numbers = " to ".join(dict.fromkeys((found[0].number, found[-1].number)))
+            where = found[0].setting if len(found) == 1 else f"{len(found)} settings"
+            lines.append(f"- {numbers} {unit} ({where})")
     return lines
 
 

@@ -35,7 +35,6 @@ pytestmark = pytest.mark.long
 MESSAGES = blocks(ROOT / "docs/troubleshooting.md", "text")
 # Of other programs, where torch is, or in an order that a busy machine may change: tried by hand.
 ELSEWHERE = (
-    "prterun has detected",
     "localsgd: the ranks start from different values",
     "localsgd: the ranks start with different learning rates",
     "localsgd: rank 2 was ended by",
@@ -253,5 +252,5 @@ def test_the_messages_of_torch_are_in_the_code() -> None:
     source = (ROOT / "localsgd/torch/arrays/starting.py").read_text()
     begin = "localsgd: the ranks start "
     assert 'log.warning(f"the ranks start {how}: ' in source
-    for message in ELSEWHERE[1:3]:
+    for message in ELSEWHERE[:2]:
         assert f'"{message.removeprefix(begin)}"' in source

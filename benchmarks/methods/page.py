@@ -64,9 +64,8 @@ def predictions(goals: Sequence[Goal]) -> list[str]:
 _INTRODUCTION = (
     "What each method reaches, and how many rounds and bytes it needs: four workers, each on",
     "its own host, so that compression takes effect (`pairs 4, all 16` has two hosts of two).",
-    "Numbers are means of three seeds, with the lowest and highest in brackets. The distance of",
-    "workers is that from their average, relative to its length. With `unlike`, each worker has",
-    "different digits.",
+    "Numbers are means of three seeds, with the lowest and highest in brackets.",
+    "With `unlike`, each worker has different digits.",
     "",
     "The tasks are small: 1,797 digits and 960 steps; 1,920 steps of a character model. With",
     "three seeds, differences of about one standard deviation mean little. `settings.py` has",

@@ -37,16 +37,16 @@ Results: TypeAlias = "Mapping[str, Mapping[str, Result]]"
 
 
 def table(measures: Mapping[str, str], results: Mapping[str, Result]) -> list[str]:
-    """Markdown: a row for every method, with means and the range over seeds."""
+    """Markdown: a row for every method, with means over seeds and the first measure's range."""
     heads = ["method", "paper", "inner", *measures.values(), "rounds"]
-    heads += ["sent between hosts, MB", "moved within hosts, MB", "distance of workers"]
+    heads.append("sent between hosts, MB")
     cells: list[Any] = [heads, ["---", "---", "---", *["---:"] * (len(heads) - 3)]]
     for name, result in results.items():
         row = result.row
         shown = [spread(result.final(measure)) for measure in measures]
+        shown[1:] = [cell.partition(" ")[0] for cell in shown[1:]]
         counts = [f"{result.final('rounds')[0]:.0f}"]
-        counts += [f"{result.final(way)[0] / 1e6:.2f}" for way in ("between", "within")]
-        counts.append(f"{result.final('apart').mean():.4f}")
+        counts.append(f"{result.final('between')[0] / 1e6:.2f}")
         cells.append([name, row.paper, str(row.inner), *shown, *counts])
     return [f"| {' | '.join(line)} |" for line in cells]
 

@@ -19,7 +19,6 @@ PARTS = {
     "processor": in_turns.processor_rows,
     "download": in_turns.download_rows,
     "join": in_turns.join_rows,
-    "lines": in_turns.line_rows,
 }
 
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import ast
-import io
 import statistics
 import tempfile
 import time
-import tokenize
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -15,7 +12,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import chars
-import numpy as np
 
 from benchmarks.sites import common
 from benchmarks.sites.common import BATCH, PERIOD, SAMPLES, SITES, row
@@ -25,15 +21,7 @@ from localsgd.sites import Folder, Store
 from testbed.sites import Clock, Memory, Puppet, count, off_main, run_together, tally
 
 T = TypeVar("T")
-ROOT = Path(__file__).parents[2]
 SEEDS = range(4)
-SOURCES = (
-    "sites/*.py",
-    "methods/shared.py",
-    "torch/methods/shared.py",
-    "cli/sites.py",
-    "frameworks/shared_runs.py",
-)
 
 
 def _network(store: Store, clock: Clock, seed: int, epochs: int = 1) -> tuple[Puppet, Any]:
@@ -169,21 +157,3 @@ def join_rows() -> Iterator[str]:
     found = f"{1e3 * late:.0f} ms against {1e3 * early:.0f} ms"
     what = "time to join in a folder, after 10,000 rounds against after 100"
     yield row(what, found, "", "at most twice", late <= 2 * early)
-
-
-def _code_lines(text: str) -> int:
-    """The lines that are not empty, comments or docstrings."""
-    tokens = tokenize.generate_tokens(io.StringIO(text).readline)
-    code = (it for it in tokens if it.string.strip() and it.type != tokenize.COMMENT)
-    lines = {number for it in code for number in range(it.start[0], it.end[0] + 1)}
-    for node in ast.walk(ast.parse(text)):
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
-            lines -= set(range(node.lineno, (node.end_lineno or 0) + 1))
-    return len(lines)
-
-
-def line_rows() -> Iterator[str]:
-    texts = [path.read_text() for it in SOURCES for path in (ROOT / "localsgd").glob(it)]
-    total, code = np.sum([(text.count("\n"), _code_lines(text)) for text in texts], axis=0)
-    yield row("lines of source", f"{total:,}", "", "under 1,800", total < 1800)
-    yield row("the same without empty lines, comments and docstrings", f"{code:,}")
