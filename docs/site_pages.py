@@ -38,14 +38,17 @@ INTERNAL = re.findall(
     setup simulated sit_out snapshot started_as state_for_new summon summoned take_over
     takes_the_mean until update_long Way weight_of_finite welcome withdraw words
     arrangement attach check_companions keeps_arrays load_model_state_dict start_period
+    Adapter Client CODECS Data Inner Log Lot REPLAY Run SiteAverager Where
     """,
 )
 # What most programs need; the reference begins with it.
 COMMON = {
     "localsgd.torch.AutoSGD": "wraps an optimizer, and chooses how to synchronize",
+    "localsgd.tuning.Setting": "the keys of `AutoSGD`'s `settings`",
     "localsgd.torch.DiLoCo": "fixed settings, for periods of hundreds of steps",
     "localsgd.torch.LocalSGD": "plain averaging; it explains the options of all methods",
     "localsgd.torch.DecoupledDiLoCo": "asynchronous DiLoCo",
+    "localsgd.torch.SharedDiLoCo": "independent jobs that share a folder or a bucket",
     "localsgd.torch.ShardSampler": "gives each worker its samples",
     "localsgd.torch.Checkpoints": "saves and resumes a job",
     "localsgd.every": "a schedule, as for checkpoints",
