@@ -38,9 +38,13 @@ INTERNAL = re.findall(
     setup simulated sit_out snapshot started_as state_for_new summon summoned take_over
     takes_the_mean until update_long Way weight_of_finite welcome withdraw words
     arrangement attach check_companions keeps_arrays load_model_state_dict start_period
-    Adapter Client CODECS Data Inner Log Lot REPLAY Run SiteAverager Where
     """,
 )
+# Modules of which programs use only these names.
+PUBLIC = {
+    "localsgd.sites": ["Bucket", "Folder", "Store", "open_store"],
+    "localsgd.tuning": ["Setting", "Costs", "Trainee", "choose", "still_suits", "with_momentum"],
+}
 # What most programs need; the reference begins with it.
 COMMON = {
     "localsgd.torch.AutoSGD": "wraps an optimizer, and chooses how to synchronize",
@@ -160,6 +164,7 @@ def reference_page(module: str, described: Collection[str]) -> str:
             page += [f"## {title}", documentation(package), *shown(module, names, level=3)]
         return "\n\n".join(page) + "\n"
     listed = [name for name in names_of(source_of(module), "__all__") if name not in INTERNAL]
+    listed = PUBLIC.get(module, listed)
     places = dict.fromkeys(taken(FIRST).get(module, ()), FIRST)
     for package, names in taken(module).items():
         places |= dict.fromkeys(names, package) if package in described else {}
