@@ -51,6 +51,7 @@ def show_status(where: str, *, follow: bool) -> None:
     """Prints the progress and the sites of a run; with ``follow``, then a line for each change."""
     with _opened(where) as log:
         log = Run(log.settings, log.client).load_newest(model=False)
+        log.check_next(lists=True)
         ledger = log.ledger
         click.echo(_summary(ledger))
         for member in () if ledger.finished else ledger.members.values():
@@ -80,9 +81,13 @@ def export_model(where: str, path: Path) -> None:
     with _opened(where) as log:
         run, draft = Run(log.settings, log.client), path.with_name(f".{path.name}.{os.getpid()}")
         require_memory(sum(it.nbytes for arrays in run.arrays for it in arrays.values()))
-        ledger = run.load_newest().ledger
+        log = run.load_newest()
+        log.check_next(lists=True)
+        ledger, tensors = log.ledger, run.tensors()
+        # A compiled model has other names than the one into which a program may load them.
+        tensors |= {name.replace("_orig_mod.", ""): array for name, array in tensors.items()}
         try:
-            save_file(run.tensors(), draft, {"format": "pt", "samples": str(ledger.merged)})
+            save_file(tensors, draft, {"format": "pt", "samples": str(ledger.merged)})
             draft.replace(path)
         finally:
             draft.unlink(missing_ok=True)
@@ -98,6 +103,7 @@ def replay_sites(where: str, options: JobOptions) -> int:
         for entry, _ in log:
             ranks.update({entry.by: entry.join.ranks} if entry.join else {})
             trained.update(took[0] for took in (entry.merge.took if entry.merge else ()) if took[1])
+        log.check_next(lists=True)
     # Ranks on other hosts must reach this folder, too.
     with tempfile.TemporaryDirectory(prefix=".replay-", dir=".") as notes:
         for site in sorted(trained):

@@ -19,12 +19,37 @@ from localsgd.torch import SharedDiLoCo
 _ENDLESS = 2**40
 
 
+def _check_length(trainer: Any, batches: int, *, has_rate: bool) -> None:
+    """Raises ValueError for a length or a schedule that the run cannot follow."""
+    args, remedy = trainer.args, "select the samples to train, and pass a whole num_train_epochs"
+    if args.max_steps <= 0:
+        if args.num_train_epochs % 1:
+            raise ValueError(
+                f"SharedDiLoCo trains whole epochs, got num_train_epochs={args.num_train_epochs}: "
+                f"{remedy}"
+            )
+        return
+    per_step = args.gradient_accumulation_steps * args.world_size
+    steps = math.ceil(math.ceil(args.num_train_epochs) * batches / per_step)
+    problem = ""
+    if args.max_steps > steps:
+        problem = f"the run has only {steps} steps"
+    elif args.get_warmup_steps(args.max_steps) and not has_rate:
+        problem = "the warm-up would take that share of the whole run"
+    if problem:
+        raise ValueError(
+            "with SharedDiLoCo, num_train_epochs is the length of the run, and max_steps only ends "
+            f"this job, got max_steps={args.max_steps}, with which {problem}: {remedy}"
+        )
+
+
 class SiteBatches(TrainerCallback):
     """The batches of a site, as one long epoch of its trainer."""
 
     def __init__(self, trainer: Any, training: SharedDiLoCo, loader: Any) -> None:
         """``loader`` is the trainer's ``DataLoader``, before accelerate has prepared it."""
         self._trainer, self._training, self._loader = trainer, training, loader
+        _check_length(trainer, len(loader), has_rate=training.rate is not None)
         self._epochs, self._steps = (
             math.ceil(trainer.args.num_train_epochs),
             trainer.state.max_steps,

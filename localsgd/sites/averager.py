@@ -28,6 +28,8 @@ from localsgd.checkpoint.preemption import Notice
 from localsgd.checks import agreed_among, checked_flag, checked_number
 from localsgd.comm import Codec, Traffic
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.log import log
+from localsgd.comm.units import size_in_words
 from localsgd.engine import Companion, Fragment, KeptArrays, ModelAverager, Supports, is_buffers
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import every
@@ -43,6 +45,8 @@ from localsgd.sites.stores import Where, open_store
 
 T = TypeVar("T")
 BLOCK, PIECE = 65_536, 64
+# A wait is reported after this time, and whenever it has doubled.
+_REPORT_S = 30.0
 
 
 @dataclass
@@ -169,7 +173,7 @@ class SiteAverager(ModelAverager):
             handover.model.take(arenas)
         layouts = [arena.layout for arena in arenas]
         self._buffers = [described(n, it.dtype, it.shape) for n, it in adapter.read().items()]
-        self._start_again(None)
+        self._start_again(None, data.order)
         if comm.rank:
             return
         tensors = [
@@ -200,9 +204,9 @@ class SiteAverager(ModelAverager):
             self._script = replayed(run, handover, self._replay[1], job.unit, Path(self._replay[2]))
             self._news_step: int | None = None
 
-    def _start_again(self, number: int | None) -> None:
+    def _start_again(self, number: int | None, order: int | None) -> None:
         assert self.data is not None
-        self.number, self.lot = number, Lot(self.data, self.comm.rank, self.comm.size)
+        self.number, self.lot = number, Lot(self.data, self.comm.rank, self.comm.size, order)
         self._update, self._losses = Update(number or 0), list[Any]()
         self._trained = self._steps = self._given = self._state[2] = 0
 
@@ -232,6 +236,11 @@ class SiteAverager(ModelAverager):
             )
             self._thread.start()
             atexit.register(self.stop)
+        if self.has_ended and not self._is_leaving and self.comm.rank == 0:
+            log.warning(
+                "the run is finished, so this call of batches() gives no data: instead of a loop "
+                "over epochs, pass epochs= to the first call"
+            )
         self._has_looped = True
         is_main = threading.current_thread() is threading.main_thread()
         self._notice = notice = Notice() if is_main else None
@@ -255,6 +264,10 @@ class SiteAverager(ModelAverager):
             if notice is not None:
                 notice.forget()
 
+    @property
+    def _is_signaled(self) -> bool:
+        return self._notice is not None and bool(self._notice.name)
+
     def _misuse(self, words: str) -> str:
         count = 1 if self.data is None else self.data.accumulate
         return (
@@ -266,10 +279,21 @@ class SiteAverager(ModelAverager):
     def _wait(self) -> bool:
         """Waits until there is data for a step, or the end; returns whether there is data."""
         begin, has_begun = time.monotonic(), self.number is not None
+        report_s = _REPORT_S
         while not self.has_ended and (self._is_leaving or not self.lot.steps):
             if self.site is not None:
                 self.site.is_idle = True
                 self.site.wake.set()
+                if (
+                    self._is_leaving
+                    and self._is_signaled
+                    and not (self.step or self.site.number or self._script)
+                ):
+                    # It has nothing to hand in, and joining may take long.
+                    self._handover.tell(end="")
+                if (waited_s := time.monotonic() - begin) > report_s:
+                    report_s *= 2
+                    log.info(f"this site has waited {waited_s:.0f} s {self._awaited(self.site)}")
                 # The other ranks wait in the next collective, but never for long.
                 self._handover.arrived.wait(0.0 if self._script else 0.25)
             self._handover.arrived.clear()
@@ -279,6 +303,18 @@ class SiteAverager(ModelAverager):
         waited_s = (time.monotonic() - begin) * has_begun
         self.traffic += Traffic(seconds=waited_s, waited_s=waited_s)
         return not self.has_ended
+
+    @staticmethod
+    def _awaited(site: Site) -> str:
+        """What a site without data is waiting for, in words."""
+        client, pending = site.client, site.client.pending
+        if site.number is not None and pending is None:
+            return f"for other sites of {client.store}"
+        action, since_s = pending or ("read", time.monotonic())
+        return (
+            f"to {action} {client.store}: it has received {size_in_words(client.received)}, and "
+            f"the last request began {time.monotonic() - since_s:.0f} s ago"
+        )
 
     def record_loss(self, loss: Any) -> None:
         """Adds a loss to those of the next update; one on a device is only read then."""
@@ -305,6 +341,7 @@ class SiteAverager(ModelAverager):
             began, self._step_began = self._step_began, time.monotonic()
             site.step_s += (self._step_began - began - site.step_s) / min(self._steps, 20)
             site.steps, site.queued, site.has_news = site.steps + 1, len(self.lot.steps), True
+            site.pace = min(self.period, max(site.pace, self._update.steps))
             site.ahead = max(site.ahead, self.lot.read)
             if site.is_urgent:
                 site.wake.set()
@@ -333,7 +370,7 @@ class SiteAverager(ModelAverager):
     def exchange(self) -> bool:
         """Takes the news of the background thread; returns whether it had a merge. Collective."""
         handover, rounds = self._handover, self.rounds
-        is_signaled = self._notice is not None and bool(self._notice.name)
+        is_signaled = self._is_signaled
         is_free = handover.lock.acquire(blocking=False)
         try:
             while True:
@@ -384,7 +421,7 @@ class SiteAverager(ModelAverager):
         if "site" in news:
             if self.number is not None:
                 self._adapter.reset_optimizer()
-            self._start_again(news["site"])
+            self._start_again(news["site"], news.get("order"))
         if "state" in news:
             self._state = news["state"]
             self._trained *= not self.has_ended

@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 import struct
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -35,24 +36,30 @@ class Client:
         outage_s: how long calls are repeated; short at first, so that a wrong address is reported.
         stopped: set it to end the repetitions.
         sent, received: bytes so far.
+        pending: what the current call does, and when it began; None between calls.
     """
 
     def __init__(self, store: Store) -> None:
         self.store, self.outage_s, self.stopped = store, 3.0, threading.Event()
         self.sleep: Callable[[float], object] = self.stopped.wait
         self.sent = self.received = 0
+        self.pending: tuple[str, float] | None = None
 
     def _repeated(self, action: str, call: Callable[[], T]) -> T:
         waited_s, pause_s = 0.0, 0.05
         while True:
+            self.pending = _, begin_s = action, time.monotonic()
             try:
                 return call()
             except OSError as error:
+                before_s, waited_s = waited_s, waited_s + time.monotonic() - begin_s
                 words = f"cannot {action} {self.store}: {error}"
                 if waited_s >= self.outage_s or self.stopped.is_set():
                     raise OSError(words) from None
-                if waited_s < 5 <= waited_s + pause_s:
+                if before_s < 5 <= waited_s + pause_s:
                     log.warning(f"{words}; trying again for {self.outage_s / 60:.0f} minutes")
+            finally:
+                self.pending = None
             self.sleep(pause_s)
             waited_s, pause_s = waited_s + pause_s, min(2 * pause_s, 15.0)
 
@@ -95,12 +102,12 @@ class Client:
         """As ``Store.delete``."""
         self._repeated("delete in", lambda: self.store.delete(keys))
 
-    def write(self, key: str, payload: bytes, header: bytes = b"") -> None:
-        """Creates an object with a checksum, under a key that no other site uses."""
+    def write(self, key: str, payload: bytes, header: bytes = b"") -> bool:
+        """As ``create``, with a checksum, under a key that no other site of the run uses."""
         # Codecs need aligned payloads.
         header += b" " * (-len(header) % 8)
         checksum = crc32(payload, crc32(header, crc32(key.encode())))
-        self.create(key, b"".join([_FRONT.pack(checksum, len(header)), header, payload]))
+        return self.create(key, b"".join([_FRONT.pack(checksum, len(header)), header, payload]))
 
     def read(self, key: str, size: int) -> tuple[bytes, memoryview] | None:
         """The header and the payload of an object; None if it does not exist.

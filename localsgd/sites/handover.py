@@ -31,7 +31,8 @@ class Handover:
         news: JSON values for the training thread, which empties it. ``site``: it has this new
             number, and must discard its data. ``load``: set the parameters to the model. ``shift``:
             move them by ``model - scratch``. ``state``: the numbers of merges, of merged samples,
-            of its own among them, and of sites. ``deals``: more data. ``cut``: make an update.
+            of its own among them, and of sites. ``order``: how the run shuffles. ``deals``: more
+            data. ``cut``: make an update.
             ``end``: stop, with this error if it is not empty.
         cut: an update that is not encoded yet, and its buffers.
         update: the encoded one that is not merged yet, and its pieces.
@@ -62,7 +63,9 @@ class Handover:
         with self.lock:
             self.buffers = run.buffers
             own = 0 if member is None else member.samples
-            self.tell(state=[ledger.merges, ledger.merged, own, sites], **news)
+            self.tell(
+                state=[ledger.merges, ledger.merged, own, sites], order=run.settings.shuffle, **news
+            )
 
     def clear(self) -> None:
         """Discards news and updates, so that the training thread leaves the arrays alone."""

@@ -65,7 +65,7 @@ class Ledger:
         next, previous: the number of the next entry, and the checksum of the last one.
         caller: the site that has called the current round; None between rounds.
         merger: the site that made the last merge.
-        norm: the largest median norm of the updates of a round.
+        norm: the largest of all merges, against which outliers are judged.
         round_s, work_s: those of the last merge with an outer step.
     """
 
@@ -140,8 +140,10 @@ class Ledger:
                 self.free = sorted(self.free + self.members.pop(name).lot)
         self.merges += 1
         self.loss = self.loss if merge.loss is None else merge.loss
+        if merge.outer or merge.refused:
+            self.norm = max(self.norm, merge.norm)
         if merge.outer:
-            self.outer_steps, self.norm = self.outer_steps + 1, max(self.norm, merge.norm)
+            self.outer_steps += 1
             self.round_s, self.work_s = merge.round_s, merge.work_s
         return dealt
 

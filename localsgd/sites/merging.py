@@ -22,6 +22,8 @@ from localsgd.sites.run import Run
 NOT_FINITE = "its update contained NaN or infinity"
 # An update is refused if its norm is this many times the usual one.
 _OUTLIER = 100
+# If no update passes, the usual norm may be what is wrong, and rises by this factor.
+_LENIENCE = 10
 
 
 class Merger:
@@ -60,6 +62,8 @@ class Merger:
                     is_complete = is_complete and (member.missed > 0 or not member.asked)
                     continue
                 update = loaded(Update, found[0], key)
+                if update.run not in (None, self._run.settings.tag):
+                    raise Damaged(f"{key} is left from a deleted run")
                 fits = update.site == site and update.samples <= length(member.lot)
                 if not (fits and bool(update.steps) == bool(update.samples) == bool(found[1])):
                     raise Damaged(f"{key} does not fit the log")
@@ -70,6 +74,7 @@ class Merger:
 
     def merged(self, ledger: Ledger) -> tuple[Merge, list[Payload]]:
         """The merge of the updates that pass all checks, without tag and times, and its pieces."""
+        has_outlier = False
         while True:
             good = [
                 it for site, (it, _) in sorted(self.updates.items()) if site not in self.refused
@@ -84,9 +89,12 @@ class Merger:
                     for piece in (self._pieces if trained else ())
                 ]
             norms = {site: math.sqrt(square) for site, square in squares.items()}
-            self._refuse_outliers(norms, ledger.norm)
+            has_outlier |= self._refuse_outliers(norms, ledger.norm)
             if len(self.refused) == before:
                 break
+        # Slower sites have smaller updates, and a warm-up makes later ones larger.
+        longest = max(trained, key=lambda it: it.steps, default=None)
+        norm = _LENIENCE * ledger.norm * has_outlier if longest is None else norms[longest.site]
         losses = [(it.loss, it.weight) for it in trained if it.loss is not None]
         weight = sum(weight for _, weight in losses)
         merge = Merge(
@@ -97,7 +105,7 @@ class Merger:
             outer=any(2 * it.steps >= self._run.settings.period for it in trained),
             model=self._run.checksum() if trained else 0,
             tag=None,
-            norm=median_low(norms.values() or [0.0]),
+            norm=norm,
             loss=None,
             round_s=0.0,
             work_s=0.0,
@@ -140,14 +148,18 @@ class Merger:
             self._next_rest[block.arena, block.part.start] -= pieces.decoded(block, made)
         return made
 
-    def _refuse_outliers(self, norms: dict[int, float], so_far: float) -> None:
+    def _refuse_outliers(self, norms: dict[int, float], so_far: float) -> bool:
+        """Returns whether it has refused a finite update."""
+        found = False
         for site, norm in norms.items():
             others = [it for other, it in norms.items() if other != site and 0 < it < math.inf]
-            usual = max(so_far, median_low(others) if len(others) > 1 else 0.0)
+            usual = max(so_far, median_low(others) if len(others) > (not so_far) else 0.0)
             if not math.isfinite(norm):
                 self.refused[site] = NOT_FINITE
             elif norm > _OUTLIER * usual > 0:
                 self.refused[site] = f"its update had norm {norm:.3g}, and others {usual:.3g}"
+                found = True
+        return found
 
     def _buffers(self, trained: list[Update]) -> bytes:
         """The buffers of these updates, combined by their rules as in other methods."""

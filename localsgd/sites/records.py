@@ -41,7 +41,8 @@ class Settings:
     """What all sites of a run must agree on, and the ``tag`` of its first snapshot.
 
     Attributes:
-        shuffle: a checksum of a permutation, which may depend on numpy's version; None: no shuffle.
+        shuffle: a checksum of a permutation, which may depend on numpy's version;
+            ``lot.COMPUTED`` for an order that is computed; None: no shuffle.
         arenas: the trained parameters.
         frozen: a checksum of the values that are not trained.
         block, piece: the values that are encoded at a time, and the blocks in an object.
@@ -82,6 +83,7 @@ class Update:
         wants: how many samples it wants to have after the merge.
         last: whether it leaves.
         applied: for replays, pairs of a step and the number of merges that the site then had.
+        run: the ``tag`` of the run's settings; None from versions that did not write it.
     """
 
     site: int
@@ -92,6 +94,7 @@ class Update:
     last: bool = False
     loss: float | None = None
     applied: list[list[int]] = field(default_factory=list)
+    run: int | None = field(default=None, metadata={"optional": True})
 
 
 @dataclass
@@ -105,7 +108,7 @@ class Merge:
         outer: whether it takes an outer step, or only adds the mean.
         model: a checksum of the model before it.
         tag: that of its objects; None if no site has trained.
-        norm: the median norm of the updates.
+        norm: that of the update with the most steps, or a higher limit after a refusal.
         round_s, work_s: seconds since the last merge, and of making this one.
     """
 
@@ -174,7 +177,8 @@ def _checked(kind: Any, value: Any) -> Any:
     if origin is UnionType:
         return None if value is None else _checked(inner[0], value)
     if is_dataclass(kind) and isinstance(kind, type):
-        return kind(*(_checked(_hints(kind)[it.name], value[it.name]) for it in fields(kind)))
+        names = [it.name for it in fields(kind) if it.name in value or not it.metadata]
+        return kind(**{name: _checked(_hints(kind)[name], value[name]) for name in names})
     if origin is list and isinstance(value, list):
         return [_checked(inner[0], each) for each in value]
     if origin is dict:

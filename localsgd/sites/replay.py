@@ -23,7 +23,7 @@ def replayed(run: Run, handover: Handover, site: int, unit: int, note: Path) -> 
     """
     whole = Log(run.client)
     check_settings(run.settings, whole.settings, run.client.store)
-    deals, updates = [], 0
+    run.settings, deals, updates = whole.settings, [], 0
     for entry, dealt in whole:
         deals += [dealt[site]] if site in dealt else []
         updates += sum(took[0] == site for took in entry.merge.took) if entry.merge else 0

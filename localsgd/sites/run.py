@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from zlib import crc32
 
 import numpy as np
@@ -42,6 +42,41 @@ class Log:
         if found is not None and not self.ledger.allows(found[0]):
             raise Damaged(f"{key} does not follow from the entries before it")
         return found
+
+    def check_last(self) -> None:
+        """Raises RuntimeError unless the store still has the last entry that was read."""
+        key, store = log_key(self.ledger.next - 1), self.client.store
+
+        def compare(data: bytes) -> bool:
+            if crc32(data) != self.ledger.previous:
+                raise Damaged(key)
+            return True
+
+        try:
+            if self.client.get(key, compare) is None:
+                raise RuntimeError(f"the run in {store} was deleted")
+        except Damaged:
+            raise RuntimeError(
+                f"{key} in {store} was replaced: the run was deleted and started again, or the "
+                "store has let two writers create one object"
+            ) from None
+
+    def check_next(self, *, lists: bool = False) -> None:
+        """Raises Damaged if the next entry is missing, but the one after it exists.
+
+        Args:
+            lists: whether to look for any later entry, which takes long in a long log.
+        """
+        after = log_key(self.ledger.next + 1)
+        if lists:
+            has_later = any(key >= after for key in self.client.keys("log") if "." not in key)
+        else:
+            has_later = self.client.get(after, len) is not None
+        if has_later and self.peek() is None:
+            raise Damaged(
+                f"{log_key(self.ledger.next)} is missing in {self.client.store}, but later "
+                "entries exist: copy the whole run"
+            )
 
     def __iter__(self) -> Iterator[tuple[Entry, dict[int, Ranges]]]:
         """Applies the new entries to the ledger; yields each with the positions that it deals."""
@@ -99,6 +134,8 @@ class Run:
         """All pieces of a merge, so that a damaged one cannot leave the model half changed."""
         if merge.tag is None:
             return []
+        if self.client.stopped.is_set():
+            raise OSError(f"the job has stopped to read {self.client.store}")
         keys = [key_of("merges", number, merge.tag, piece) for piece in self.pieces]
         return [self.client.require(key, self.pieces.size(it))[1] for it, key in enumerate(keys)]
 
@@ -160,8 +197,13 @@ class Run:
         found = [numbers for key, numbers in self._listed("snapshots") if key.endswith("-0")]
         return [it for it in reversed(found) if it[0] or it[1] == self.settings.tag]
 
-    def load_newest(self, *, model: bool = True) -> Log:
+    def load_newest(
+        self, *, model: bool = True, fetch: Callable[[Merge, int], list[Payload]] | None = None
+    ) -> Log:
         """Loads the newest intact snapshot and applies all later entries.
+
+        Args:
+            fetch: replaces the method of that name.
 
         Raises:
             Damaged: if the current model cannot be computed from what is in the store.
@@ -174,7 +216,7 @@ class Run:
                 log = self.load(*others[0], model=model)
                 for entry, _ in log:
                     if model and entry.merge is not None:
-                        payloads = self.fetch(entry.merge, log.ledger.merges)
+                        payloads = (fetch or self.fetch)(entry.merge, log.ledger.merges)
                         self.step(entry.merge, payloads, log.ledger.outer_steps)
             except Damaged as error:
                 reason = str(error)

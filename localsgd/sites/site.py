@@ -6,6 +6,7 @@ the store lets only one site create it. Times only decide who tries, and so affe
 
 from __future__ import annotations
 
+import math
 import secrets
 import threading
 import time
@@ -17,12 +18,14 @@ from zlib import crc32
 
 from localsgd.arrays import Rule
 from localsgd.comm.log import log
+from localsgd.comm.units import seconds_in_words
 from localsgd.sites.client import Damaged
 from localsgd.sites.handover import Handover
 from localsgd.sites.ledger import Ledger, Member, length
+from localsgd.sites.lot import COMPUTED, stored_order
 from localsgd.sites.merging import Merger
 from localsgd.sites.pieces import Payload
-from localsgd.sites.records import Entry, Job, Settings, dumped, key_of, log_key
+from localsgd.sites.records import Entry, Job, Merge, Settings, dumped, key_of, log_key
 from localsgd.sites.run import Log, Run
 
 SNAPSHOT_EVERY = 32
@@ -32,6 +35,11 @@ _MOST_DROPS = 3
 _MOST_PERIODS = 4
 # How long a site that leaves waits for the updates of others.
 _LEAVING_S = 3.0
+# A site does not know its speed yet, so it takes data for this many steps, and then for more.
+_FIRST_PACE = 2
+_LONGEST_POLL_S, _POLLS = 5.0, 12
+# After this many means in a row that take longer to download than to make, a site says so.
+_SLOW_DOWNLOADS = 3
 
 
 def check_settings(own: Settings, of_run: Settings, store: object) -> None:
@@ -48,11 +56,18 @@ def check_settings(own: Settings, of_run: Settings, store: object) -> None:
         "shuffle": "shuffle must give the same order (with the same numpy), got another",
         "arenas": "tied weights and memory formats must be the same, got others",
     }
+    if own.shuffle == COMPUTED and of_run.shuffle == stored_order():
+        # The run was started by a version that stored the order of any number of samples.
+        own = replace(own, shuffle=of_run.shuffle)
     for name, value in vars(own).items():
         if name != "tag" and value != (theirs := getattr(of_run, name)):
             found.append(special.get(name) or f"{name} must be {theirs}, got {value}")
     if found:
         raise ValueError(f"to join the run in {store}, {found[0]}; a new run needs another store")
+
+
+def _longest_poll_s(job: Job) -> float:
+    return min(_LONGEST_POLL_S, job.lost_after_s / _POLLS)
 
 
 class Site:
@@ -72,7 +87,8 @@ class Site:
         self.run, self.client, self.handover, self._job = run, run.client, handover, job
         self.now: Callable[[], float] = time.monotonic
         self.wake, self._merger = threading.Event(), Merger(run, rules)
-        self.pace = self._period = run.settings.period
+        self._period = run.settings.period
+        self.pace, self._slow_downloads = min(self._period, _FIRST_PACE), 0
         self.number: int | None = None
         self._awaited: set[int] = set()
         self._drops, self._upload_s, self._is_checked = 0, 0.0, False
@@ -98,6 +114,9 @@ class Site:
                 self.wake.wait(pause_s)
                 self.wake.clear()
         except BaseException as error:
+            if self.client.stopped.is_set():
+                # The training thread has ended this one, and waits for it with the lock.
+                return
             self.error = error
             self.handover.clear()
             self.handover.tell(end=f"{type(error).__name__}: {error}")
@@ -126,8 +145,8 @@ class Site:
 
     @property
     def _poll_s(self) -> float:
-        share = 12 if self.ledger.caller is None else 24
-        return min(5.0, self._job.lost_after_s / 12, max(0.01, self._round_s / share))
+        share = _POLLS if self.ledger.caller is None else 2 * _POLLS
+        return min(_longest_poll_s(self._job), max(0.01, self._round_s / share))
 
     # Joining
 
@@ -148,7 +167,8 @@ class Site:
         if not self._is_checked:
             self._create_or_check()
         self.handover.clear()
-        self._log = self.run.load_newest()
+        self._log = self.run.load_newest(fetch=self._fetch)
+        self._log.check_next()
         if self.ledger.finished:
             log.warning(
                 f"the run in {self.client.store} is finished; this job only loads its model"
@@ -156,7 +176,7 @@ class Site:
         elif not self._is_checked:
             self.client.probe(race=False)
         self._is_checked, self.client.outage_s = True, OUTAGE_S
-        count = (self._period * 3 // 2 + 1 + self.ahead) * self._job.unit
+        count = (self.pace * 3 // 2 + 1 + self.ahead) * self._job.unit
         while self.number is None and not (self.ledger.finished or self.is_leaving):
             self._append(self.ledger.next, join=self._job, claim=count)
 
@@ -166,8 +186,7 @@ class Site:
         """Tries to write the next entry, and reads the log to its end; returns whether it won."""
         ledger, client = self.ledger, self.client
         entry = Entry(by, ledger.previous, secrets.randbits(32), **fields)
-        if client.get(log_key(ledger.next - 1), len) is None:
-            raise RuntimeError(f"the run in {client.store} was deleted")
+        self._log.check_last()
         data = dumped(entry)
         if has_won := client.create(log_key(ledger.next), data):
             self._apply(entry, crc32(data), payloads or [])
@@ -178,12 +197,28 @@ class Site:
         while found := self._log.peek():
             merge = found[0].merge
             try:
-                payloads = [] if merge is None else self.run.fetch(merge, self.ledger.merges + 1)
+                payloads = [] if merge is None else self._fetch(merge, self.ledger.merges + 1)
             except Damaged as error:
                 self._drop(f"it could not read a merge: {error}")
-                self._log = self.run.load_newest()
+                self._log = self.run.load_newest(fetch=self._fetch)
                 return
             self._apply(*found, payloads, is_own=False)
+
+    def _fetch(self, merge: Merge, number: int) -> list[Payload]:
+        """As ``Run.fetch``; warns once if this site's link cannot keep up with the rounds."""
+        begin = self.now()
+        payloads, took_s = self.run.fetch(merge, number), self.now() - begin
+        if merge.outer and self._slow_downloads < _SLOW_DOWNLOADS:
+            self._slow_downloads = (self._slow_downloads + 1) * (took_s > merge.round_s > 0)
+            if self._slow_downloads == _SLOW_DOWNLOADS:
+                # It must also upload as much.
+                period = math.ceil(2.5 * self._period * took_s / merge.round_s)
+                log.warning(
+                    f"this site cannot keep up: a round takes {seconds_in_words(merge.round_s)}, "
+                    f"and downloading its result {seconds_in_words(took_s)}. Its link needs a run "
+                    f"with period={period}, or with fewer bits, as compress=E3M0()"
+                )
+        return payloads
 
     def _apply(
         self, entry: Entry, checksum: int, payloads: list[Payload], *, is_own: bool = True
@@ -249,7 +284,10 @@ class Site:
         update, payloads = self.handover.update
         for piece, payload in reversed([*enumerate(payloads or [b""])]):
             key = key_of("updates", member.site, member.updates, piece)
-            self.client.write(key, bytes(payload), b"" if piece else dumped(update))
+            header = b"" if piece else dumped(replace(update, run=self.run.settings.tag))
+            if not self.client.write(key, bytes(payload), header):
+                self._drop(f"{key} is left from a deleted run")
+                return
         self._is_posted = True
         if payloads:
             self._upload_s = self.now() - begin
@@ -270,7 +308,8 @@ class Site:
                 self._append(member.site)
         elif self._is_posted:
             self._merge_if_due(member)
-        if self.number and member.asked and not self._is_asked:
+        # A site that has missed a whole round posts for the next one.
+        if self.number and (member.asked or member.missed) and not self._is_asked:
             self._is_asked = True
             self.handover.tell(cut=True)
 
@@ -283,12 +322,21 @@ class Site:
                 log.info(f"waiting for the samples of site {member.site}, until it is lost")
         limits = [it.job.lost_after_s / 3 for it in silent]
         pause_s = min([1.5 * max(self._round_s, self.ledger.round_s), *limits])
+        holders = [it for it in self.ledger.members.values() if it.lot and it.site != self.number]
+        if holders and not silent:
+            # They call rounds themselves, unless they are gone.
+            pause_s = max(pause_s, min(it.job.lost_after_s for it in holders) / 2)
         return self.has_news or self._is_posted or self.now() - self._merged_at > pause_s
 
     def _merge_if_due(self, member: Member) -> None:
         """The caller merges when it has all updates or has waited enough; the others, in turn."""
         ledger, waited_s = self.ledger, self.now() - self._called_at
         patience_s = min(self._round_s, self._job.lost_after_s) / 2 + 2 * self.step_s + 0.1
+        if self.is_idle and not (self.handover.update and self.handover.update[0].steps):
+            # It does not know how long rounds take, and has nothing to lose.
+            patience_s = max(
+                patience_s, *(2 * _longest_poll_s(it.job) for it in ledger.members.values())
+            )
         patience_s = min(patience_s, _LEAVING_S) if self.is_leaving else patience_s
         patience_s += 3 * self._upload_s
         if ledger.caller != member.site:

@@ -9,11 +9,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias, runtime_checkable
+from urllib.parse import unquote
 
 from localsgd.folder_lock import folder_at
 
 Where: TypeAlias = "str | os.PathLike[str] | Store"
-_CONNECTION = ("allow_http", "proxy_url", "timeout", "connect_timeout")
+_CONNECTION = (
+    *("allow_http", "timeout", "connect_timeout", "read_timeout", "user_agent"),
+    *("proxy_url", "proxy_ca_certificate", "proxy_excludes", "http1_only", "http2_only"),
+)
+# The most objects that S3 deletes in one request.
+_MOST_DELETED = 1000
 
 
 @runtime_checkable
@@ -125,7 +131,9 @@ class Bucket:
             yield
         except (self._errors.BaseError, OSError) as error:
             words = re.sub(r"\?\S+|(?<=//)\S+@", "", re.split(r"[<{\n]", str(error))[0])
-            raise OSError(words) from None
+            # Only the body has the provider's reason, such as an expired token.
+            reason = re.search(r"<Code>(\w{1,64})</Code>", str(error))
+            raise OSError(words + (f" ({reason[1]})" if reason else "")) from None
 
     def get(self, key: str, most_bytes: int) -> bytes | None:
         with self._translated(), suppress(FileNotFoundError):
@@ -146,9 +154,11 @@ class Bucket:
             return [found["path"] for found in self._store.list(folder).collect()]
 
     def delete(self, keys: Sequence[str]) -> None:
-        for key in keys:
+        # Only S3 accepts keys that do not exist, and continues after them.
+        size = _MOST_DELETED if self._url.startswith("s3") else 1
+        for start in range(0, len(keys), size):
             with self._translated(), suppress(FileNotFoundError):
-                self._store.delete(key)
+                self._store.delete([*keys[start : start + size]])
 
 
 def open_store(where: Where) -> Store:
@@ -158,5 +168,7 @@ def open_store(where: Where) -> Store:
     if not isinstance(where, str | os.PathLike) or where == "":
         raise TypeError(f"store must be a folder or a URL such as s3://bucket/run, got {where!r}")
     # A Path has turned the two slashes of a URL into one.
+    if found := re.fullmatch(r"file:(//|//localhost)?(/(?!/).*)", str(where)):
+        return Folder(unquote(found[2]))
     is_url = "://" in str(where) or re.match(r"(s3|gs|az):/", str(Path(where)))
     return Bucket(re.sub(":/+", "://", str(where), count=1)) if is_url else Folder(where)

@@ -408,6 +408,21 @@ def test_a_shared_run_names_the_version_that_it_needs(comm, monkeypatch):
     made.averaged.close()
 
 
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"max_steps": -1, "num_train_epochs": 0.5}, "trains whole epochs"),
+        ({"max_steps": 1000}, "the run has only"),
+        ({"max_steps": 2, "warmup_steps": 1}, "the warm-up would take"),
+    ],
+)
+def test_a_length_that_a_shared_run_cannot_follow_is_refused(comm, options, words):
+    folder = shared_folder(comm)
+    made = trainer(folder, data=sentences(24), **options)
+    with pytest.raises(ValueError, match=words):
+        attach(made, partial(SharedDiLoCo, store=folder / "run")).train()
+
+
 def test_other_ranks_wait_for_the_main_process(comm):
     folder = shared_folder(comm)
     args = arguments(folder)

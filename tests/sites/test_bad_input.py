@@ -3,6 +3,7 @@
 import errno
 import json
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -295,3 +296,32 @@ def test_a_site_whose_model_has_other_bits_stops():
     sites[1].site.run.arrays[0]["anchor"].view(np.uint32)[5] ^= 1
     with pytest.raises(RuntimeError, match="the model here differs"):
         finish(sites, clock)
+
+
+@simulated
+def test_an_update_of_a_deleted_run_does_not_enter_the_next():
+    old, store, clock = Memory(), Memory(), Clock()
+    sites = [puppet(old, clock, keep=True) for _ in range(2)]
+    run_together(sites, clock, lambda: sites[0].training.rounds == 1)
+    store.folders["updates"].update(old.folders["updates"])
+    sites = [puppet(store, clock, lost_after_s=5.0, step_s=step_s) for step_s in (1.0, 3.0)]
+    finish(sites, clock)
+    assert_once_per_epoch(store, [it.trained for it in sites], sites[0].params["seen"])
+
+
+@simulated
+def test_a_site_stops_before_it_appends_to_an_entry_that_was_replaced():
+    store, clock = Memory(), Clock()
+    first = puppet(store, clock)
+    first.turn()
+    key = max(store.keys("log"))
+    entry = json.loads(store.folders["log"][key])
+    store.folders["log"][key] = json.dumps({**entry, "tag": entry["tag"] + 1}).encode()
+    with pytest.raises(RuntimeError, match=f"{key} in .* was replaced"):
+        finish([first], clock)
+    finish([puppet(store, clock)], clock)
+
+
+def test_a_folder_may_be_given_as_a_url(tmp_path):
+    for url in (f"file://{tmp_path}/a%20run", Path(f"file://{tmp_path}/a run")):
+        assert str(open_store(url)) == f"{tmp_path}/a run"

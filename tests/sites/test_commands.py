@@ -195,3 +195,38 @@ def test_a_run_survives_sigterm_and_sigkill_and_is_replayed_by_the_command(tmp_p
     assert ran.returncode == 0 and ran.stderr.count("updates are equal to the record") >= 3
     ran = run_program([*LOCALSGD, "replay", "run", "train.py", "run", 0, 2], cwd=tmp_path)
     assert ran.returncode != 0 and "of site 1 differs from the record" in ran.stderr
+
+
+@simulated
+def test_a_copy_that_lacks_an_entry_is_refused_by_commands_and_jobs(tmp_path):
+    clock = Clock()
+    site = puppet(Folder(tmp_path), clock, keep=True)
+    run_together([site], clock, lambda: site.training.rounds == 3)
+    (tmp_path / "log/0000000002").unlink()
+    for command in (["status"], ["export", tmp_path / "model"], ["replay", __file__]):
+        found = invoke(command[0], tmp_path, *command[1:])
+        assert found.exit_code and "log/0000000002 is missing" in found.output
+    with pytest.raises(ValueError, match="log/0000000002 is missing"):
+        puppet(Folder(tmp_path), clock, keep=True).turn()
+
+
+JOINING = """
+import os, signal, time
+import numpy as np
+from localsgd import Arena, SharedDiLoCo, optim
+from localsgd.sites import Folder
+
+class Endless(Folder):
+    def get(self, key, most_bytes):
+        os.kill(os.getpid(), signal.SIGTERM)
+        training.averager.site.client.stopped.wait()
+        raise OSError("stopped")
+
+training = SharedDiLoCo(optim.SGD(Arena({"w": np.zeros(2)}), lr=1.0), Endless("run"))
+next(training.batches(8, 2))
+"""
+
+
+@pytest.mark.long
+def test_a_job_that_has_not_joined_yet_ends_on_a_signal(tmp_path):
+    assert run_program([sys.executable, "-c", JOINING], cwd=tmp_path).returncode == 75

@@ -1,6 +1,7 @@
 """What sites compute, and how they share rounds and data."""
 
 import logging
+import tracemalloc
 from functools import partial
 
 import ml_dtypes
@@ -19,7 +20,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from localsgd.sites import averager, site
+from localsgd.sites import Data, averager, lot, site
 from site_jobs import (
     PLAIN,
     assert_once_per_epoch,
@@ -253,7 +254,7 @@ def test_a_site_without_the_store_stops_after_its_lot():
     only.turn()
     for _ in range(100):
         only.step()
-    assert only.training.steps == 7
+    assert only.training.steps == 4
 
 
 def test_jobs_that_start_at_once_from_other_values_end_with_one_model(tmp_path):
@@ -333,3 +334,45 @@ def test_metrics_count_the_bytes_of_the_store_and_the_optimizer_state_can_be_sav
     resumed.load_state_dict(training.state_dict())
     assert not list(resumed.batches(40, 1))
     assert resumed.steps == 40 and (other["w"] == params["w"]).all()
+
+
+def test_a_second_loop_over_a_finished_run_names_epochs(tmp_path, messages):
+    training, _ = tally(tmp_path, 4)
+    for _ in range(2):
+        for _ in training.batches(4, 2):
+            training.step()
+    assert training.steps == 2 and "pass epochs= to the first call" in messages[-1]
+
+
+@pytest.mark.parametrize("samples", [2, 5, 1000, 4097])
+def test_a_computed_order_is_another_permutation_in_each_epoch(samples):
+    data = Data(samples, 1, 2, 0, True, 1)
+    first, second = data.indices([[0, 2 * samples]], lot.COMPUTED).reshape(2, -1)
+    assert sorted(first) == sorted(second) == [*range(samples)]
+    if samples >= 1000:
+        assert np.abs(np.corrcoef([np.arange(samples), first, second]) - np.eye(3)).max() < 0.1
+
+
+@simulated
+def test_a_billion_samples_are_shuffled_in_little_memory():
+    params, clock = Arena({"w": np.zeros(1, np.float32)}, solo()), Clock()
+    training = SharedDiLoCo(optim.SGD(params, lr=1.0), Memory(), 4)
+    site = Puppet(training, training.batches(10**9, 64), lambda _: None, clock)
+    tracemalloc.start()
+    try:
+        run_together([site], clock, lambda: training.steps == 8)
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()
+    assert len({*site.trained[1]}) == 512 and np.mean(site.trained[1]) == pytest.approx(5e8, 0.1)
+
+
+@simulated
+def test_a_large_run_that_began_with_a_stored_order_keeps_it(monkeypatch):
+    store, clock = Memory(), Clock()
+    first = puppet(store, clock, lost_after_s=5.0)
+    run_together([first], clock, lambda: first.training.rounds == 2)
+    monkeypatch.setattr(lot, "_MOST_STORED", 8)
+    second = puppet(store, clock)
+    finish([second], clock)
+    assert_once_per_epoch(store, [first.trained, second.trained], second.params["seen"])

@@ -186,3 +186,16 @@ def test_sigterm_to_a_job_and_its_loaders_workers_saves_its_steps(tmp_path):
         job.communicate(b"\n", JOB_S)
     assert job.returncode == 75
     assert sum(samples for merge in merges(tmp_path) for _, samples, _ in merge.took) == 12
+
+
+def test_the_export_of_a_compiled_model_loads_into_a_plain_one(tmp_path):
+    # As in what torch.compile returns, which takes seconds to load.
+    model = nn.ModuleDict({"_orig_mod": Tally(4)})
+    inner = torch.optim.SGD(model.parameters(), lr=1.0)
+    optimizer = SharedDiLoCo(inner, tmp_path / "run", model=model, comm=solo(), **PLAIN)
+    for indices in optimizer.batches(4, 4):
+        model["_orig_mod"](indices).backward()
+        optimizer.step()
+    export_model(str(tmp_path / "run"), tmp_path / "model")
+    found = {name: it.tolist() for name, it in load_file(tmp_path / "model").items()}
+    assert found == {"seen": [1] * 4, "_orig_mod.seen": [1] * 4}
