@@ -120,7 +120,7 @@ bench-tuning: .venv-frameworks/ready ## Tune all methods of the race by one sear
 
 # It continues from out/tasks.jsonl; delete that file after a change to the library.
 bench-tasks: .venv-frameworks/ready ## Measure what AutoSGD's local steps cost on 20 tasks, by workers and bytes
-	.venv-frameworks/bin/python -m benchmarks.tasks
+	PYTHONPATH=examples .venv-frameworks/bin/python -m benchmarks.tasks
 
 bench-torch: .venv-bench/ready ## Measure the torch adapter against torch's own classes, and a GPT's loss by method
 	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks torch_step torch_sync gpt_loss sharded
