@@ -230,6 +230,8 @@ class SiteAverager(ModelAverager):
             Preempted: after ``SIGTERM`` or ``SIGUSR1`` on any rank, once the site has left.
         """
         assert self.data is not None
+        is_main = threading.current_thread() is threading.main_thread()
+        self._notice = notice = Notice() if is_main else None
         if self.site is not None and not (self._replay or self._has_looped):
             self._thread = threading.Thread(
                 target=self.site.serve, name="localsgd-site", daemon=True
@@ -242,8 +244,6 @@ class SiteAverager(ModelAverager):
                 "over epochs, pass epochs= to the first call"
             )
         self._has_looped = True
-        is_main = threading.current_thread() is threading.main_thread()
-        self._notice = notice = Notice() if is_main else None
         try:
             while self._wait():
                 lot, self._given, self._step_began = self.lot, 0, time.monotonic()
