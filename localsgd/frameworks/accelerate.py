@@ -325,6 +325,11 @@ def check_job(accelerator: Any, *, asks_for_fsdp: bool = False) -> None:
     size, config = world().size, getattr(accelerator, "parallelism_config", None)
     if accelerator.distributed_type in (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM):
         raise ValueError(f"DeepSpeed and Megatron-LM must not be used with local SGD: {FSDP2}")
+    if accelerator.num_processes > size:
+        raise ValueError(
+            f"a new trainer or Accelerator needs all {accelerator.num_processes} processes, got "
+            f"{size} after a worker was lost: keep using the one that you have, or restart the job"
+        )
     if accelerator.num_processes != size and not JOB.is_hidden:
         raise ValueError(
             f"accelerate must see all {size} processes, got {accelerator.num_processes}: call "
