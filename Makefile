@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet bench-tasks check-gpu $(CONFORMANCE) test-faults soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet bench-tasks check-gpu $(CONFORMANCE) test-faults test-faults-quick soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -96,6 +96,9 @@ soak: .venv/ready .venv-mpich/ready ## Nothing stays behind: 200 averages of 8 r
 test-faults: .venv/ready .venv-mpich/ready .venv-bench/ready ## Jobs that lose ranks and hosts, and are started again; no part of test
 	.venv/bin/pytest -q -m faults
 	.venv-bench/bin/pytest -q -m faults tests/with_torch
+
+test-faults-quick: .venv/ready .venv-mpich/ready ## A part of test-faults: lost ranks, their replacements, and restarts
+	.venv/bin/pytest -q -m faults tests/elastic tests/comm/test_growing.py tests/cli/test_restarts.py
 
 chaos: .venv/ready ## Train under FAULTS=100 faults from SEED=0 in real processes, from job FROM=0
 	.venv/bin/python tests/chaos.py --faults $(or $(FAULTS),100) --seed $(or $(SEED),0) --from $(or $(FROM),0)

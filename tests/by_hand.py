@@ -453,6 +453,12 @@ class Switching(Streaming):
     def __init__(self, comm):
         super().__init__(comm, partial(nesterov, lr=1.0), fragments=1)
 
+    def follow(self, params):
+        # The step may have been set back.
+        if self.step == 0:
+            self.levels = (0,)
+        super().follow(params)
+
     def after_step(self):
         if self.step != 2 * PERIOD or len(self.levels) == 2:
             super().after_step()

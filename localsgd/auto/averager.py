@@ -271,6 +271,11 @@ class AutoAverager(ModelAverager):
         self._in_turn.streaming, self._in_turn.keeps_progress = self.streaming, setting.delay > 0
 
     def start_period(self) -> None:
+        wanted = self.plan.given_after(self.step)
+        if wanted is not None and wanted != self.plan.setting:
+            # A state without this averager's was loaded, so all starts again from the model.
+            self._take_up(self.step, wanted)
+            self.reset()
         self.plan.restart(self.step)
         self._in_turn.streaming = self.streaming
         super().start_period()
