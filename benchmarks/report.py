@@ -150,7 +150,7 @@ def in_cell(spread: Spread) -> str:
 
 def figures(goals: Sequence[Goal]) -> list[str]:
     """A line for each unit, with what was measured in it."""
-    lines = []
+    lines: list[str] = []
     for unit in dict.fromkeys(goal.unit for goal in goals):
         those = [goal for goal in goals if goal.unit == unit]
         lines += {f"- Not measured: {it.reason}": 0 for it in those if it.measured is None}
