@@ -89,8 +89,9 @@ def remote_of(checked: Checked, mpirun: Mpirun) -> Remote:
         if "HYDRA_IFACE" not in given:
             options += ["-localhost", network.addresses[0]]
     else:
-        if NOT_NETWORKS not in given:
-            of_ranks[NETWORKS] = "{interface}"
+        if {NETWORKS, NOT_NETWORKS}.isdisjoint(given):
+            # It would also use the interface's IPv6 addresses, which may lead nowhere.
+            of_ranks.update({NETWORKS: "{interface}", "OMPI_MCA_btl_tcp_disable_family": "6"})
         if _OF_DAEMONS.isdisjoint(given) and (common := _common_name(checked)):
             name = "PRTE_MCA_prte" if mpirun.major >= 5 else "OMPI_MCA_oob_tcp"
             variables[f"{name}_if_include"] = common

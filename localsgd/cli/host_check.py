@@ -43,7 +43,7 @@ for name, source in {sources!r}:
 module.main({request!r})
 """
 # The part of the deadline in which hosts must answer, so that the command ends within it.
-_ANSWERING = 0.9
+_ANSWERING = 0.8
 _STALLS = ". If ping works, a firewall may drop ssh, or the MTU of a tunnel is too large: try 1280"
 # The exit codes of ssh without a connection, and of a shell without the program.
 _NOT_REACHED, _NOT_FOUND = 255, 127

@@ -96,6 +96,21 @@ def test_a_link_that_loses_large_packets_is_named_with_the_mtu_that_works():
     assert (ended.returncode, ended.stdout) == (0, TRAINED), ended.stderr
 
 
+def test_ipv6_addresses_that_lead_nowhere_and_a_public_address_of_a_cloud_do_no_harm():
+    """The second host is named by an address that a router translates to its own."""
+    with places(2) as hosts:
+        for host in (0, 1):
+            enable = "echo 0 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6"
+            shell(hosts, host, f"{enable}; ip addr add fd00:{host}::1/64 dev eth0 nodad")
+        chain = "type nat hook output priority -100; ip daddr 10.77.9.9 dnat to 10.77.0.2;"
+        shell(hosts, 0, f"nft 'table ip cloud {{ chain out {{ {chain} }}; }}'")
+        name_hosts(hosts, {"10.77.9.9": ("10.77.9.9", 1)})
+        ended = typed(hosts, 0, "localsgd run --hosts h0,10.77.9.9 train.py")
+        mpich = typed(hosts, 0, RUN, interpreter("mpich"))
+    for job in (ended, mpich):
+        assert (job.returncode, job.stdout) == (0, TRAINED), job.stderr
+
+
 def test_a_host_behind_nat_is_told_to_use_a_vpn():
     with places(3) as hosts:
         separate(hosts)
