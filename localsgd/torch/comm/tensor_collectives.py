@@ -86,7 +86,8 @@ def all_gather(comm: Communicator, outputs: Sequence[Tensor], tensor: Tensor) ->
 
 
 def all_gather_flat(comm: Communicator, output: Tensor, tensor: Tensor) -> None:
-    write(output, np.concatenate(comm.gather(bytes_of(tensor))))
+    parts = [as_tensor(part, torch.uint8) for part in comm.gather(bytes_of(tensor))]
+    write(output, bytes_of(torch.cat(parts)))
 
 
 def reduce_scatter(comm: Communicator, output: Tensor, inputs: Sequence[Tensor], op: str) -> None:
