@@ -111,7 +111,7 @@ def test_a_state_from_before_freezing_unfreezes(name):
 
 
 def test_a_state_with_arrays_for_frozen_parameters_loads():
-    """Earlier releases saved them. The result is that of freezing after the load."""
+    """Earlier releases saved them. They stay in the rounds, as if their rate were 0."""
 
     def work(comm, is_earlier):
         params, training = made(comm, "Int8")
@@ -121,6 +121,8 @@ def test_a_state_with_arrays_for_frozen_parameters_loads():
         training = PostLocalSGDOptimizer(optim.SGD(params, lr=0.1), AVERAGERS["Int8"](comm))
         training.load_state_dict(saved)
         training.param_groups[0]["params"] = ["head", "bias"]
+        if not is_earlier:
+            training.add_param_group({"params": params.subset("body"), "lr": 0.0})
         train(params, training, 5, comm.rank)
         return params.flat.tolist()
 
