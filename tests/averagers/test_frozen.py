@@ -120,9 +120,10 @@ def test_a_state_with_arrays_for_frozen_parameters_loads():
         saved["averager"]["frozen"] = ["body"] * is_earlier
         training = PostLocalSGDOptimizer(optim.SGD(params, lr=0.1), AVERAGERS["Int8"](comm))
         training.load_state_dict(saved)
-        training.param_groups[0]["params"] = ["head", "bias"]
+        groups = training.param_groups
+        groups[0]["params"] = ["head", "bias"]
         if not is_earlier:
-            training.add_param_group({"params": params.subset("body"), "lr": 0.0})
+            groups.append({**groups[0], "params": ["body"], "lr": 0.0})
         train(params, training, 5, comm.rank)
         return params.flat.tolist()
 
