@@ -138,10 +138,9 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             stage.has_passed = stage.is_averaged = False
         if isinstance(self.optim, LBFGS) and loss is not None and stage.group is not None:
             # The loss decides how often it calls the closure.
-            losses = self._sync.hold(
-                partial(stage.group.collect, float(loss.detach()), label="the loss")
-            )
-            loss = loss.new_tensor(fmean(losses))
+            own = loss.item() if isinstance(loss, Tensor) else float(loss)
+            mean = fmean(self._sync.hold(partial(stage.group.collect, own, label="the loss")))
+            loss = loss.new_tensor(mean) if isinstance(loss, Tensor) else mean
         return loss
 
     def _follow(self, setting: Setting) -> None:

@@ -130,7 +130,7 @@ def test_lbfgs_takes_the_steps_of_one_worker_with_all_data():
             own = ranks or [comm.rank]
             loss = sum((1 + 9 * rank) * loss_of(model, rank, 0) for rank in own) / len(own)
             loss.backward()
-            return loss
+            return loss.item() if comm.rank else loss
 
         for _ in range(2):
             optimizer.step(closure)
