@@ -60,8 +60,8 @@ class ScalarRule:
     Attributes:
         step: ``step(mean, *kept, *numbers)`` returns the new values of ``kept`` as a tuple; the
             first is also the result. Numba must be able to compile it.
-        kept: the caller's state arrays, with the length of this rank's shard and the buffer's
-            dtype.
+        kept: the caller's state arrays, in the buffer's dtype, for the elements that this rank
+            updates: its shard, or with a direct codec all that it holds.
         numbers: constants that are passed to ``step``, converted to that dtype.
     """
 

@@ -105,6 +105,8 @@ def keyed(codec: Codec, key: int) -> Codec:
 
 def keyed_at(codec: Codec, *place: object) -> Codec:
     """The codec with different random numbers for each place, which its ``repr`` identifies."""
+    if not hasattr(codec, "keyed"):
+        return codec
     words = repr(place).encode()
     return keyed(codec, int.from_bytes(blake2b(words, digest_size=8).digest(), "little"))
 

@@ -31,6 +31,8 @@ from .mean_loop import compiled_mean
 
 # The most elements and bytes of a block, which fits the cache.
 BLOCK, BLOCK_BYTES = 32_768, 256 << 10
+# With a direct codec, fewer calls save more time than the cache does.
+LONG_BLOCK_BYTES = 1 << 20
 _FOLDS = {"sum": np.add, "min": np.minimum, "max": np.maximum}
 
 # ``where(atom, chunk)`` is the position of a chunk in the memory of a host's ranks.
@@ -93,7 +95,7 @@ class Scratch:
     """Combines blocks of the ranks' values, in memory that is reused; not thread-safe."""
 
     def __init__(self) -> None:
-        self._memory = np.empty((3, BLOCK_BYTES), np.uint8)
+        self._memory = np.empty((3, LONG_BLOCK_BYTES), np.uint8)
 
     def result(self, count: int, dtype: np.dtype[Any]) -> Array:
         """Memory for a result, shape ``(count,)``; the same in every call."""
@@ -177,9 +179,11 @@ class Pass:
         self._wide = work_dtype(dtype) if job.op == "mean" and job.update is not None else dtype
         # A compiled loop that reduces, updates and writes back the whole shard.
         self._loop = None
-        rule = job.update.rule if isinstance(job.update, HasRule) else None
-        is_plain = job.op == "mean" and job.spread and not job.mix
         is_large = count * dtype.itemsize >= LARGE_BYTES
+        self._rule = rule = (
+            job.update.rule if is_large and isinstance(job.update, HasRule) else None
+        )
+        is_plain = job.op == "mean" and job.spread and not job.mix
         if is_plain and is_large and len(topology.hosts) == 1 and (rule or job.update is None):
             self._loop = compiled_mean(dtype, job.weights, rule, finite=job.finite)
 

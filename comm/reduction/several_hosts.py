@@ -22,7 +22,7 @@ from __future__ import annotations
 import sys
 from collections import defaultdict, deque
 from collections.abc import Sequence
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Any
 
 import numpy as np
@@ -33,7 +33,8 @@ from ..dtypes import is_power_of_two, not_finite
 from ..meeting import Board, Handshake, Header, Sent
 from ..topology import Atom, Topology
 from ..waiting import MEAN, RESULT, Mail
-from .one_host import BLOCK_BYTES, Job, Pass, Scratch, Where, not_finite_error
+from .mean_loop import compiled_mean
+from .one_host import BLOCK_BYTES, LONG_BLOCK_BYTES, Job, Pass, Scratch, Where, not_finite_error
 
 # The most memory for values in transit. A link of 1 Gbit/s with a ping of 200 ms holds 25 MB.
 _UNDER_WAY_BYTES = 32 << 20
@@ -59,16 +60,20 @@ class PassBetweenHosts(Pass):
     ) -> None:
         super().__init__(job, topology, rank, count, dtype, scratch)
         self._topology, self._transfers = topology, _Transfers(mail, dtype, self._wide, job.codec)
-        # Suits the network. Each chunk in transit needs a buffer per other host.
-        self._length = max(1, BLOCK_BYTES // (len(topology.hosts) * dtype.itemsize))
-        is_plain = job.op is not None and job.codec is None and job.update is None
         self._is_direct = is_direct(job.codec)
+        # Suits the network. Each chunk in transit needs a buffer per other host.
+        nbytes = LONG_BLOCK_BYTES if self._is_direct else BLOCK_BYTES
+        self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
+        is_plain = job.op is not None and job.codec is None and job.update is None
         self._swaps = self._is_direct or (len(topology.hosts) == 2 and is_plain and job.spread)
         self._owned = [(i, a) for i, a in self._held if self._swaps or a.home == self._home]
         self._lent = [(i, a) for i, a in self._held if not self._swaps and a.home != self._home]
         # The values of this host and their message, by atom and chunk, if it needs them again.
         self._sums: dict[tuple[int, int], tuple[Array, Array]] = {}
         self._most_under_way = self._offered = 0
+        # For each owned atom, how far its elements are from their place in the rule's arrays.
+        places = accumulate((atom.stop - atom.start for _, atom in self._owned), initial=0)
+        self._shifts = {i: at - a.start for (i, a), at in zip(self._owned, places, strict=False)}
         self.weigh(job.weights)
 
     def weigh(self, weights: Sequence[float]) -> None:
@@ -77,6 +82,13 @@ class PassBetweenHosts(Pass):
         counted = [i for i, weight in enumerate(self._weights) if weight > 0]
         self._alone = counted[0] if len(counted) == 1 else None
         self._host_weights = [sum(weights[r] for r in ranks) for ranks in self._topology.hosts]
+        self._counted = [weight for weight in self._host_weights if weight > 0]
+        # The loop overwrites the values of all hosts, which only such a codec has all decoded.
+        is_fused = self._rule is not None and self._job.op == "mean" and is_placed(self._job.codec)
+        self._step_loop = None
+        if is_fused and self._counted:
+            finite = self._job.finite
+            self._step_loop = compiled_mean(self._dtype, self._counted, self._rule, finite=finite)
 
     def enter(
         self,
@@ -212,24 +224,23 @@ class PassBetweenHosts(Pass):
             part, parts = atom.chunk(index, self.chunks), [m[where(i, index)] for m in local]
             result, unsent = parts[self._me], None
             if job.op is not None:
-                result, unsent = self._sum_hosts(parts, part, i, atom, index)
-            for update, here, values in self._updates(part, result):
-                update(here, values)
+                means, unsent = self._of_hosts(parts, part, i, atom, index)
+                result = self._updated_mean(means, part, i, result)
             if unsent is not None:
                 result += unsent
             message = result = self._rounded(result, parts[self._me])
             if job.codec is not None and job.spread and not self._is_direct:
                 message = transfers.encoded(result, part, "result")
-                result[...] = transfers.decoded(message, part, "result")
+                result = transfers.decoded(message, part, "result")
             for host, holder in enumerate(atom.holders):
                 if host != self._home and job.spread and not self._swaps:
                     transfers.send(message, holder, RESULT, index)
             self._write(result, parts)
 
-    def _sum_hosts(
+    def _of_hosts(
         self, parts: Sequence[Array], part: slice, i: int, atom: Atom, index: int
-    ) -> tuple[Array, Array | None]:
-        """The reduced values of all hosts, and what a direct codec has not sent of this host's."""
+    ) -> tuple[list[Array], Array | None]:
+        """The values of all hosts with a weight, and what a direct codec has not sent of ours."""
         means, transfers, unsent = [], self._transfers, None
         for host, weight in enumerate(self._host_weights):
             if weight == 0:
@@ -247,12 +258,25 @@ class PassBetweenHosts(Pass):
                     message = transfers.encoded(values, part, "values")
                     values = transfers.decoded(message, part, "values")
             means.append(values)
-        weights = [weight for weight in self._host_weights if weight > 0]
+        return means, unsent
+
+    def _updated_mean(self, means: Sequence[Array], part: slice, i: int, own: Array) -> Array:
+        """Reduces the hosts' values of a part of atom ``i``, and applies the update."""
+        if self._step_loop is not None:
+            assert self._rule is not None
+            here = slice(part.start + self._shifts[i], part.stop + self._shifts[i])
+            if not self._step_loop(here, means):
+                # The loop has left the elements whose result is not finite as they were.
+                means[0][(np.stack(means) != self._rule.kept[0][here]).any(axis=0)] = np.nan
+            return means[0]
         # Not in scratch memory, since the result may be sent from here.
         is_apart = self._apart or self._wide != self._dtype
-        out = np.empty(parts[0].size, self._wide) if is_apart else parts[self._me]
+        out = np.empty(own.size, self._wide) if is_apart else own
         assert self._job.op is not None
-        return self._scratch.combine(self._job.op, means, weights, out), unsent
+        result = self._scratch.combine(self._job.op, means, self._counted, out)
+        for update, here, values in self._updates(part, result):
+            update(here, values)
+        return result
 
     def _accept(self, local: Sequence[Array], where: Where, index: int) -> None:
         for i, atom in self._lent if self._job.spread else ():

@@ -221,17 +221,19 @@ class _Place:
         return self.codec.encoded_bytes(count)
 
     def encode(self, values: Array, message: Array) -> None:
-        wanted = values.astype(work_dtype(values.dtype))
-        if self.unsent is not None:
-            wanted += self.unsent
-        self.codec.encode(wanted - self.agreed, message)
-        if self.unsent is not None:
-            found = np.empty_like(values)
-            self._add_decoded(message, found)
-            if self.left is None:
-                np.subtract(wanted, found, out=self.unsent)
-            else:
-                self.left[self.start] = wanted - found
+        wide = work_dtype(values.dtype)
+        if self.unsent is None:
+            self.codec.encode(np.subtract(values, self.agreed, dtype=wide), message)
+            return
+        wanted = np.add(values, self.unsent, dtype=wide)
+        moved = wanted - self.agreed
+        self.codec.encode(moved, message)
+        found = moved if values.dtype == wide else np.empty_like(values)
+        self._add_decoded(message, found)
+        if self.left is None:
+            np.subtract(wanted, found, out=self.unsent)
+        else:
+            self.left[self.start] = np.subtract(wanted, found, out=wanted)
 
     def decode(self, message: Array, values: Array) -> None:
         self._add_decoded(message, values)
@@ -240,7 +242,9 @@ class _Place:
 
     def _add_decoded(self, message: Array, values: Array) -> None:
         """The sum of the last parameters and the decoded message, in the dtype of the values."""
-        moved = np.empty(values.size, work_dtype(values.dtype))
+        wide = work_dtype(values.dtype)
+        moved = values if values.dtype == wide else np.empty(values.size, wide)
         self.codec.decode(message, moved)
         moved += self.agreed
-        values[...] = moved
+        if moved is not values:
+            values[...] = moved

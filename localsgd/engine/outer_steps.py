@@ -16,11 +16,12 @@ anchor, divided among its ranks.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import groupby
 
 import numpy as np
 
-from localsgd.comm.contract import Array, Communicator, Update
+from localsgd.comm.contract import Array, Communicator, ScalarRule, Update
 from localsgd.comm.dtypes import work_dtype
 from localsgd.outer import ANCHOR, Anchor, Numbers, OuterOptimizer
 from localsgd.store import SAME_ON_HOSTS, SHARD, Entries, Flat, Form, Keep, Kept, Lendable
@@ -111,7 +112,7 @@ class OuterSteps:
             means = [self.means.get(str(index)) for index in range(len(buffers))]
             return [None if mean is None else mean.__setitem__ for mean in means]
         if self._on_every_host:
-            return [_in_parts(self.held(index, it, outer)) for index, it in enumerate(buffers)]
+            return [self._in_parts(index, it, outer) for index, it in enumerate(buffers)]
         found: list[Update | None] = []
         shards = self.kept.next_arrays
         shards[:] = [of if isinstance(of, Lendable) else Lendable(of) for of in shards]
@@ -120,6 +121,11 @@ class OuterSteps:
             start = self._comm.shard(buffer.layout.count).start
             found.append(Anchor(arrays, buffer.dtype, outer, numbers, start=start))
         return found
+
+    def _in_parts(self, index: int, buffer: Flat, outer: OuterOptimizer) -> Update:
+        numbers = self._counts.of(buffer, self.kept.rounds + 1)
+        whole = Anchor(self.kept.next_arrays[index], buffer.dtype, outer, numbers)
+        return _InParts(self.held(index, buffer, outer), whole.rule)
 
     def held(self, index: int, buffer: Flat, outer: OuterOptimizer | None) -> dict[int, Anchor]:
         """If every host steps: the anchors of the parts that this rank holds, by their starts."""
@@ -171,8 +177,15 @@ class OuterSteps:
         return self.kept.arrays[index][ANCHOR][part.start - start : part.stop - start]
 
 
-def _in_parts(anchors: Mapping[int, Anchor]) -> Update:
-    return lambda part, mean: anchors[start_of(part, anchors)](part, mean)
+@dataclass
+class _InParts:
+    """The update of all parts that a rank holds, with their anchors by their starts."""
+
+    anchors: Mapping[int, Anchor]
+    rule: ScalarRule | None
+
+    def __call__(self, part: slice, mean: Array) -> None:
+        self.anchors[start_of(part, self.anchors)](part, mean)
 
 
 def start_of(part: slice, starts: Iterable[int]) -> int:

@@ -66,6 +66,12 @@ class OuterOptimizer(ABC):
     # Whether ``update`` needs each parameter as a whole, in a block of its own.
     by_parameter: ClassVar[bool] = False
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if "update" in vars(cls) and "scalar_step" not in vars(cls):
+            # An inherited formula describes another update.
+            cls.scalar_step = OuterOptimizer.scalar_step  # type: ignore[method-assign]
+
     @property
     def kept(self) -> tuple[str, ...]:
         """The keys of the state that is needed with the current hyperparameters."""
@@ -91,6 +97,12 @@ class OuterOptimizer(ABC):
         Return functions of a module, since each is compiled only once.
         """
         return None
+
+    def scalar_step_in(
+        self, number: int
+    ) -> tuple[Callable[..., tuple[Any, ...]], Sequence[float]] | None:
+        """``scalar_step`` for the outer step with this number."""
+        return self.scalar_step()
 
     @abstractmethod
     def update(self, block: Block) -> None:
@@ -164,7 +176,7 @@ class SGD(WithRate):
         rest, pull = 1 - self.lr, self.lr * self.momentum
         if not self.momentum:
             return sgd_step, (rest,)
-        step = _nesterov_step if self.nesterov else _heavy_ball_step
+        step = nesterov_step if self.nesterov else _heavy_ball_step
         return step, (rest, self.momentum, pull)
 
     def update(self, block: Block) -> None:
@@ -237,7 +249,7 @@ def _heavy_ball_step(
     return value - old * pull, old * momentum + delta
 
 
-def _nesterov_step(
+def nesterov_step(
     mean: Any, anchor: Any, old: Any, rest: Any, momentum: Any, pull: Any
 ) -> tuple[Any, Any]:
     """SGD with Nesterov momentum."""

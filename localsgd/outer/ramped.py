@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from typing import Any
+
 import numpy as np
 
-from localsgd.outer.outer_optimizer import Block, OuterOptimizer
+from localsgd.outer.outer_optimizer import Block, OuterOptimizer, nesterov_step
 
 
 class Ramped(OuterOptimizer):
@@ -19,8 +22,15 @@ class Ramped(OuterOptimizer):
     def __init__(self, momentum: float, ramp: int) -> None:
         self.momentum, self._ramp = momentum, ramp
 
+    def _momentum_in(self, number: int) -> float:
+        return min(self.momentum, number / (number + self._ramp))
+
+    def scalar_step_in(self, number: int) -> tuple[Callable[..., tuple[Any, ...]], Sequence[float]]:
+        momentum = self._momentum_in(number)
+        return nesterov_step, (0.0, momentum, momentum)
+
     def update(self, block: Block) -> None:
-        momentum = min(self.momentum, block.round / (block.round + self._ramp))
+        momentum = self._momentum_in(block.round)
         buffer = block.state["momentum_buffer"]
         buffer *= momentum
         buffer += block.delta
