@@ -136,7 +136,8 @@ class AutoAverager(ModelAverager):
             wanted = chooser.review(step, plan.setting, arenas)
         if wanted not in (None, plan.setting):
             assert wanted is not None
-            self._switch(step, wanted, arenas, along)
+            with self.stopwatch.paused():
+                self._switch(step, wanted, arenas, along)
         else:
             last = self.engine.counting.ledger.settled[0]
             with self.stopwatch.waiting():

@@ -143,7 +143,7 @@ class Chooser:
         """Records the end of a step, and times the following one if the next review needs it."""
         self._stopwatch.stop(step)
         if self._mark is None:
-            self._mark = step, self._comm.computed()
+            self._mark = step, self._stopwatch.clock_s
         self._began_s = self._computed_s() if self._looks_again else None
         self._looks_again = False
         self._stopwatch.start(is_on=self._clock.is_timed)
@@ -184,17 +184,18 @@ class Chooser:
 
     def review(self, step: int, current: Setting, arenas: Sequence[Arena]) -> Setting | None:
         """The setting from now on; None unless this is the first choice or a change. Collective."""
-        laps, size, seconds, steps = self._collect(step, arenas)
-        self._clock, chosen = self._clock.after(seconds, steps), None
-        if not self._clock.is_timed:
-            self._glance(step, seconds / steps if steps else self._clock.pace_s)
-        elif laps.count and (costs := self._measured(laps, size, current)) is not None:
-            self._name_slow_worker(laps)
-            chosen = self._decide(step, current, costs, self._trainee_of(size), laps)
-            self._stopwatch.clear()
-        else:
-            self.next_review = step + max(1, laps.count)
-        self._mark = step, self._comm.computed()
+        with self._stopwatch.paused():
+            laps, size, seconds, steps = self._collect(step, arenas)
+            self._clock, chosen = self._clock.after(seconds, steps), None
+            if not self._clock.is_timed:
+                self._glance(step, seconds / steps if steps else self._clock.pace_s)
+            elif laps.count and (costs := self._measured(laps, size, current)) is not None:
+                self._name_slow_worker(laps)
+                chosen = self._decide(step, current, costs, self._trainee_of(size), laps)
+                self._stopwatch.clear()
+            else:
+                self.next_review = step + max(1, laps.count)
+        self._mark = step, self._stopwatch.clock_s
         self._stopwatch.start(is_on=self._clock.is_timed)
         return chosen
 
@@ -281,7 +282,7 @@ class Chooser:
         """The steps that all ranks have timed, the model's size, and the seconds and steps since
         the last meeting. Collective.
         """
-        watch, now_s = self._stopwatch, self._comm.computed()
+        watch, now_s = self._stopwatch, self._stopwatch.clock_s
         watch.laps = {it: lap for it, lap in watch.laps.items() if 0 <= step - it < _MOST_STEPS}
         since, since_s = self._mark or (step, now_s)
         own = [[*watch.laps.items()], Size.of(arenas), [now_s - since_s, max(0, step - since)]]

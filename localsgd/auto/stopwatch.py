@@ -6,8 +6,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import fmean, median
+from weakref import WeakKeyDictionary
 
 from localsgd.comm.contract import Communicator
+
+# The seconds that all optimizers of a worker have spent on measuring and switching. Otherwise two
+# would take each other's probes for a change of pace, and probe forever.
+_PAUSED_S: WeakKeyDictionary[Communicator, float] = WeakKeyDictionary()
 
 
 class Stopwatch:
@@ -54,15 +59,19 @@ class Stopwatch:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """A block that counts as no time."""
-        before_s = self._comm.computed()
+        """A block that counts as no time, on all stopwatches of this worker."""
+        before_s = self.clock_s
         yield
-        if self._since_s is not None:
-            self._since_s += self._comm.computed() - before_s
+        _PAUSED_S[self._comm] = self._comm.computed() - before_s
+
+    @property
+    def clock_s(self) -> float:
+        """A clock that stands still during pauses."""
+        return self._comm.computed() - _PAUSED_S.get(self._comm, 0.0)
 
     def _now(self) -> float:
         self.synchronize()
-        return self._comm.computed()
+        return self.clock_s
 
 
 def _rounded(seconds: float) -> float:
