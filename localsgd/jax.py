@@ -69,8 +69,9 @@ class Optax:
         arrays, self._form = _flattened(params)
         if others := [name for name, array in arrays.items() if array.dtype.kind in "biuOU"]:
             raise TypeError(
-                f"params must have only arrays of floats, got {others[0]!r}: leave out the rest, "
-                "as with eqx.partition(model, eqx.is_inexact_array) or nnx.split"
+                f"params must have only arrays of floats, got {others[0]!r} of "
+                f"{arrays[others[0]].dtype}: leave out the rest, as with "
+                "eqx.partition(model, eqx.is_inexact_array) or nnx.split"
             )
         self.arenas = (Arena(arrays, comm),)
         self.param_groups: list[dict[str, Any]] = [{"params": list(arrays)}]
