@@ -314,6 +314,8 @@ class LocalSGDAccelerator(AcceleratorHooks):
 def look_again() -> None:
     """Lets accelerate's existing objects, which have seen only this process, see the job."""
     is_on_cpu = PartialState._shared_state.get("_cpu", False)
+    # Only an Accelerator reads this variable, without which a job on CPUs counts as one process.
+    is_on_cpu = is_on_cpu or os.environ.get("ACCELERATE_USE_CPU", "").lower() in ("1", "true")
     PartialState._reset_state()
     found = vars(PartialState(cpu=is_on_cpu))
     if AcceleratorState._shared_state:
