@@ -6,6 +6,7 @@ a processor rounds between a multiplication and an addition.
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -58,6 +59,33 @@ class TorchWorker(trainings.Worker):
         if key == [*self._model][-1]:
             self._model.zero_grad()
             sum((self._model[k] * it).sum() for k, it in self._gradients.items()).backward()
+
+
+class FreezingWorker(TorchWorker):
+    """Freezes the first parameter from the step in its name, as in "DiLoCo @4"."""
+
+    def __init__(self, name: str, comm: Any) -> None:
+        name, _, step = name.partition(" @")
+        super().__init__(name, comm)
+        self._frozen_from = int(step)
+
+    def take_steps(self, steps: range) -> None:
+        for step in steps:
+            self.freeze(step)
+            super().take_steps(range(step, step + 1))
+
+    def load(self, state: Any) -> None:
+        self.freeze(trainings.SAVED_AFTER)
+        # torch's optimizers would change the sample's tensors.
+        super().load(deepcopy(state))
+
+    def freeze(self, step: int) -> None:
+        if step >= self._frozen_from:
+            self._model["a"].requires_grad_(False).grad = None
+
+    def _set_gradient(self, key: str, values: np.ndarray) -> None:
+        if self._model[key].requires_grad:
+            super()._set_gradient(key, values)
 
 
 # numpy has no view of a tensor in bfloat16.

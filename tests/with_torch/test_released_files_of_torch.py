@@ -4,28 +4,100 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+from localsgd import run_threads
 from localsgd.torch import Checkpoints
-from released import pickles, stored
+from released import pickles, stored, trainings
 from released.continuing import (
     RELEASED,
     cases_of,
     continue_checkpoint,
     continue_state_dicts,
     releases_with,
+    require_same,
 )
-from released.torch_trainings import TorchWorker
+from released.torch_trainings import FreezingWorker, TorchWorker
+from watchdog import WAIT_S
 
 STATES = {
     release: stored.read(RELEASED / release / "torch.json")
     for release in releases_with("torch.json")
 }
+FROZEN = {
+    release: stored.read(RELEASED / release / "frozen-torch.json")
+    for release in releases_with("frozen-torch.json")
+}
+# 4fa9198 continued these wrongly: hosts differed after a round, or the frozen parameter moved.
+COMPRESSED = [f"{codec} between hosts @4" for codec in ("bfloat16", "top-k", "sign")]
+ASYNCHRONOUS = "DecoupledDiLoCo @4"
+
+
+def on_ranks(work, *arguments):
+    return run_threads(trainings.RANKS, work, *arguments, hosts=trainings.HOSTS, deadline_s=WAIT_S)
 
 
 @pytest.mark.parametrize(("release", "name"), cases_of(STATES))
 def test_a_state_dict_continues_as_it_did_in_its_release(release: str, name: str) -> None:
     continue_state_dicts(release, name, STATES[release][name], TorchWorker)
+
+
+@pytest.mark.parametrize("release", FROZEN)
+def test_a_state_with_a_frozen_parameter_continues_as_it_did(release, caplog):
+    def work(comm, name, samples):
+        worker = FreezingWorker(name, comm)
+        worker.load(samples[comm.rank]["saved"])
+        later = samples[comm.rank]["later"]
+        require_same(release, worker.name, trainings.train_to_end(worker), later)
+
+    for name, samples in FROZEN[release].items():
+        if release != "4fa9198" or name not in (*COMPRESSED, ASYNCHRONOUS):
+            on_ranks(work, name, samples)
+    assert "continues without" not in caplog.text
+
+
+@pytest.mark.parametrize("name", COMPRESSED)
+def test_compression_that_4fa9198_saved_after_a_freeze_starts_from_the_mean(name, caplog):
+    """Also if the state is saved again at once, or loaded after a step."""
+
+    def work(comm):
+        saved = FROZEN["4fa9198"][name][comm.rank]["saved"]
+        workers = first, again, late, restarted = [FreezingWorker(name, comm) for _ in range(4)]
+        first.load(saved)
+        again.load(first.state())
+        late.take_steps(range(4, 5))
+        late.load(saved)
+        restarted.load(saved)
+        restarted.training.averager.reset()
+        for worker in workers:
+            worker.take_steps(range(6, 9))
+            assert np.array_equal(worker.values()["a"], saved["model"]["a"])
+        return [[worker.values()[key].tolist() for key in "bc"] for worker in workers]
+
+    found = on_ranks(work)
+    # Step 8 has a round, after which all ranks are equal.
+    assert found == [[found[0][-1]] * 4] * trainings.RANKS
+    assert caplog.text.count("continues without what compression had not sent") == 3
+
+
+def test_asynchronous_training_that_4fa9198_saved_after_a_freeze_continues_as_after_one(caplog):
+    def work(comm):
+        saved = FROZEN["4fa9198"][ASYNCHRONOUS][comm.rank]["saved"]
+        frozen = FreezingWorker(ASYNCHRONOUS, comm)
+        freezing = FreezingWorker("DecoupledDiLoCo @6", comm)
+        frozen.load(saved)
+        freezing.load(saved)
+        # It begins with all parameters, to which the saved arrays belong.
+        freezing.training.flush()
+        freezing.freeze(6)
+        freezing.training.averager.begin(freezing.training.param_groups)
+        found, wanted = map(trainings.train_to_end, (frozen, freezing))
+        assert np.array_equal(found["a"], saved["model"]["a"])
+        require_same("4fa9198", ASYNCHRONOUS, found, wanted)
+
+    on_ranks(work)
+    assert caplog.text.count("continues without outer momentum") == 1
 
 
 @pytest.mark.long

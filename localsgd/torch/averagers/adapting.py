@@ -37,6 +37,7 @@ from localsgd.torch.arrays import (
     with_arrays,
     with_tensors,
 )
+from localsgd.torch.averagers.earlier_states import leave_out_frozen, may_include_frozen
 from localsgd.torch.averagers.selecting import Params, params_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
 from localsgd.torch.device import host_access, may_link, to_device
@@ -237,6 +238,8 @@ class CoreAverager(ModelAverager):
         self.place(params)
         if self._wanted is not None and self._home is not None:
             self._arrange(self._wanted, params)
+        elif self._known is None and self._home is not None:
+            leave_out_frozen(self.averager, params)
         before, home, self._trained = self._known, self._home, _identities(params)
         if home is None or (home is before and self.averager.begun):
             return
@@ -369,7 +372,10 @@ class CoreAverager(ModelAverager):
             if self.averager.keeps_arrays:
                 raise
             wanted = None
-        if wanted is None or are_same(wanted, self.arrangement or ()):
+        fits = wanted is None or are_same(wanted, self.arrangement or ())
+        if wanted is None and self._known is not None and self._optim is not None:
+            fits = not may_include_frozen(state, self._optim.param_groups)
+        if fits:
             self.averager.load_state_dict(state)
             return
         before, arrangement = self.averager.state_dict(), self.arrangement
