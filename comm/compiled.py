@@ -13,13 +13,19 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Hashable
+from functools import cache
 from importlib.util import find_spec
 from typing import Any, Generic, TypeVar
 
 LARGE_BYTES = 1 << 20
 # Longer than it takes to replace a lost worker: loops for one worker less would be useless then.
 _WANTED_S = 5.0
+# Fewer values than this are always left to numpy.
+_LONG = 4096
+# For this many values numpy takes about as long as loading numba and compiling a codec.
+_WORTH_COMPILING = 200_000_000
 # The name of the threads that compile.
 _THREAD = "localsgd-compile"
 
@@ -37,10 +43,70 @@ def compiled(loop: Loop, *, any_order: bool = False) -> Loop | None:
     """
     if find_spec("numba") is None:
         return None
-    import numba
-
+    numba = _numba()
     fastmath = {"reassoc"} if any_order else False
     return numba.njit(loop, nogil=True, error_model="numpy", fastmath=fastmath)  # type: ignore[no-any-return]
+
+
+@cache
+def _numba() -> Any:
+    """The module, which from now on reports when it compiles."""
+    Compiler.begun += 1
+    try:
+        import numba
+        from numba.core import event
+    finally:
+        Compiler.ended += 1
+
+    class Listener(event.Listener):
+        def on_start(self, event: object) -> None:
+            Compiler.begun += 1
+
+        def on_end(self, event: object) -> None:
+            Compiler.ended += 1
+
+    event.register("numba:compile", Listener())  # type: ignore[no-untyped-call]
+    return numba
+
+
+class Compiler:
+    """Counts the compiler's work in this process, so that a stopwatch can leave it out.
+
+    It has worked since some moment if ``begun`` is now above what ``ended`` was then.
+    """
+
+    begun = ended = 0
+
+
+def pays_off(count: int, use: Hashable, worth: int = _WORTH_COMPILING) -> bool:
+    """Whether to compile now: this use has had ``worth`` values, with these ``count``.
+
+    So a short training never waits for the compiler, and a large model in its first rounds. False
+    without numba.
+    """
+    if count < _LONG or not _has_numba():
+        return False
+    _VALUES[use] += count
+    return _VALUES[use] >= worth or os.environ.get("LOCALSGD_COMPILE") == "first"
+
+
+def loop_for(count: int, function: Loop, *, any_order: bool = False) -> Loop | None:
+    """The function as by ``compiled``, for ``count`` values; None until that ``pays_off``."""
+    return compiled_once(function, any_order) if pays_off(count, function) else None
+
+
+def compiled_once(function: Loop, any_order: bool = False) -> Loop:
+    """As ``compiled``, but the same object in every call; needs numba."""
+    key = function, any_order
+    if key not in _COMPILED:
+        _COMPILED.setdefault(key, compiled(function, any_order=any_order))
+    found: Loop = _COMPILED[key]
+    return found
+
+
+@cache
+def _has_numba() -> bool:
+    return find_spec("numba") is not None
 
 
 class Later(Generic[Loop]):
@@ -106,6 +172,9 @@ def _wait(timeout_s: float | None = None) -> None:
             thread.join(timeout_s)
 
 
+# The number of values so far, by their use.
+_VALUES: Counter[Hashable] = Counter()
+_COMPILED: dict[Hashable, Any] = {}
 # Loops that are not being compiled yet.
 _WANTED: set[Later[Any]] = set()
 # ``logging`` holds its lock during a fork, and the compiler needs that lock. Fork hooks run in

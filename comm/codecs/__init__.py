@@ -1,7 +1,18 @@
 """Codecs, which compress the values that are sent between hosts."""
 
 from .cast import BFLOAT16, FLOAT16, Cast
-from .codec import Codec, PlacedCodec, Way, at, check, is_direct, is_placed, keyed, keyed_at
+from .codec import (
+    Changes,
+    Codec,
+    PlacedCodec,
+    Way,
+    at,
+    check,
+    is_direct,
+    is_placed,
+    keyed,
+    keyed_at,
+)
 from .scaled import E3M0, E5M2, Int8, Scaled, Sign, TwoBit
 from .sparse import RandomK, TopK
 
@@ -11,6 +22,7 @@ __all__ = [
     "E5M2",
     "FLOAT16",
     "Cast",
+    "Changes",
     "Codec",
     "Int8",
     "PlacedCodec",

@@ -13,7 +13,8 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from .codec import loop_for, require_floats
+from ..compiled import loop_for
+from .codec import require_floats
 
 # Bits of float32: infinity; 2^-14, the smallest normal float16; the difference between the exponent
 # biases of the two formats.

@@ -6,30 +6,18 @@ its own message, too, so that every rank ends with the same bits.
 
 from __future__ import annotations
 
-import os
-from collections import Counter
-from collections.abc import Callable
-from functools import lru_cache
+from collections.abc import Mapping
 from hashlib import blake2b
-from typing import Any, Literal, Protocol, TypeAlias, TypeGuard, cast, runtime_checkable
+from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeGuard, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
-
-from ..compiled import compiled
 
 Array: TypeAlias = NDArray[Any]
 Message: TypeAlias = NDArray[np.uint8]
 
 # What a message contains: a host's values for the owner of a part, or the result from the owner.
 Way: TypeAlias = Literal["values", "result"]
-
-# Fewer values than this are always left to numpy.
-_LONG = 4096
-# For this many values numpy takes about as long as loading numba and compiling a loop.
-_WORTH_COMPILING = 200_000_000
-# How many values each loop has been wanted for.
-_WANTED: Counter[Callable[..., None]] = Counter()
 
 
 @runtime_checkable
@@ -63,6 +51,11 @@ class PlacedCodec(Protocol):
     If it has a true attribute ``is_direct``, a mean has no owners: every host sends its message to
     all others, and updates all elements that its ranks hold. It ends with the result plus what its
     own message has lost, so hosts differ afterwards.
+
+    With a true attribute ``is_relative``, a rank ends with that minus its own values.
+
+    If it has the ``codec`` of its messages and a method ``changes(part)`` that returns ``Changes``,
+    compiled loops may take its place.
     """
 
     name: str
@@ -72,6 +65,20 @@ class PlacedCodec(Protocol):
 
     def at(self, part: slice, way: Way) -> Codec:
         """Returns the codec for these elements of the buffer."""
+
+
+class Changes(NamedTuple):
+    """What a ``PlacedCodec`` does in some elements, as arrays of their shape.
+
+    It sends ``values + unsent - base``. The receiver adds ``base``, and the sender keeps what is
+    then missing in ``unsent``. Unless the codec is direct, a result becomes the next ``base``.
+
+    Attributes:
+        unsent: by the way of the message; empty without error feedback.
+    """
+
+    base: Array
+    unsent: Mapping[str, Array]
 
 
 def is_placed(codec: object) -> TypeGuard[PlacedCodec]:
@@ -123,24 +130,3 @@ def as_float32(values: Array) -> Array:
         return values
     with np.errstate(all="ignore"):
         return values.astype(np.float32)
-
-
-def loop_for(
-    count: int, function: Callable[..., None], *, any_order: bool = False
-) -> Callable[..., None] | None:
-    """The function compiled, for ``count`` values, as by ``compiled``.
-
-    Returns None without numba, for few values, and until compiling pays off: a small model never
-    waits for the compiler, and a large one in its first rounds.
-    """
-    if count < _LONG:
-        return None
-    _WANTED[function] += count
-    if _WANTED[function] < _WORTH_COMPILING and os.environ.get("LOCALSGD_COMPILE") != "first":
-        return None
-    return _compiled(function, any_order)
-
-
-@lru_cache
-def _compiled(function: Callable[..., None], any_order: bool) -> Callable[..., None] | None:
-    return compiled(function, any_order=any_order)

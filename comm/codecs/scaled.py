@@ -15,26 +15,34 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from copy import copy
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from ..compiled import loop_for
 from ..dtypes import require_integer
-from . import scaled_loops as loops
-from .codec import Array, Message, as_float32, loop_for, require_floats
-from .scaled_loops import BORDER, E5M2_BIAS, LEAST, PACK, SMALLEST
+from . import scaled_loops
+from .codec import Array, Message, as_float32, require_floats
+from .scaled_loops import BORDER, E5M2_BIAS, E5M2_VALUES, LEAST, PACK, POWERS, SMALLEST
 
 _BLOCK = 256
-_POWERS = np.array([sign * power for sign in (1, -1) for power in (*2.0 ** -np.arange(7), 0)], "f4")
-_MAGNITUDES = np.array([0, *(np.arange(1, 128) + E5M2_BIAS << 21)], np.int32).view(np.float32)
-_FLOATS = np.concatenate([_MAGNITUDES, -_MAGNITUDES])
+# Blocks per call of a loop or of numpy, which bounds their temporary arrays.
+_AT_ONCE = 512
 _SIGN = np.uint32(1 << 31)
 # For each byte, a row with the meaning of its codes: two factors, eight signs, or four masks that
 # have the sign bit of a negative value, and all other bits of a large one.
 _BYTES = np.arange(256)[:, None]
-_PAIRS = _POWERS[_BYTES >> np.arange(0, 8, 4) & 15]
+_PAIRS = POWERS[_BYTES >> np.arange(0, 8, 4) & 15]
 _SIGNS = np.array([1, -1], np.float32)[_BYTES >> np.arange(8) & 1]
 _MASKS = np.array([0, _SIGN, ~_SIGN, 0xFFFF_FFFF], np.uint32)[_BYTES >> np.arange(0, 8, 2) & 3]
+
+
+class Loops(NamedTuple):
+    """A codec's functions in ``scaled_loops.py``, and whether its encoder may reorder sums."""
+
+    encode: Callable[[Array, Array, Array, int], bool]
+    decode: Callable[[Array, Array, Array, int], None]
+    any_order: bool = False
 
 
 class Scaled(ABC):
@@ -48,6 +56,7 @@ class Scaled(ABC):
 
     bits: int
     scales: int = 1
+    _loops: Loops | None = None
 
     def __init__(self, block: int = _BLOCK) -> None:
         """
@@ -59,6 +68,12 @@ class Scaled(ABC):
             raise ValueError(f"block must be a positive multiple of 8, got {block}")
         self.name = f"{type(self).__name__.lower()}({block})"
 
+    @property
+    def loops(self) -> Loops | None:
+        """The same codec for numba; None in a subclass, which may encode in another way."""
+        found: Loops | None = vars(type(self)).get("_loops")
+        return found
+
     def check(self, dtype: np.dtype[Any], count: int) -> None:
         require_floats(self.name, dtype)
 
@@ -66,21 +81,43 @@ class Scaled(ABC):
         return self._scale_bytes(count) + -(-count * self.bits // 8)
 
     def encode(self, values: Array, message: Message) -> None:
-        scales, codes = self._split(message, values.size)
-        self._encode(as_float32(values), scales, codes)
+        own = self.loops
+        loop = own and loop_for(values.size, own.encode, any_order=own.any_order)
+        for part, scales, codes in self._runs(values, message):
+            given = as_float32(part)
+            if loop is None or loop(given, scales, codes, self.block):
+                self._encode(given, scales, codes)
 
     def decode(self, message: Message, values: Array) -> None:
-        scales, codes = self._split(message, values.size)
-        if values.dtype == np.float32:
-            self._decode(scales, codes, values)
-        else:
-            wide = np.empty(values.size, np.float32)
-            self._decode(scales, codes, wide)
-            values[...] = wide
+        loop = self.loops and loop_for(values.size, self.loops.decode)
+        for part, scales, codes in self._runs(values, message):
+            wide = part if part.dtype == np.float32 else np.empty(part.size, np.float32)
+            if loop is None:
+                self._decode(scales, codes, wide)
+            else:
+                loop(scales, codes, wide, self.block)
+            if wide is not part:
+                part[...] = wide
 
-    def _split(self, message: Message, count: int) -> tuple[Array, Message]:
-        end = self._scale_bytes(count)
-        return message[:end].view(np.float32), message[end:]
+    def places(self, count: int, start: int, stop: int) -> tuple[int, int, int, int]:
+        """In a message of ``count`` values, the first and last bytes of some scales, then codes.
+
+        These are of the values from ``start``, which begins a block, to ``stop``.
+        """
+        codes = self._scale_bytes(count)
+        first, last = codes + start * self.bits // 8, codes + -(-stop * self.bits // 8)
+        return self._scale_bytes(start), self._scale_bytes(stop), first, last
+
+    def _runs(self, values: Array, message: Message) -> list[tuple[Array, Array, Message]]:
+        """Divides the values into runs of whole blocks, each with its scales and codes."""
+        # Random numbers are drawn for all values at once.
+        count, found = values.size, []
+        length = _AT_ONCE * self.block if self.loops else max(count, 1)
+        for start in range(0, count, length):
+            stop = min(start + length, count)
+            a, b, c, d = self.places(count, start, stop)
+            found.append((values[start:stop], message[a:b].view(np.float32), message[c:d]))
+        return found
 
     def _scale_bytes(self, count: int) -> int:
         return 4 * self.scales * -(-count // self.block)
@@ -122,7 +159,7 @@ class Scaled(ABC):
 
     @abstractmethod
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
-        """Fills the scales, shape ``(blocks * self.scales,)``, and the codes."""
+        """Fills the scales, shape ``(blocks * self.scales,)``, and the codes, in numpy."""
 
     @abstractmethod
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
@@ -137,6 +174,7 @@ class Int8(Scaled):
     """
 
     bits = 8
+    _loops = Loops(scaled_loops.encode_int8, scaled_loops.decode_int8)
 
     def __init__(self, block: int = _BLOCK, *, stochastic: bool = False, seed: int = 0) -> None:
         super().__init__(block)
@@ -144,7 +182,13 @@ class Int8(Scaled):
         if stochastic:
             self.name = f"int8({block}, stochastic, seed {seed})"
 
+    @property
+    def loops(self) -> Loops | None:
+        return None if self._stochastic else super().loops
+
     def keyed(self, key: int) -> Int8:
+        if not self._stochastic:
+            return self
         made = copy(self)
         made._key = key
         return made
@@ -152,10 +196,6 @@ class Int8(Scaled):
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """``scale = max |x| / 127``, ``code = round(x / scale)``; 1 if the scale is not finite."""
         steps = codes.view(np.int8)
-        loop = None if self._stochastic else loop_for(values.size, loops.encode_int8)
-        if loop is not None:
-            loop(values, scales, steps, self.block)
-            return
         with np.errstate(all="ignore"):
             scales[...] = np.abs(self._blocks(values)).max(axis=1) / np.float32(127)
             # Subnormal scales are too coarse.
@@ -170,10 +210,7 @@ class Int8(Scaled):
             steps[...] = np.clip(np.rint(exact), -127, 127)
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        steps, loop = codes.view(np.int8), loop_for(values.size, loops.decode_int8)
-        if loop is not None:
-            loop(scales, steps, values, self.block)
-            return
+        steps = codes.view(np.int8)
         with np.errstate(all="ignore"):
             np.multiply(steps, self._spread(scales, values.size), out=values, dtype=np.float32)
 
@@ -186,13 +223,10 @@ class E5M2(Scaled):
     """
 
     bits = 8
+    _loops = Loops(scaled_loops.encode_e5m2, scaled_loops.decode_e5m2)
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """``scale = max |x|``; the code is 128 · sign + k, where k = 127 is 1 and k = 0 is 0."""
-        loop = loop_for(values.size, loops.encode_e5m2)
-        if loop is not None:
-            loop(values, scales, codes, self.block)
-            return
         with np.errstate(all="ignore"):
             ratios = np.abs(self._blocks(values))
             scales[...] = ratios.max(axis=1)
@@ -203,11 +237,7 @@ class E5M2(Scaled):
         codes |= np.signbit(values).view(np.uint8) << 7
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        loop = loop_for(values.size, loops.decode_e5m2)
-        if loop is not None:
-            loop(scales, codes, values, self.block, _FLOATS)
-        else:
-            self._decode_by_table(_FLOATS, scales, codes, values)
+        self._decode_by_table(E5M2_VALUES, scales, codes, values)
 
 
 class E3M0(Scaled):
@@ -217,6 +247,7 @@ class E3M0(Scaled):
     """
 
     bits = 4
+    _loops = Loops(scaled_loops.encode_e3m0, scaled_loops.decode_e3m0)
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """``scale = max |x|``; the code is 8 · sign + k for ``scale / 2^k``, and k = 7 for 0.
@@ -224,62 +255,24 @@ class E3M0(Scaled):
         Each byte has two codes, the first in its lower half.
         """
         wide = np.zeros(values.size + values.size % 2, np.uint8)
-        loop = loop_for(values.size, loops.encode_e3m0)
-        if loop is not None:
-            loop(values, scales, wide[: values.size], self.block)
-        else:
-            with np.errstate(all="ignore"):
-                scales[...] = np.abs(self._blocks(values)).max(axis=1)
-                spread = self._spread(scales, values.size)
-                bits = (np.abs(values) / spread).view(np.int32)
-            # The exponent, and the first mantissa bit, which tells whether it is above 1.5.
-            power = 127 - (bits >> 23) - (bits >> 22 & 1)
-            power = np.where(bits >= SMALLEST, np.minimum(power, 6), 7)
-            power[spread == 0] = 7
-            power[~np.isfinite(spread)] = 0
-            wide[: values.size] = power | np.signbit(values) << 3
+        with np.errstate(all="ignore"):
+            scales[...] = np.abs(self._blocks(values)).max(axis=1)
+            spread = self._spread(scales, values.size)
+            bits = (np.abs(values) / spread).view(np.int32)
+        # The exponent, and the first mantissa bit, which tells whether it is above 1.5.
+        power = 127 - (bits >> 23) - (bits >> 22 & 1)
+        power = np.where(bits >= SMALLEST, np.minimum(power, 6), 7)
+        power[spread == 0] = 7
+        power[~np.isfinite(spread)] = 0
+        wide[: values.size] = power | np.signbit(values) << 3
         pairs = wide.view("<u2")
         codes[...] = pairs | pairs >> 4
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        loop = loop_for(values.size, loops.decode_e3m0)
-        if loop is not None:
-            loop(scales, codes, values, self.block, _POWERS)
-        else:
-            self._decode_by_table(_PAIRS, scales, codes, values)
+        self._decode_by_table(_PAIRS, scales, codes, values)
 
 
-class _OfMeans(Scaled):
-    """Base class of codecs whose scales are means, summed in float64 and rounded to float32.
-
-    A compiled loop sums in another order than numpy. It marks the rare blocks in which the order
-    could change a rounded mean, and numpy encodes those again, so the bits are always numpy's.
-    """
-
-    def _encode_with(
-        self, function: Callable[..., None], values: Array, scales: Array, codes: Message
-    ) -> None:
-        loop = loop_for(values.size, function, any_order=True)
-        if loop is None:
-            self._encode_in_numpy(values, scales, codes)
-            return
-        doubtful = np.empty(scales.size // self.scales, bool)
-        # Twice the largest relative difference between two orders of a sum of positive numbers.
-        margin = (self.block + 8) * 2.0**-51
-        loop(values, scales, codes, self.block, margin, doubtful)
-        if doubtful.any():
-            again = values[self._spread(doubtful, values.size)]
-            found = self._split(np.empty(self.encoded_bytes(again.size), np.uint8), again.size)
-            self._encode_in_numpy(again, *found)
-            scales[np.repeat(doubtful, self.scales)] = found[0]
-            codes[np.repeat(doubtful, self.block * self.bits // 8)[: codes.size]] = found[1]
-
-    @abstractmethod
-    def _encode_in_numpy(self, values: Array, scales: Array, codes: Message) -> None:
-        """As ``_encode``; it defines the result."""
-
-
-class TwoBit(_OfMeans):
+class TwoBit(Scaled):
     """2 bits per value: a sign, and whether the magnitude is small or large.
 
     Each class is decoded to its mean magnitude in the block:
@@ -293,11 +286,9 @@ class TwoBit(_OfMeans):
 
     bits = 2
     scales = 2
+    _loops = Loops(scaled_loops.encode_two_bits, scaled_loops.decode_two_bits, any_order=True)
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
-        self._encode_with(loops.encode_two_bits, values, scales, codes)
-
-    def _encode_in_numpy(self, values: Array, scales: Array, codes: Message) -> None:
         with np.errstate(all="ignore"):
             sizes = np.abs(self._blocks(values))
             lengths = self._lengths(values.size)
@@ -320,10 +311,6 @@ class TwoBit(_OfMeans):
         codes[...] = wide.view("<u4") * PACK >> 24
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        loop = loop_for(values.size, loops.decode_two_bits)
-        if loop is not None:
-            loop(scales.view(np.uint32), codes, values.view(np.uint32), self.block)
-            return
         bits = _MASKS.take(codes, axis=0).reshape(-1)[: values.size]
         for rows, levels in self._pieces(bits, scales.view(np.uint32)):
             rows &= levels[:, :1] ^ levels[:, 1:] | _SIGN
@@ -331,23 +318,17 @@ class TwoBit(_OfMeans):
         values[...] = bits.view(np.float32)
 
 
-class Sign(_OfMeans):
+class Sign(Scaled):
     """1 bit per value: its sign, with the mean magnitude of each block; zero counts as positive."""
 
     bits = 1
+    _loops = Loops(scaled_loops.encode_sign, scaled_loops.decode_sign, any_order=True)
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
-        self._encode_with(loops.encode_sign, values, scales, codes)
-
-    def _encode_in_numpy(self, values: Array, scales: Array, codes: Message) -> None:
         with np.errstate(all="ignore"):
             blocks = np.abs(self._blocks(values)).astype(np.float64)
             scales[...] = blocks.sum(axis=1) / self._lengths(values.size)
         codes[...] = np.packbits(values < 0, bitorder="little")
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        loop = loop_for(values.size, loops.decode_sign)
-        if loop is not None:
-            loop(scales, codes, values, self.block)
-        else:
-            self._decode_by_table(_SIGNS, scales, codes, values)
+        self._decode_by_table(_SIGNS, scales, codes, values)

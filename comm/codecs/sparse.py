@@ -13,9 +13,10 @@ from typing import Any
 
 import numpy as np
 
+from ..compiled import loop_for
 from ..dtypes import require_integer
 from .cast import Cast
-from .codec import Array, Codec, Message, as_float32, check, keyed, loop_for, require_floats
+from .codec import Array, Codec, Message, as_float32, check, keyed, require_floats
 from .scaled import Scaled
 
 _MAGNITUDE = np.int32(0x7FFF_FFFF)

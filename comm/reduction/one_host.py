@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..codecs import Codec, PlacedCodec, check
+from ..codecs import Codec, PlacedCodec, check, is_placed
 from ..compiled import LARGE_BYTES
 from ..contract import Array, HasRule, Op, Update
 from ..dtypes import FLOATS, OPS, all_finite, is_power_of_two, require_buffer, work_dtype
@@ -31,8 +31,6 @@ from .mean_loop import compiled_mean
 
 # The most elements and bytes of a block, which fits the cache.
 BLOCK, BLOCK_BYTES = 32_768, 256 << 10
-# With a direct codec, fewer calls save more time than the cache does.
-LONG_BLOCK_BYTES = 1 << 20
 _FOLDS = {"sum": np.add, "min": np.minimum, "max": np.maximum}
 
 # ``where(atom, chunk)`` is the position of a chunk in the memory of a host's ranks.
@@ -58,12 +56,17 @@ class Job(NamedTuple):
     label: str = ""
     spread: bool = True
 
+    @property
+    def is_relative(self) -> bool:
+        """Whether a rank ends with the result minus its own values; see ``PlacedCodec``."""
+        return getattr(self.codec, "is_relative", False)
+
     def check(self, buffer: Array) -> None:
         """Raises TypeError or ValueError if an argument is invalid."""
         require_buffer("buffer", buffer)
         op, weight, codec = self.op, self.weight, self.codec
         if codec is not None:
-            if not isinstance(codec, Codec | PlacedCodec):
+            if not (is_placed(codec) or isinstance(codec, Codec)):
                 raise TypeError(f"codec must be a Codec such as FLOAT16, got {codec!r}")
             check(codec, buffer.dtype, buffer.size)
         if op is None:
@@ -95,7 +98,7 @@ class Scratch:
     """Combines blocks of the ranks' values, in memory that is reused; not thread-safe."""
 
     def __init__(self) -> None:
-        self._memory = np.empty((3, LONG_BLOCK_BYTES), np.uint8)
+        self._memory = np.empty((3, BLOCK_BYTES), np.uint8)
 
     def result(self, count: int, dtype: np.dtype[Any]) -> Array:
         """Memory for a result, shape ``(count,)``; the same in every call."""
@@ -114,6 +117,11 @@ class Scratch:
         work = work_dtype(dtype)
         if out is None:
             out = self.result(count, dtype)
+        if count * work.itemsize > BLOCK_BYTES:
+            for start in range(0, count, BLOCK):
+                here = slice(start, start + BLOCK)
+                self.combine(op, [part[here] for part in parts], weights, out[here])
+            return out
         if min(weights) <= 0:
             used = [i for i, weight in enumerate(weights) if weight > 0]
             parts, weights = [parts[i] for i in used], [weights[i] for i in used]
@@ -174,18 +182,16 @@ class Pass:
         self._me = topology.hosts[self._home].index(rank)
         self._held = [(i, a) for i, a in enumerate(self._atoms) if a.holders[self._home] == rank]
         # Whether results stay apart from the buffer until they are written.
-        self._apart = bool(job.mix) or job.finite
+        self._apart = bool(job.mix) or job.finite or job.is_relative
         # The dtype of the mean until the update has changed it.
         self._wide = work_dtype(dtype) if job.op == "mean" and job.update is not None else dtype
         # A compiled loop that reduces, updates and writes back the whole shard.
         self._loop = None
-        is_large = count * dtype.itemsize >= LARGE_BYTES
-        self._rule = rule = (
-            job.update.rule if is_large and isinstance(job.update, HasRule) else None
-        )
         is_plain = job.op == "mean" and job.spread and not job.mix
-        if is_plain and is_large and len(topology.hosts) == 1 and (rule or job.update is None):
-            self._loop = compiled_mean(dtype, job.weights, rule, finite=job.finite)
+        if is_plain and count * dtype.itemsize >= LARGE_BYTES and len(topology.hosts) == 1:
+            rule = job.update.rule if isinstance(job.update, HasRule) else None
+            if rule or job.update is None:
+                self._loop = compiled_mean(dtype, job.weights, rule, finite=job.finite)
 
     def run(self, local: Sequence[Array]) -> None:
         """Reduces the whole buffer; ``local`` are the buffers of this host's ranks."""
@@ -306,11 +312,7 @@ def shifted_mean(parts: Sequence[Array], weights: Sequence[float]) -> Array:
     Raises:
         NoWeight: if the weights sum to 0.
     """
-    scaled, made, scratch = scaled_weights(weights), np.empty_like(parts[0]), Scratch()
-    for start in range(0, made.size, BLOCK):
-        here = slice(start, start + BLOCK)
-        scratch.combine("mean", [part[here] for part in parts], scaled, made[here])
-    return made
+    return Scratch().combine("mean", parts, scaled_weights(weights), np.empty_like(parts[0]))
 
 
 def finite_runs(values: Array) -> Iterator[slice]:
@@ -336,7 +338,7 @@ def write(result: Array, owns: Sequence[Array], job: Job) -> bool:
     wide = result.astype(work_dtype(result.dtype), copy=False) if job.mix else result
     for own in owns:
         value = wide + job.mix * (own.astype(wide.dtype) - wide) if job.mix else result
-        own[places] = value[places]
+        own[places] = (value - own if job.is_relative else value)[places]
     return is_finite
 
 

@@ -14,33 +14,38 @@ ranks still compare their calls.
 Two hosts *swap* their values of a plain reduction, and both combine all chunks. That moves the same
 number of bytes in one step instead of two. With a direct codec, any number of hosts swap.
 
+Compressed chunks are small, so a batch of them takes each of these stages together, in compiled
+passes if that pays off (``fused.py``).
+
 Where nothing has to be converted, a rank sends from the memory of the buffers and receives into it.
 """
 
 from __future__ import annotations
 
 import sys
-from collections import defaultdict, deque
 from collections.abc import Sequence
-from itertools import accumulate, chain
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
 
-from ..codecs import Codec, PlacedCodec, Way, at, is_direct, is_placed
-from ..contract import Array, Pending
+from ..codecs import Way, is_direct, is_placed
+from ..contract import Array
+from ..cores import in_threads
 from ..dtypes import is_power_of_two, not_finite
 from ..meeting import Board, Handshake, Header, Sent
 from ..topology import Atom, Topology
 from ..waiting import MEAN, RESULT, Mail
-from .mean_loop import compiled_mean
-from .one_host import BLOCK_BYTES, LONG_BLOCK_BYTES, Job, Pass, Scratch, Where, not_finite_error
+from .fused import Fused, scaled_codec
+from .one_host import BLOCK_BYTES, Job, Pass, Scratch, Where, not_finite_error
+from .transfers import Batch, Transfers, batch_of
 
 # The most memory for values in transit. A link of 1 Gbit/s with a ping of 200 ms holds 25 MB.
 _UNDER_WAY_BYTES = 32 << 20
-
-# The purpose of a message (its tag), and the index of its chunk.
-Stage = tuple[int, int]
+# The chunks of all hosts with a direct codec. The blocks of a codec, and so the bits, depend on it.
+_DIRECT_BYTES = 1 << 20
+# The most values in the batches of all atoms, and the fewest batches, so that sending overlaps.
+_BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, 8
 
 
 class PassBetweenHosts(Pass):
@@ -59,10 +64,10 @@ class PassBetweenHosts(Pass):
         mail: Mail,
     ) -> None:
         super().__init__(job, topology, rank, count, dtype, scratch)
-        self._topology, self._transfers = topology, _Transfers(mail, dtype, self._wide, job.codec)
+        self._topology, self._transfers = topology, Transfers(mail, dtype, self._wide, job.codec)
         self._is_direct = is_direct(job.codec)
         # Suits the network. Each chunk in transit needs a buffer per other host.
-        nbytes = LONG_BLOCK_BYTES if self._is_direct else BLOCK_BYTES
+        nbytes = _DIRECT_BYTES if self._is_direct else BLOCK_BYTES
         self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
         is_plain = job.op is not None and job.codec is None and job.update is None
         self._swaps = self._is_direct or (len(topology.hosts) == 2 and is_plain and job.spread)
@@ -70,7 +75,10 @@ class PassBetweenHosts(Pass):
         self._lent = [(i, a) for i, a in self._held if not self._swaps and a.home != self._home]
         # The values of this host and their message, by atom and chunk, if it needs them again.
         self._sums: dict[tuple[int, int], tuple[Array, Array]] = {}
-        self._most_under_way = self._offered = 0
+        # In chunks: the most in transit, those offered early, a batch, and the end of a window.
+        self._most_under_way, self._offered, self._batch, self._end = 0, 0, 1, 0
+        self._scaled = scaled_codec(job, dtype)
+        self._fused = Fused.of(job, self._scaled, count)
         # For each owned atom, how far its elements are from their place in the rule's arrays.
         places = accumulate((atom.stop - atom.start for _, atom in self._owned), initial=0)
         self._shifts = {i: at - a.start for (i, a), at in zip(self._owned, places, strict=False)}
@@ -83,12 +91,6 @@ class PassBetweenHosts(Pass):
         self._alone = counted[0] if len(counted) == 1 else None
         self._host_weights = [sum(weights[r] for r in ranks) for ranks in self._topology.hosts]
         self._counted = [weight for weight in self._host_weights if weight > 0]
-        # The loop overwrites the values of all hosts, which only such a codec has all decoded.
-        is_fused = self._rule is not None and self._job.op == "mean" and is_placed(self._job.codec)
-        self._step_loop = None
-        if is_fused and self._counted:
-            finite = self._job.finite
-            self._step_loop = compiled_mean(self._dtype, self._counted, self._rule, finite=finite)
 
     def enter(
         self,
@@ -113,7 +115,7 @@ class PassBetweenHosts(Pass):
         """
         checks = self._job.codec is not None and self._job.finite
         is_read = call.weight is None or call.weight > 0
-        found = np.array(not_finite(buffer) if checks and is_read else (0, 0))
+        found = np.array(_not_finite(buffer) if checks and is_read else (0, 0))
 
         def of_host() -> Array:
             return np.concatenate(board.data(handshake.sequence, found.dtype, found.size))
@@ -139,65 +141,86 @@ class PassBetweenHosts(Pass):
         return weights
 
     def _offer_early(self, local: Sequence[Array]) -> Sent:
-        """Offers the next chunk before ``run``, as long as there is memory for it."""
+        """Offers the next batch before ``run``, as long as there is memory for it."""
         self._cut(self._length)
-        if self._offered == min(self.chunks, self._most_under_way):
+        if self._offered >= min(self.chunks, self._most_under_way):
             return ()
-        self._offered += 1
-        return self._send_sums(local, self._place, self._offered - 1)
+        self._offered += self._batch
+        return self._send_sums(local, self._place, self._offered - self._batch)
 
     def _cut(self, length: int) -> None:
         super()._cut(length)
-        nbytes = length * self._dtype.itemsize * len(self._held) * len(self._topology.hosts)
-        self._most_under_way = max(2, _UNDER_WAY_BYTES // max(nbytes, 1))
+        self._end, nbytes = self.chunks, length * self._dtype.itemsize
+        if self._scaled is not None:
+            most = _BATCH_VALUES // max(1, length * len(self._atoms))
+            self._batch = max(1, min(most, self.chunks // _FEWEST_BATCHES))
+            if self._fused is not None and len(self._weights) == 1:
+                # Nothing but messages is kept meanwhile.
+                nbytes = self._scaled.encoded_bytes(length)
+        nbytes *= len(self._held) * len(self._topology.hosts)
+        self._most_under_way = max(2 * self._batch, _UNDER_WAY_BYTES // max(nbytes, 1))
 
     def _work(self, local: Sequence[Array], where: Where, chunks: range) -> None:
         """Processes some of the chunks, each in the order offer, combine, accept."""
-        done, end = self._transfers.done, chunks.stop
+        done, end, self._end = self._transfers.done, chunks.stop, chunks.stop
         offered = combined = accepted = chunks.start
         while accepted < end:
             if accepted < combined and done(RESULT, accepted):
                 self._accept(local, where, accepted)
-                accepted += 1
+                accepted += self._batch
             elif combined < offered and done(MEAN, combined):
                 self._combine(local, where, combined)
-                combined += 1
+                combined += self._batch
             elif offered < min(end, combined + self._most_under_way):
                 self._offer(local, where, offered)
-                offered += 1
+                offered += self._batch
             else:
                 waiting = [(RESULT, accepted)] if accepted < combined else []
                 waiting += [(MEAN, combined)] if combined < offered else []
                 self._transfers.wait(*waiting)
 
+    def _batch_of(self, atom: Atom, index: int) -> Batch:
+        """The batch that begins with this chunk."""
+        return batch_of(atom, index, min(index + self._batch, self._end), self.chunks)
+
+    @staticmethod
+    def _parts(local: Sequence[Array], begin: slice, batch: Batch) -> list[Array]:
+        """A batch in the memory of this host's ranks, where its first chunk is at ``begin``."""
+        stop = begin.start + batch.part.stop - batch.part.start
+        return [memory[begin.start : stop] for memory in local]
+
     def _offer(self, local: Sequence[Array], where: Where, index: int) -> None:
         if self._job.op is None:
             return
         for i, atom in self._owned:
-            part = atom.chunk(index, self.chunks)
+            batch = self._batch_of(atom, index)
             for host, holder in enumerate(atom.holders):
                 if host != self._home and self._host_weights[host] > 0:
-                    length, dtype = part.stop - part.start, self._dtype_from(host)
-                    self._transfers.receive(length, dtype, holder, MEAN, index, i)
+                    self._transfers.receive(batch, self._dtype_from(host), holder, MEAN, index, i)
         if index >= self._offered:
             self._send_sums(local, where, index)
 
     def _send_sums(self, local: Sequence[Array], where: Where, index: int) -> Sent:
-        """Sends this host's values of a chunk; returns the destinations and lengths in bytes."""
+        """Sends this host's values of a batch; returns the destinations and lengths in bytes."""
         sent: list[tuple[int, int]] = []
         if self._host_weights[self._home] == 0:
             return sent
         for i, atom in self._owned if self._swaps else self._lent:
-            values = self._of_host([memory[where(i, index)] for memory in local])
-            message = self._transfers.encoded(values, atom.chunk(index, self.chunks), "values")
+            batch = self._batch_of(atom, index)
+            values = self._of_host(self._parts(local, where(i, index), batch))
+            message = self._encoded(values, batch, "values")
             dests: Sequence[int] = [atom.owner]
             if self._swaps:
-                self._sums[i, index] = values, message
                 dests = atom.holders[self._home + 1 :] + atom.holders[: self._home]
+            if self._swaps or self._fused is not None:
+                self._sums[i, index] = values, message
             for dest in dests:
                 self._transfers.send(message, dest, MEAN, index)
                 sent.append((dest, message.nbytes))
         return sent
+
+    def _encoded(self, values: Array, batch: Batch, way: Way) -> Array:
+        return (self._fused or self._transfers).encoded(values, batch, way)
 
     def _of_host(self, parts: Sequence[Array]) -> Array:
         """This host's reduced values, without a copy if only one rank has a weight."""
@@ -217,152 +240,138 @@ class PassBetweenHosts(Pass):
         job, transfers = self._job, self._transfers
         for i, atom in self._lent if job.spread else ():
             # What was sent from here has arrived, so it can be overwritten.
-            mine = local[self._me][where(i, index)]
-            into = None if self._apart else mine
-            transfers.receive(mine.size, self._dtype, atom.owner, RESULT, index, i, into)
+            batch = self._batch_of(atom, index)
+            into = None if self._apart else self._parts(local, where(i, index), batch)[self._me]
+            transfers.receive(batch, self._dtype, atom.owner, RESULT, index, i, into)
         for i, atom in self._owned:
-            part, parts = atom.chunk(index, self.chunks), [m[where(i, index)] for m in local]
-            result, unsent = parts[self._me], None
-            if job.op is not None:
-                means, unsent = self._of_hosts(parts, part, i, atom, index)
-                result = self._updated_mean(means, part, i, result)
-            if unsent is not None:
-                result += unsent
-            message = result = self._rounded(result, parts[self._me])
-            if job.codec is not None and job.spread and not self._is_direct:
-                message = transfers.encoded(result, part, "result")
-                result = transfers.decoded(message, part, "result")
+            batch = self._batch_of(atom, index)
+            parts = self._parts(local, where(i, index), batch)
+            own, messages = self._of_hosts(parts, batch, i, atom, index)
+            if self._fused is None:
+                message = self._combine_in_numpy(parts, batch, own, messages)
+            else:
+                message = self._combine_fused(self._fused, parts, batch, own, messages, i)
             for host, holder in enumerate(atom.holders):
                 if host != self._home and job.spread and not self._swaps:
                     transfers.send(message, holder, RESULT, index)
-            self._write(result, parts)
 
     def _of_hosts(
-        self, parts: Sequence[Array], part: slice, i: int, atom: Atom, index: int
-    ) -> tuple[list[Array], Array | None]:
-        """The values of all hosts with a weight, and what a direct codec has not sent of ours."""
-        means, transfers, unsent = [], self._transfers, None
-        for host, weight in enumerate(self._host_weights):
+        self, parts: Sequence[Array], batch: Batch, i: int, atom: Atom, index: int
+    ) -> tuple[Array | None, dict[int, Array | None]]:
+        """This host's values, and the messages of the hosts with a weight; None for exact ones."""
+        own, messages = None, dict[int, Array | None]()
+        for host, weight in enumerate(self._host_weights if self._job.op else ()):
             if weight == 0:
                 continue
             if host != self._home:
-                values = transfers.take(MEAN, index, i, atom.holders[host], part, "values")
+                messages[host] = self._transfers.take(MEAN, index, i, atom.holders[host])
             elif self._swaps:
-                own, message = self._sums.pop((i, index))
-                values = transfers.decoded(message, part, "values")
-                unsent = own - values if self._is_direct else None
+                own, messages[host] = self._sums.pop((i, index))
             else:
-                values = self._of_host(parts)
+                own, messages[host] = self._of_host(parts), None
                 if is_placed(self._job.codec):
                     # Such a codec treats the values of all hosts alike.
-                    message = transfers.encoded(values, part, "values")
-                    values = transfers.decoded(message, part, "values")
-            means.append(values)
-        return means, unsent
+                    messages[host] = self._encoded(own, batch, "values")
+        return own, messages
 
-    def _updated_mean(self, means: Sequence[Array], part: slice, i: int, own: Array) -> Array:
-        """Reduces the hosts' values of a part of atom ``i``, and applies the update."""
-        if self._step_loop is not None:
-            assert self._rule is not None
-            here = slice(part.start + self._shifts[i], part.stop + self._shifts[i])
-            if not self._step_loop(here, means):
-                # The loop has left the elements whose result is not finite as they were.
-                means[0][(np.stack(means) != self._rule.kept[0][here]).any(axis=0)] = np.nan
-            return means[0]
-        # Not in scratch memory, since the result may be sent from here.
-        is_apart = self._apart or self._wide != self._dtype
-        out = np.empty(own.size, self._wide) if is_apart else own
-        assert self._job.op is not None
-        result = self._scratch.combine(self._job.op, means, self._counted, out)
-        for update, here, values in self._updates(part, result):
-            update(here, values)
-        return result
+    def _combine_in_numpy(
+        self,
+        parts: Sequence[Array],
+        batch: Batch,
+        own: Array | None,
+        messages: dict[int, Array | None],
+    ) -> Array:
+        """Reduces and updates a batch, and writes it back; returns the message of the result."""
+        job, transfers, result = self._job, self._transfers, parts[self._me]
+        if job.op is not None:
+            means: dict[int, Any] = {
+                host: own if message is None else transfers.decoded(message, batch, "values")
+                for host, message in messages.items()
+            }
+            lost = own - means[self._home] if own is not None and self._is_direct else None
+            # Not in scratch memory, since the result may be sent from here.
+            if self._apart or self._wide != self._dtype:
+                result = np.empty(result.size, self._wide)
+            self._scratch.combine(job.op, [*means.values()], self._counted, result)
+            for update, here, values in self._updates(batch.part, result):
+                update(here, values)
+            if lost is not None:
+                result += lost
+        message = result = self._rounded(result, parts[self._me])
+        if job.codec is not None and job.spread and not self._is_direct:
+            message = transfers.encoded(result, batch, "result")
+            result = transfers.decoded(message, batch, "result")
+        self._write(result, parts)
+        return message
+
+    def _combine_fused(
+        self,
+        fused: Fused,
+        parts: Sequence[Array],
+        batch: Batch,
+        own: Array | None,
+        messages: dict[int, Array | None],
+        i: int,
+    ) -> Array:
+        """As ``_combine_in_numpy``, for atom ``i``."""
+        in_place = self._is_direct and len(parts) == 1
+        result = parts[0] if in_place else np.empty_like(parts[0])
+        is_finite = fused.combine(
+            batch,
+            [*messages.values()],
+            self._counted,
+            home=-1 if own is None else [*messages].index(self._home),
+            own=own,
+            kept_start=batch.part.start + self._shifts[i],
+            out=result,
+            in_place=in_place,
+        )
+        if self._is_direct:
+            self._wrote(result, parts, is_finite)
+            return result
+        if own is not None and (sent := messages[self._home]) is not None:
+            fused.apply(batch, (own, sent), "values")
+        message = fused.encoded(result, batch, "result")
+        self._apply(fused, parts, batch, (result, message), "result", message)
+        return message
 
     def _accept(self, local: Sequence[Array], where: Where, index: int) -> None:
         for i, atom in self._lent if self._job.spread else ():
-            part = atom.chunk(index, self.chunks)
-            result = self._transfers.take(RESULT, index, i, atom.owner, part, "result")
-            self._write(result, [memory[where(i, index)] for memory in local])
+            batch = self._batch_of(atom, index)
+            parts = self._parts(local, where(i, index), batch)
+            message = self._transfers.take(RESULT, index, i, atom.owner)
+            if self._fused is None:
+                self._write(self._transfers.decoded(message, batch, "result"), parts)
+            else:
+                sent = self._sums.pop((i, index), None)
+                self._apply(self._fused, parts, batch, sent, "values", message)
 
-
-class _Transfers:
-    """The messages that one pass sends and receives, by purpose and chunk."""
-
-    def __init__(
+    def _apply(
         self,
-        mail: Mail,
-        dtype: np.dtype[Any],
-        wide: np.dtype[Any],
-        codec: Codec | PlacedCodec | None,
+        fused: Fused,
+        parts: Sequence[Array],
+        batch: Batch,
+        sent: tuple[Array, Array] | None,
+        way: Way,
+        result: Array,
     ) -> None:
-        """Results are decoded to ``dtype``, and the values of hosts to ``wide``."""
-        self._mail, self._dtypes, self._codec = mail, {"result": dtype, "values": wide}, codec
-        # The rank at the other end of each message, and the message's pieces.
-        self._under_way: dict[Stage, deque[tuple[int, Sequence[Pending]]]] = defaultdict(deque)
-        self._received: dict[tuple[Stage, int, int], Array] = {}
+        """``Fused.apply`` for all ranks of this host."""
+        in_place = len(parts) == 1
+        out = parts[0] if in_place else np.empty_like(parts[0])
+        self._wrote(out, parts, fused.apply(batch, sent, way, result, out, in_place=in_place))
 
-    def encoded(self, values: Array, part: slice, way: Way) -> Array:
-        """Encodes the values of a part of the buffer; returns them unchanged without a codec."""
-        if self._codec is None:
-            return values
-        message = np.empty(self._codec.encoded_bytes(values.size), np.uint8)
-        at(self._codec, part, way).encode(values, message)
-        return message
+    def _wrote(self, out: Array, parts: Sequence[Array], is_finite: bool) -> None:
+        """Completes a compiled pass, which writes only the buffer of a host's single rank."""
+        if len(parts) > 1:
+            self._write(out, parts)
+        elif self._job.finite:
+            self.is_finite &= is_finite
 
-    def decoded(self, message: Array, part: slice, way: Way) -> Array:
-        """Decodes a message of ``encoded``."""
-        if self._codec is None:
-            return message
-        values = np.empty(part.stop - part.start, self._dtypes[way])
-        at(self._codec, part, way).decode(message, values)
-        return values
 
-    def send(self, data: Array, dest: int, tag: int, index: int) -> None:
-        """Starts sending for chunk ``index``; ``data`` must not change until ``done``."""
-        self._under_way[tag, index].append((dest, self._mail.send(data, dest, tag)))
-
-    def receive(
-        self,
-        length: int,
-        dtype: np.dtype[Any],
-        source: int,
-        tag: int,
-        index: int,
-        atom: int,
-        into: Array | None = None,
-    ) -> None:
-        """Starts receiving ``length`` elements, without a codec into ``into`` if it is given."""
-        if self._codec is not None:
-            into = np.empty(self._codec.encoded_bytes(length), np.uint8)
-        elif into is None:
-            into = np.empty(length, dtype)
-        self._under_way[tag, index].append((source, self._mail.receive(into, source, tag)))
-        self._received[(tag, index), atom, source] = into
-
-    def done(self, tag: int, index: int) -> bool:
-        """Whether all messages of a chunk have been sent and received."""
-        messages = self._under_way[tag, index]
-        while messages and all(piece.done() for piece in messages[0][1]):
-            messages.popleft()
-        return not messages
-
-    def wait(self, *stages: Stage) -> None:
-        """Waits until one of these stages is done."""
-
-        def late() -> list[int]:
-            found: set[int] = set()
-            for peer, pieces in chain.from_iterable(self._under_way[stage] for stage in stages):
-                # A transport may deliver a rank's messages only in the order in which they are
-                # awaited.
-                if peer not in found and not all(piece.done() for piece in pieces):
-                    found.add(peer)
-            return sorted(found)
-
-        self._mail.until(lambda: any(self.done(*stage) for stage in stages), late)
-
-    def take(self, tag: int, index: int, atom: int, source: int, part: slice, way: Way) -> Array:
-        """The decoded values that were received for an atom, once its chunk is done."""
-        return self.decoded(self._received.pop(((tag, index), atom, source)), part, way)
+def _not_finite(buffer: Array) -> tuple[int, int]:
+    """``not_finite``, with idle cores."""
+    found = in_threads(lambda part: not_finite(buffer[part])[0], buffer.size)
+    return not_finite(buffer) if any(found) else (0, 0)
 
 
 def _gives_the_same(weights: Sequence[float]) -> bool:

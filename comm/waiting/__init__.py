@@ -5,14 +5,13 @@ from .launched import is_in_pool, launcher, mark_copy, started_by_rank, take_ran
 from .leaving import check_all, end_copy_early, fail_all, leave_all, leave_at_exit
 from .mail import CONTROL, DIRECT, GATHERED, MEAN, RESULT, Mail
 from .patience import OnLate, Patience
-from .waiter import ADVICE, IN_BACKGROUND, Clock, Late, Missing, Monitor, Pace, UnknownRanks, Waiter
+from .waiter import ADVICE, Clock, Late, Missing, Monitor, Pace, UnknownRanks, Waiter
 
 __all__ = [
     "ADVICE",
     "CONTROL",
     "DIRECT",
     "GATHERED",
-    "IN_BACKGROUND",
     "MEAN",
     "RESULT",
     "Background",

@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeoutError
+from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
 from typing import TypeVar
 
 from ..contract import Turn
-from .waiter import IN_BACKGROUND
+from .waiter import AWAITED
 
 T = TypeVar("T")
 
@@ -35,7 +36,8 @@ class Work:
         if self._background.is_caller() and not self._future.done():
             raise RuntimeError("background work cannot wait for work that was started after it")
         try:
-            self._future.result(timeout_s)
+            with nullcontext() if self._future.done() else self._background.awaiting():
+                self._future.result(timeout_s)
         except BaseException as error:
             is_its_own = self._future.done() and self._future.exception() is error
             if isinstance(error, FutureTimeoutError) and not is_its_own:
@@ -74,6 +76,7 @@ class Background:
         self.issued: list[Future[None]] = []
         self.unseen: dict[int, BaseException] = {}
         self._thread: int | None = None
+        self._awaited = threading.Event()
 
     def start(self, work: Callable[[], None]) -> Work:
         if self._executor is None and self._made is not None:
@@ -84,7 +87,7 @@ class Background:
 
         def run() -> None:
             self._thread = threading.get_ident()
-            IN_BACKGROUND.set(True)
+            AWAITED.set(self._awaited)
             try:
                 work()
             except BaseException as error:
@@ -103,10 +106,20 @@ class Background:
     def drain(self) -> None:
         """Waits for all work, unless called by that work itself."""
         if self.issued and not self.is_caller():
-            for future in self.issued:
-                # Its error is raised by ``wait``.
-                future.exception()
+            with self.awaiting():
+                for future in self.issued:
+                    # Its error is raised by ``wait``.
+                    future.exception()
             self.issued.clear()
+
+    @contextmanager
+    def awaiting(self) -> Iterator[None]:
+        """A block in which the computation waits, so that the work may use its core."""
+        self._awaited.set()
+        try:
+            yield
+        finally:
+            self._awaited.clear()
 
     def close(self) -> None:
         """Ends the thread after all work is done."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from ..contract import Array, Arrival, Json, Pending, Transport, as_bytes
-from .waiter import Missing, Waiter
+from .waiter import MESSAGE_SPIN_S, Missing, Waiter
 
 CONTROL, MEAN, RESULT, DIRECT, GATHERED = range(5)
 _PIECE_BYTES = 1 << 30
@@ -60,7 +60,7 @@ class Mail:
 
     def until(self, done: Callable[[], bool], missing: Missing) -> None:
         """Waits until ``done()`` is true; ``missing()`` returns the ranks for which it waits."""
-        self._waiter.until(done, missing)
+        self._waiter.until(done, missing, spin_s=MESSAGE_SPIN_S)
 
     def count_up_to(self, arrival: Arrival, control: int) -> int:
         """The length of an arrived message in bytes, of which ``control`` are not payload."""
@@ -78,7 +78,7 @@ class Mail:
     def wait(self, pieces: Sequence[Pending], peer: int) -> None:
         """Waits until all pieces to or from ``peer`` are done."""
         for piece in pieces:
-            self._waiter.until(piece.done, lambda: [peer])
+            self.until(piece.done, lambda: [peer])
 
     def collect(self, value: Json) -> list[Json]:
         """The JSON values of all ranks, in rank order."""

@@ -4,7 +4,8 @@ All waits use ``Waiter.until``. First it polls and yields the processor, since m
 shorter than a sleep. Then it sleeps for a hundredth of the time waited so far. ``_LongWait``
 handles long waits: it checks now and then whether other ranks have failed, prints which ranks are
 missing, at growing intervals, and raises an error after the deadline. A wait in the background
-sleeps at once and for longer, because polling would slow down the computation.
+sleeps at once and for longer, because polling would slow down the computation, until the
+computation waits for it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextvars import ContextVar
+from threading import Event
 from typing import NamedTuple, Protocol
 
 from ..contract import Repeated, Traffic, Turn
@@ -22,10 +24,11 @@ from ..errors import RankFailure, RankSilent, name_ranks
 from ..log import log
 from .patience import Patience, Usual
 
-_SPINS, _NAP_S = 2_000, 50e-6
+_SPINS, _NAP_S, _NAP_IN_BACKGROUND_S = 2_000, 50e-6, 500e-6
 # If many ranks poll on few cores, they take turns, and would notice the death of another too late.
 _LONGEST_SPIN_S = 5e-3
-_SPINS_IN_BACKGROUND, _NAP_IN_BACKGROUND_S = 1, 500e-6
+# Polling for a message calls the kernel, and takes the core from others that compute on this host.
+MESSAGE_SPIN_S = 300e-6
 # Long waits sleep longer. Otherwise many waiting ranks on few cores slow down the late ones.
 _NAP_SHARE, _LONGEST_NAP_S = 0.01, 1e-3
 _LOOK_EVERY_S = 0.25
@@ -42,11 +45,17 @@ Clock = Callable[[], float]
 Missing = Callable[[], Sequence[int]]
 Pause = Callable[[Callable[[], bool]], bool]
 
-# Whether this thread runs in the background of a computation.
-IN_BACKGROUND: ContextVar[bool] = ContextVar("IN_BACKGROUND", default=False)
+# In work that runs in the background of a computation: set once the computation waits for it.
+AWAITED: ContextVar[Event | None] = ContextVar("AWAITED", default=None)
 
 # What usually causes a long wait in a collective, by a part of its label.
 ADVICE: dict[str, str] = {}
+
+
+def is_in_background() -> bool:
+    """Whether this thread runs beside a computation."""
+    awaited = AWAITED.get()
+    return awaited is not None and not awaited.is_set()
 
 
 class Late(NamedTuple):
@@ -197,28 +206,33 @@ class Waiter:
         return self._patience.fail_after_s(self._usual.seconds(self._clock()))
 
     def until(
-        self, done: Callable[[], bool], missing: Missing, monitor: Monitor | None = None
+        self,
+        done: Callable[[], bool],
+        missing: Missing,
+        monitor: Monitor | None = None,
+        *,
+        spin_s: float = _LONGEST_SPIN_S,
     ) -> None:
         """Waits until ``done()`` is true; ``missing()`` returns the ranks for which it waits.
 
-        ``monitor`` provides information about them; None means that of the group.
+        ``monitor`` provides information about them; None means that of the group. It polls for at
+        most ``spin_s`` before it sleeps.
         """
         monitor = monitor or self._monitor
         if done():
             return
-        begin, in_background = self._clock(), IN_BACKGROUND.get()
+        begin = self._clock()
         try:
             if self._pause is not None:
                 self._wait_simulated(self._pause, done, missing, monitor)
                 return
-            for _ in range(_SPINS_IN_BACKGROUND if in_background else _SPINS):
+            for _ in range(1 if is_in_background() else _SPINS):
                 os.sched_yield()
                 if done():
                     return
-                if self._clock() - begin > _LONGEST_SPIN_S:
+                if self._clock() - begin > spin_s:
                     break
-            nap_s = _NAP_IN_BACKGROUND_S if in_background else _NAP_S
-            self._wait_long(done, missing, monitor, begin, nap_s)
+            self._wait_long(done, missing, monitor, begin)
         finally:
             self.waited_s += self._clock() - begin
 
@@ -245,7 +259,6 @@ class Waiter:
         missing: Missing,
         monitor: Monitor,
         begin: float,
-        nap_s: float,
     ) -> None:
         self._usual.note(monitor.computed_s(), begin)
         usual_s = self._usual.seconds(begin)
@@ -253,7 +266,11 @@ class Waiter:
         try:
             while not done():
                 wait.update(self._clock(), done)
-                time.sleep(max(nap_s, min(_NAP_SHARE * wait.waited_s, _LONGEST_NAP_S)))
+                nap_s = min(_NAP_SHARE * wait.waited_s, _LONGEST_NAP_S)
+                if (awaited := AWAITED.get()) is not None and not awaited.is_set():
+                    awaited.wait(max(nap_s, _NAP_IN_BACKGROUND_S))
+                else:
+                    time.sleep(max(nap_s, _NAP_S))
         finally:
             wait.hide()
         wait.end()

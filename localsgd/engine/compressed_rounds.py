@@ -22,7 +22,7 @@ import numpy as np
 
 from localsgd.checks import agreed_among, checked_flag, digest_of
 from localsgd.comm import NON_MEMBER
-from localsgd.comm.codecs import Codec, RandomK, TopK, Way, check, keyed_at
+from localsgd.comm.codecs import Changes, Codec, RandomK, TopK, Way, check, keyed_at
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
 from localsgd.store import ANEW, OF_HOST, OF_OWNER, SAME_ON_HOSTS, Flat, Form, Keep, Kept
@@ -154,7 +154,11 @@ class Compression:
 
     Attributes:
         name: of the codec.
+        codec: that of the messages.
+        is_relative: as in ``PlacedCodec``.
     """
+
+    is_relative = False
 
     def __init__(
         self, codec: Codec, kept: Mapping[str, Array], held: Sequence[slice], rank: int, rounds: int
@@ -166,14 +170,19 @@ class Compression:
             rounds: the number of rounds so far.
         """
         self.name = f"{codec.name}{'' if 'values' in kept else ' without error feedback'}"
-        self._codec, self._kept, self._held = codec, kept, held
+        self.codec, self._kept, self._held = codec, kept, held
         self._rank, self._rounds = rank, rounds
         # By its start, what is not sent of each part. It counts once the part's result is known,
         # since values are encoded before the ranks have compared their calls.
         self._left: dict[int, Array] = {}
 
     def encoded_bytes(self, count: int) -> int:
-        return self._codec.encoded_bytes(count)
+        return self.codec.encoded_bytes(count)
+
+    def changes(self, part: slice) -> Changes:
+        begin = self._place_of(part.start)
+        own = {name: it[begin : begin + part.stop - part.start] for name, it in self._kept.items()}
+        return Changes(own.pop("agreed"), own)
 
     def at(self, part: slice, way: Way) -> Codec:
         begin = self._place_of(part.start)
@@ -182,8 +191,8 @@ class Compression:
         if way == "result" and part.start in self._left:
             self._kept["values"][here] = self._left.pop(part.start)
         return _Place(
-            self._codec.name,
-            keyed_at(self._codec, self._rank, self._rounds, way, part.start),
+            self.codec.name,
+            keyed_at(self.codec, self._rank, self._rounds, way, part.start),
             self._kept["agreed"][here],
             None if unsent is None else unsent[here],
             self._left if way == "values" else None,

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from localsgd.comm.codecs import Codec, Way
+from localsgd.comm.codecs import Changes, Codec, Way
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
 from localsgd.engine.compressed_rounds import require_equal
@@ -51,19 +51,22 @@ class DirectRounds:
 class Exchange:
     """The codec of one round for one buffer, with the anchors of the parts that this rank holds."""
 
-    is_direct = True
+    is_direct, is_relative = True, False
 
     def __init__(self, codec: Codec, anchors: Mapping[int, Anchor]) -> None:
         self.name = f"{codec.name}, direct"
-        self._codec, self._anchors = codec, anchors
+        self.codec, self._anchors = codec, anchors
 
     def encoded_bytes(self, count: int) -> int:
-        return self._codec.encoded_bytes(count)
+        return self.codec.encoded_bytes(count)
 
-    def at(self, part: slice, way: Way) -> Codec:
+    def changes(self, part: slice) -> Changes:
         start = start_of(part, self._anchors)
         anchor = self._anchors[start].arrays[ANCHOR][part.start - start : part.stop - start]
-        return _Difference(self.name, self._codec, anchor)
+        return Changes(anchor, {})
+
+    def at(self, part: slice, way: Way) -> Codec:
+        return _Difference(self.name, self.codec, self.changes(part).base)
 
 
 @dataclass

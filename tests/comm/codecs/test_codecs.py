@@ -24,7 +24,7 @@ from localsgd.comm.codecs import (
     check,
     keyed,
 )
-from localsgd.comm.codecs.codec import loop_for
+from localsgd.comm.compiled import loop_for
 from oracle import same_bits
 
 
@@ -282,7 +282,7 @@ def test_compiled_loops_have_the_bits_of_numpy(name: str, monkeypatch: pytest.Mo
     codec = CODECS[name][0]
     messages = []
     for shortest in (1, 1 << 30):
-        monkeypatch.setattr("localsgd.comm.codecs.codec._LONG", shortest)
+        monkeypatch.setattr("localsgd.comm.compiled._LONG", shortest)
         message = np.empty(codec.encoded_bytes(values.size), np.uint8)
         codec.encode(values, message)
         found = np.empty_like(values)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from localsgd.comm.codecs import FLOAT16, codec
+from localsgd.comm import compiled
+from localsgd.comm.codecs import FLOAT16
 
 EVERY_CODE = np.arange(1 << 16, dtype=np.uint16).view(np.float16)
 
@@ -13,8 +14,8 @@ EVERY_CODE = np.arange(1 << 16, dtype=np.uint16).view(np.float16)
 @pytest.fixture(autouse=True, params=["for long buffers", "always", "never"])
 def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """When there are loops: without numba all three are numpy."""
-    shortest = {"for long buffers": codec._LONG, "always": 1, "never": 1 << 60}
-    monkeypatch.setattr(codec, "_LONG", shortest[request.param])
+    shortest = {"for long buffers": compiled._LONG, "always": 1, "never": 1 << 60}
+    monkeypatch.setattr(compiled, "_LONG", shortest[request.param])
 
 
 def quiet(values: np.ndarray) -> bytes:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from localsgd.comm.codecs import TopK, codec
+from localsgd.comm import compiled
+from localsgd.comm.codecs import TopK
 from localsgd.comm.codecs.sparse import largest
 from oracle import same_bits
 
@@ -30,7 +31,7 @@ VALUES["infinite and NaN"][::97] = -np.nan
 @pytest.fixture(autouse=True, params=["always", "never"])
 def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """When there is a loop: without numba both are numpy."""
-    monkeypatch.setattr(codec, "_LONG", {"always": 1, "never": 1 << 60}[request.param])
+    monkeypatch.setattr(compiled, "_LONG", {"always": 1, "never": 1 << 60}[request.param])
 
 
 def sorted_out(blocks: np.ndarray, k: int) -> np.ndarray:

@@ -1,0 +1,89 @@
+"""Divides long work among the cores of a rank that do not train.
+
+A rank has the cores that it may run on, but no more than its share of the machine. Work in the
+background leaves ``OMP_NUM_THREADS`` of them, or one, to the training. ``LOCALSGD_THREADS`` sets
+the number of threads instead.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextvars import copy_context
+from functools import cache
+from itertools import pairwise
+from typing import TypeVar
+
+from .contract import Array
+from .waiting.waiter import is_in_background
+
+T = TypeVar("T")
+
+# Less work than this takes about as long as waking a thread.
+LEAST_VALUES = 1 << 17
+# More threads than this are limited by the bandwidth of memory.
+_MOST_THREADS = 8
+_MACHINE = os.cpu_count() or 1
+_RANKS_HERE = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "LOCAL_WORLD_SIZE")
+
+
+def in_threads(work: Callable[[slice], T], count: int, *, least: int = LEAST_VALUES) -> list[T]:
+    """Calls ``work`` for consecutive parts of ``range(count)``, side by side; returns the results.
+
+    ``work`` must release the interpreter lock. A part has at least ``least`` items, or all.
+    """
+    parts = min(count // least, thread_count()) if count >= 2 * least else 1
+    if parts == 1:
+        return [work(slice(0, count))]
+    own, *others = (slice(*it) for it in pairwise(count * n // parts for n in range(parts + 1)))
+    started = [_start(work, part) for part in others]
+    try:
+        first = work(own)
+    finally:
+        wait(started)
+    return [first, *(it.result() for it in started)]
+
+
+def elementwise(function: Callable[..., object], *arrays: Array) -> None:
+    """Calls a function of numpy for the same parts of arrays of shape ``(n,)``, side by side."""
+    if arrays[0].size < 2 * LEAST_VALUES:
+        function(*arrays)
+    else:
+        in_threads(lambda part: function(*(it[part] for it in arrays)), arrays[0].size)
+
+
+def thread_count() -> int:
+    """How many threads the caller may use, with its own."""
+    if given := os.environ.get("LOCALSGD_THREADS"):
+        if not given.isdecimal() or int(given) < 1:
+            raise ValueError(f"LOCALSGD_THREADS must be a whole number above 0, got {given!r}")
+        return int(given)
+    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else _MACHINE
+    ranks = max(map(_number, _RANKS_HERE))
+    # A launcher that binds each rank to its own cores has divided them already.
+    cores = allowed if allowed * ranks <= _MACHINE else allowed // ranks
+    training = _number("OMP_NUM_THREADS") if is_in_background() else 0
+    return max(1, min(cores - training, _MOST_THREADS))
+
+
+def _number(variable: str) -> int:
+    text = os.environ.get(variable, "")
+    return max(1, int(text)) if text.isdecimal() else 1
+
+
+def _start(work: Callable[[slice], T], part: slice) -> Future[T]:
+    try:
+        # The context has numpy's settings for errors.
+        return _pool(os.getpid()).submit(copy_context().run, work, part)
+    except RuntimeError:
+        # Python is ending, and a last round runs without further threads.
+        done: Future[T] = Future()
+        done.set_result(work(part))
+        return done
+
+
+@cache
+def _pool(process: int) -> ThreadPoolExecutor:
+    """One for each process, since a forked child does not have the threads."""
+    return ThreadPoolExecutor(_MACHINE, "localsgd-round")

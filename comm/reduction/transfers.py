@@ -1,0 +1,138 @@
+"""``Transfers``: the messages of a reduction between hosts.
+
+A codec encodes each chunk by itself. A message has a batch of consecutive chunks, each from a
+multiple of 4 bytes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ..codecs import Codec, PlacedCodec, Way, at
+from ..contract import Array, Pending
+from ..topology import Atom
+from ..waiting import Mail
+
+# The purpose of a message (its tag), and the index of its first chunk.
+Stage = tuple[int, int]
+
+
+class Batch(NamedTuple):
+    """Consecutive chunks of an atom: their elements in the buffer, and the length of each."""
+
+    part: slice
+    lengths: tuple[int, ...]
+
+
+@lru_cache(maxsize=4096)
+def batch_of(atom: Atom, first: int, stop: int, chunks: int) -> Batch:
+    """The chunks from ``first`` to before ``stop``, of an atom that is cut into ``chunks``."""
+    parts = [atom.chunk(index, chunks) for index in range(first, stop)]
+    return Batch(slice(parts[0].start, parts[-1].stop), tuple(it.stop - it.start for it in parts))
+
+
+def offsets_of(codec: Codec | PlacedCodec, lengths: Sequence[int]) -> list[int]:
+    """Where each chunk begins in the message of a batch, and where that ends."""
+    nbytes = {count: codec.encoded_bytes(count) for count in set(lengths)}
+    found = [0]
+    for count in lengths[:-1]:
+        found.append(found[-1] + -(-nbytes[count] // 4) * 4)
+    return [*found, found[-1] + nbytes[lengths[-1]]]
+
+
+class Transfers:
+    """The messages that one pass sends and receives, by purpose and batch."""
+
+    def __init__(
+        self,
+        mail: Mail,
+        dtype: np.dtype[Any],
+        wide: np.dtype[Any],
+        codec: Codec | PlacedCodec | None,
+    ) -> None:
+        """Results are decoded to ``dtype``, and the values of hosts to ``wide``."""
+        self._mail, self._dtypes, self._codec = mail, {"result": dtype, "values": wide}, codec
+        # The rank at the other end of each message, and the message's pieces.
+        self._under_way: dict[Stage, deque[tuple[int, Sequence[Pending]]]] = defaultdict(deque)
+        self._received: dict[tuple[Stage, int, int], Array] = {}
+
+    def encoded(self, values: Array, batch: Batch, way: Way) -> Array:
+        """Encodes the values of a batch; returns them unchanged without a codec."""
+        if self._codec is None:
+            return values
+        message = np.zeros(offsets_of(self._codec, batch.lengths)[-1], np.uint8)
+        for codec, elements, place in self._chunks(batch, way):
+            codec.encode(values[elements], message[place])
+        return message
+
+    def decoded(self, message: Array, batch: Batch, way: Way) -> Array:
+        """Decodes a message of ``encoded``."""
+        if self._codec is None:
+            return message
+        values = np.empty(batch.part.stop - batch.part.start, self._dtypes[way])
+        for codec, elements, place in self._chunks(batch, way):
+            codec.decode(message[place], values[elements])
+        return values
+
+    def _chunks(self, batch: Batch, way: Way) -> Iterator[tuple[Codec, slice, slice]]:
+        """For each chunk its codec, its elements in the batch, and its bytes in the message."""
+        codec, start, offset = self._codec, 0, 0
+        assert codec is not None
+        for count in batch.lengths:
+            begin, nbytes = batch.part.start + start, codec.encoded_bytes(count)
+            own = at(codec, slice(begin, begin + count), way)
+            yield own, slice(start, start + count), slice(offset, offset + nbytes)
+            start, offset = start + count, offset + -(-nbytes // 4) * 4
+
+    def send(self, data: Array, dest: int, tag: int, index: int) -> None:
+        """Starts sending for batch ``index``; ``data`` must not change until ``done``."""
+        self._under_way[tag, index].append((dest, self._mail.send(data, dest, tag)))
+
+    def receive(
+        self,
+        batch: Batch,
+        dtype: np.dtype[Any],
+        source: int,
+        tag: int,
+        index: int,
+        atom: int,
+        into: Array | None = None,
+    ) -> None:
+        """Starts receiving a batch, without a codec into ``into`` if it is given."""
+        if self._codec is not None:
+            into = np.empty(offsets_of(self._codec, batch.lengths)[-1], np.uint8)
+        elif into is None:
+            into = np.empty(batch.part.stop - batch.part.start, dtype)
+        self._under_way[tag, index].append((source, self._mail.receive(into, source, tag)))
+        self._received[(tag, index), atom, source] = into
+
+    def done(self, tag: int, index: int) -> bool:
+        """Whether all messages of a batch have been sent and received."""
+        messages = self._under_way[tag, index]
+        while messages and all(piece.done() for piece in messages[0][1]):
+            messages.popleft()
+        return not messages
+
+    def wait(self, *stages: Stage) -> None:
+        """Waits until one of these stages is done."""
+
+        def late() -> list[int]:
+            found: set[int] = set()
+            for peer, pieces in chain.from_iterable(self._under_way[stage] for stage in stages):
+                # A transport may deliver a rank's messages only in the order in which they are
+                # awaited.
+                if peer not in found and not all(piece.done() for piece in pieces):
+                    found.add(peer)
+            return sorted(found)
+
+        self._mail.until(lambda: any(self.done(*stage) for stage in stages), late)
+
+    def take(self, tag: int, index: int, atom: int, source: int) -> Array:
+        """The message that was received for an atom, once its batch is done."""
+        return self._received.pop(((tag, index), atom, source))
