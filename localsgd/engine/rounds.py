@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
 from localsgd.arrays import Arena
 from localsgd.comm import Codec, NotFiniteError, NoWeight
@@ -32,11 +32,14 @@ if TYPE_CHECKING:
     from localsgd.engine.mean import Mean
 
 
-@runtime_checkable
 class OnDevices(Protocol):
     """Parameters that are averaged where they are, with the options of ``allreduce``."""
 
     def average(self, group: Communicator, **options: Any) -> None: ...
+
+
+def _is_on_devices(buffer: object) -> TypeGuard[OnDevices]:
+    return hasattr(buffer, "average")
 
 
 @dataclass
@@ -194,7 +197,7 @@ class Rounds:
                     options["codec"] = codecs[index] if codecs else None
                     options["update"] = updates[index] if updates else None
                     try:
-                        if isinstance(buffer, OnDevices):
+                        if _is_on_devices(buffer):
                             buffer.average(group, weight=weight, **options)
                         else:
                             group.allreduce(buffer.flat, "mean", weight=weight, **options)

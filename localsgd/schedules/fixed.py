@@ -293,12 +293,10 @@ class Streaming:
         since = step - self.initial_steps
         if since < 1:
             return ()
-        offsets = (index * self.period // self.fragments for index in range(self.fragments))
-        return [
-            index
-            for index, offset in enumerate(offsets)
-            if since >= offset and (since - offset) % self.period == 0
-        ]
+        # Fragment i leaves at the offset i · period // fragments, so at most one does.
+        offset = since % self.period
+        index = -(-offset * self.fragments // self.period)
+        return [index] if index * self.period // self.fragments == offset else []
 
     def arriving(self, step: int) -> Sequence[int]:
         """The fragments whose results are applied after this step."""

@@ -34,13 +34,24 @@ def keep_freed_memory() -> None:
 
     Does nothing with another malloc, or if the user has configured it (``has_setting``).
     """
-    if platform.libc_ver()[0] != "glibc" or has_setting(os.environ):
+    if not _is_glibc() or has_setting(os.environ):
         return
     libc = ctypes.CDLL(None)
     # Both are needed: blocks above the first threshold are returned when they are freed, smaller
     # ones when they are at the end of the heap.
     libc.mallopt(_MMAP_THRESHOLD, _LARGEST_THRESHOLD)
     libc.mallopt(_TRIM_THRESHOLD, _NEVER)
+
+
+def return_freed_memory() -> None:
+    """Returns what glibc's malloc keeps, such as the memory from which a model was moved."""
+    if _is_glibc():
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+@cache
+def _is_glibc() -> bool:
+    return platform.libc_ver()[0] == "glibc"
 
 
 def has_setting(environment: Mapping[str, str]) -> bool:

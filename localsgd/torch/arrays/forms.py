@@ -252,13 +252,18 @@ _PLACES: dict[int, tuple[ref[Tensor], Place]] = {}
 _LOCK = threading.Lock()
 
 
-def place_of(tensor: Tensor) -> Place | None:
-    """The place of a tensor, unless its form has changed."""
+def last_place(tensor: Tensor) -> Place | None:
+    """The place that a tensor got last, which may no longer fit it."""
     handle = handle_of(tensor)
     found = _PLACES.get(id(handle))
-    if found is None or found[0]() is not handle:
+    return None if found is None or found[0]() is not handle else found[1]
+
+
+def place_of(tensor: Tensor) -> Place | None:
+    """The place of a tensor, unless its form has changed."""
+    if (place := last_place(tensor)) is None:
         return None
-    place, memory = found[1], memory_of(tensor)
+    memory = memory_of(tensor)
     if not place.form.fits(memory):
         return None
     return place if place.home.holds(memory) or place.form.orders(memory) else None

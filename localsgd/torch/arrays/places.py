@@ -14,8 +14,16 @@ from torch.nn.parameter import is_lazy
 from localsgd.arrays import Arena
 from localsgd.checks import agreed_beside
 from localsgd.comm.contract import Communicator
-from localsgd.torch.arrays.allocation import keep_freed_memory
-from localsgd.torch.arrays.forms import Form, Home, ParameterSlot, Place, place_of, remember
+from localsgd.torch.arrays.allocation import keep_freed_memory, return_freed_memory
+from localsgd.torch.arrays.forms import (
+    Form,
+    Home,
+    ParameterSlot,
+    Place,
+    last_place,
+    place_of,
+    remember,
+)
 from localsgd.torch.arrays.sharded import check_tensor
 from localsgd.torch.arrays.shards import (
     find_managed,
@@ -78,6 +86,8 @@ class Placed:
         self.arrangement = [{n: it.tensor for n, it in of.items()} for _, of in self._sections]
         self.lines, self.positions = _lines(tensors), _positions(tensors)
         self._sharded = [tensor for tensor, _ in self._pairs if is_sharded(tensor)]
+        self._identities = [id(tensor) for tensor, _ in self._pairs]
+        self._checked: list[tuple[object, ...]] | None = None
 
     def holds(self, tensors: Sequence[Tensor]) -> bool:
         """Whether these are the same tensors in the same order, in the same memory as before."""
@@ -85,6 +95,24 @@ class Placed:
             tensor is mine and place_of(tensor) is place
             for tensor, (mine, place) in zip(tensors, self._pairs, strict=True)
         )
+
+    def is_unchanged(self, identities: Sequence[int]) -> bool:
+        """Whether tensors with these ids are those of the last ``placed``, with the same memory.
+
+        Unlike its checks, this is cheap enough for every round. False for sharded tensors.
+        """
+        is_same = self._checked is not None and identities == self._identities
+        return is_same and self._checked == self._memory()
+
+    def note_checked(self) -> None:
+        """Remembers the memory of the tensors, which ``placed`` has just checked."""
+        self._checked = None if self._sharded else self._memory()
+
+    def _memory(self) -> list[tuple[object, ...]]:
+        return [
+            (it.data_ptr(), it.stride(), it.dtype, it.shape, last_place(it) is place)
+            for it, place in self._pairs
+        ]
 
     def check_forms(self) -> None:
         """Raises ValueError if a tensor was converted and no longer fits the averager's arrays."""
@@ -169,6 +197,7 @@ def placed(
         # Errors are raised again below, where the other ranks learn of them.
         with suppress(Exception):
             if prepare().known is not None:
+                known.note_checked()
                 return known
     choice, alike = agreed_beside(
         comm,
@@ -262,6 +291,8 @@ def give_places(
                 if tensor.device.type == "cpu":
                     pin(arena.flat, pinned_for(tensor) or tensor.device)
                     move(tensor, place.home.tensor)
+        del copies, values
+        return_freed_memory()
 
 
 def _sections(wanted: Mapping[Arena, set[str]]) -> list[tuple[Arena, Arena]]:

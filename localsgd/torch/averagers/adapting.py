@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from typing import Any
 
 from torch import Tensor
+from torch.autograd import profiler
 from torch.profiler import record_function
 
 from localsgd import averagers as core
@@ -38,7 +39,7 @@ from localsgd.torch.arrays import (
     with_tensors,
 )
 from localsgd.torch.averagers.earlier_states import leave_out_frozen, may_include_frozen
-from localsgd.torch.averagers.selecting import Params, params_in, trained_params
+from localsgd.torch.averagers.selecting import Params, params_in, tensors_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
 from localsgd.torch.device import host_access, may_link, to_device
 
@@ -68,7 +69,13 @@ class ModelAverager(ABC):
 
 
 def _identities(params: Params) -> list[int]:
-    return [id(tensor) for tensor in trained_params(params).values()]
+    """Those of the trained parameters, without the names that every step would pay for."""
+    return [id(it) for it in tensors_in(params) if it.requires_grad or it.grad is not None]
+
+
+def _in_profile(name: str) -> AbstractContextManager[object]:
+    """A named block for ``torch.profiler``, if one runs."""
+    return record_function(name) if profiler._is_profiler_enabled else nullcontext()
 
 
 def _steps_by_formula(averager: core.ModelAverager) -> bool:
@@ -308,7 +315,7 @@ class CoreAverager(ModelAverager):
             home = self._home
         assert home is not None
         arenas = self._arenas_in(home, self.averager.comm)
-        with record_function("localsgd.flush"), host_access():
+        with _in_profile("localsgd.flush"), host_access():
             held = self.averager.flush(arenas, along)
         home.reshard()
         return held
@@ -428,7 +435,7 @@ class CoreAverager(ModelAverager):
             arenas = self._arenas_in(home, due)
             name = "localsgd.round" if averager.meets else "localsgd.exchange"
             is_idle = due is None and averager.meets
-            with nullcontext() if is_idle else record_function(name), host_access():
+            with nullcontext() if is_idle else _in_profile(name), host_access():
                 if sits_out:
                     held = averager.sit_out(arenas, along)
                 else:
@@ -451,6 +458,8 @@ class CoreAverager(ModelAverager):
         compared: dict[str, Tensor] = {}
         if isinstance(params, Iterator):
             params = list(params)
+        if in_round and home is not None and home.is_unchanged(_identities(params)):
+            return home
 
         def select() -> dict[str, Tensor]:
             if home is not None and not self.takes_the_mean:

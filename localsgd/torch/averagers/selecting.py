@@ -63,6 +63,14 @@ def params_in(params: Params) -> dict[str, Tensor]:
     return found
 
 
+def tensors_in(params: Params) -> list[Tensor]:
+    """The parameters of all groups in order, without names; errors as in ``params_in``."""
+    found: list[Tensor] = []
+    for entry in params:
+        found += entry["params"] if type(entry) is dict else params_in([entry]).values()  # type: ignore[arg-type]
+    return found
+
+
 def names_in(index: int, group: Mapping[str, Any]) -> list[str]:
     """The names of a group's parameters; numbers if they have none."""
     names: list[str] = group.get("param_names") or [
