@@ -21,6 +21,7 @@ SCRIPTS = (
     "telemetry_cost",
     "outer_cost",
     "codec_speed",
+    "round_cost",
     "hosts_distant",
     "hosts_peers",
     "overlap",

@@ -41,6 +41,7 @@ _TITLES = {
     "recovery": "Continuing without a worker",
     "rejoin": "Replacing a worker",
     "relaunch": "Restart after losing a host",
+    "round_cost": "Cost of a round",
     "sharded": "Sharded models",
     "simulate": "Accuracy and speed",
     "telemetry_cost": "Telemetry",
