@@ -18,6 +18,7 @@ from numpy.typing import ArrayLike, NDArray
 from localsgd.arrays.layout import Layout, check_parameters
 from localsgd.checks import agreed, as_plain, difference_of, lines_of_values, make_equal, workers_of
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.cores import elementwise
 from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import MismatchError
 
@@ -136,14 +137,17 @@ class FlatArrays(NamedViews):
         """
         flat = self.read()
         for name, place in into.layout.parts.items():
-            into.flat[place] = flat[self.slice_of(name)]
+            elementwise(np.copyto, into.flat[place], flat[self.slice_of(name)])
         return None
 
-    def start_write(self, values: FlatArrays, before: Array | None) -> Callable[[float], None]:
+    def start_write(
+        self, values: FlatArrays, before: Array | None, *, adds: bool = False
+    ) -> Callable[[float], None]:
         """Starts copying new values of some names, which must stay as they are; in any thread.
 
         Args:
             before: shaped like ``values.flat``; may be overwritten when the values are applied.
+            adds: whether the values are changes, as if ``before`` were zero.
 
         Returns:
             A function of ``mixing`` for the thread that trains, which sets these arrays to ``values
@@ -153,17 +157,18 @@ class FlatArrays(NamedViews):
         def apply(mixing: float) -> None:
             flat, given = self.flat, values.flat
             if before is not None:
-                given = np.subtract(given, before, out=before)
+                elementwise(np.subtract, given, before, before)
+                given = before
             for name, place in values.layout.parts.items():
                 own, new = flat[self.slice_of(name)], given[place]
-                if before is not None:
-                    own += new
+                if adds or before is not None:
+                    elementwise(np.add, own, new, own)
                 elif mixing:
                     own -= new
                     own *= own.dtype.type(mixing)
                     own += new
                 else:
-                    own[...] = new
+                    elementwise(np.copyto, own, new)
 
         return apply
 

@@ -17,6 +17,8 @@ from localsgd.auto.flush import flush_fragment
 from localsgd.auto.guarding import Checks
 from localsgd.auto.inner import Damping
 from localsgd.auto.loading import Loading
+from localsgd.auto.needs import lack_of_memory
+from localsgd.auto.probes import Size
 from localsgd.auto.rule import Trainee
 from localsgd.auto.schedule import AutoSchedule, checked_settings
 from localsgd.auto.setting import Setting
@@ -24,6 +26,7 @@ from localsgd.auto.stopwatch import Stopwatch
 from localsgd.checks import agreed_among, checked_number, difference_of, digest_of
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.contract import Communicator
+from localsgd.comm.log import log
 from localsgd.comm.waiting import ADVICE
 from localsgd.engine import (
     RAISING,
@@ -60,6 +63,7 @@ class AutoAverager(ModelAverager):
     arguments = "optimizer"
     _arrays_type = Streams
     _moments: Companion | None = None
+    _has_named_lack = False
 
     def __init__(
         self,
@@ -133,7 +137,7 @@ class AutoAverager(ModelAverager):
         plan, chooser, rounds = self.plan, self.plan.chooser, self.engine.rounds
         wanted = plan.given_after(step)
         if chooser is not None and plan.is_reviewed(step):
-            wanted = chooser.review(step, plan.setting, arenas)
+            wanted = self._affordable(chooser.review(step, plan.setting, arenas), arenas)
         if wanted not in (None, plan.setting):
             assert wanted is not None
             with self.stopwatch.paused():
@@ -151,6 +155,18 @@ class AutoAverager(ModelAverager):
                     rounds.run(self._in_turn, arenas, due)
         if chooser is not None and wanted is not None:
             chooser.report(step, wanted, self.line)
+
+    def _affordable(self, wanted: Setting | None, arenas: Sequence[Arena]) -> Setting | None:
+        """None instead of a setting for which a host lacks memory, with a warning. Collective."""
+        current = self.plan.setting
+        if wanted is None or wanted == current:
+            return wanted
+        if (lack := lack_of_memory(self.comm, [wanted], Size.of(arenas), current)) is None:
+            return wanted
+        if not self._has_named_lack and self.comm.rank == self.comm.part == 0:
+            log.warning(f"workers continue with {current.in_words}, since {lack}")
+        self._has_named_lack = True
+        return None
 
     def _switch(
         self, step: int, setting: Setting, arenas: Sequence[Arena], along: Sequence[Companion]
@@ -268,6 +284,8 @@ class AutoAverager(ModelAverager):
         streams.divide(
             setting.fragments, counting, codec, error_feedback=True, direct=setting.direct
         )
+        is_alone = setting.fragments * setting.delay <= self.plan.period
+        streams.lean = self.streaming if is_alone and self.guard.verify is None else None
         counting.ledger.resize(setting.fragments, step)
         self._in_turn.streaming, self._in_turn.keeps_progress = self.streaming, setting.delay > 0
 
@@ -336,7 +354,16 @@ class AutoAverager(ModelAverager):
     # The state
 
     def begin(self, params: Arenas) -> None:
-        """As ``ModelAverager.begin``; if a rank lacks its part of a state, all start without."""
+        """As ``ModelAverager.begin``; if a rank lacks its part of a state, all start without.
+
+        Raises:
+            MemoryError: on every rank, if a host has too little for this or a given later setting.
+        """
+        if self.comm is not NON_MEMBER and not self.comm.joining:
+            later = [it for step, it in (self.plan.given or {}).items() if step > self.step]
+            size = Size.of(self.engine.trained.of(params))
+            if lack := lack_of_memory(self.comm, [self.plan.setting, *later], size, Setting()):
+                raise MemoryError(lack)
         if self.comm is not NON_MEMBER and self._loading.is_incomplete():
             self.arrange(self.step)
             arenas = self.engine.trained.of(params)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from statistics import fmean, median
 from weakref import WeakKeyDictionary
 
+from localsgd.comm.compiled import Compiler
 from localsgd.comm.contract import Communicator
 
 # The seconds that all optimizers of a worker have spent on measuring and switching. Otherwise two
@@ -29,15 +30,17 @@ class Stopwatch:
         self.synchronize: Callable[[], None] = lambda: None
         # When the current step began; None while the stopwatch is off.
         self._since_s: float | None = None
-        self._waited_s, self.is_idle = 0.0, False
+        self._waited_s, self.is_idle, self._compiled = 0.0, False, 0
 
     def start(self, *, is_on: bool) -> None:
         """Begins a step."""
+        self._compiled = Compiler.ended
         self._since_s, self._waited_s = self._now() if is_on else None, 0.0
 
     def stop(self, step: int) -> None:
-        """Records the step that has ended, if it was timed."""
-        if self._since_s is not None:
+        """Records the step that has ended, if it was timed and no loop was compiled meanwhile."""
+        is_usual = Compiler.begun == self._compiled or self._comm.simulated
+        if self._since_s is not None and is_usual:
             seconds = self._now() - self._since_s
             waited_s = seconds if self.is_idle else self._waited_s
             self.laps[step] = _rounded(seconds - waited_s), _rounded(waited_s)

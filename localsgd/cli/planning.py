@@ -133,6 +133,13 @@ def show_plan(
         click.echo(_in_words(troubles, job.cluster))
     if made.automatic is not None:
         click.echo(f"Of the methods with fixed settings: {made.reason}")
+        if (needs := made.needs) is not None:
+            click.echo(
+                f"The rounds of AutoSGD need {size_in_words(needs.host_bytes)} on each host, "
+                f"besides models and optimizers. Each takes {seconds_in_words(needs.link_s)} on "
+                f"the link, and about {seconds_in_words(needs.core_s)} of one core, which idle "
+                "cores share; the table leaves that out."
+            )
         click.echo("AutoSGD measures your job, and would choose the marked row:")
         click.echo("\n    " + made.automatic.candidate.line)
         return

@@ -27,7 +27,13 @@ class FragmentPart(FlatArrays):
 
 
 class Fragment:
-    """A fragment with buffers for its parameters, which may be in several arenas."""
+    """A fragment with buffers for its parameters, which may be in several arenas.
+
+    Attributes:
+        is_change: whether the buffers have what ``give`` adds to the parameters.
+    """
+
+    is_change = _in_place = False
 
     def __init__(
         self,
@@ -45,6 +51,29 @@ class Fragment:
         # The ends of copies that have started: to the buffers, and from them to these arenas.
         self._taking: tuple[list[Callable[[], None]], bool] | None = None
         self._giving: tuple[tuple[FlatArrays, ...], list[Callable[[float], None]]] | None = None
+
+    @classmethod
+    def in_place(cls, arenas: Sequence[FlatArrays]) -> Fragment:
+        """All parameters, with the arenas' memory as buffers; no step may run during a round."""
+        made = cls((), ())
+        made.parts = [FragmentPart(index, it.layout, it.flat) for index, it in enumerate(arenas)]
+        made._in_place = True
+        return made
+
+    def move(self, allocate: Callable[[int, np.dtype[Any]], Array]) -> None:
+        """Copies the buffers to this memory, and uses that from now on."""
+        former, self._giving, self._in_place = self.parts, None, False
+        self.parts = [
+            FragmentPart(it.index, it.layout, allocate(it.layout.count, it.dtype)) for it in former
+        ]
+        for part, old in zip(self.parts, former, strict=True):
+            part.flat[...] = old.flat
+
+    def _to_copy(self, arenas: Sequence[FlatArrays]) -> list[FragmentPart]:
+        """The parts, or none if they are the arenas' memory, which then has a device's values."""
+        if self._in_place and all(it.flat is arenas[it.index].flat for it in self.parts):
+            return []
+        return self.parts
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_taking": None, "_giving": None}
@@ -72,8 +101,8 @@ class Fragment:
         Args:
             keep_progress: whether to save them, so that ``give`` keeps the local steps since then.
         """
-        self._before = self._giving = None
-        started = [arenas[part.index].start_read(part) for part in self.parts]
+        self._before, self._giving, self.is_change = None, None, False
+        started = [arenas[part.index].start_read(part) for part in self._to_copy(arenas)]
         self._taking = [wait for wait in started if wait is not None], keep_progress
         return not any(started)
 
@@ -88,8 +117,11 @@ class Fragment:
     def start_give(self, arenas: Sequence[FlatArrays]) -> None:
         """Starts the copies of the next ``give``, in any thread; buffers must then not change."""
         befores = [None] * len(self.parts) if self._before is None else self._before
-        pairs = zip(self.parts, befores, strict=True)
-        self._giving = tuple(arenas), [arenas[it.index].start_write(it, old) for it, old in pairs]
+        applies = [
+            arenas[part.index].start_write(part, old, adds=self.is_change)
+            for part, old in zip(self._to_copy(arenas), befores, strict=False)
+        ]
+        self._giving = tuple(arenas), applies
 
     def give(self, arenas: Sequence[FlatArrays], mixing: float = 0.0) -> None:
         """Copies the buffers to the parameters: ``buffer + mixing (parameters - buffer)``."""
@@ -112,11 +144,12 @@ class Fragment:
     def content(self) -> dict[str, Any]:
         """Copies of the buffers, which can be restored."""
         before = None if self._before is None else [array.copy() for array in self._before]
-        return {"flats": [part.flat.copy() for part in self.parts], "before": before}
+        found = {"flats": [part.flat.copy() for part in self.parts], "before": before}
+        return {**found, "is change": True} if self.is_change else found
 
     @content.setter
     def content(self, saved: Any) -> None:
-        self._taking = self._giving = None
+        self._taking, self._giving, self.is_change = None, None, saved.get("is change", False)
         for array, part in zip(saved["flats"], self.parts, strict=True):
             part.flat[...] = array
         self._before = None if saved["before"] is None else [np.array(a) for a in saved["before"]]

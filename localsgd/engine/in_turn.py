@@ -78,7 +78,10 @@ class InTurn(Mean[ModelAverager]):
                 due.join(weight)
             due.along = []
         stream.samples, due.done = self.engine.counting.ledger.samples[due.fragment], False
-        in_background = self.streaming.delay > 0
+        in_background, is_lean = self.streaming.delay > 0, self._arrays().is_lean
+        if is_lean:
+            # The buffers are free, unless the program has set the step during a round.
+            self.land(arenas)
         stream.leave(
             arenas,
             due,
@@ -87,6 +90,7 @@ class InTurn(Mean[ModelAverager]):
             label,
             in_background=in_background,
             keep_progress=self.keeps_progress,
+            is_lean=is_lean,
         )
         if not in_background:
             self._arrive(stream, arenas, due.step)

@@ -78,8 +78,11 @@ class Stream:
         self._outer.kept.begin(fragment.parts)
         if self._merges is not None:
             self._merges.kept.begin(fragment.parts)
+
+    def resume(self) -> None:
+        """Takes a loaded result into the buffers, once no other stream needs them to begin."""
         if self.away and self._loaded is not None:
-            fragment.content = self._checked("away", self._loaded)
+            self.fragment.content = self._checked("away", self._loaded)
         self._loaded = None
 
     def begin_alone(self, fragment: Fragment) -> None:
@@ -96,6 +99,11 @@ class Stream:
     def begun(self) -> bool:
         """Whether the fragment and its arrays exist."""
         return self._has_fragment and all(kept.begun for kept in self._kept.values())
+
+    @property
+    def may_fail(self) -> bool:
+        """Whether workers may be lost."""
+        return self._outer.kept.may_fail
 
     @property
     def group(self) -> Group:
@@ -125,6 +133,7 @@ class Stream:
         *,
         in_background: bool,
         keep_progress: bool,
+        is_lean: bool = False,
     ) -> None:
         """Starts a round with the current parameters. Collective.
 
@@ -134,11 +143,16 @@ class Stream:
                 If workers may be lost, it starts only at ``set_off``, and can be canceled until it
                 arrives.
             keep_progress: whether local steps from now on are added to the result.
+            is_lean: whether a codec may then leave only the change in the buffers, to save a copy.
         """
         fragment = self.fragment
-        fragment.start_take(arenas, keep_progress=keep_progress)
-        parts, self._can_cancel = fragment.parts, in_background and self._outer.kept.may_fail
+        parts, self._can_cancel = fragment.parts, in_background and self.may_fail
         codecs = self._compressed.codecs(parts)
+        is_change = is_lean and keep_progress and bool(codecs)
+        fragment.start_take(arenas, keep_progress=keep_progress and not is_change)
+        fragment.is_change = is_change
+        for codec in codecs:
+            codec.is_relative = is_change
         self._outer_at_start = outer if self._merges is None else None
         updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)
         # A step that needs whole parameters changes the result when it arrives.
@@ -329,7 +343,7 @@ class Stream:
 def _resized_way(saved: SavedStates) -> Any:
     """A result that has not arrived yet; the parameters from its start become their mean."""
     own = saved.own
-    if own is None or own["before"] is None:
+    key = "flats" if own is not None and own.get("is change") else "before"
+    if own is None or own[key] is None:
         return own
-    before = [saved.at("before", index).mean() for index in range(len(own["before"]))]
-    return {**own, "before": before}
+    return {**own, key: [saved.at(key, index).mean() for index in range(len(own[key]))]}

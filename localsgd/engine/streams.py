@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from copy import copy
+from itertools import chain
 
 from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
 from localsgd.checks import agreed_among
@@ -17,6 +19,7 @@ from localsgd.engine.kept_arrays import KeptArrays, Use
 from localsgd.engine.merges import Merges
 from localsgd.engine.outer_steps import OuterSteps
 from localsgd.engine.stream import Stream
+from localsgd.schedules import Streaming
 from localsgd.store import Entries, Group, Parameter, Parameters, Pool
 
 
@@ -26,10 +29,14 @@ class Streams(KeptArrays):
     Attributes:
         plan: the names in every fragment, or their number.
         land: applies the results of all running rounds to these arenas.
+        lean: rounds, one at a time, whose buffers nothing reads between them; None for others.
+            Unless workers may be lost, their fragments share one buffer, and a blocking round of
+            the whole model needs none.
     """
 
     are_of_fragments = True
     streams: Sequence[Stream] = ()
+    lean: Streaming | None = None
     land: Callable[[Sequence[Arena]], None]
 
     def divide(
@@ -95,12 +102,23 @@ class Streams(KeptArrays):
         )
         for stream, fragment in zip(self.streams, self._shared(plan, arenas), strict=True):
             stream.begin(fragment, arenas)
+        for stream in self.streams:
+            stream.resume()
+
+    @property
+    def is_lean(self) -> bool:
+        return self.lean is not None and not self.streams[0].may_fail
 
     def _shared(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
         """Fragments in memory that workers average in place. Collective."""
-        lengths = [each for names in plan for each in Fragment.lengths(names, arenas)]
-        pool = Pool(self._comm, lengths)
-        return [Fragment(names, arenas, pool.allocate) for names in plan]
+        lengths = [Fragment.lengths(names, arenas) for names in plan]
+        if self.lean is None or not self.is_lean:
+            pool = Pool(self._comm, chain(*lengths))
+            return [Fragment(names, arenas, pool.allocate) for names in plan]
+        if len(plan) == 1 and not self.lean.delay:
+            return [Fragment.in_place(arenas)]
+        pool = Pool(self._comm, max(lengths, key=Pool.nbytes))
+        return [Fragment(names, arenas, copy(pool).allocate) for names in plan]
 
     def begin_alone(self, parameters: Parameters) -> None:
         for stream, names in zip(self.streams, _names(self.plan, parameters.arenas), strict=True):
@@ -129,6 +147,11 @@ class Streams(KeptArrays):
     def prepare_for_losses(self) -> None:
         for stream in self.streams:
             stream.wait()
+        if self.is_lean and self.begun:
+            parts = [part for stream in self.streams for part in stream.fragment.parts]
+            pool = Pool(self._comm, [(part.layout.count, part.dtype) for part in parts])
+            for stream in self.streams:
+                stream.fragment.move(pool.allocate)
         super().prepare_for_losses()
 
     def regroup(self, parameters: Parameters | None, change: Change) -> None:

@@ -16,12 +16,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, NamedTuple, TypeAlias, get_args
 
 import numpy as np
 from numpy.typing import DTypeLike
 
 from localsgd.auto import CODECS, Costs, Trainee, choose, fewest_bits
+from localsgd.auto.needs import ROUND_S_PER_VALUE, host_bytes
+from localsgd.auto.probes import Size
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm.dtypes import FLOATS
 from localsgd.simulate.candidates import Candidate, automatic, catalogue
@@ -102,6 +104,14 @@ class Row:
         return self.utilization if self.goodput is None else self.goodput
 
 
+class Needs(NamedTuple):
+    """The memory of rounds on a host, and the seconds of a round on the link and on one core."""
+
+    host_bytes: int
+    link_s: float
+    core_s: float
+
+
 @dataclass(frozen=True)
 class Plan:
     """The predictions for all methods, and a recommendation.
@@ -115,6 +125,7 @@ class Plan:
         troubles: slow and failing workers, if there are any.
         automatic: what ``AutoSGD`` would choose; None with troubles, which its rule ignores, and if
             the training would have fewer than ten rounds.
+        needs: what the rounds of that choice take; None if it has none.
     """
 
     job: Workload
@@ -124,6 +135,7 @@ class Plan:
     reason: str
     troubles: Troubles | None = None
     automatic: Row | None = None
+    needs: Needs | None = None
 
 
 def plan(
@@ -154,13 +166,15 @@ def plan(
         for candidate in _catalogue(job, decoupled=troubles is not None)
     )
     recommended, reason = recommend(rows, target)
-    chosen = _automatic(job, target)
+    chosen, needs = _automatic(job, target)
     is_left_out = troubles is not None or not _has_enough_rounds(chosen, job)
     row = None if is_left_out else _row(chosen, job, model, None)
-    return Plan(job, model, rows, recommended, reason, troubles, row)
+    return Plan(
+        job, model, rows, recommended, reason, troubles, row, None if is_left_out else needs
+    )
 
 
-def _automatic(job: Workload, target: float) -> Candidate:
+def _automatic(job: Workload, target: float) -> tuple[Candidate, Needs | None]:
     cluster, waiting = job.cluster, min(max(1 - target, 0.001), 0.999)
     exact_s = cluster.round_of(job.parameters, job.dtype).seconds
     compressed_s, latency_s = (
@@ -171,7 +185,15 @@ def _automatic(job: Workload, target: float) -> Candidate:
     has_levels = 1 < cluster.hosts < cluster.size
     trainee = Trainee(value_bytes=np.dtype(job.dtype).itemsize, has_levels=has_levels)
     setting = choose(costs, trainee.among(cluster.size, cluster.hosts), waiting)
-    return automatic(setting, has_levels=has_levels, waiting=waiting)
+    size = Size(int(trainee.value_bytes) * job.parameters, job.parameters, 1)
+    copies = cluster.hosts / 2 if setting.direct else 1
+    needs = Needs(
+        host_bytes(setting, size, cluster.hosts, cluster.workers),
+        costs.round_s(setting.bits, trainee.value_bytes, copies=copies),
+        ROUND_S_PER_VALUE * job.parameters,
+    )
+    chosen = automatic(setting, has_levels=has_levels, waiting=waiting)
+    return chosen, needs if setting.period else None
 
 
 def recommend(rows: Sequence[Row], target: float) -> tuple[Row, str]:

@@ -226,7 +226,12 @@ class Pool:
 
     def __init__(self, comm: Communicator, lengths: Iterable[tuple[int, np.dtype[Any]]]) -> None:
         """Collective; ``lengths`` are the number of elements and the dtype of each array."""
-        self._free = comm.allocate(sum(_nbytes(*length) for length in lengths), np.uint8)
+        self._free = comm.allocate(self.nbytes(lengths), np.uint8)
+
+    @staticmethod
+    def nbytes(lengths: Iterable[tuple[int, np.dtype[Any]]]) -> int:
+        """The size of a pool for these arrays."""
+        return sum(_nbytes(*length) for length in lengths)
 
     def allocate(self, count: int, dtype: np.dtype[Any]) -> Array:
         """Returns the next of the arrays, zeroed, shape ``(count,)``."""

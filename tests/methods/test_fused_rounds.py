@@ -1,60 +1,214 @@
-"""Between hosts, one compiled loop takes the mean and the outer step, with the bits of numpy."""
+"""Compressed rounds in three compiled passes: the bits of numpy, little memory, idle cores."""
+
+import threading
+import tracemalloc
 
 import numpy as np
 import pytest
 
-from localsgd import Arena, AutoSGD, ModelAverager, NotFiniteError, every, optim, outer, run_threads
-from localsgd.comm.reduction import several_hosts
-from localsgd.outer import Anchor
+from localsgd import (
+    Arena,
+    AutoSGD,
+    Guard,
+    ModelAverager,
+    NotFiniteError,
+    codecs,
+    every,
+    optim,
+    outer,
+    run_threads,
+)
+from localsgd.auto.stopwatch import Stopwatch
+from localsgd.comm import compiled, cores, solo
+from localsgd.comm.codecs import Scaled
+from localsgd.comm.reduction import fused, several_hosts
+from localsgd.comm.waiting import Background
 from marked import long
 
-# Large enough for compiled loops, and for several chunks.
+# Large enough for compiled loops and several chunks, none of which has whole blocks.
 SIZE = 600_011
 SETTING = {"period": 1, "bits": 2, "outer_momentum": 0.6, "outer_ramp": 2}
+STREAMING = {**SETTING, "period": 4, "fragments": 4, "delay": 1}
 
 
-def by_loop_and_by_numpy(monkeypatch, hosts, work):
-    """The results of both ways; asserts that only the second takes outer steps in numpy."""
-    found, calls, step = [], [], Anchor.__call__
-    monkeypatch.setattr(Anchor, "__call__", lambda *given: calls.append(1) or step(*given))
-    for is_compiled in (True, False):
-        if not is_compiled:
-            monkeypatch.setattr(several_hosts, "compiled_mean", lambda *_, **__: None)
-        found.append(run_threads(sum(map(int, hosts.split("+"))), work, hosts=hosts))
-        assert bool(calls) != is_compiled
-    return found
+def on(hosts, work):
+    return run_threads(sum(map(int, hosts.split("+"))), work, hosts=hosts)
+
+
+def assert_same_in_all_ways(monkeypatch, hosts, work):
+    """Compiled on three threads in batches, numpy in batches, and numpy chunk by chunk."""
+    calls, decode = [], Scaled.decode
+    monkeypatch.setattr(Scaled, "decode", lambda *given: calls.append(1) or decode(*given))
+    monkeypatch.setattr(several_hosts, "_FEWEST_BATCHES", 2)
+    monkeypatch.setattr(fused, "LEAST_VALUES", 4096)
+    monkeypatch.setenv("LOCALSGD_THREADS", "3")
+    found = on(hosts, work)
+    assert not calls
+    monkeypatch.setattr(fused, "pays_off", lambda *_: False)
+    assert on(hosts, work) == found and calls
+    monkeypatch.setattr(several_hosts, "_BATCH_VALUES", 0)
+    assert on(hosts, work) == found
+
+
+def model(comm, size=SIZE):
+    return Arena({name: np.zeros(size // 4, np.float32) for name in "abcd"}, comm)
+
+
+def train(training, params, steps, samples=None):
+    for step in steps:
+        random = np.random.default_rng([params.comm.rank, step])
+        random.standard_normal(dtype=np.float32, out=params.grad.flat)
+        if samples is not None:
+            training.record_samples(samples)
+        training.step()
+    return params.flat.tobytes()
 
 
 @pytest.mark.parametrize("direct", [True, False])
-@pytest.mark.parametrize("hosts", ["2+1", *long("1+1", "1+3+2")])
-def test_the_loop_gives_the_bits_of_numpy(monkeypatch, hosts, direct):
+@pytest.mark.parametrize(
+    ("hosts", "setting"),
+    [("2+1", SETTING), *long(("1+1+1", STREAMING), ("1+3+2", {"period": 1, "bits": 8}))],
+)
+def test_the_passes_give_the_bits_of_numpy(monkeypatch, hosts, setting, direct):
     def work(comm):
-        params = Arena({"w": np.zeros(SIZE, np.float32)}, comm)
-        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**SETTING, "direct": direct}})
-        for step in range(4):
-            params.grad.flat[:] = np.random.default_rng([comm.rank, step]).normal(size=SIZE)
-            training.record_samples(1 + comm.rank)
-            training.step()
+        params = model(comm)
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**setting, "direct": direct}})
+        train(training, params, range(2), 1 + comm.rank)
+        # The last host has no weight.
+        samples = int(comm.rank not in comm.topology.hosts[-1])
+        return train(training, params, range(2, 3 + 2 * setting["period"]), samples)
+
+    assert_same_in_all_ways(monkeypatch, hosts, work)
+
+
+@pytest.mark.parametrize("hosts", long("1+1", "2+1+1"))
+def test_gradients_in_private_memory_get_the_bits_of_numpy(monkeypatch, hosts):
+    def work(comm):
+        values = np.random.default_rng(comm.rank).standard_normal(SIZE, np.float32)
+        comm.allreduce(values, "mean", codec=codecs.E5M2())
+        return values.tobytes()
+
+    assert_same_in_all_ways(monkeypatch, hosts, work)
+
+
+def test_scales_that_depend_on_the_order_of_a_sum_are_those_of_numpy(monkeypatch):
+    def work(comm):
+        params = model(comm, 1 << 18)
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**SETTING, "direct": True}})
+        ties = params.grad.flat.reshape(-1, 256)
+        ties[...] = [2.0**-53] * 2 + [1, 2.0**-24] + [0] * 124 + [4] * 128
+        np.random.default_rng(comm.rank).permuted(ties, axis=1, out=ties)
+        training.step()
         return params.flat.tobytes()
 
-    compiled, plain = by_loop_and_by_numpy(monkeypatch, hosts, work)
-    assert compiled == plain
+    assert_same_in_all_ways(monkeypatch, "1+1", work)
 
 
 @pytest.mark.parametrize("direct", [True, False])
-def test_a_mean_that_overflows_is_an_error_in_both_ways(monkeypatch, direct):
+def test_a_mean_that_overflows_is_an_error_in_all_ways(monkeypatch, direct):
     def work(comm):
-        params = Arena({"w": np.zeros(SIZE, np.float32)}, comm)
-        setting = {**SETTING, "bits": 4, "direct": direct}
-        training = AutoSGD(optim.SGD(params, 1.0), settings={0: setting})
+        params = model(comm)
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**SETTING, "direct": direct}})
         params.grad.flat[:] = 1.0
         params.grad.flat[70_000] = 3e38 * (-1) ** comm.rank
         with pytest.raises(NotFiniteError, match="overflow"):
             training.step()
+        assert np.isfinite(params.flat).all()
         return params.flat.tobytes()
 
-    compiled, plain = by_loop_and_by_numpy(monkeypatch, "1+1", work)
-    assert compiled == plain
+    assert_same_in_all_ways(monkeypatch, "1+1", work)
+
+
+@pytest.mark.parametrize("direct", [True, False])
+@pytest.mark.parametrize("setting", [SETTING, STREAMING])
+def test_rounds_with_fewer_buffers_give_the_same_bits_and_resume(setting, direct):
+    """A guard that verifies needs a buffer for each fragment, and a copy from before its round."""
+
+    def work(comm):
+        def begin(guard):
+            params, settings = model(comm, 400), {0: {**setting, "direct": direct}}
+            return AutoSGD(optim.SGD(params, 1.0), settings=settings, guard=guard), params
+
+        expected = train(*begin(Guard(verify=every(1000))), range(12))
+        for stop in (5, 7):
+            (first, params), (second, resumed) = begin(Guard()), begin(Guard())
+            train(first, params, range(stop))
+            resumed.flat[:] = params.flat
+            second.load_state_dict(first.state_dict())
+            assert train(first, params, range(stop, 12)) == expected
+            assert train(second, resumed, range(stop, 12)) == expected
+
+    on("2+1", work)
+
+
+@pytest.mark.parametrize("setting", [SETTING, STREAMING])
+def test_a_round_makes_no_array_of_a_fragments_size(setting):
+    size, peaks = 1 << 22, []
+
+    def work(comm):
+        params = model(comm, size)
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**setting, "direct": True}})
+        train(training, params, range(2 * setting["period"]))
+        comm.barrier()
+        if comm.rank == 0:
+            tracemalloc.start()
+        comm.barrier()
+        for _ in range(setting["period"]):
+            training.averager.average_parameters(params)
+        comm.barrier()
+        if comm.rank == 0:
+            peaks.append(tracemalloc.get_traced_memory()[1])
+            tracemalloc.stop()
+
+    on("1+1", work)
+    # For both workers: their messages in 2 bits.
+    assert peaks[0] < 2 * 0.25 * 4 * size / setting.get("fragments", 1)
+
+
+@pytest.mark.parametrize(
+    ("allowed", "ranks", "training", "blocking", "in_background"),
+    [(64, 8, "", 8, 7), (64, 16, "3", 4, 1), (4, 8, "1", 4, 3), (6, 64, "", 1, 1)],
+)
+def test_rounds_take_a_ranks_share_of_the_cores_but_not_those_that_train(
+    monkeypatch, allowed, ranks, training, blocking, in_background
+):
+    monkeypatch.setattr(cores, "_MACHINE", 64)
+    monkeypatch.setattr(cores.os, "sched_getaffinity", lambda _: range(allowed), raising=False)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", str(ranks))
+    monkeypatch.setenv("OMP_NUM_THREADS", training)
+    assert cores.thread_count() == blocking
+    found, counted, background = [], threading.Event(), Background()
+
+    def work():
+        found.append(cores.thread_count())
+        counted.set()
+        background._awaited.wait(60)
+        found.append(cores.thread_count())
+
+    request = background.start(work)
+    counted.wait(60)
+    request.wait()
+    background.close()
+    # Once the training waits for a round, it gets all cores.
+    assert found == [in_background, blocking]
+
+
+def test_parts_run_side_by_side(monkeypatch):
+    monkeypatch.setenv("LOCALSGD_THREADS", "2")
+    both = threading.Barrier(2, timeout=60)
+    assert cores.in_threads(lambda it: (both.wait(), it)[1], 7, least=3) == [
+        slice(0, 3),
+        slice(3, 7),
+    ]
+
+
+def test_a_step_in_which_a_loop_is_compiled_is_not_timed():
+    watch, loop = Stopwatch(solo()), compiled.compiled(lambda: 1)
+    for step in (1, 2):
+        watch.start(is_on=True)
+        loop()
+        watch.stop(step)
+    assert [*watch.laps] == [2]
 
 
 def test_a_subclass_with_its_own_update_does_not_inherit_the_formula():

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.comm.contract import Array
+from localsgd.comm.cores import elementwise
 from localsgd.torch.device.access import Slot, claim_for_device, fetch, is_fetched
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 
@@ -66,26 +67,28 @@ class TensorArena(Arena):
         if _device_of(slots) is None or is_fetched(slots):
             return super().start_read(into)
         outgoing = Outgoing(slots)
-        return lambda: np.copyto(into.flat, outgoing.wait().view(into.dtype))
+        return lambda: elementwise(np.copyto, into.flat, outgoing.wait().view(into.dtype))
 
-    def start_write(self, values: FlatArrays, before: Array | None) -> Callable[[float], None]:
-        slots, on_host = self._slots_of(values), super().start_write(values, before)
+    def start_write(
+        self, values: FlatArrays, before: Array | None, *, adds: bool = False
+    ) -> Callable[[float], None]:
+        slots, on_host = self._slots_of(values), super().start_write(values, before, adds=adds)
         device = _device_of(slots)
         if device is None:
             return on_host
 
         def fill(room: Array) -> None:
             if before is None:
-                np.copyto(room.view(values.dtype), values.flat)
+                elementwise(np.copyto, room.view(values.dtype), values.flat)
             else:
-                np.subtract(values.flat, before, out=room.view(values.dtype))
+                elementwise(np.subtract, values.flat, before, room.view(values.dtype))
 
         incoming = Incoming(device, values.flat.nbytes, fill)
 
         def finish(mixing: float) -> None:
             if _device_of(slots) != device or not claim_for_device(slots):
                 on_host(mixing)
-            elif before is not None:
+            elif adds or before is not None:
                 incoming.blend(slots, Tensor.add_)
             else:
                 incoming.blend(slots, partial(_mix, float(values.dtype.type(mixing))))
@@ -93,7 +96,7 @@ class TensorArena(Arena):
         return finish
 
     def _slots_of(self, part: FlatArrays) -> list[Slot]:
-        return [self._slots[name] for name in part.names if part[name].size]
+        return [self._slots[name] for name, it in part.layout.parts.items() if it.stop > it.start]
 
 
 def _device_of(slots: Sequence[Slot]) -> torch.device | None:
