@@ -111,7 +111,8 @@ class Puppet:
             step_s,
         )
         self._batches, self._gradient, self.is_serving = batches, gradient, True
-        self.site.now, self.site.client.sleep, averager._has_looped = clock, clock.sleep, True
+        client, averager._has_looped = self.site.client, True
+        client.now, client.sleep, client.width = clock, clock.sleep, 1
         self.trained: dict[int | None, list[int]] = defaultdict(list)
 
     def step(self) -> None:
@@ -125,6 +126,8 @@ class Puppet:
         self.trained[averager.number] += indices.tolist()
         self._gradient(indices)
         self.training.step()
+        # It has measured real time.
+        self.site.step_s = self.step_s
 
     def turn(self) -> float:
         """Lets the background thread act once; returns the seconds that it would then pause."""

@@ -10,9 +10,13 @@ import time
 # Before numpy is loaded: every job has one thread for BLAS.
 os.environ["OPENBLAS_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"
 
-from benchmarks.sites import faults, in_turns, rival
+from benchmarks.sites import faults, in_turns, rival, tasks, uneven
 
 PARTS = {
+    "random": uneven.random_rows,
+    "tasks": tasks.rows,
+    "links": uneven.link_rows,
+    "order": uneven.order_rows,
     "rival": rival.rows,
     "faults": faults.rows,
     "loss": in_turns.loss_rows,

@@ -21,16 +21,11 @@ _ENDLESS = 2**40
 
 def _check_length(trainer: Any, batches: int, *, has_rate: bool) -> None:
     """Raises ValueError for a length or a schedule that the run cannot follow."""
-    args, remedy = trainer.args, "select the samples to train, and pass a whole num_train_epochs"
+    args = trainer.args
     if args.max_steps <= 0:
-        if args.num_train_epochs % 1:
-            raise ValueError(
-                f"SharedDiLoCo trains whole epochs, got num_train_epochs={args.num_train_epochs}: "
-                f"{remedy}"
-            )
         return
     per_step = args.gradient_accumulation_steps * args.world_size
-    steps = math.ceil(math.ceil(args.num_train_epochs) * batches / per_step)
+    steps = math.ceil(args.num_train_epochs * batches / per_step)
     problem = ""
     if args.max_steps > steps:
         problem = f"the run has only {steps} steps"
@@ -39,7 +34,8 @@ def _check_length(trainer: Any, batches: int, *, has_rate: bool) -> None:
     if problem:
         raise ValueError(
             "with SharedDiLoCo, num_train_epochs is the length of the run, and max_steps only ends "
-            f"this job, got max_steps={args.max_steps}, with which {problem}: {remedy}"
+            f"this job, got max_steps={args.max_steps}, with which {problem}: for a run of that "
+            f"many steps, pass num_train_epochs={args.max_steps * per_step / batches:.4g} instead"
         )
 
 
@@ -50,10 +46,8 @@ class SiteBatches(TrainerCallback):
         """``loader`` is the trainer's ``DataLoader``, before accelerate has prepared it."""
         self._trainer, self._training, self._loader = trainer, training, loader
         _check_length(trainer, len(loader), has_rate=training.rate is not None)
-        self._epochs, self._steps = (
-            math.ceil(trainer.args.num_train_epochs),
-            trainer.state.max_steps,
-        )
+        self._epochs, self._steps = trainer.args.num_train_epochs, trainer.state.max_steps
+        self._epoch: int | None = None
 
     def as_epoch(self) -> dict[str, Any]:
         """The arguments with which ``Trainer`` runs an epoch of these batches."""
@@ -78,6 +72,8 @@ class SiteBatches(TrainerCallback):
         control.should_save = args.save_strategy in ("steps", "epoch")
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        if self._epoch is None:
+            self._epoch = int(self._training.progress * self._epochs)
         scheduler = self._trainer.lr_scheduler
         if self._training.rate is None and isinstance(scheduler, LambdaLR):
             step = min(int(self._training.progress * self._steps), self._steps - 1)
@@ -93,6 +89,14 @@ class SiteBatches(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         state.epoch = self._training.progress * self._epochs
+        # The trainer itself only sees the end of the last epoch.
+        if (self._epoch or 0) < int(state.epoch) < self._epochs:
+            self._epoch = int(state.epoch)
+            control.should_log |= args.logging_strategy == "epoch"
+            control.should_evaluate |= (
+                args.eval_strategy == "epoch" and state.epoch >= args.eval_delay
+            )
+            control.should_save |= args.save_strategy == "epoch"
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **others: Any) -> None:
         if "loss" in logs:

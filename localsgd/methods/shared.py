@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypedDict, cast
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 from zlib import crc32
 
-from localsgd.checks import agreed, checked_count, checked_flag, refuse_options
+from localsgd.auto import kind_of
+from localsgd.checks import agreed, checked_count, checked_flag, checked_number, refuse_options
 from localsgd.comm import Codec, Communicator, codecs
 from localsgd.comm.contract import as_bytes
 from localsgd.lr import Rate, apply_rate
 from localsgd.methods.front_door import FrontDoor, LocalOptimizer, nesterov
 from localsgd.outer import OuterOptimizer
 from localsgd.sites import Adapter, Data, Lot, SiteAverager, Where
+from localsgd.training import optimizers_in
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -45,7 +47,7 @@ class SharedDiLoCo(FrontDoor):
         self,
         optim: LocalOptimizer,
         store: Where,
-        period: int = 100,
+        period: int | Literal["auto"] = 100,
         *,
         outer_lr: float = 0.7,
         outer_momentum: float = 0.9,
@@ -53,6 +55,7 @@ class SharedDiLoCo(FrontDoor):
         compress: Codec | None = _INT8,
         lost_after_s: float = 60.0,
         keep: bool = False,
+        name: str | None = None,
         **options: Unpack[SharedOptions],
     ) -> None:
         """Collective among the ranks of this job. It does not use the store yet.
@@ -60,13 +63,16 @@ class SharedDiLoCo(FrontDoor):
         Args:
             optim: takes the local steps.
             store: a folder, a URL such as ``s3://bucket/run``, or a ``localsgd.sites.Store``.
-            period: the steps of the fastest sites in a round.
+            period: the steps of the fastest sites in a round. With "auto" it follows the sites'
+                links, and the outer step and ``optim`` follow the rule of ``AutoSGD``.
             outer_lr, outer_momentum: as in ``DiLoCo``.
             outer: instead of these, ``SGD``, ``Adam``, ``Adagrad`` or ``Yogi`` of ``outer``.
             compress: the codec for updates and merges, which must send every value; None: float32.
+                With "auto" the default is ``E3M0()``.
             lost_after_s: other sites get this one's data if it misses three rounds and is silent
                 for this long.
             keep: whether the store keeps all updates and merges, for ``localsgd replay``.
+            name: identifies the experiment; a job with another name is refused.
             options: ``model``, ``buffers`` and ``comm`` as in ``LocalSGD``. ``rate`` counts the
                 samples of all sites instead of steps, as in ``lr.cosine(epochs * samples)``.
 
@@ -76,10 +82,19 @@ class SharedDiLoCo(FrontDoor):
         known = SharedOptions.__annotations__
         refuse_options(self, options.keys() - known.keys(), known)
         default = nesterov(outer_lr, outer_momentum, {"outer": outer})
+        if isinstance(period, str) and period != "auto":
+            raise ValueError(f'period must be a number of steps or "auto", got {period!r}')
+        if period == "auto" and (outer_lr, outer_momentum, outer) != (0.7, 0.9, None):
+            raise TypeError('period="auto" chooses the outer step, got one: leave it out')
 
         def make(comm: Communicator, *_: object) -> SiteAverager:
+            if period == "auto":
+                given = optim if isinstance(optim, Sequence) else [optim]
+                kind = kind_of([it for each in given for it in optimizers_in(each)])
+                codec = codecs.E3M0() if compress is _INT8 else compress
+                return SiteAverager(store, 0, comm, kind, codec, lost_after_s, keep, name)
             chosen = default() if outer is None else outer
-            return SiteAverager(store, period, comm, chosen, compress, lost_after_s, keep)
+            return SiteAverager(store, period, comm, chosen, compress, lost_after_s, keep, name)
 
         super().__init__(optim, make, **options)
 
@@ -101,17 +116,19 @@ class SharedDiLoCo(FrontDoor):
     def progress(self) -> float:
         """How far the whole run is, from 0 to 1; between merges it is estimated."""
         data = self._site.data
-        return 0.0 if data is None else self._site.samples / (data.samples * data.epochs)
+        return 0.0 if data is None else self._site.samples / data.total
 
     def batches(
         self,
         samples: Any,
         batch_size: int | None = None,
         *,
-        epochs: int = 1,
+        epochs: float = 1,
         seed: int = 0,
         shuffle: bool = True,
         accumulate: int = 1,
+        total_samples: int | None = None,
+        extend: bool = False,
     ) -> Iterator[Any]:
         """Joins the run, loads its model, and yields batches until the run is finished. Collective.
 
@@ -121,8 +138,12 @@ class SharedDiLoCo(FrontDoor):
             samples: the number of samples; a batch is an array of their indices. With PyTorch also
                 a ``DataLoader``, whose sampler is replaced, and whose batches are yielded.
             batch_size: the samples in a batch of one rank; sites may differ.
-            epochs, seed, shuffle: how often the run trains each sample, and in which order.
+            epochs, seed, shuffle: how often the run trains each sample, and in which order. With
+                ``epochs=0.5`` it trains half of them.
             accumulate: the number of batches after which you call ``step`` or ``skip_step``.
+            total_samples: the length of the run instead of ``epochs``, for example steps times the
+                global batch size, or tokens divided by the length of a sample.
+            extend: whether to continue a finished run that was shorter.
 
         Raises:
             ValueError: if settings or model differ from the run's, or the store is not suitable.
@@ -135,13 +156,21 @@ class SharedDiLoCo(FrontDoor):
         def prepare() -> Data:
             count, size, load = self._source(samples, batch_size)
             loads.append(load)
+            count = checked_count("samples", count, at_least=1)
+            if total_samples is not None and epochs != 1:
+                raise TypeError("pass epochs or total_samples, got both")
+            times = checked_number("epochs", epochs, above=0)
+            total = count * int(times) + round(count * (times % 1)) or 1
             data = Data(
-                checked_count("samples", count, at_least=1),
+                count,
                 checked_count("batch_size", size, at_least=1),
-                checked_count("epochs", epochs, at_least=1),
+                checked_count(
+                    "total_samples", total if total_samples is None else total_samples, at_least=1
+                ),
                 checked_count("seed", seed, at_least=0, at_most=2**63 - 1),
                 checked_flag("shuffle", shuffle),
                 checked_count("accumulate", accumulate, at_least=1),
+                checked_flag("extend", extend),
             )
             if averager.data not in (None, data):
                 raise ValueError(f"batches() must continue with {averager.data}, got {data}")

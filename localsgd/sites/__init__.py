@@ -1,6 +1,7 @@
 """Independent jobs, called sites, that train one model through a folder or a bucket."""
 
-from localsgd.sites.averager import Adapter, SiteAverager
+from localsgd.sites.adapter import Adapter
+from localsgd.sites.averager import SiteAverager
 from localsgd.sites.client import Client
 from localsgd.sites.lot import Data, Lot
 from localsgd.sites.replay import REPLAY

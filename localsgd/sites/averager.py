@@ -16,58 +16,37 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
 
-from localsgd.arrays import Arena, Arenas, Rule
+from localsgd.arrays import Arena, Arenas
+from localsgd.auto.rule import Inner
 from localsgd.checkpoint import Preempted
 from localsgd.checkpoint.preemption import Notice
 from localsgd.checks import agreed_among, checked_flag, checked_number
 from localsgd.comm import Codec, Traffic
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
-from localsgd.comm.units import size_in_words
 from localsgd.engine import Companion, Fragment, KeptArrays, ModelAverager, Supports, is_buffers
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import every
+from localsgd.sites.adapter import Adapter
+from localsgd.sites.automatic import SHORTEST_PERIOD, InnerNumbers, outer_name
 from localsgd.sites.client import Client
 from localsgd.sites.handover import Handover
 from localsgd.sites.lot import Data, Lot
 from localsgd.sites.pieces import codec_named, outer_named, unpacked
-from localsgd.sites.records import FORMAT, Job, Settings, Tensor, Update
+from localsgd.sites.records import FORMAT, Job, Settings, Update
 from localsgd.sites.replay import REPLAY, replayed
 from localsgd.sites.run import Run
 from localsgd.sites.site import Site
 from localsgd.sites.stores import Where, open_store
+from localsgd.sites.waiting import Wait
 
 T = TypeVar("T")
 BLOCK, PIECE = 65_536, 64
-# A wait is reported after this time, and whenever it has doubled.
-_REPORT_S = 30.0
-
-
-@dataclass
-class Adapter:
-    """What differs between numpy and PyTorch.
-
-    Attributes:
-        reset_optimizer: called when the site has lost its steps.
-        frozen: a checksum of the values that are not trained.
-        rules, read, write: the rules of the buffers that rounds change, and their values.
-        exported: the other names of a parameter, and the order of its axes in memory.
-        access: a block in which the averager may use the parameters.
-    """
-
-    reset_optimizer: Callable[[], None]
-    frozen: int
-    rules: Mapping[str, Rule]
-    read: Callable[[], Mapping[str, Array]]
-    write: Callable[[Mapping[str, Array]], None]
-    exported: Mapping[str, tuple[list[str], list[int]]] = field(default_factory=dict)
-    access: Callable[[], AbstractContextManager[object]] = nullcontext
 
 
 class _InRun(KeptArrays):
@@ -102,7 +81,7 @@ class SiteAverager(ModelAverager):
     data: Data | None = None
     site: Site | None = None
     number: int | None = None
-    has_ended = _has_looped = _is_leaving = False
+    has_ended = _has_looped = _is_leaving = _got_signal = False
     _thread: threading.Thread | None = None
     _notice: Notice | None = None
     _script: Iterator[int] | None = None
@@ -113,31 +92,46 @@ class SiteAverager(ModelAverager):
         store: Where,
         period: int,
         comm: Communicator,
-        outer: OuterOptimizer,
+        outer: OuterOptimizer | Inner,
         compress: Codec | None,
         lost_after_s: float,
         keep: bool,
+        name: str | None = None,
     ) -> None:
+        """If ``outer`` is the kind of the inner optimizer, the run chooses it and the period."""
+        self._inner = InnerNumbers(outer) if isinstance(outer, str) else None
+
         def prepare() -> list[str]:
             if len(comm.ranks_of(0)) > 1:
                 raise ValueError("SharedDiLoCo needs a whole model on each rank, got a sharded one")
             self._replay = json.loads(os.environ.get(REPLAY, "null"))
             self._store = open_store(self._replay[0] if self._replay else store)
-            name = "float32" if compress is None else getattr(compress, "name", repr(compress))
-            self._compress, self._outer = codec_named(name).name, repr(outer_named(repr(outer)))
+            codec = "float32" if compress is None else getattr(compress, "name", repr(compress))
+            self._compress, self._name = codec_named(codec).name, name
+            self._outer = (
+                outer_name(outer) if isinstance(outer, str) else repr(outer_named(repr(outer)))
+            )
+            if name is not None and not (isinstance(name, str) and name.isprintable()):
+                raise TypeError(f"name must be a line of text or None, got {name!r}")
             self._lost_after_s = checked_number("lost_after_s", lost_after_s, above=0)
             self._keep = checked_flag("keep", keep)
-            return [self._compress, self._outer, f"keep={keep}"]
+            return [self._compress, self._outer, f"keep={keep}", f"name={name!r}"]
 
         agreed_among(comm, "settings", prepare, list)
-        super().__init__(every(period), comm, guard=None)
+        super().__init__(every(SHORTEST_PERIOD if self._inner else period), comm, guard=None)
         # The numbers of merges, of merged samples, of this site's among them, and of sites.
-        self._state, self._trained = [0, 0, 0, 1], 0
+        self._state, self._trained, self._steps = [0, 0, 0, 1], 0, 0
 
     def check_companions(self, along: Sequence[Companion]) -> None:
         if others := [entry.words for entry in along if not is_buffers(entry)]:
             raise ValueError(f"SharedDiLoCo can only merge parameters and buffers, got {others[0]}")
         self._along = along
+
+    def adjusting(self, optim: Any) -> AbstractContextManager[None]:
+        return nullcontext() if self._inner is None else self._inner.applied(optim, self._steps + 1)
+
+    def unadjusted(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._inner is None else self._inner.damping.suspended()
 
     @property
     def moves_unchanged(self) -> bool:
@@ -152,7 +146,7 @@ class SiteAverager(ModelAverager):
     def samples(self) -> int:
         """An estimate of the samples that all sites have trained, which a replay repeats."""
         _, merged, own, sites = self._state
-        total = 0 if self.data is None else self.data.samples * self.data.epochs
+        total = 0 if self.data is None else self.data.total
         return min(total, merged + (self._trained - own) * sites)
 
     def prepare(self, data: Data, adapter: Adapter) -> None:
@@ -164,42 +158,36 @@ class SiteAverager(ModelAverager):
         if len(set(names)) < len(names):
             raise ValueError(f"arenas must have distinct names, got {sorted(names)}")
 
-        def described(name: str, dtype: np.dtype[Any], shape: Sequence[int]) -> Tensor:
-            others, order = adapter.exported.get(name, ([], []))
-            return Tensor([name, *others], dtype.name, [*shape], order)
-
         with adapter.access():
             self._handover = handover = Handover(Fragment(names, arenas), Fragment(names, arenas))
             handover.model.take(arenas)
-        layouts = [arena.layout for arena in arenas]
-        self._buffers = [described(n, it.dtype, it.shape) for n, it in adapter.read().items()]
+        self._buffers = adapter.buffers()
         self._start_again(None, data.order)
         if comm.rank:
             return
-        tensors = [
-            [*map(described, it.names, [it.dtype] * len(names), it.shapes)] for it in layouts
-        ]
         settings = Settings(
             format=FORMAT,
-            period=int(self.period),
+            period=0 if self._inner else int(self.period),
             compress=self._compress,
             outer=self._outer,
             samples=data.samples,
-            epochs=data.epochs,
+            epochs=-(-data.total // data.samples),
             seed=data.seed,
             shuffle=data.order,
             keep=self._keep,
-            arenas=tensors,
+            arenas=[*map(adapter.parameters, arenas)],
             buffers=self._buffers,
             frozen=adapter.frozen,
             block=BLOCK,
             piece=PIECE,
             tag=secrets.randbits(32),
+            total=data.total,
+            name=self._name,
         )
         run = Run(settings, Client(self._store), handover.anchors)
-        run.buffers = self._packed_buffers()
+        run.buffers = adapter.packed(self._buffers)
         job = Job(socket.gethostname(), comm.size, self.lot.unit, self._lost_after_s)
-        self.site = Site(run, handover, job, adapter.rules)
+        self.site = Site(run, handover, job, adapter.rules, extend=data.extend)
         if self._replay:
             self._script = replayed(run, handover, self._replay[1], job.unit, Path(self._replay[2]))
             self._news_step: int | None = None
@@ -209,17 +197,6 @@ class SiteAverager(ModelAverager):
         self.number, self.lot = number, Lot(self.data, self.comm.rank, self.comm.size, order)
         self._update, self._losses = Update(number or 0), list[Any]()
         self._trained = self._steps = self._given = self._state[2] = 0
-
-    def _packed_buffers(self) -> bytes:
-        values = self._adapter.read()
-        for tensor in self._buffers:
-            name = tensor.names[0]
-            if [*values[name].shape] != tensor.shape or values[name].dtype != tensor.dtype:
-                raise ValueError(
-                    f"buffer {name!r} must stay {tensor.dtype}{tensor.shape} with SharedDiLoCo, "
-                    f"got {values[name].dtype}{[*values[name].shape]}: run a forward pass before"
-                )
-        return b"".join(array.tobytes() for array in values.values())
 
     # The loop
 
@@ -256,17 +233,13 @@ class SiteAverager(ModelAverager):
                         raise ValueError(self._misuse("another batch was taken"))
                     if self.lot is not lot or self.has_ended or self._is_leaving:
                         break
-            if self._is_leaving and self.merged_samples < self.data.samples * self.data.epochs:
+            if self._is_leaving and self.merged_samples < self.data.total:
                 if notice is not None:
                     notice.ends = True
                 raise Preempted(self.step)
         finally:
             if notice is not None:
                 notice.forget()
-
-    @property
-    def _is_signaled(self) -> bool:
-        return self._notice is not None and bool(self._notice.name)
 
     def _misuse(self, words: str) -> str:
         count = 1 if self.data is None else self.data.accumulate
@@ -279,21 +252,14 @@ class SiteAverager(ModelAverager):
     def _wait(self) -> bool:
         """Waits until there is data for a step, or the end; returns whether there is data."""
         begin, has_begun = time.monotonic(), self.number is not None
-        report_s = _REPORT_S
+        wait = None if self.site is None else Wait(self.site)
         while not self.has_ended and (self._is_leaving or not self.lot.steps):
-            if self.site is not None:
+            if self.site is not None and wait is not None:
                 self.site.is_idle = True
                 self.site.wake.set()
-                if (
-                    self._is_leaving
-                    and self._is_signaled
-                    and not (self.step or self.site.number or self._script)
-                ):
-                    # It has nothing to hand in, and joining may take long.
+                if self._got_signal and wait.is_futile():
                     self._handover.tell(end="")
-                if (waited_s := time.monotonic() - begin) > report_s:
-                    report_s *= 2
-                    log.info(f"this site has waited {waited_s:.0f} s {self._awaited(self.site)}")
+                wait.report_if_due()
                 # The other ranks wait in the next collective, but never for long.
                 self._handover.arrived.wait(0.0 if self._script else 0.25)
             self._handover.arrived.clear()
@@ -303,18 +269,6 @@ class SiteAverager(ModelAverager):
         waited_s = (time.monotonic() - begin) * has_begun
         self.traffic += Traffic(seconds=waited_s, waited_s=waited_s)
         return not self.has_ended
-
-    @staticmethod
-    def _awaited(site: Site) -> str:
-        """What a site without data is waiting for, in words."""
-        client, pending = site.client, site.client.pending
-        if site.number is not None and pending is None:
-            return f"for other sites of {client.store}"
-        action, since_s = pending or ("read", time.monotonic())
-        return (
-            f"to {action} {client.store}: it has received {size_in_words(client.received)}, and "
-            f"the last request began {time.monotonic() - since_s:.0f} s ago"
-        )
 
     def record_loss(self, loss: Any) -> None:
         """Adds a loss to those of the next update; one on a device is only read then."""
@@ -341,7 +295,7 @@ class SiteAverager(ModelAverager):
             began, self._step_began = self._step_began, time.monotonic()
             site.step_s += (self._step_began - began - site.step_s) / min(self._steps, 20)
             site.steps, site.queued, site.has_news = site.steps + 1, len(self.lot.steps), True
-            site.pace = min(self.period, max(site.pace, self._update.steps))
+            site.pace = min(site.period, max(site.pace, self._update.steps))
             site.ahead = max(site.ahead, self.lot.read)
             if site.is_urgent:
                 site.wake.set()
@@ -370,7 +324,7 @@ class SiteAverager(ModelAverager):
     def exchange(self) -> bool:
         """Takes the news of the background thread; returns whether it had a merge. Collective."""
         handover, rounds = self._handover, self.rounds
-        is_signaled = self._is_signaled
+        is_signaled = self._notice is not None and bool(self._notice.name)
         is_free = handover.lock.acquire(blocking=False)
         try:
             while True:
@@ -378,7 +332,7 @@ class SiteAverager(ModelAverager):
                 if self.comm.size > 1:
                     found = self.comm.collect([news, is_signaled], label="a step of SharedDiLoCo")
                     news, is_signaled = found[0][0], any(it[1] for it in found)
-                self._is_leaving = self._is_leaving or is_signaled
+                self._is_leaving, self._got_signal = self._is_leaving or is_signaled, is_signaled
                 if self.site is not None:
                     self.site.is_leaving = self._is_leaving
                 if news:
@@ -426,6 +380,12 @@ class SiteAverager(ModelAverager):
             self._state = news["state"]
             self._trained *= not self.has_ended
             self._update.applied.append([self._steps, self._state[0]])
+            if self._inner is not None:
+                self._inner.workers = news["workers"]
+                if "site" in news:
+                    self._inner.has_new_state = self._state[1] > 0
+        if "period" in news:
+            self.engine.counting.schedule = every(news["period"])
         if news.get("load") or news.get("shift"):
             self._receive(loads="load" in news)
         for ranges in news["deals"]:
@@ -479,8 +439,8 @@ class SiteAverager(ModelAverager):
             return
         if update.steps:
             self._handover.scratch.start_take(self._arenas)
-            site.pace = min(self.period, max(update.steps, site.pace // 2))
+            site.pace = min(site.period, max(update.steps, site.pace // 2))
         update.wants = (site.pace * 9 // 4 + 2 + site.ahead) * self.lot.unit
         update.last, update.loss = self._is_leaving, loss if math.isfinite(loss) else None
-        self._handover.cut = update, self._packed_buffers() if update.steps else b""
+        self._handover.cut = update, self._adapter.packed(self._buffers) if update.steps else b""
         site.has_news = False

@@ -1,7 +1,8 @@
-"""``Handover``: what the thread that trains and the thread that follows the log share.
+"""``Handover``: the state shared by a site's training thread and its background thread.
 
-The site's parameters are the run's model plus the steps that no merge has taken yet. A *cut* copies
-all of them after one step, so a sample is in all parameters of an update or in none.
+A site's parameters equal the run's model plus its unmerged local steps. To make an update, the
+training thread copies all parameters between two steps; this copy is called a *cut*. An update
+therefore contains each step completely or not at all.
 """
 
 from __future__ import annotations
@@ -26,14 +27,18 @@ class Handover:
 
     Attributes:
         model: the run's model.
-        scratch: a cut until it is encoded; after a merge, the model that the parameters are from.
+        scratch: holds a cut until it is encoded. After a merge, it holds the previous model.
         lock: held while either thread uses the arrays or the news. Training does not wait for it.
-        news: JSON values for the training thread, which empties it. ``site``: it has this new
-            number, and must discard its data. ``load``: set the parameters to the model. ``shift``:
-            move them by ``model - scratch``. ``state``: the numbers of merges, of merged samples,
-            of its own among them, and of sites. ``order``: how the run shuffles. ``deals``: more
-            data. ``cut``: make an update.
-            ``end``: stop, with this error if it is not empty.
+        news: JSON values that the training thread reads and removes:
+
+            - ``site``: the site's new number; discard all data.
+            - ``load``: set the parameters to the model.
+            - ``shift``: add ``model - scratch`` to the parameters.
+            - ``state``: the numbers of merges, merged samples, own merged samples, and sites.
+            - ``order``, ``workers``, ``period``: the run's shuffle, workers and current period.
+            - ``deals``: more samples to train.
+            - ``cut``: make an update.
+            - ``end``: stop; a string that is not empty is an error.
         cut: an update that is not encoded yet, and its buffers.
         update: the encoded one that is not merged yet, and its pieces.
     """
@@ -63,9 +68,8 @@ class Handover:
         with self.lock:
             self.buffers = run.buffers
             own = 0 if member is None else member.samples
-            self.tell(
-                state=[ledger.merges, ledger.merged, own, sites], order=run.settings.shuffle, **news
-            )
+            state = [ledger.merges, ledger.merged, own, sites]
+            self.tell(state=state, order=run.settings.shuffle, workers=ledger.workers, **news)
 
     def clear(self) -> None:
         """Discards news and updates, so that the training thread leaves the arrays alone."""

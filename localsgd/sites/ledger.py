@@ -10,12 +10,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from localsgd.sites.records import Entry, Job, Merge
+from localsgd.sites.records import OPTIONAL, Entry, Job, Link, Merge
 
 # Pairs of a first position and the position after the last.
 Ranges: TypeAlias = list[list[int]]
 # A site is lost after it has missed this many rounds in a row, and its ``lost_after_s``.
 MISSES = 3
+# How long the report of a job that has not joined yet counts.
+_JOINING_S = 120.0
 
 
 def length(ranges: Ranges) -> int:
@@ -45,6 +47,8 @@ class Member:
         updates, samples: how many of its own were merged.
         asked: whether a round was called since it joined, and since the last merge.
         missed, silent_s: the rounds and seconds since its last update.
+        link, has_reported: its last report, and whether that came after the last merge.
+        share: the samples in its last update; None before the first.
     """
 
     site: int
@@ -55,6 +59,9 @@ class Member:
     asked: bool = False
     missed: int = 0
     silent_s: float = 0.0
+    link: Link = field(default=Link(), metadata=OPTIONAL)
+    has_reported: bool = field(default=False, metadata=OPTIONAL)
+    share: int | None = field(default=None, metadata=OPTIONAL)
 
 
 @dataclass
@@ -67,6 +74,7 @@ class Ledger:
         merger: the site that made the last merge.
         norm: the largest of all merges, against which outliers are judged.
         round_s, work_s: those of the last merge with an outer step.
+        joining, joining_s: the link of a job that is loading the model, and how long it counts.
     """
 
     total: int
@@ -83,11 +91,26 @@ class Ledger:
     norm: float = 0.0
     round_s: float = 0.0
     work_s: float = 0.0
+    joining: Link | None = field(default=None, metadata=OPTIONAL)
+    joining_s: float = field(default=0.0, metadata=OPTIONAL)
 
     @property
     def finished(self) -> bool:
         """Whether all samples are merged."""
         return self.merged == self.total
+
+    @property
+    def active(self) -> list[Member]:
+        """The sites that take part, without those that are probably gone."""
+        return [it for it in self.members.values() if it.missed < MISSES or not it.silent_s]
+
+    @property
+    def workers(self) -> int:
+        """The number of equal workers whose mean would have as little noise as a merge."""
+        usual = max((it.share or 0 for it in self.active), default=0) or 1
+        shares = [(usual if it.share is None else it.share, it.job.ranks) for it in self.active]
+        squares = sum(share**2 / max(1, ranks) for share, ranks in shares)
+        return round(sum(share for share, _ in shares) ** 2 / squares) if squares else 1
 
     def member(self, site: int | None) -> Member | None:
         """The site with this number, if it takes part."""
@@ -97,6 +120,10 @@ class Ledger:
         """Whether an entry can be the next one."""
         if entry.previous != self.previous:
             return False
+        if entry.total is not None:
+            return self.finished and entry.total > self.total
+        if entry.link is not None and not entry.by:
+            return not (entry.claim or entry.join or entry.merge)
         if entry.join is not None:
             return entry.by == self.next and entry.join.unit > 0 and entry.merge is None
         took = [] if entry.merge is None else entry.merge.took
@@ -111,8 +138,16 @@ class Ledger:
             return self._merge(entry.merge)
         if entry.join is not None:
             self.members[str(entry.by)] = Member(entry.by, entry.join)
+        if entry.total is not None:
+            self.free, self.total, self.members = [[self.total, entry.total]], entry.total, {}
+        elif entry.link is not None and (member := self.member(entry.by)):
+            member.link, member.has_reported, member.silent_s = entry.link, not entry.join, 0.0
+        elif entry.link is not None:
+            self.joining, self.joining_s = entry.link, _JOINING_S
         if entry.claim:
             return self._deal({entry.by: entry.claim})
+        if not entry.is_call:
+            return {}
         self.caller = entry.by
         for member in self.members.values():
             member.asked = True
@@ -121,14 +156,18 @@ class Ledger:
     def _merge(self, merge: Merge) -> dict[int, Ranges]:
         for member in self.members.values():
             if member.asked:
-                member.missed, member.silent_s = member.missed + 1, member.silent_s + merge.round_s
-            member.asked = False
+                member.missed += 1
+                member.silent_s += 0.0 if member.has_reported else merge.round_s
+            member.asked = member.has_reported = False
+        self.joining = self.joining if self.joining_s > 0 else None
+        self.joining_s = max(0.0, self.joining_s - merge.round_s)
         wanted = {}
         for site, samples, wants in merge.took:
             member = self.members[str(site)]
             take(member.lot, samples)
             member.updates, member.samples = member.updates + 1, member.samples + samples
             member.missed, member.silent_s, self.merged = 0, 0.0, self.merged + samples
+            member.share = samples
             if site not in merge.left and wants > length(member.lot):
                 wanted[site] = wants - length(member.lot)
         # Before lots become free: samples that cause NaN should return to the same job, which ends

@@ -25,14 +25,15 @@ _ODD = np.uint64(0x9E3779B97F4A7C15)
 
 @dataclass(frozen=True)
 class Data:
-    """The arguments of ``SharedDiLoCo.batches``."""
+    """The arguments of ``SharedDiLoCo.batches``; ``total`` counts the samples of all epochs."""
 
     samples: int
     batch_size: int
-    epochs: int
+    total: int
     seed: int
     shuffle: bool
     accumulate: int
+    extend: bool = False
 
     @property
     def order(self) -> int | None:

@@ -13,6 +13,7 @@ from localsgd.arrays import Buffers, Derived, Rule
 from localsgd.comm import run_threads
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
+from localsgd.sites.automatic import momentum_of
 from localsgd.sites.client import Damaged
 from localsgd.sites.ledger import Ledger, length
 from localsgd.sites.pieces import Block, Payload, unpacked
@@ -72,7 +73,7 @@ class Merger:
                 self.refused[site] = str(error)
         return is_complete
 
-    def merged(self, ledger: Ledger) -> tuple[Merge, list[Payload]]:
+    def merged(self, ledger: Ledger, period: int) -> tuple[Merge, list[Payload]]:
         """The merge of the updates that pass all checks, without tag and times, and its pieces."""
         has_outlier = False
         while True:
@@ -102,13 +103,14 @@ class Merger:
             left=[it.site for it in good if it.last],
             refused={str(site): reason for site, reason in self.refused.items()},
             # With momentum, an outer step after a few steps would go as far as one after a period.
-            outer=any(2 * it.steps >= self._run.settings.period for it in trained),
+            outer=any(2 * it.steps >= period for it in trained),
             model=self._run.checksum() if trained else 0,
             tag=None,
             norm=norm,
             loss=None,
             round_s=0.0,
             work_s=0.0,
+            momentum=momentum_of(self._run.settings, ledger),
         )
         loss = sum(loss * (share / weight) for loss, share in losses) if losses else None
         return replace(merge, loss=loss), payloads
@@ -122,15 +124,20 @@ class Merger:
         buffers: bytes,
     ) -> Payload:
         """A piece of the mean; adds to the squared norm of each update."""
-        pieces, total, given = self._pieces, sum(it.weight for it in trained), []
-        for update in trained:
+        pieces, total = self._pieces, sum(it.weight for it in trained)
+
+        def fetch(update: Update) -> list[tuple[Update, Payload]]:
             known = self.updates[update.site][1]
             key = key_of("updates", update.site, ledger.members[str(update.site)].updates, piece)
             try:
                 found = known[piece:] or self._run.client.require(key, pieces.size(piece))[1:]
-                given.append((update, found[0]))
             except Damaged as error:
                 self.refused[update.site] = str(error)
+                return []
+            return [(update, found[0])]
+
+        each = self._run.client.each if piece else map
+        given = [it for found in each(fetch, trained) for it in found]
 
         def mean_of(block: Block) -> Array:
             where, count = (block.arena, block.part.start), block.part.stop - block.part.start

@@ -8,6 +8,9 @@
 
 Piece 0 is written last, and ends with the model's buffers. Keys consist only of numbers, so no text
 from a store becomes a path.
+
+Format 2 adds entries that report a link or lengthen the run, and runs without a fixed period. A run
+of format 1 gets none of these, so that jobs of older versions can still take part.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ from localsgd.checks import parse_json
 from localsgd.sites.client import Damaged
 
 T = TypeVar("T")
-FORMAT = 1
+FORMAT = 2
+# The metadata of a field that older versions did not write.
+OPTIONAL = {"optional": True}
 
 
 @dataclass
@@ -41,11 +46,13 @@ class Settings:
     """What all sites of a run must agree on, and the ``tag`` of its first snapshot.
 
     Attributes:
+        period, outer: 0 and ``auto(KIND)``, with the kind of inner optimizer, if the run chooses.
         shuffle: a checksum of a permutation, which may depend on numpy's version;
             ``lot.COMPUTED`` for an order that is computed; None: no shuffle.
         arenas: the trained parameters.
         frozen: a checksum of the values that are not trained.
         block, piece: the values that are encoded at a time, and the blocks in an object.
+        total: the samples with which the run began; None: ``samples * epochs``.
     """
 
     format: int
@@ -63,6 +70,8 @@ class Settings:
     block: int
     piece: int
     tag: int
+    total: int | None = field(default=None, metadata=OPTIONAL)
+    name: str | None = field(default=None, metadata=OPTIONAL)
 
 
 @dataclass
@@ -73,6 +82,18 @@ class Job:
     ranks: int
     unit: int
     lost_after_s: float
+
+
+@dataclass(frozen=True)
+class Link:
+    """The seconds that a site needs to upload an update, and to download one."""
+
+    up_s: float = 0.0
+    down_s: float = 0.0
+
+    @property
+    def both_s(self) -> float:
+        return self.up_s + self.down_s
 
 
 @dataclass
@@ -94,7 +115,7 @@ class Update:
     last: bool = False
     loss: float | None = None
     applied: list[list[int]] = field(default_factory=list)
-    run: int | None = field(default=None, metadata={"optional": True})
+    run: int | None = field(default=None, metadata=OPTIONAL)
 
 
 @dataclass
@@ -110,6 +131,7 @@ class Merge:
         tag: that of its objects; None if no site has trained.
         norm: that of the update with the most steps, or a higher limit after a refusal.
         round_s, work_s: seconds since the last merge, and of making this one.
+        momentum: that of the outer step, if the run chooses it.
     """
 
     took: list[list[int]]
@@ -122,16 +144,20 @@ class Merge:
     loss: float | None
     round_s: float
     work_s: float
+    momentum: float | None = field(default=None, metadata=OPTIONAL)
 
 
 @dataclass
 class Entry:
-    """An entry of the log: a join, a claim of more samples, a merge, or else the call of a round.
+    """An entry of the log: a join, a claim, a merge, a report, a new length, or a round's call.
 
     Attributes:
-        by: the site, whose number is that of the entry with which it joined.
+        by: the site, whose number is that of the entry with which it joined; 0 before that.
         previous: the checksum of the entry before.
         tag: a random number, by which a site recognizes its own entry.
+        claim: how many more samples it wants.
+        link: a report of its link, which also shows that it is alive.
+        total: the new number of samples of a run that was finished.
     """
 
     by: int
@@ -140,6 +166,13 @@ class Entry:
     claim: int = 0
     join: Job | None = None
     merge: Merge | None = None
+    link: Link | None = field(default=None, metadata=OPTIONAL)
+    total: int | None = field(default=None, metadata=OPTIONAL)
+
+    @property
+    def is_call(self) -> bool:
+        """Whether it asks all sites for their updates."""
+        return not (self.claim or self.join or self.merge or self.link or self.total)
 
 
 def log_key(number: int) -> str:
@@ -154,19 +187,26 @@ def key_of(folder: str, first: int, second: int, piece: int) -> str:
 
 def dumped(record: object) -> bytes:
     """A record as JSON."""
-    return json.dumps(record, default=vars, separators=(",", ":"), allow_nan=False).encode()
+    return json.dumps(record, default=_values, separators=(",", ":"), allow_nan=False).encode()
+
+
+def _values(record: Any) -> dict[str, Any]:
+    pairs = ((it, getattr(record, it.name)) for it in fields(record))
+    return {it.name: value for it, value in pairs if value is not None or not it.metadata}
 
 
 def loaded(kind: type[T], data: bytes, key: str) -> T:
     """The record in an object; raises ``Damaged`` unless every value has its declared type."""
     try:
         value = parse_json(data.decode())
-        if kind is not Settings or value["format"] == FORMAT:
+        if kind is not Settings or value["format"] in range(1, FORMAT + 1):
             made: T = _checked(kind, value)
             return made
     except (ValueError, TypeError, KeyError, AttributeError):
         raise Damaged(f"{key} is truncated or damaged") from None
-    raise ValueError(f"a run must have format {FORMAT}, got {value['format']!r}: update localsgd")
+    raise ValueError(
+        f"a run must have format {FORMAT} or older, got {value['format']!r}: update localsgd"
+    )
 
 
 _hints = cache(get_type_hints)

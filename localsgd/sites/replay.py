@@ -7,9 +7,9 @@ from pathlib import Path
 
 from localsgd.sites.client import Damaged
 from localsgd.sites.handover import Handover
+from localsgd.sites.joining import check_length, check_settings
 from localsgd.sites.records import Update, key_of, loaded
 from localsgd.sites.run import Log, Run
-from localsgd.sites.site import check_settings
 
 # Set by ``localsgd replay``, as JSON: the store, the site, and a file for the number of updates.
 REPLAY = "LOCALSGD_REPLAY_SITE"
@@ -23,12 +23,15 @@ def replayed(run: Run, handover: Handover, site: int, unit: int, note: Path) -> 
     """
     whole = Log(run.client)
     check_settings(run.settings, whole.settings, run.client.store)
-    run.settings, deals, updates = whole.settings, [], 0
+    total, run.settings, deals, updates = run.settings.total, whole.settings, [], 0
+    assert total is not None
     for entry, dealt in whole:
         deals += [dealt[site]] if site in dealt else []
         updates += sum(took[0] == site for took in entry.merge.took) if entry.merge else 0
-        if entry.by == site and entry.join is not None and entry.join.unit != unit:
-            raise ValueError(f"site {site} had {entry.join.unit} samples in a step, got {unit}")
+        if entry.by == site and entry.join is not None:
+            check_length(total, whole, extend=False)
+            if entry.join.unit != unit:
+                raise ValueError(f"site {site} had {entry.join.unit} samples in a step, got {unit}")
     log = run.load(0, whole.settings.tag)
     entries = iter(log)
 

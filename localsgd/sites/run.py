@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import secrets
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 from zlib import crc32
 
 import numpy as np
@@ -11,7 +13,8 @@ import numpy as np
 from localsgd.comm.contract import Array, as_bytes
 from localsgd.comm.dtypes import work_dtype
 from localsgd.outer import ANCHOR, Anchor
-from localsgd.sites.client import Client, Damaged
+from localsgd.outer.ramped import Ramped
+from localsgd.sites.client import Client, Damaged, Object
 from localsgd.sites.ledger import Ledger, Ranges
 from localsgd.sites.pieces import Payload, Pieces, bytes_of, outer_named, unpacked
 from localsgd.sites.records import Entry, Merge, Settings, dumped, key_of, loaded, log_key
@@ -32,7 +35,7 @@ class Log:
         found = client.get(key, lambda data: (loaded(Settings, data, key), crc32(data)))
         if found is None:
             raise FileNotFoundError(f"{client.store} has no run of SharedDiLoCo")
-        self.settings, total = found[0], found[0].samples * found[0].epochs
+        self.settings, total = found[0], found[0].total or found[0].samples * found[0].epochs
         self.ledger = Ledger(total, [[0, total]], found[1])
 
     def peek(self) -> tuple[Entry, int] | None:
@@ -42,6 +45,13 @@ class Log:
         if found is not None and not self.ledger.allows(found[0]):
             raise Damaged(f"{key} does not follow from the entries before it")
         return found
+
+    def propose(self, by: int, **fields: Any) -> tuple[Entry, int] | None:
+        """Tries to create the next entry; returns it as ``peek`` does, unless another has won."""
+        entry = Entry(by, self.ledger.previous, secrets.randbits(32), **fields)
+        self.check_last()
+        data = dumped(entry)
+        return (entry, crc32(data)) if self.client.create(log_key(self.ledger.next), data) else None
 
     def check_last(self) -> None:
         """Raises RuntimeError unless the store still has the last entry that was read."""
@@ -89,11 +99,15 @@ class Run:
 
     Attributes:
         arrays: the anchor and the outer optimizer's state for each arena; changed in place.
+        log: that of the snapshot that was loaded last, also while its model is still loading.
     """
+
+    log: Log | None = None
 
     def __init__(self, settings: Settings, client: Client, anchors: Sequence[Array] = ()) -> None:
         """``anchors`` is the memory for the model; by default it is allocated."""
-        self.settings, self.client, self.outer = settings, client, outer_named(settings.outer)
+        self.settings, self.client = settings, client
+        self.outer = outer_named(settings.outer) if settings.period else Ramped(0.0, 0)
         size = sum(map(bytes_of, settings.arenas))
         is_divided = 0 < settings.block <= 1 << 20 and 0 < settings.piece <= 1024
         if not (size and is_divided and all(settings.arenas)) or size >> 23 > settings.block:
@@ -136,8 +150,10 @@ class Run:
             return []
         if self.client.stopped.is_set():
             raise OSError(f"the job has stopped to read {self.client.store}")
-        keys = [key_of("merges", number, merge.tag, piece) for piece in self.pieces]
-        return [self.client.require(key, self.pieces.size(it))[1] for it, key in enumerate(keys)]
+        wanted = [
+            (key_of("merges", number, merge.tag, i), self.pieces.size(i)) for i in self.pieces
+        ]
+        return [*self.client.each(lambda it: self.client.require(*it)[1], wanted)]
 
     def step(self, merge: Merge, payloads: Sequence[Payload], outer_step: int) -> None:
         """Applies a merge to the model, block by block."""
@@ -148,7 +164,8 @@ class Run:
                 f"the model here differs from that of the other sites of {self.client.store}: this "
                 "machine computes other bits, or its memory is faulty"
             )
-        outer = self.outer if merge.outer else None
+        chosen = self.outer if merge.momentum is None else Ramped(merge.momentum, 0)
+        outer = chosen if merge.outer else None
         anchors = [Anchor(it, it[ANCHOR].dtype, outer, outer_step) for it in self.arrays]
         for blocks, payload in zip(self.pieces.blocks, payloads, strict=True):
             for block in blocks:
@@ -165,28 +182,33 @@ class Run:
         blocks = self.pieces.blocks[piece]
         return [as_bytes(self.arrays[it.arena][key][it.part]) for it in blocks for key in keys]
 
-    def save(self, ledger: Ledger | None, tag: int) -> None:
-        """Writes a snapshot; the first one has no ledger."""
+    def snapshot(self, ledger: Ledger | None, tag: int) -> Iterator[Object]:
+        """The objects of a snapshot, with piece 0 last; the first snapshot has no ledger."""
         merges = 0 if ledger is None else ledger.merges
         for piece in reversed([*self.pieces]):
             views = [view.data for view in self._views(piece, merges)]
             payload = b"".join([*views, b"" if piece else self.buffers])
             header = b"" if piece or ledger is None else dumped(ledger)
-            self.client.write(key_of("snapshots", merges, tag, piece), payload, header)
+            yield key_of("snapshots", merges, tag, piece), payload, header
 
     def load(self, merges: int, tag: int, *, model: bool = True) -> Log:
         """Loads a snapshot, or only its ledger; returns the log at its entry."""
         log = Log(self.client)
-        for piece in self.pieces if model else [0]:
+
+        def load_piece(piece: int) -> None:
             key, views = key_of("snapshots", merges, tag, piece), self._views(piece, merges)
             size = sum(view.size for view in views) + self.pieces.buffer_bytes * (not piece)
             header, payload = self.client.require(key, size)
             if not piece:
                 self.buffers = self.pieces.buffers_in(payload)
                 log.ledger = loaded(Ledger, header, key) if merges else log.ledger
+                self.log = log
             for view in views:
                 view[...] = np.frombuffer(payload, np.uint8, view.size)
                 payload = payload[view.size :]
+
+        for _ in self.client.each(load_piece, self.pieces if model else [0]):
+            pass
         for arrays in self.arrays if model and not merges else ():
             for key in self.outer.kept:
                 arrays[key][...] = 0

@@ -9,24 +9,24 @@ from __future__ import annotations
 import math
 import secrets
 import threading
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from itertools import zip_longest
 from typing import Any
-from zlib import crc32
 
 from localsgd.arrays import Rule
 from localsgd.comm.log import log
 from localsgd.comm.units import seconds_in_words
+from localsgd.sites.automatic import Period
 from localsgd.sites.client import Damaged
 from localsgd.sites.handover import Handover
+from localsgd.sites.joining import check_length, create_or_check
 from localsgd.sites.ledger import Ledger, Member, length
-from localsgd.sites.lot import COMPUTED, stored_order
+from localsgd.sites.links import Reporter, first_merger, slowest_link
 from localsgd.sites.merging import Merger
 from localsgd.sites.pieces import Payload
-from localsgd.sites.records import Entry, Job, Merge, Settings, dumped, key_of, log_key
-from localsgd.sites.run import Log, Run
+from localsgd.sites.records import Entry, Job, Merge, dumped, key_of
+from localsgd.sites.run import Run
+from localsgd.sites.snapshots import Snapshots
 
 SNAPSHOT_EVERY = 32
 OUTAGE_S = 3600.0
@@ -38,32 +38,8 @@ _LEAVING_S = 3.0
 # A site does not know its speed yet, so it takes data for this many steps, and then for more.
 _FIRST_PACE = 2
 _LONGEST_POLL_S, _POLLS = 5.0, 12
-# After this many means in a row that take longer to download than to make, a site says so.
-_SLOW_DOWNLOADS = 3
-
-
-def check_settings(own: Settings, of_run: Settings, store: object) -> None:
-    """Raises ValueError, naming the first difference, unless a job fits the run."""
-
-    def described(settings: Settings) -> list[str]:
-        tensors = [it for group in (*settings.arenas, settings.buffers) for it in group]
-        return [f"{it.names[0]!r} {it.dtype}{it.shape}" for it in tensors]
-
-    pairs = zip_longest(described(own), described(of_run), fillvalue="no more tensors")
-    found = [f"the model must have {theirs}, got {it}" for it, theirs in pairs if it != theirs]
-    special = {
-        "frozen": "frozen parameters must have the same values, got others",
-        "shuffle": "shuffle must give the same order (with the same numpy), got another",
-        "arenas": "tied weights and memory formats must be the same, got others",
-    }
-    if own.shuffle == COMPUTED and of_run.shuffle == stored_order():
-        # The run was started by a version that stored the order of any number of samples.
-        own = replace(own, shuffle=of_run.shuffle)
-    for name, value in vars(own).items():
-        if name != "tag" and value != (theirs := getattr(of_run, name)):
-            found.append(special.get(name) or f"{name} must be {theirs}, got {value}")
-    if found:
-        raise ValueError(f"to join the run in {store}, {found[0]}; a new run needs another store")
+# After this many transfers in a row that take longer than a round, a site says so.
+_SLOW_TRANSFERS = 3
 
 
 def _longest_poll_s(job: Job) -> float:
@@ -80,18 +56,34 @@ class Site:
 
     steps = queued = ahead = _due_step = 0
     step_s = 0.0
-    has_news = is_idle = is_leaving = False
+    has_news = is_idle = is_leaving = is_joining = False
     error: BaseException | None = None
 
-    def __init__(self, run: Run, handover: Handover, job: Job, rules: Mapping[str, Rule]) -> None:
+    def __init__(
+        self, run: Run, handover: Handover, job: Job, rules: Mapping[str, Rule], *, extend: bool
+    ) -> None:
+        """``extend`` allows it to lengthen a finished run to the ``total`` of its settings."""
         self.run, self.client, self.handover, self._job = run, run.client, handover, job
-        self.now: Callable[[], float] = time.monotonic
         self.wake, self._merger = threading.Event(), Merger(run, rules)
-        self._period = run.settings.period
-        self.pace, self._slow_downloads = min(self._period, _FIRST_PACE), 0
-        self.number: int | None = None
+        self._total, self._extend, self._automatic = run.settings.total or 0, extend, Period()
+        self._reporter = Reporter(run, job.lost_after_s)
+        self._snapshots = Snapshots(run, job.lost_after_s / 6)
+        self.pace, self._slow_downloads, self._slow_uploads = min(self.period, _FIRST_PACE), 0, 0
         self._awaited: set[int] = set()
         self._drops, self._upload_s, self._is_checked = 0, 0.0, False
+
+    def now(self) -> float:
+        return self.client.now()
+
+    @property
+    def number(self) -> int | None:
+        """That of this site; None while it has none."""
+        return self._reporter.site
+
+    @property
+    def period(self) -> int:
+        """This site's steps in a round."""
+        return self.run.settings.period or self._automatic.steps
 
     @property
     def ledger(self) -> Ledger:
@@ -123,6 +115,9 @@ class Site:
 
     def turn(self) -> float | None:
         """Does what is due; returns the seconds until the next turn, or None at the end."""
+        self._reporter.postpone()
+        if not self.run.settings.period:
+            self._reporter.least_s = max(0.02, self.step_s / 4)
         if self.number is not None:
             self._post()
             self._follow()
@@ -132,16 +127,28 @@ class Site:
         else:
             self._join()
         if (member := self.ledger.member(self.number)) and not self.ledger.finished:
+            self._choose_period()
             self._act(member)
         if self.ledger.finished or (self.is_leaving and self.number is None):
             self.handover.tell_state(self.run, self.ledger, 0, load=True, end="")
             return None
+        if self._snapshots.pending and not (self.is_leaving or self._owes_update):
+            self._snapshots.proceed(self.ledger)
+            return 0.001
         return self._poll_s
+
+    @property
+    def _owes_update(self) -> bool:
+        return self.number is not None and self._is_asked and not self._is_posted
+
+    def _choose_period(self) -> None:
+        if not self.run.settings.period and self._automatic.follow(self.ledger, self.step_s):
+            self.handover.tell(period=self.period)
 
     @property
     def _round_s(self) -> float:
         """The expected time of a round: that of the last one, unless this site is faster."""
-        return min(filter(None, [self.ledger.round_s, self.step_s * self._period]), default=1.0)
+        return min(filter(None, [self.ledger.round_s, self.step_s * self.period]), default=1.0)
 
     @property
     def _poll_s(self) -> float:
@@ -150,25 +157,18 @@ class Site:
 
     # Joining
 
-    def _create_or_check(self) -> None:
-        run, client = self.run, self.client
-        if client.get(log_key(0), len) is None:
-            client.probe(race=True)
-        # Jobs of an array start together, and one may have been faster.
-        if client.get(log_key(0), len) is None:
-            run.save(None, run.settings.tag)
-            client.create(log_key(0), dumped(run.settings))
-        of_run = Log(client).settings
-        check_settings(run.settings, of_run, client.store)
-        run.settings = of_run
-
     def _join(self) -> None:
         """Loads the newest model, and appends the entry whose number becomes that of this site."""
+        self.is_joining, self.client.on_transfer = True, self._reporter.on_transfer
         if not self._is_checked:
-            self._create_or_check()
+            create_or_check(self.run)
         self.handover.clear()
         self._log = self.run.load_newest(fetch=self._fetch)
         self._log.check_next()
+        check_length(self._total, self._log, extend=self._extend)
+        while self.ledger.total < self._total and self.ledger.finished:
+            self._append(0, total=self._total)
+        check_length(self._total, self._log, extend=False)
         if self.ledger.finished:
             log.warning(
                 f"the run in {self.client.store} is finished; this job only loads its model"
@@ -178,28 +178,27 @@ class Site:
         self._is_checked, self.client.outage_s = True, OUTAGE_S
         count = (self.pace * 3 // 2 + 1 + self.ahead) * self._job.unit
         while self.number is None and not (self.ledger.finished or self.is_leaving):
-            self._append(self.ledger.next, join=self._job, claim=count)
+            self._append(self.ledger.next, join=self._job, claim=count, link=self._reporter.link)
+        self.is_joining = False
 
     # Following the log
 
     def _append(self, by: int, payloads: list[Payload] | None = None, **fields: Any) -> bool:
         """Tries to write the next entry, and reads the log to its end; returns whether it won."""
-        ledger, client = self.ledger, self.client
-        entry = Entry(by, ledger.previous, secrets.randbits(32), **fields)
-        self._log.check_last()
-        data = dumped(entry)
-        if has_won := client.create(log_key(ledger.next), data):
-            self._apply(entry, crc32(data), payloads or [])
+        if won := self._log.propose(by, **fields):
+            self._apply(*won, payloads or [])
         self._follow()
-        return has_won
+        return won is not None
 
     def _follow(self) -> None:
-        while found := self._log.peek():
+        # Another job may lengthen the run after this one's end.
+        while self.ledger.merged < self._total and (found := self._log.peek()):
             merge = found[0].merge
             try:
                 payloads = [] if merge is None else self._fetch(merge, self.ledger.merges + 1)
             except Damaged as error:
                 self._drop(f"it could not read a merge: {error}")
+                self.is_joining = True
                 self._log = self.run.load_newest(fetch=self._fetch)
                 return
             self._apply(*found, payloads, is_own=False)
@@ -208,17 +207,23 @@ class Site:
         """As ``Run.fetch``; warns once if this site's link cannot keep up with the rounds."""
         begin = self.now()
         payloads, took_s = self.run.fetch(merge, number), self.now() - begin
-        if merge.outer and self._slow_downloads < _SLOW_DOWNLOADS:
+        # A run that chooses its period makes rounds longer for a job that is loading its model.
+        is_settled = self.run.settings.period or self._reporter.has_waited_for(number)
+        if merge.outer and is_settled and self._slow_downloads < _SLOW_TRANSFERS:
             self._slow_downloads = (self._slow_downloads + 1) * (took_s > merge.round_s > 0)
-            if self._slow_downloads == _SLOW_DOWNLOADS:
-                # It must also upload as much.
-                period = math.ceil(2.5 * self._period * took_s / merge.round_s)
-                log.warning(
-                    f"this site cannot keep up: a round takes {seconds_in_words(merge.round_s)}, "
-                    f"and downloading its result {seconds_in_words(took_s)}. Its link needs a run "
-                    f"with period={period}, or with fewer bits, as compress=E3M0()"
-                )
+            if self._slow_downloads == _SLOW_TRANSFERS:
+                self._warn_of_link("downloading its result", took_s, merge.round_s)
+        self._reporter.keeps_up = took_s <= merge.round_s or self._slow_downloads < _SLOW_TRANSFERS
         return payloads
+
+    def _warn_of_link(self, transfer: str, took_s: float, round_s: float) -> None:
+        # A round has a transfer in each direction.
+        period = math.ceil(2.5 * self.period * took_s / round_s)
+        log.warning(
+            f"this site cannot keep up: a round takes {seconds_in_words(round_s)}, and {transfer} "
+            f"{seconds_in_words(took_s)}. Its link needs a run with period={period}, or with fewer "
+            "bits, as compress=TwoBit()"
+        )
 
     def _apply(
         self, entry: Entry, checksum: int, payloads: list[Payload], *, is_own: bool = True
@@ -228,7 +233,8 @@ class Site:
         updates = 0 if member is None else member.updates
         dealt = ledger.apply(entry, checksum)
         if entry.join is not None and is_own:
-            self.number, self._is_asked, self._is_posted = entry.by, False, False
+            self._reporter.has_joined(entry.by, entry.link)
+            self._is_asked = self._is_posted = False
             self._merged_at, self._called_step = self.now(), self.steps
             log.info(
                 f"site {entry.by} joins {self.client.store} at {ledger.merged / ledger.total:.0%}"
@@ -237,6 +243,7 @@ class Site:
         elif merge is not None:
             self._merger.end_round(was_own=is_own)
             self._merged_at = self.now()
+            self._automatic.works_s.extend([merge.work_s] if payloads else [])
             if member is None:
                 self.run.step(merge, payloads, ledger.outer_steps)
                 return
@@ -248,11 +255,11 @@ class Site:
                     keys = [key_of("updates", member.site, updates, it) for it in self.run.pieces]
                     self.client.delete(keys)
             if member.site in merge.left:
-                self.number = None
+                self._reporter.site = None
             elif ledger.member(member.site) is None:
                 late = "it was silent for longer than lost_after_s"
                 self._drop(merge.refused.get(str(member.site), late))
-        elif not entry.claim:
+        elif entry.is_call:
             self._called_at, self._called_step = self.now(), self.steps
         if self.number in dealt:
             handover.tell(deals=[dealt[self.number]])
@@ -268,7 +275,7 @@ class Site:
                 "raise lost_after_s if it is slow, and call skip_step() if a loss is not finite"
             )
         log.warning(f"site {self.number} was dropped, since {reason}; its data is dealt again")
-        self.number = None
+        self._reporter.site = None
         self._merger.end_round(was_own=False)
         self.handover.clear()
         self.handover.tell(site=None)
@@ -282,24 +289,31 @@ class Site:
         if self.handover.update is None or self._is_posted:
             return
         update, payloads = self.handover.update
-        for piece, payload in reversed([*enumerate(payloads or [b""])]):
-            key = key_of("updates", member.site, member.updates, piece)
-            header = b"" if piece else dumped(replace(update, run=self.run.settings.tag))
-            if not self.client.write(key, bytes(payload), header):
-                self._drop(f"{key} is left from a deleted run")
-                return
+        header = dumped(replace(update, run=self.run.settings.tag))
+        first, *others = [
+            (key_of("updates", member.site, member.updates, piece), bytes(it), header * (not piece))
+            for piece, it in enumerate(payloads or [b""])
+        ]
+        if not (self.client.write_all(reversed(others)) and self.client.write_all([first])):
+            self._drop(f"{first[0]} is left from a deleted run")
+            return
         self._is_posted = True
         if payloads:
             self._upload_s = self.now() - begin
+        if payloads and self._slow_uploads < _SLOW_TRANSFERS:
+            wanted_s = max(1.0, self.period * self.step_s)
+            self._slow_uploads = (self._slow_uploads + 1) * (self._upload_s > wanted_s)
+            if self._slow_uploads == _SLOW_TRANSFERS:
+                self._warn_of_link("uploading its update", self._upload_s, wanted_s)
 
     def _act(self, member: Member) -> None:
         ledger, unit = self.ledger, self._job.unit
         with self.handover.lock:
             is_settled = not self.handover.news
             is_low, is_idle = is_settled and self.queued < self._low, is_settled and self.is_idle
-        has_room = length(member.lot) < (_MOST_PERIODS * self._period + self.ahead) * unit
+        has_room = length(member.lot) < (_MOST_PERIODS * self.period + self.ahead) * unit
         # One site should call most rounds, so that they do not race for every entry.
-        steps = self._period + (ledger.merger not in (None, member.site)) * (1 + self._period // 4)
+        steps = self.period + (ledger.merger not in (None, member.site)) * (1 + self.period // 4)
         self._due_step = self._called_step + steps
         if is_low and has_room and ledger.free and not self.is_leaving:
             self._append(member.site, claim=(self.pace + self._low - self.queued) * unit)
@@ -329,7 +343,7 @@ class Site:
         return self.has_news or self._is_posted or self.now() - self._merged_at > pause_s
 
     def _merge_if_due(self, member: Member) -> None:
-        """The caller merges when it has all updates or has waited enough; the others, in turn."""
+        """One site merges when it has all updates or has waited enough; the others, in turn."""
         ledger, waited_s = self.ledger, self.now() - self._called_at
         patience_s = min(self._round_s, self._job.lost_after_s) / 2 + 2 * self.step_s + 0.1
         if self.is_idle and not (self.handover.update and self.handover.update[0].steps):
@@ -339,7 +353,9 @@ class Site:
             )
         patience_s = min(patience_s, _LEAVING_S) if self.is_leaving else patience_s
         patience_s += 3 * self._upload_s
-        if ledger.caller != member.site:
+        if not (self.run.settings.period or self.is_leaving):
+            patience_s += min(2 * slowest_link(ledger).up_s, self.period * self.step_s / 2)
+        if first_merger(ledger) != member.site:
             work_s = ledger.work_s or self._upload_s * len(ledger.members)
             place = [*ledger.members].index(str(member.site)) / len(ledger.members)
             if waited_s <= (patience_s + 2 * work_s) * (1.25 + place):
@@ -351,9 +367,11 @@ class Site:
 
     def _merge(self, site: int) -> None:
         begin, ledger, tag = self.now(), self.ledger, secrets.randbits(32)
-        (merge, payloads), number = self._merger.merged(ledger), ledger.merges + 1
-        for piece, payload in enumerate(payloads):
-            self.client.write(key_of("merges", number, tag, piece), bytes(payload))
+        (merge, payloads), number = self._merger.merged(ledger, self.period), ledger.merges + 1
+        self.client.write_all(
+            (key_of("merges", number, tag, piece), bytes(payload), b"")
+            for piece, payload in enumerate(payloads)
+        )
         round_s, work_s = (round(self.now() - it, 3) for it in (self._merged_at, begin))
         merge = replace(merge, tag=tag if payloads else None, round_s=round_s, work_s=work_s)
         # It stays valid after joins, claims and calls.
@@ -363,7 +381,5 @@ class Site:
 
     def _save_if_due(self, number: int) -> None:
         ledger = self.ledger
-        if number % SNAPSHOT_EVERY == 0 or ledger.finished:
-            self.run.save(ledger, secrets.randbits(32))
-            if not self.run.settings.keep:
-                self.run.delete_old(ledger)
+        if ledger.finished or (number % SNAPSHOT_EVERY == 0 and not self._snapshots.pending):
+            self._snapshots.begin(ledger, lambda: self.is_leaving)

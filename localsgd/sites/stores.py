@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 from urllib.parse import unquote
 
 from localsgd.folder_lock import folder_at
@@ -20,6 +20,9 @@ _CONNECTION = (
 )
 # The most objects that S3 deletes in one request.
 _MOST_DELETED = 1000
+# A request fails after this time without a byte of its answer. That includes the time to send it,
+# and obstore shows no progress of uploads, so large ones only have a limit for the whole request.
+_SILENCE, _SMALL_BYTES = "30s", 64 << 10
 
 
 @runtime_checkable
@@ -112,14 +115,13 @@ class Bucket:
         vendor = {"s3": "AWS", "gs": "GOOGLE", "az": "AZURE"}[url[:2]]
         given = {name: os.environ.get(f"{vendor}_{name.upper()}") for name in _CONNECTION}
         options = {name: value for name, value in given.items() if value}
-        config["client_options"] = {
-            "timeout": "600s",
-            **options,
-            **config.get("client_options", {}),
-        }
+        options = {"timeout": "600s", **options, **config.pop("client_options", {})}
         config.setdefault("retry_config", {"max_retries": 2})
         with self._translated():
-            self._store = store.from_url(url, **config)
+            self._store, self._for_uploads = (
+                store.from_url(url, client_options=cast(Any, it), **config)
+                for it in ({"read_timeout": _SILENCE, **options}, options)
+            )
 
     def __str__(self) -> str:
         return self._url
@@ -144,8 +146,9 @@ class Bucket:
     def create(self, key: str, data: bytes) -> bool:
         # Azure may answer with either error.
         exists = self._errors.AlreadyExistsError, self._errors.PreconditionError
+        store = self._store if len(data) <= _SMALL_BYTES else self._for_uploads
         with self._translated(), suppress(*exists):
-            self._store.put(key, data, mode="create")
+            store.put(key, data, mode="create")
             return True
         return False
 

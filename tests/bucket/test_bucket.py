@@ -1,6 +1,7 @@
 """Runs in a real S3 server. ``make test-bucket`` installs it, and runs these tests."""
 
 import os
+import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -8,7 +9,7 @@ from functools import partial
 import pytest
 
 from localsgd import solo
-from localsgd.sites import Client
+from localsgd.sites import Bucket, Client, stores
 from site_jobs import assert_once_per_epoch, count_samples, in_threads
 from testbed.seaweed import BUCKET, seaweed
 from watchdog import run_program
@@ -68,3 +69,18 @@ def test_a_server_that_is_gone_is_reported():
         own.process.wait()
         with pytest.raises(OSError, match="cannot write to s3://runs/gone: "):
             client.probe(race=False)
+
+
+def test_a_request_ends_if_the_server_sends_nothing(monkeypatch):
+    monkeypatch.setattr(stores, "_SILENCE", "100ms")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        store = Bucket(
+            "s3://runs/silent",
+            endpoint=f"http://127.0.0.1:{silent.getsockname()[1]}",
+            access_key_id="dummy",
+            secret_access_key="dummy",
+            client_options={"allow_http": True},
+        )
+        for request in (partial(store.get, "a/b", 1), partial(store.create, "a/b", b"1")):
+            with pytest.raises(OSError, match="error sending request"):
+                request()

@@ -399,6 +399,19 @@ def test_two_jobs_in_turn_train_each_sample_of_a_shared_run_once_per_epoch(comm)
     assert digest(saved.state_dict()) == digest(made.model.state_dict()) and alike(comm, saved)
 
 
+@pytest.mark.skipif(not hasattr(Trainer, "_run_epoch"), reason="it needs transformers 5")
+def test_a_shared_run_lasts_a_part_of_an_epoch_and_evaluates_after_each(comm):
+    folder = shared_folder(comm)
+    options = {"max_steps": -1, "num_train_epochs": 2.5, "eval_strategy": "epoch"}
+    made = trainer(folder, data=sentences(24), **options)
+    attach(made, partial(SharedDiLoCo, store=folder / "run", period="auto"))
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        made.train()
+    assert made.averaged.merged_samples == 60
+    assert [int(line["epoch"]) for line in log_of(made) if "eval_loss" in line] == [1, 2, 2]
+
+
 def test_a_shared_run_names_the_version_that_it_needs(comm, monkeypatch):
     monkeypatch.setattr("localsgd.torch.versions.version", lambda package: "4.57.6")
     folder = shared_folder(comm)
@@ -411,7 +424,6 @@ def test_a_shared_run_names_the_version_that_it_needs(comm, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"max_steps": -1, "num_train_epochs": 0.5}, "trains whole epochs"),
         ({"max_steps": 1000}, "the run has only"),
         ({"max_steps": 2, "warmup_steps": 1}, "the warm-up would take"),
     ],

@@ -40,6 +40,8 @@ def start(store, *, shape=(2, 3), dtype=np.float32, frozen=0.0, data=None, **opt
     ("other", "words"),
     [
         ({"period": 8}, "period must be 4, got 8"),
+        ({"period": "auto"}, "period must be 4, got 'auto'"),
+        ({"name": "second try"}, "name must be None, got 'second try'"),
         ({"outer_lr": 0.5}, r"outer must be outer.SGD\(lr=0.7, .*got outer.SGD\(lr=0.5"),
         ({"compress": codecs.E3M0()}, r"compress must be int8\(256\), got e3m0"),
         ({"data": {"samples": 101}}, "samples must be 100, got 101"),
@@ -71,7 +73,11 @@ def test_a_job_that_differs_from_the_run_is_refused_and_writes_nothing(other, wo
         ({"period": 0}, "period must be at least 1"),
         ({"warmup_steps": 3}, "SharedDiLoCo has no option 'warmup_steps'"),
         ({"data": {"batch_size": None}}, "batch_size must be an integer, got None"),
-        ({"data": {"epochs": 0.5}}, "epochs must be an integer"),
+        ({"data": {"epochs": 0}}, "epochs must be above 0"),
+        ({"data": {"epochs": 2, "total_samples": 9}}, "epochs or total_samples, got both"),
+        ({"period": "auto", "outer_lr": 1.0}, "chooses the outer step"),
+        ({"period": "Auto"}, 'a number of steps or "auto"'),
+        ({"name": 3}, "name must be a line of text"),
     ],
 )
 def test_invalid_arguments_are_refused_before_the_store_is_used(options, words, tmp_path):
@@ -200,7 +206,7 @@ def test_a_site_gives_up_on_a_store_that_is_away_for_an_hour_and_notices_a_delet
 @pytest.mark.parametrize(
     ("key", "change", "words"),
     [
-        (FIRST, {"format": 2, "period": "new"}, "must have format 1, got 2: update localsgd"),
+        (FIRST, {"format": 3, "period": "new"}, "format 2 or older, got 3: update localsgd"),
         (FIRST, {"tag": "../../secret"}, "log/0000000000 is truncated or damaged"),
         (FIRST, {"outer": "outer.SGD(lr=exit())"}, "outer must be SGD"),
         (FIRST, {"block": 0}, "is damaged"),

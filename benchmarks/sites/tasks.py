@@ -1,0 +1,83 @@
+"""The loss of four sites that are given no numbers, against synchronous training."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+
+from benchmarks.sites.common import SITES, row
+from benchmarks.tasks.baselines import synchronous
+from benchmarks.tasks.library import _gradient, _optimizers
+from benchmarks.tasks.suite import TASKS
+from benchmarks.tasks.task import Task
+from localsgd import Arena, SharedDiLoCo, lr, solo
+from localsgd.comm.contract import Array
+from testbed.site_links import Line, World
+from testbed.sites import off_main
+
+NAMES, SEEDS, JOB_STEPS = ("GPT", "characters"), range(3), 300
+STEP_S = 1.0
+# A bucket in another region.
+LINE = Line(100e6 / 8, 100e6 / 8, 0.05)
+
+
+def shared_loss(
+    task: Task, seed: int, job_steps: int | None = None, line: Line = LINE, **options: Any
+) -> float:
+    """The held-out loss after the samples of synchronous training; a site has a part of its batch.
+
+    Args:
+        job_steps: after so many steps a job leaves, and a new one takes its place.
+    """
+    world, rows = World(), np.concatenate(task.batches(seed, 1)[:, 0])
+    factors, gradient, models = task.rates() / task.lr, _gradient(task.model()), []
+    rate = lr.from_function(lambda done: float(factors[min(done // task.batch, task.steps - 1)]))
+
+    def start() -> Any:
+        params = Arena(task.start(seed), solo())
+
+        def add_gradient(indices: Array) -> None:
+            # The last steps may be smaller, and each shape would be compiled.
+            chosen = rows[np.resize(indices, task.batch // SITES)]
+            for name, values in gradient(dict(params.items()), chosen).items():
+                params.grad[name] += np.asarray(values)
+            params.grad.flat[:] *= min(1, task.clip / (np.linalg.norm(params.grad.flat) + 1e-6))
+
+        inner, store = _optimizers(task, params), world.through(line)
+        training = SharedDiLoCo(inner, store, rate=rate, **options)
+        batches = training.batches(len(rows), task.batch // SITES, seed=seed)
+        models.append((training, params))
+        return world.start(training, batches, add_gradient, STEP_S, steps=job_steps)
+
+    def is_finished() -> bool:
+        ended = [job for job in jobs if job.averager.has_ended]
+        if any(job.training.progress == 1 for job in ended):
+            return True
+        jobs[:] = [start() if job in ended else job for job in jobs]
+        return False
+
+    jobs = [start() for _ in range(SITES)]
+    world.run(is_finished, STEP_S, 10 * task.steps * STEP_S)
+    final = next(it for training, it in models if training.merged_samples == len(rows))
+    return task.error(dict(final.items()))
+
+
+def _above(name: str, baseline: float, job_steps: int | None, **options: Any) -> float:
+    runs = (partial(shared_loss, TASKS[name], seed, job_steps, **options) for seed in SEEDS)
+    return 100 * (fmean(map(off_main, runs)) / baseline - 1)
+
+
+def rows() -> Iterator[str]:
+    baselines = {name: fmean(synchronous(TASKS[name], seed) for seed in SEEDS) for name in NAMES}
+    whole = f'loss above synchronous training, {SITES} sites, `period="auto"`, {len(SEEDS)} seeds'
+    for what, job_steps, goal in (
+        (whole, None, 3),
+        (f"the same with jobs of {JOB_STEPS} steps", JOB_STEPS, 5),
+    ):
+        found = {name: _above(name, it, job_steps, period="auto") for name, it in baselines.items()}
+        words = ", ".join(f"{name} {it:+.1f} %" for name, it in found.items())
+        yield row(what, words, "", f"at most {goal} %", max(found.values()) <= goal)

@@ -1,0 +1,104 @@
+"""What a run with ``period="auto"`` chooses: its period, its outer step, and the inner numbers.
+
+The last two follow the rule of ``AutoSGD`` for the workers that take part. A merge records its
+momentum, so a run can be read without the rule.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import cache
+from statistics import median_low
+from typing import Any, cast
+
+from localsgd.auto.inner import Damping
+from localsgd.auto.rule import Inner, with_momentum
+from localsgd.auto.setting import Setting
+from localsgd.sites.ledger import Ledger
+from localsgd.sites.records import Settings
+
+SHORTEST_PERIOD = 8
+# Outer momentum oscillates if a merge arrives later than this part of a period.
+_PERIOD_IN_DELAYS = 4
+# The part of a delay that no transfer shows: polls, and switches between threads.
+_OVERHEAD_S = 0.025
+# The log is never deleted, so rounds are only shorter than this if the run has few of them.
+_SHORT_ROUND_S, _MANY_ROUNDS = 5.0, 1000
+# One slow link must not leave a run with fewer rounds.
+_FEWEST_ROUNDS = 16
+# The steps in which the rate of a new optimizer rises, in a run that has begun.
+_WARMUP_STEPS = 16
+
+
+def outer_name(kind: Inner) -> str:
+    """The ``outer`` in the settings of a run."""
+    return f"auto({kind})"
+
+
+@cache
+def _setting(kind: Inner, workers: int) -> Setting:
+    plain = Setting(SHORTEST_PERIOD)
+    return with_momentum(plain, kind, workers=workers) if workers > 1 else plain
+
+
+def momentum_of(settings: Settings, ledger: Ledger) -> float | None:
+    """The momentum of the next outer step; None if the run has a fixed outer optimizer."""
+    if settings.period:
+        return None
+    kind = cast(Inner, settings.outer.removeprefix("auto(").removesuffix(")"))
+    return float(_setting(kind, ledger.workers).momentum_in(ledger.outer_steps + 1))
+
+
+class InnerNumbers:
+    """Changes rate, betas and weight decay of a site's optimizer during its steps.
+
+    Attributes:
+        workers: as in ``Ledger``.
+        has_new_state: whether the optimizer began without state, on a model that is trained.
+    """
+
+    workers, has_new_state = 1, False
+
+    def __init__(self, kind: Inner) -> None:
+        self.kind, self.damping = kind, Damping()
+
+    def applied(self, optim: Any, step: int) -> AbstractContextManager[None]:
+        """A block for the step with this number, from 1, since the site has joined."""
+        setting = _setting(self.kind, self.workers)
+        if self.has_new_state and step < _WARMUP_STEPS and self.kind in ("adam", "muon", "optax"):
+            # Without second moments, Adam moves every parameter by the full rate.
+            setting = replace(setting, lr_factor=setting.lr_factor * step / _WARMUP_STEPS)
+        return self.damping.applied(optim, setting)
+
+
+class Period:
+    """Chooses the steps of one site in a round, so that rounds suit the links of all sites.
+
+    Attributes:
+        works_s: how long it took to make the last merges.
+    """
+
+    def __init__(self) -> None:
+        self.steps, self.works_s = SHORTEST_PERIOD, deque[float](maxlen=3)
+
+    def follow(self, ledger: Ledger, step_s: float) -> bool:
+        """Chooses again; returns whether the period has changed."""
+        if not (step_s and ledger.active):
+            return False
+        links = [it.link for it in ledger.active]
+        work_s = median_low(self.works_s or [0.0]) + _OVERHEAD_S
+        needs = [
+            _PERIOD_IN_DELAYS * (link.both_s + work_s) / step_s
+            for link in (*links, ledger.joining or links[0])
+        ]
+        run_steps = ledger.total / sum(it.job.unit for it in ledger.active)
+        for_links = min(max(needs), max(min(needs), run_steps / _FEWEST_ROUNDS))
+        for_log = min(_SHORT_ROUND_S / step_s, run_steps / _MANY_ROUNDS)
+        wanted = math.ceil(max(SHORTEST_PERIOD, for_links, for_log))
+        if 0.8 < wanted / self.steps < 1.25:
+            return False
+        self.steps = wanted
+        return True
