@@ -138,7 +138,7 @@ bench-methods: .venv-bench/ready ## Compare the methods on digits and characters
 bench-recovery: .venv-bench/ready ## Measure what faults and checkpoints cost; takes 50 minutes
 	.venv-bench/bin/python -m benchmarks checkpoint_stall recovery rejoin relaunch guard_cost telemetry_cost goodput
 
-bench-sites: .venv-sites/ready .venv-seaweedfs/ready ## Measure SharedDiLoCo against its goals and GradientMail; takes 7 minutes
+bench-sites: .venv-sites/ready .venv-frameworks/ready .venv-seaweedfs/ready ## Measure SharedDiLoCo against its goals and GradientMail; takes 12 minutes
 	PYTHONPATH=examples .venv-sites/bin/python -m benchmarks.sites
 
 bench-decoupled: .venv-bench/ready ## Measure rounds without a barrier: waits, the owners' share, quality, replays, guests, faults; takes an hour
@@ -186,7 +186,7 @@ clean: ## Remove the environments and what the tools left
 SITES_PYTHON ?= python3.12
 .venv-sites/ready: pyproject.toml tests/requirements-torch.txt
 	$(SITES_PYTHON) -m venv .venv-sites
-	.venv-sites/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,bucket,jax]' pytest 'gradientmail[s3,zstd]==0.0.2' -r tests/requirements-torch.txt
+	.venv-sites/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,bucket,jax]' 'gradientmail[s3,zstd]==0.0.2' -r tests/requirements-torch.txt
 	touch $@
 
 .venv-seaweedfs/ready:

@@ -10,9 +10,10 @@ import time
 # Before numpy is loaded: every job has one thread for BLAS.
 os.environ["OPENBLAS_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"
 
-from benchmarks.sites import faults, in_turns, rival, tasks, uneven
+from benchmarks.sites import faults, in_turns, rival, situations, tasks, uneven
 
 PARTS = {
+    "situations": situations.rows,
     "random": uneven.random_rows,
     "tasks": tasks.rows,
     "links": uneven.link_rows,

@@ -5,16 +5,19 @@ from __future__ import annotations
 import logging
 import multiprocessing
 import os
-from collections.abc import Callable, Mapping
-from functools import cache
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ProcessPoolExecutor
+from functools import cache, partial
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import Any, TypeVar
 
 import chars
 
 from localsgd import Arena, Communicator, codecs, lr, optim
 from localsgd.comm.contract import Array
+from testbed.sites import off_main
 
+T = TypeVar("T")
 SITES, PERIOD, BATCH, SAMPLES = 4, 32, 32, 65_536
 OUTER: dict[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.5}
 CODEC = codecs.E3M0()
@@ -51,6 +54,18 @@ def network(seed: int, comm: Communicator) -> tuple[Arena, optim.AdamW]:
 
 def rate(length: int) -> lr.Rate:
     return lr.linear(length, 1.0, 0.0)
+
+
+def in_parallel(work: Callable[[Any], T], items: Iterable[Any]) -> list[T]:
+    """As ``map``, on up to four cores, for work on a simulated clock."""
+    cores, context = min(4, os.cpu_count() or 1), multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(cores, context) as pool:
+        return [*pool.map(partial(_quietly, work), items)]
+
+
+def _quietly(work: Callable[[Any], T], item: Any) -> T:
+    logging.getLogger("localsgd").setLevel(logging.ERROR)
+    return off_main(partial(work, item))
 
 
 def start(job: Callable[..., None], environment: Mapping[str, str], *args: object) -> BaseProcess:

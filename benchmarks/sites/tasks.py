@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
+from itertools import product
 from statistics import fmean
 from typing import Any
 
 import numpy as np
 
-from benchmarks.sites.common import SITES, row
+from benchmarks.sites.common import SITES, in_parallel, row
 from benchmarks.tasks.baselines import synchronous
 from benchmarks.tasks.library import _gradient, _optimizers
 from benchmarks.tasks.suite import TASKS
@@ -17,7 +17,6 @@ from benchmarks.tasks.task import Task
 from localsgd import Arena, SharedDiLoCo, lr, solo
 from localsgd.comm.contract import Array
 from testbed.site_links import Line, World
-from testbed.sites import off_main
 
 NAMES, SEEDS, JOB_STEPS = ("GPT", "characters"), range(3), 300
 STEP_S = 1.0
@@ -66,18 +65,23 @@ def shared_loss(
     return task.error(dict(final.items()))
 
 
-def _above(name: str, baseline: float, job_steps: int | None, **options: Any) -> float:
-    runs = (partial(shared_loss, TASKS[name], seed, job_steps, **options) for seed in SEEDS)
-    return 100 * (fmean(map(off_main, runs)) / baseline - 1)
+def _loss(case: tuple[str, str, int]) -> float:
+    how, name, seed = case
+    if how == "synchronous":
+        return synchronous(TASKS[name], seed)
+    return shared_loss(TASKS[name], seed, JOB_STEPS if how == "short" else None, period="auto")
 
 
 def rows() -> Iterator[str]:
-    baselines = {name: fmean(synchronous(TASKS[name], seed) for seed in SEEDS) for name in NAMES}
+    cases = [*product(("synchronous", "whole", "short"), NAMES, SEEDS)]
+    losses = dict(zip(cases, in_parallel(_loss, cases), strict=True))
+
+    def mean(how: str, name: str) -> float:
+        return fmean(losses[how, name, seed] for seed in SEEDS)
+
     whole = f'loss above synchronous training, {SITES} sites, `period="auto"`, {len(SEEDS)} seeds'
-    for what, job_steps, goal in (
-        (whole, None, 3),
-        (f"the same with jobs of {JOB_STEPS} steps", JOB_STEPS, 5),
-    ):
-        found = {name: _above(name, it, job_steps, period="auto") for name, it in baselines.items()}
+    short = f"the same with jobs of {JOB_STEPS} steps"
+    for what, how, goal in ((whole, "whole", 3), (short, "short", 5)):
+        found = {name: 100 * (mean(how, name) / mean("synchronous", name) - 1) for name in NAMES}
         words = ", ".join(f"{name} {it:+.1f} %" for name, it in found.items())
         yield row(what, words, "", f"at most {goal} %", max(found.values()) <= goal)

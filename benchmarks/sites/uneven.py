@@ -5,15 +5,14 @@ from __future__ import annotations
 import tracemalloc
 from collections import Counter
 from collections.abc import Iterator
-from functools import partial
 from unittest.mock import patch
 
 import numpy as np
 
-from benchmarks.sites.common import row
+from benchmarks.sites.common import in_parallel, row
 from localsgd import Arena, SharedDiLoCo, optim, solo
 from localsgd.sites import Client, Log, averager
-from testbed.site_links import Line, World, run_uneven_sites
+from testbed.site_links import Line, Uneven, World, run_uneven_sites
 from testbed.sites import Memory, off_main
 
 RUNS = 1000
@@ -22,21 +21,24 @@ LINKS, PARAMETERS, SCALE = ((100, 10), (200, 20), (1000, 1000)), 100_000_000, 10
 STEP_S, STEPS = 1.0, 7200
 
 
+def _outcome(seed: int) -> Uneven | str:
+    try:
+        return run_uneven_sites(seed)
+    except (AssertionError, RuntimeError, TimeoutError) as error:
+        return str(error)
+
+
 def random_rows() -> Iterator[str]:
-    failures, within, late = Counter[str](), 0, 0
-    for seed in range(RUNS):
-        try:
-            found = off_main(partial(run_uneven_sites, seed))
-        except (AssertionError, RuntimeError, TimeoutError) as error:
-            failures[str(error)] += 1
-            continue
-        within += found.run_s <= 1.3 * found.alone_s
-        late += found.run_s > 1.3 * found.alone_s + found.allowance_s
+    outcomes = in_parallel(_outcome, range(RUNS))
+    failures = Counter(it for it in outcomes if isinstance(it, str))
+    runs = [it for it in outcomes if isinstance(it, Uneven)]
     words = "".join(f"; {number} times: {reason}" for reason, number in failures.items())
     what = "random runs with uneven sites: no end, a site dropped, or a sample lost or doubled"
     yield row(what, f"{failures.total()} of {RUNS:,}{words}", "", "0", not failures)
+    slow = [it for it in runs if it.run_s > 1.3 * it.alone_s]
     what = "of these, more than 1.3 times as long as the fastest site alone"
-    yield row(what, str(RUNS - failures.total() - within), "", "0", within == RUNS)
+    yield row(what, str(len(slow)), "", "0", not slow)
+    late = sum(it.run_s > 1.3 * it.alone_s + it.allowance_s for it in runs)
     yield row("the same, allowing for a stall and ten steps of the slowest site", str(late))
 
 

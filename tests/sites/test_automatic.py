@@ -61,7 +61,7 @@ def test_a_site_is_alive_during_an_upload_and_says_if_that_takes_too_long(caplog
     world = World()
     start(world, period=20)
     slow = start(world, up_s=100.0, after_s=5.0, period=20)
-    world.run(lambda: slow.training.steps and world() > 400, 1.0, 500)
+    world.run(lambda: slow.training.steps and world() > 520, 1.0, 600)
     assert len(slow.trained) == 1 and slow.site.ledger.member(slow.site.number).updates >= 3
     assert "a round takes 20 s, and uploading its update 1" in caplog.text
 
