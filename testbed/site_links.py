@@ -205,10 +205,9 @@ def run_uneven_sites(seed: int) -> Uneven:
 
     def seconds(chosen: list[tuple[Line, float, float]]) -> float:
         world = World()
-        outer = {"outer_lr": 0.7, "outer_momentum": 0.9} if period == "auto" else {}
         for line, step_s, after_s in chosen:
             store = world.through(line)
-            training, params = tally(store, samples, period=period, rate=rate, **outer)
+            training, params = tally(store, samples, period=period, rate=rate)
             batches = training.batches(samples, 1)
             world.start(training, batches, partial(count, params), step_s, after_s=after_s)
         world.run(lambda: world.jobs[0].averager.has_ended, fastest_s, 10_000)

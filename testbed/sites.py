@@ -144,7 +144,9 @@ class Puppet:
 def tally(store: Store, samples: int, size: int = 0, **options: Any) -> tuple[SharedDiLoCo, Arena]:
     """A training of at least ``size`` parameters, of which one belongs to each sample."""
     params = Arena({"seen": np.zeros(max(samples, size), np.float32)}, solo())
-    plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "compress": None}
+    plain: dict[str, Any] = {"compress": None}
+    if options.get("period") != "auto":
+        plain.update(outer_lr=1.0, outer_momentum=0.0)
     return SharedDiLoCo(optim.SGD(params, lr=1.0), store, **{**plain, **options}), params
 
 

@@ -63,7 +63,7 @@ class Site:
         self, run: Run, handover: Handover, job: Job, rules: Mapping[str, Rule], *, extend: bool
     ) -> None:
         """``extend`` allows it to lengthen a finished run to the ``total`` of its settings."""
-        self.run, self.client, self.handover, self._job = run, run.client, handover, job
+        self.run, self.client, self.handover, self.job = run, run.client, handover, job
         self.wake, self._merger = threading.Event(), Merger(run, rules)
         self._total, self._extend, self._automatic = run.settings.total or 0, extend, Period()
         self._reporter = Reporter(run, job.lost_after_s)
@@ -94,6 +94,11 @@ class Site:
     def is_urgent(self) -> bool:
         """Whether the last step has made a round due, or the data run low."""
         return self.steps == self._due_step or self.queued == self._low - 1
+
+    @property
+    def is_falling_behind(self) -> bool:
+        """Whether others make merges faster than this site downloads them."""
+        return not self._reporter.keeps_up
 
     @property
     def _low(self) -> int:
@@ -153,7 +158,7 @@ class Site:
     @property
     def _poll_s(self) -> float:
         share = _POLLS if self.ledger.caller is None else 2 * _POLLS
-        return min(_longest_poll_s(self._job), max(0.01, self._round_s / share))
+        return min(_longest_poll_s(self.job), max(0.01, self._round_s / share))
 
     # Joining
 
@@ -176,9 +181,9 @@ class Site:
         elif not self._is_checked:
             self.client.probe(race=False)
         self._is_checked, self.client.outage_s = True, OUTAGE_S
-        count = (self.pace * 3 // 2 + 1 + self.ahead) * self._job.unit
+        count = (self.pace * 3 // 2 + 1 + self.ahead) * self.job.unit
         while self.number is None and not (self.ledger.finished or self.is_leaving):
-            self._append(self.ledger.next, join=self._job, claim=count, link=self._reporter.link)
+            self._append(self.ledger.next, join=self.job, claim=count, link=self._reporter.link)
         self.is_joining = False
 
     # Following the log
@@ -307,7 +312,7 @@ class Site:
                 self._warn_of_link("uploading its update", self._upload_s, wanted_s)
 
     def _act(self, member: Member) -> None:
-        ledger, unit = self.ledger, self._job.unit
+        ledger, unit = self.ledger, self.job.unit
         with self.handover.lock:
             is_settled = not self.handover.news
             is_low, is_idle = is_settled and self.queued < self._low, is_settled and self.is_idle
@@ -345,7 +350,7 @@ class Site:
     def _merge_if_due(self, member: Member) -> None:
         """One site merges when it has all updates or has waited enough; the others, in turn."""
         ledger, waited_s = self.ledger, self.now() - self._called_at
-        patience_s = min(self._round_s, self._job.lost_after_s) / 2 + 2 * self.step_s + 0.1
+        patience_s = min(self._round_s, self.job.lost_after_s) / 2 + 2 * self.step_s + 0.1
         if self.is_idle and not (self.handover.update and self.handover.update[0].steps):
             # It does not know how long rounds take, and has nothing to lose.
             patience_s = max(

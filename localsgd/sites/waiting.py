@@ -10,7 +10,7 @@ from localsgd.sites.site import Site
 
 # A wait is reported after this time, and whenever it has doubled.
 _REPORT_S = 30.0
-# After a signal, a job gives up its last steps if one request takes this long.
+# After a signal, a job gives up its last steps if the store takes this long, and ``lost_after_s``.
 _GIVE_UP_S = 20.0
 
 
@@ -19,6 +19,7 @@ class Wait:
 
     def __init__(self, site: Site) -> None:
         self._site, self._begin, self._report_s = site, time.monotonic(), _REPORT_S
+        self._signaled_at = 0.0
 
     def report_if_due(self) -> None:
         """Logs what the site is waiting for."""
@@ -37,14 +38,17 @@ class Wait:
         )
 
     def is_futile(self) -> bool:
-        """Whether a job that got a signal has nothing to hand in, or no store to take it."""
+        """Whether a job that got a signal has nothing to hand in, or no way to do so."""
         site, pending = self._site, self._site.client.pending
+        self._signaled_at = self._signaled_at or time.monotonic()
         if site.is_joining and site.number is None:
             return True
-        if pending is None or time.monotonic() - pending[1] < _GIVE_UP_S:
+        limit_s = max(_GIVE_UP_S, site.job.lost_after_s)
+        if pending is not None and time.monotonic() - pending[1] > limit_s:
+            reason = f"{site.client.store} has not answered for {limit_s:.0f} s"
+        elif site.is_falling_behind and time.monotonic() - self._signaled_at > limit_s:
+            reason = "its link cannot keep up with the run"
+        else:
             return False
-        log.warning(
-            f"{site.client.store} has not answered for {_GIVE_UP_S:.0f} s, so this job ends "
-            "without its last steps; other sites will train their samples"
-        )
+        log.warning(f"this job ends without its last steps, since {reason}")
         return True

@@ -19,7 +19,6 @@ from testbed.site_links import Line, World
 from testbed.sites import Clock, Memory, Puppet, Watched, count, run_together, tally
 from watchdog import WAIT_S
 
-AUTO = {"period": "auto", "outer_lr": 0.7, "outer_momentum": 0.9}
 # Of a model of 512 values in float32.
 BYTES = 2048
 
@@ -47,8 +46,8 @@ def to_the_end(world):
 @simulated
 def test_the_period_rises_for_a_site_on_a_slow_link_and_falls_when_it_has_left(caplog):
     world = World()
-    fast = start(world, **AUTO)
-    slow = start(world, 2.0, 2.0, after_s=60.0, steps=200, **AUTO)
+    fast = start(world, period="auto")
+    slow = start(world, 2.0, 2.0, after_s=60.0, steps=200, period="auto")
     to_the_end(world)
     steps = [took[1] for it in merges(world.store) for took in it.took if took[0] in fast.trained]
     # Four times the 4 seconds of its transfers.
@@ -218,7 +217,7 @@ def test_a_signal_ends_a_job_whose_store_has_stopped_answering(monkeypatch, capl
             raise OSError("away")
         return call()
 
-    training, _ = tally(Watched(Memory(), around), 100)
+    training, _ = tally(Watched(Memory(), around), 100, lost_after_s=0.1)
     batches = training.batches(100, 1)
     next(batches)
     is_away.set()
