@@ -30,6 +30,7 @@ _SIZE = -(-_ENDS[-1] // _BLOCK) * _BLOCK
 _DEFAULTS = {"period": 1, "fragments": 1, "delay": 0, "bits": 32, "alpha": 0.0}
 _DEFAULTS |= {"outer_lr": 1.0, "outer_momentum": 0.0, "lr_factor": 1.0, "beta1": 1.0}
 _DEFAULTS |= {"direct": 0, "outer_ramp": 0, "beta2_root": 1, "decay_factor": 1, "moment_period": 0}
+_DEFAULTS |= {"lr_recovery": 0.0}
 
 
 class State(NamedTuple):
@@ -161,6 +162,7 @@ def _inner_step(
     grads /= jnp.maximum(jnp.linalg.norm(grads, axis=1, keepdims=True), 1)
     rise = numbers["steps"] // 20
     decayed = 0.525 + 0.475 * jnp.cos(jnp.pi * (step - rise) / (numbers["steps"] - rise))
+    decayed *= jnp.minimum(1 / numbers["lr_factor"], decayed ** -numbers["lr_recovery"])
     lr = numbers["lr"] * numbers["lr_factor"] * jnp.where(step < rise, (step + 1) / rise, decayed)
     beta = jnp.minimum(numbers["beta"], numbers["beta1"])
     beta2 = 0.95 ** (1 / numbers["beta2_root"])

@@ -21,7 +21,7 @@ def synchronous(task: Task, seed: int) -> float:
     """The held-out loss of one worker that gets the whole batch."""
     alone, errors = Workers(task, 1, seed), []
     for step in task.evaluations():
-        alone.train(step, Numbers(1, task.beta1, task.beta2, task.decay))
+        alone.train(step, Numbers(task.beta1, task.beta2, task.decay))
         errors.append(task.error(alone.named(alone.params[0])))
     return mean(errors)
 

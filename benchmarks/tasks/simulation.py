@@ -20,7 +20,7 @@ from localsgd.tuning import Setting
 def simulated(task: Task, setting: Setting, count: int, seed: int) -> float:
     """The held-out loss of the mean of ``count`` workers after the last local step."""
     assert setting.period is not None and (setting.fragments, setting.delay) == (1, 0)
-    workers, errors = Workers(task, count, seed), []
+    workers, errors = Workers(task, count, seed, _rate_factors(task, setting)), []
     rounds, numbers = Rounds(setting, workers.params[0]), _numbers(task, setting)
     ends = set(range(setting.period, task.steps, setting.period))
     with np.errstate(all="ignore"):
@@ -37,11 +37,18 @@ def simulated(task: Task, setting: Setting, count: int, seed: int) -> float:
     return mean(errors)
 
 
+def _rate_factors(task: Task, setting: Setting) -> Array:
+    rates = task.rates()
+    factors = np.array([*map(setting.lr_factor_at, rates, np.maximum.accumulate(rates))])
+    beta1 = _numbers(task, setting).beta1
+    return factors * ((1 - beta1) / (1 - task.beta1) if task.inner == "sgd" else 1)
+
+
 def _numbers(task: Task, setting: Setting) -> Numbers:
-    beta1 = min(task.beta1, setting.beta1 or 1)
+    beta1 = min(task.beta1, (setting.sgd_momentum if task.inner == "sgd" else setting.beta1) or 1)
     beta2 = max(task.beta2, min(task.beta2 ** (1 / setting.beta2_root), 0.999))
     decay = task.decay * (setting.decay_factor if task.inner in ("adam", "muon") else 1)
-    return Numbers(setting.lr_factor, beta1, beta2, decay)
+    return Numbers(beta1, beta2, decay)
 
 
 class Rounds:

@@ -13,7 +13,7 @@ from benchmarks.tasks.workers import Numbers, Workers
 
 def _pretrained(task: Task) -> Params:
     alone = Workers(task, 1, seed=99)
-    alone.train(task.steps, Numbers(1, task.beta1, task.beta2, task.decay))
+    alone.train(task.steps, Numbers(task.beta1, task.beta2, task.decay))
     return alone.named(alone.params[0])
 
 

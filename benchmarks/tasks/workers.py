@@ -21,7 +21,6 @@ _STEPS_PER_CALL = 16
 class Numbers(NamedTuple):
     """The hyperparameters of local steps."""
 
-    lr_factor: float
     beta1: float
     beta2: float
     decay: float
@@ -35,13 +34,14 @@ class Workers:
         step: the steps so far.
     """
 
-    def __init__(self, task: Task, count: int, seed: int) -> None:
+    def __init__(self, task: Task, count: int, seed: int, factors: Array = 1.0) -> None:
+        """``factors`` multiply the learning rate of each step."""
         start = task.start(seed)
         self.task, self.step = task, 0
         self._shapes = tuple((name, values.shape) for name, values in start.items())
         self.params = np.tile(np.concatenate([it.ravel() for it in start.values()]), (count, 1))
         self.means = self.squares = np.zeros_like(self.params)
-        self._batches, self._rates = task.batches(seed, count), task.rates()
+        self._batches, self._rates = task.batches(seed, count), task.rates() * factors
         self._loop = _compiled(task.model(), task.inner, self._shapes)
 
     def train(self, until: int, numbers: Numbers) -> None:
@@ -82,10 +82,10 @@ def _compiled(model: Model, inner: str, shapes: Shapes) -> Any:
         return jnp.hstack([parts[name].reshape(len(parts[name]), -1) for name, _ in shapes])
 
     def loop(state: tuple[Array, ...], batches: Array, given: Array) -> tuple[Array, ...]:
-        count, done, clip, lr_factor, beta1, beta2, decay = given[:7]
+        count, done, clip, beta1, beta2, decay = given[:6]
 
         def step(i: Array, state: tuple[Array, ...]) -> tuple[Array, ...]:
-            (x, m, v), lr, t = state, lr_factor * given[7 + i], done + i + 1
+            (x, m, v), lr, t = state, given[6 + i], done + i + 1
             g = flat(jax.vmap(jax.grad(model.loss))(_named(x, shapes), batches[i]))
             g *= jnp.minimum(1, clip / (jnp.linalg.norm(g, axis=1, keepdims=True) + 1e-6))
             decayed = decay * is_matrix * x

@@ -104,6 +104,7 @@ class AutoAverager(ModelAverager):
         # The last step after which a flush has taken back the extrapolation of outer steps.
         self._flushed_after = -1
         engine.state.declare("flushed after", Value(self, "_flushed_after", missing=-1))
+        engine.state.declare("peak rates", Value(self._damping, "peaks", missing=[]))
         engine.state.declare("reviews", self.plan.chooser.entries() if self.plan.chooser else {})
         self.arrange(0)
 
@@ -369,7 +370,9 @@ class AutoAverager(ModelAverager):
             arenas = self.engine.trained.of(params)
             if self._differ(arenas):
                 self.engine.rounds.average_now(arenas)
-        super().begin(params)
+        # Another optimizer may be timing its step.
+        with self.stopwatch.paused():
+            super().begin(params)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """As ``ModelAverager.load_state_dict``; all ranks may also load the state of one."""

@@ -18,6 +18,7 @@ from statistics import median_low
 from typing import Any
 
 from localsgd.arrays import Arena
+from localsgd.auto.company import Company, Member
 from localsgd.auto.probes import Prober, Size
 from localsgd.auto.rule import Costs, Trainee, caution, choose, still_suits
 from localsgd.auto.setting import Setting
@@ -62,7 +63,8 @@ class Clock:
         pace_s: the expected time per step, with waiting; 0 if it is unknown.
         left_s: the time until the next review, if the pace stays.
         doubt_s: for how long the setting has seemed unsuitable; None if it suits.
-        total_s, steps: the time and the steps since the last review or change of pace.
+        total_s, steps: the time without waits, and the steps, since the last review or change of
+            pace.
     """
 
     is_timed: bool = True
@@ -72,9 +74,9 @@ class Clock:
     total_s: float = 0.0
     steps: int = 0
 
-    def after(self, seconds: float, steps: int) -> Clock:
+    def after(self, seconds: float, busy_s: float, steps: int) -> Clock:
         doubt_s = None if self.doubt_s is None else self.doubt_s + seconds
-        total_s, left_s = self.total_s + seconds, self.left_s - seconds
+        total_s, left_s = self.total_s + busy_s, self.left_s - seconds
         return Clock(self.is_timed, self.pace_s, left_s, doubt_s, total_s, self.steps + steps)
 
 
@@ -99,11 +101,12 @@ class Chooser:
         costs: those of the last review; None before it.
         correction: the wait for exact gradients, relative to what a probe predicts. It is below 1
             if they are sent during the backward pass.
-        size: that of the model before training has begun; None if it is unknown.
     """
 
-    size: Size | None = None
+    _size: Size | None = None
     _has_cautioned = False
+    # How long a meeting may wait for a round of another optimizer.
+    _stall_s = 0.0
 
     def __init__(
         self, comm: Communicator, stopwatch: Stopwatch, trainee: Trainee, waiting: float
@@ -113,12 +116,16 @@ class Chooser:
         self.next_review, self.correction, self.probes_s = 2, 1.0, 0.0
         self.has_chosen = self.is_provisional = self._has_named_slow_worker = False
         self.costs: Costs | None = None
-        self._clock = Clock()
-        # Of this process: the step and the time of the last meeting, or of the first step; and the
+        self._clock, self._member, self._company = Clock(), Member(comm, trainee.inner), Company()
+        # Of this process: the step and the times of the last meeting, or of the first step; and the
         # time at which the current step began, while it looks ahead.
-        self._mark: tuple[int, float] | None = None
+        self._mark: tuple[int, float, float] | None = None
         self._began_s: float | None = comm.now() - comm.traffic.seconds
         self._looks_again = True
+
+    def expect(self, size: Size) -> None:
+        """Gives the size of the model before training has begun."""
+        self._size, self._member.nbytes = size, size.nbytes
 
     def entries(self) -> Entries:
         """The entries of the state; one that was saved with given settings has none."""
@@ -142,8 +149,9 @@ class Chooser:
     def count(self, step: int) -> None:
         """Records the end of a step, and times the following one if the next review needs it."""
         self._stopwatch.stop(step)
+        self._member.count_step()
         if self._mark is None:
-            self._mark = step, self._stopwatch.clock_s
+            self._mark = self._marked(step)
         self._began_s = self._computed_s() if self._looks_again else None
         self._looks_again = False
         self._stopwatch.start(is_on=self._clock.is_timed)
@@ -151,16 +159,17 @@ class Chooser:
     @property
     def looks_ahead(self) -> bool:
         """Whether ``look_ahead`` is due, as once in each of the first two steps of a process."""
-        is_known = self._began_s is not None and self.size is not None
+        is_known = self._began_s is not None and self._size is not None
         return is_known and len(self._comm.topology.hosts) > 1 and not self._comm.growable
 
     def look_ahead(self, step: int) -> Setting | None:
         """A setting for the step after this one, if exact gradients are hopeless. Collective."""
         assert self._began_s is not None
         self._stopwatch.synchronize()
-        own = [self._computed_s() - self._began_s, self.size]
+        own = [self._computed_s() - self._began_s, self._size, self._own_company()]
         with self._stopwatch.paused():
-            times, sizes = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
+            times, sizes, others = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
+            self._company = Company.of(others)
             step_s, size = max(1e-6, *times), Size(*max(sizes))
             begin_s = self._comm.now()
             costs = replace(self.prober.exact(size), step_s=step_s)
@@ -172,7 +181,17 @@ class Chooser:
         # The time of the step is a guess, so the first choice is still to come.
         self.has_chosen, self.is_provisional, self._clock = False, True, Clock()
         self.next_review = step + _ENOUGH_STEPS
-        return choose(self.costs, self._trainee_of(size), self._waiting)
+        return choose(self.costs.times(self._load(size)), self._trainee_of(size), self._waiting)
+
+    def _own_company(self) -> Company:
+        return self._member.company(with_new=not self.has_chosen)
+
+    def _load(self, size: Size) -> float:
+        """The bytes of all optimizers that share the link, relative to those of this one."""
+        return 1 + self._company.nbytes / size.nbytes
+
+    def _marked(self, step: int) -> tuple[int, float, float]:
+        return step, self._stopwatch.clock_s, self._stopwatch.busy_s
 
     def _computed_s(self) -> float:
         """A clock that stands still while this rank communicates."""
@@ -185,17 +204,17 @@ class Chooser:
     def review(self, step: int, current: Setting, arenas: Sequence[Arena]) -> Setting | None:
         """The setting from now on; None unless this is the first choice or a change. Collective."""
         with self._stopwatch.paused():
-            laps, size, seconds, steps = self._collect(step, arenas)
-            self._clock, chosen = self._clock.after(seconds, steps), None
+            laps, size, seconds, busy_s, steps = self._collect(step, arenas)
+            self._clock, chosen = self._clock.after(seconds, busy_s, steps), None
             if not self._clock.is_timed:
                 self._glance(step, seconds / steps if steps else self._clock.pace_s)
             elif laps.count and (costs := self._measured(laps, size, current)) is not None:
                 self._name_slow_worker(laps)
-                chosen = self._decide(step, current, costs, self._trainee_of(size), laps)
+                chosen = self._decide(step, current, costs, size, laps)
                 self._stopwatch.clear()
             else:
                 self.next_review = step + max(1, laps.count)
-        self._mark = step, self._stopwatch.clock_s
+        self._mark = self._marked(step)
         self._stopwatch.start(is_on=self._clock.is_timed)
         return chosen
 
@@ -213,15 +232,17 @@ class Chooser:
             steps = min(_MOST_STEPS, max(2, math.ceil(_TIMED_S / pace_s)))
         else:
             latency_s = 0.0 if self.costs is None else self.costs.latency_s
-            seconds = min(max(_GLANCE_S, _GLANCE_IN_LATENCIES * latency_s), clock.left_s)
+            meeting_s = latency_s + self._stall_s
+            seconds = min(max(_GLANCE_S, _GLANCE_IN_LATENCIES * meeting_s), clock.left_s)
             steps = math.ceil(seconds / pace_s)
         self.next_review = step + steps
 
     def _decide(
-        self, step: int, current: Setting, costs: Costs, trainee: Trainee, laps: Laps
+        self, step: int, current: Setting, costs: Costs, size: Size, laps: Laps
     ) -> Setting | None:
         """The setting by these costs, if it is the first or a change; plans the next meeting."""
-        self.costs, clock = costs, self._clock
+        self.costs, clock, trainee = costs, self._clock, self._trainee_of(size)
+        costs = costs.times(self._load(size))
         is_first = not self.has_chosen and not self.is_provisional
         margin = _FIRST_MARGIN if self.is_provisional else _MARGIN
         suits = not is_first and still_suits(current, costs, trainee, self._waiting, margin)
@@ -233,7 +254,8 @@ class Chooser:
         chosen = choose(costs, trainee, self._waiting) if changes else current
         self.is_provisional, self.has_chosen = not self.has_chosen and chosen != Setting(), True
         doubt_s = None if suits or changes else clock.doubt_s or 0.0
-        left_s = max(_INTERVAL_S, _INTERVAL_IN_PROBES * self.probes_s)
+        self._stall_s = chosen.delay * costs.step_s if self._company.nbytes else 0.0
+        left_s = max(_INTERVAL_S, _INTERVAL_IN_PROBES * (self.probes_s + self._stall_s))
         pace_s = costs.step_s + (0.0 if chosen != current else laps.pace_s - laps.step_s)
         left_s = left_s if doubt_s is None else _DOUBT_S - doubt_s
         self._plan(step, Clock(pace_s=pace_s, left_s=left_s, doubt_s=doubt_s))
@@ -249,9 +271,7 @@ class Chooser:
         clock, wait_s = self._clock, laps.wait_s
         # The timed steps may lie between the pauses of a data loader.
         has_more = self.has_chosen and clock.steps > 2 * laps.count
-        step_s = laps.step_s + max(
-            0.0, clock.total_s / clock.steps - laps.pace_s if has_more else 0
-        )
+        step_s = max(laps.step_s, clock.total_s / clock.steps if has_more else 0)
         if self.is_provisional and self.costs is not None:
             return replace(self.costs, step_s=step_s)
         # Few steps give noisy times, so they and the probe must both show that the link is slow.
@@ -262,10 +282,11 @@ class Chooser:
         is_exact = current == Setting()
         if is_exact and wait_s <= self._waiting * step_s:
             self.probes_s = 0.0
-            return Costs(step_s, wait_s)
+            return Costs(step_s, wait_s / self._load(size))
         begin_s = self._comm.now()
         costs = self._compressed(self.prober.exact(size), size, begin_s)
-        predicted_s = max(1e-9, costs.gradients_s(None, size.nbytes / size.values))
+        own_s = costs.gradients_s(None, size.nbytes / size.values)
+        predicted_s = max(1e-9, self._load(size) * own_s)
         if is_early and wait_s > 4 * predicted_s:
             return None
         if is_exact:
@@ -278,22 +299,26 @@ class Chooser:
         self.probes_s = max(self._comm.collect_ranks(self._comm.now() - begin_s, label=_LABEL))
         return costs
 
-    def _collect(self, step: int, arenas: Sequence[Arena]) -> tuple[Laps, Size, float, int]:
-        """The steps that all ranks have timed, the model's size, and the seconds and steps since
-        the last meeting. Collective.
+    def _collect(self, step: int, arenas: Sequence[Arena]) -> tuple[Laps, Size, float, float, int]:
+        """The steps that all ranks have timed and the model's size; and since the last meeting the
+        seconds, those without waits, and the steps. Collective.
         """
-        watch, now_s = self._stopwatch, self._stopwatch.clock_s
+        watch, now = self._stopwatch, self._marked(step)
         watch.laps = {it: lap for it, lap in watch.laps.items() if 0 <= step - it < _MOST_STEPS}
-        since, since_s = self._mark or (step, now_s)
-        own = [[*watch.laps.items()], Size.of(arenas), [now_s - since_s, max(0, step - since)]]
-        timed, sizes, spans = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
-        seconds, steps = max(spans)
-        return Laps.of([*map(dict, timed)]), Size(*max(sizes)), seconds, steps
+        span = [round(max(0, a - b), 6) for a, b in zip(now, self._mark or now, strict=True)]
+        company = self._own_company() if self._clock.is_timed else self._company
+        own = [[*watch.laps.items()], Size.of(arenas), span, company]
+        timed, sizes, spans, others = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
+        steps, seconds, busy_s = map(max, zip(*spans, strict=True))
+        self._company = Company.of(others)
+        return Laps.of([*map(dict, timed)]), Size(*max(sizes)), seconds, busy_s, steps
 
     def _trainee_of(self, size: Size) -> Trainee:
         value_bytes, largest = size.nbytes / size.values, size.largest / size.values
         trainee = self._trainee.among(self._comm.size, len(self._comm.topology.hosts))
-        return replace(trainee, value_bytes=value_bytes, largest=largest)
+        # Outer momentum makes two players circle.
+        inner = "other" if self._company.is_game else trainee.inner
+        return replace(trainee, inner=inner, value_bytes=value_bytes, largest=largest)
 
     def _name_slow_worker(self, laps: Laps) -> None:
         """Warns once if all workers wait for one that is much slower."""

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import chain, repeat
+from numbers import Real
 from typing import Any
 
 from localsgd.auto.rule import BETA1, Inner
@@ -67,9 +69,17 @@ def _states_in(tree: Any) -> Iterator[str]:
 
 
 class Damping:
-    """Applies a setting's changes of rate, betas and weight decay to an optimizer."""
+    """Applies a setting's changes of rate, betas and weight decay to an optimizer.
+
+    Attributes:
+        peaks: the highest learning rate that each group has had; 0 if it is no plain number.
+    """
+
+    # Pickles of earlier releases lack it.
+    peaks: Sequence[float] = ()
 
     def __init__(self) -> None:
+        self.peaks = []
         self._originals: list[tuple[dict[str, Any], str, Any]] = []
         self._rates: list[tuple[Any, Any]] = []
         self._applied: tuple[Any, Setting] | None = None
@@ -96,21 +106,33 @@ class Damping:
 
     def _apply(self, optim: Any, setting: Setting) -> None:
         self._applied = optim, setting
-        for each in getattr(optim, "optimizers", [optim]):
-            for group in each.param_groups:
-                self._change(each, group, setting)
+        optimizers = getattr(optim, "optimizers", [optim])
+        groups = [(each, group) for each in optimizers for group in each.param_groups]
+        # Reading a tensor would wait for its device.
+        rates = [float(it) if isinstance(it := own.get("lr"), Real) else 0.0 for _, own in groups]
+        self.peaks = [*map(max, rates, chain(self.peaks, repeat(0.0)))]
+        for (each, group), rate, peak in zip(groups, rates, self.peaks, strict=True):
+            self._scale_rate(each, group, setting.lr_factor_at(rate, peak))
+            self._change(each, group, setting)
 
-    def _change(self, optim: Any, group: dict[str, Any], setting: Setting) -> None:
-        if setting.lr_factor != 1 and hasattr(group.get("lr"), "mul_"):
+    def _scale_rate(self, optim: Any, group: dict[str, Any], factor: float) -> None:
+        if factor != 1 and hasattr(group.get("lr"), "mul_"):
             # Captured graphs hold the address of a tensor, and groups may share one.
             if all(group["lr"] is not rate for rate, _ in self._rates):
                 self._rates.append((group["lr"], group["lr"].clone()))
-                group["lr"].mul_(setting.lr_factor)
-        elif setting.lr_factor != 1 and "lr" in group:
-            self._replace(group, "lr", group["lr"] * setting.lr_factor)
-        elif setting.lr_factor != 1:
+                group["lr"].mul_(factor)
+        elif factor != 1 and "lr" in group:
+            self._replace(group, "lr", group["lr"] * factor)
+        elif factor != 1:
             # optax has its rate inside the transformation, so ``Optax`` scales the updates.
-            self._replace(vars(optim), "update_scale", optim.update_scale * setting.lr_factor)
+            self._replace(vars(optim), "update_scale", optim.update_scale * factor)
+
+    def _change(self, optim: Any, group: dict[str, Any], setting: Setting) -> None:
+        limit, momentum = setting.sgd_momentum, group.get("momentum", 0)
+        # A rate that is a tensor may be shared by groups with different momenta.
+        if limit is not None and limit < momentum < 1 and isinstance(group["lr"], Real):
+            self._replace(group, "momentum", limit)
+            self._replace(group, "lr", group["lr"] * (1 - limit) / (1 - momentum))
         if setting.beta1 is not None and "betas" in group:
             first, *others = group["betas"]
             # ``0 * first`` keeps the type: torch refuses a float beside a tensor.

@@ -36,11 +36,14 @@ _PERIOD_IN_DELAYS = 4
 # Up to here, 1 bit from every host to all others is less than 2 bits to owners and back.
 _MOST_DIRECT_HOSTS = 3
 # Outer momentum multiplies the progress by this times √workers. Inner and outer momentum together
-# oscillate, so Adam, whose own can be lowered to ``BETA1``, takes the most.
+# oscillate, so Adam and SGD, whose own can be lowered to ``BETA1``, take the most.
 _GAINS = {"adam": 2.0, "sgd": 1.4, "muon": 1.0, "optax": 1.0}
 BETA1 = 0.5
 # Outer momentum is a half in this round. It needs no length of the training to suit a short one.
 _RAMP = 4
+# A schedule lowers the rate to remove noise, as the workers' mean does, too. So local steps follow
+# it less. Muon gains nothing from that.
+_RECOVERY = 0.3
 # Second moments change slowly, and training waits for their exchange.
 _MOMENT_STEPS, _MOMENT_ROUNDS = 128, 8
 # Where the tasks of the benchmark lose half of their computation, and from where to say so.
@@ -74,6 +77,15 @@ class Costs:
     copy_s: float = 0.0
     state_s: float = 0.0
     buffers_s: float = 0.0
+
+    def times(self, load: float) -> Costs:
+        """The costs on a link that carries so many times the bytes of this model."""
+        if load == 1:
+            return self
+        exact_s = self.latency_s + load * (self.exact_s - self.latency_s)
+        compressed_s, direct_s = (it and load * it for it in (self.compressed_s, self.direct_s))
+        found = replace(self, exact_s=exact_s, compressed_s=compressed_s, direct_s=direct_s)
+        return replace(found, copy_s=load * self.copy_s, buffers_s=load * self.buffers_s)
 
     def gradients_s(self, bits: int | None, value_bytes: float) -> float:
         """How long a synchronous step waits."""
@@ -165,7 +177,8 @@ def still_suits(
         choose(replace(costs, step_s=factor * costs.step_s), trainee, waiting).severity
         for factor in (margin, 1 / margin)
     )
-    return mildest <= setting.severity <= severest
+    is_harmful = trainee.inner == "other" and setting.outer_momentum > 0
+    return mildest <= setting.severity <= severest and not is_harmful
 
 
 def _local_settings(
@@ -213,8 +226,11 @@ def _with_momentum(setting: Setting, inner: Inner, workers: int) -> Setting:
     # SGD loses no progress, so its mean must move just as fast as in synchronous training.
     lr_factor = round(1 - momentum if inner == "sgd" else workers ** (-1 / 3), 3)
     setting = replace(setting, outer_momentum=momentum, outer_ramp=_RAMP, lr_factor=lr_factor)
-    if inner in ("sgd", "optax"):
+    if inner == "optax":
         return setting
+    setting = replace(setting, lr_recovery=0.0 if inner == "muon" else _RECOVERY)
+    if inner == "sgd":
+        return replace(setting, sgd_momentum=BETA1)
     return replace(
         setting,
         beta1=BETA1 if inner == "adam" else None,

@@ -84,7 +84,10 @@ class AutoSchedule:
     def is_reviewed(self, step: int) -> bool:
         """Whether the workers compare their times after this step."""
         # Otherwise they would wait for a round that runs in the background.
-        is_idle = self.setting.period is None or bool(self.streaming.leaving(step))
+        setting, since = self.setting, step - self.streaming.warmup_steps
+        is_idle = setting.period is None or bool(self.streaming.leaving(step))
+        # A first guess may have a period that is far too long to wait for.
+        is_idle |= since < self.period // setting.fragments
         return self.chooser is not None and step >= self.chooser.next_review and is_idle
 
     def meets_in_synchronous_step(self, step: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any
@@ -37,6 +38,9 @@ class Setting:
         direct: whether every host sends its change to all others, and keeps what ``bits`` have lost
             in its parameters. For few hosts.
         outer_ramp: limits the outer momentum of round k to ``k / (k + outer_ramp)``.
+        lr_recovery: multiplies ``lr_factor``, up to 1, by this power of the highest learning rate
+            so far over the current one. Rates that are tensors or within optax do not show.
+        sgd_momentum: a limit for the momentum of SGD, whose rate rises to make up for it.
         beta2_root: Adam's second moment remembers so many times as many steps, up to 1,000.
         decay_factor: a factor for decoupled weight decay.
         moment_period: the steps between exchanges of the second moment's rows and columns.
@@ -63,6 +67,8 @@ class Setting:
     cautious: bool = False
     short_flush: bool = False
     buffer_period: int = 100
+    lr_recovery: float = 0.0
+    sgd_momentum: float | None = None
 
     def __post_init__(self) -> None:
         make_fields_plain(self)
@@ -89,6 +95,9 @@ class Setting:
         checked_count("buffer_period", self.buffer_period, at_least=1)
         if self.beta1 is not None:
             checked_number("beta1", self.beta1, below=1)
+        checked_number("lr_recovery", self.lr_recovery, below=1)
+        if self.sgd_momentum is not None:
+            checked_number("sgd_momentum", self.sgd_momentum, above=0, below=1)
 
     @classmethod
     def of(cls, options: object) -> Setting:
@@ -126,6 +135,12 @@ class Setting:
     def momentum_in(self, number: int) -> float:
         """The outer momentum in the round with this number, from 1."""
         return min(self.outer_momentum, number / max(1, number + self.outer_ramp))
+
+    def lr_factor_at(self, rate: float, peak: float) -> float:
+        """The factor for this learning rate, if ``peak`` was the highest."""
+        if not 0 < rate < peak or self.lr_factor >= 1:
+            return self.lr_factor
+        return min(1.0, self.lr_factor * math.pow(peak / rate, self.lr_recovery))
 
     @property
     def severity(self) -> float:

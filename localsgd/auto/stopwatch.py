@@ -11,9 +11,18 @@ from weakref import WeakKeyDictionary
 from localsgd.comm.compiled import Compiler
 from localsgd.comm.contract import Communicator
 
-# The seconds that all optimizers of a worker have spent on measuring and switching. Otherwise two
-# would take each other's probes for a change of pace, and probe forever.
-_PAUSED_S: WeakKeyDictionary[Communicator, float] = WeakKeyDictionary()
+
+@dataclass
+class _Totals:
+    """The seconds that all optimizers of a worker have spent on measuring and switching, and on
+    waiting. Otherwise two would take each other's probes and waits for computation.
+    """
+
+    paused_s: float = 0.0
+    waited_s: float = 0.0
+
+
+_TOTALS: WeakKeyDictionary[Communicator, _Totals] = WeakKeyDictionary()
 
 
 class Stopwatch:
@@ -28,21 +37,21 @@ class Stopwatch:
     def __init__(self, comm: Communicator) -> None:
         self._comm, self.laps = comm, dict[int, tuple[float, float]]()
         self.synchronize: Callable[[], None] = lambda: None
-        # When the current step began; None while the stopwatch is off.
+        # When the current step began, or None while the stopwatch is off; and all waits until then.
         self._since_s: float | None = None
         self._waited_s, self.is_idle, self._compiled = 0.0, False, 0
 
     def start(self, *, is_on: bool) -> None:
         """Begins a step."""
         self._compiled = Compiler.ended
-        self._since_s, self._waited_s = self._now() if is_on else None, 0.0
+        self._since_s, self._waited_s = self._now() if is_on else None, self._totals.waited_s
 
     def stop(self, step: int) -> None:
         """Records the step that has ended, if it was timed and no loop was compiled meanwhile."""
         is_usual = Compiler.begun == self._compiled or self._comm.simulated
         if self._since_s is not None and is_usual:
             seconds = self._now() - self._since_s
-            waited_s = seconds if self.is_idle else self._waited_s
+            waited_s = seconds if self.is_idle else self._totals.waited_s - self._waited_s
             self.laps[step] = _rounded(seconds - waited_s), _rounded(waited_s)
         self._since_s, self.is_idle = None, False
 
@@ -53,27 +62,35 @@ class Stopwatch:
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Counts a block as communication; blocks may be nested."""
-        if self._since_s is None:
-            yield
-            return
-        before_s = self._waited_s - self._now()
+        totals = self._totals
+        before_s = totals.waited_s - self._now(is_exact=self._since_s is not None)
         yield
-        self._waited_s = before_s + self._now()
+        totals.waited_s = before_s + self._now(is_exact=self._since_s is not None)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
         """A block that counts as no time, on all stopwatches of this worker."""
         before_s = self.clock_s
         yield
-        _PAUSED_S[self._comm] = self._comm.computed() - before_s
+        self._totals.paused_s = self._comm.computed() - before_s
 
     @property
     def clock_s(self) -> float:
         """A clock that stands still during pauses."""
-        return self._comm.computed() - _PAUSED_S.get(self._comm, 0.0)
+        return self._comm.computed() - self._totals.paused_s
 
-    def _now(self) -> float:
-        self.synchronize()
+    @property
+    def busy_s(self) -> float:
+        """A clock that also stands still during waits."""
+        return self.clock_s - self._totals.waited_s
+
+    @property
+    def _totals(self) -> _Totals:
+        return _TOTALS.get(self._comm) or _TOTALS.setdefault(self._comm, _Totals())
+
+    def _now(self, *, is_exact: bool = True) -> float:
+        if is_exact:
+            self.synchronize()
         return self.clock_s
 
 

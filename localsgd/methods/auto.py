@@ -83,7 +83,7 @@ class AutoSGD(FrontDoor):
         recipe = automatic(inner, waiting, settings, has_gradients=True, levels=levels)
         super().__init__(inner, recipe, comm=comm, gradients=stage, **options)  # type: ignore[misc]
         if (chooser := self._auto.plan.chooser) is not None:
-            chooser.size = Size.of(inner.arenas)
+            chooser.expect(Size.of(inner.arenas))
 
     @property
     def _auto(self) -> AutoAverager:

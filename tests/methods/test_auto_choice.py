@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -101,6 +103,51 @@ def test_a_loader_that_delivers_in_bursts_counts_with_its_mean_time():
     stalls = {(rank, number): 1.18 for rank in (0, 1) for number in range(1, 40, 4)}
     found = simulate(work, workers=2, step_time_s=0.005, network=link(0.015), stragglers=stalls)
     assert found.results == ["AutoSGD(optimizer, settings={})"] * 2
+
+
+def test_two_optimizers_divide_the_link_and_get_no_outer_momentum_as_possible_opponents():
+    def work(comm, count):
+        trainings = [start(comm) for _ in range(count)]
+        for _ in range(2):
+            begin_s = comm.computed()
+            for each in 100 * trainings:
+                step(*each)
+        return [it.setting for _, it in trainings], comm.computed() - begin_s
+
+    ((alone,), _), (both, seconds) = (
+        simulate(partial(work, count=it), workers=2, step_time_s=1.0, network=link(400)).results[0]
+        for it in (1, 2)
+    )
+    assert alone.outer_momentum > 0 and [it.outer_momentum for it in both] == [0, 0]
+    assert all(it.period > 1.7 * alone.period for it in both) and seconds < 115
+
+
+def test_a_first_guess_is_corrected_after_few_steps_if_it_missed_the_computation():
+    """The second optimizer begins its first step at once, since its gradient is already there."""
+
+    def work(comm):
+        step(*start(comm))
+        params, training = start(comm)
+        for _ in range(12):
+            step(params, training)
+        return [it.period for it in training._auto.plan.past.values()], training.setting
+
+    periods, setting = simulate(work, workers=2, step_time_s=1.0, network=link(400)).results[0]
+    assert periods[0] > 10_000 and setting.period < 30 and setting.outer_momentum > 0
+
+
+def test_waiting_for_rare_rounds_does_not_count_as_computation(caplog):
+    """Headers make the rounds of a tiny model take far longer than its bytes predict."""
+
+    def work(comm):
+        params = Arena({f"w{i}": np.zeros(16, np.float32) for i in range(4)}, comm)
+        training = AutoSGD(optim.SGD(params, lr=0.01))
+        for _ in range(1500):
+            step(params, training)
+        return training._auto.plan.chooser.costs.step_s
+
+    found = simulate(work, workers=2, step_time_s=0.1, network="wan=2kbit/s,1ms").results[0]
+    assert found == pytest.approx(0.1, rel=0.05)
 
 
 def test_a_much_slower_worker_is_named_once_with_the_method_for_it(caplog):

@@ -37,13 +37,32 @@ def train(params, training, until):
         ("adam", 4, 0.75, 0.63, {"beta1": 0.5, "beta2_root": 4, "decay_factor": 0.5}),
         ("muon", 64, 0.875, 0.25, {"beta2_root": 64, "decay_factor": 0.125}),
         ("optax", 4, 0.5, 0.63, {}),
-        ("sgd", 25, 0.857, 0.143, {}),
+        ("sgd", 25, 0.857, 0.143, {"sgd_momentum": 0.5}),
     ],
 )
 def test_the_numbers_follow_from_workers_and_optimizer(inner, workers, momentum, lr_factor, others):
     wanted = {"period": 32, "outer_momentum": momentum, "outer_ramp": 4, "lr_factor": lr_factor}
-    wanted |= others | ({"moment_period": 256} if others else {}) | {"cautious": True}
+    wanted |= others | ({"moment_period": 256} if "beta2_root" in others else {})
+    wanted |= {"cautious": True} | ({"lr_recovery": 0.3} if inner in ("adam", "sgd") else {})
     assert with_momentum(Setting(32), inner, workers=workers).options() == wanted
+
+
+def test_sgd_gets_less_momentum_and_follows_a_falling_rate_less_also_after_resuming():
+    """The factor 1/4 doubles if the rate falls to a quarter, and stops at 1; 0.5 for 0.9 adds 5."""
+    setting = {"period": 8, "lr_factor": 0.25, "lr_recovery": 0.5, "sgd_momentum": 0.5}
+    params, saved, moves = Arena({"w": np.zeros(1)}, localsgd.solo()), None, []
+    for rate in (2.0, 4.0, 1.0, 0.01):
+        inner = optim.SGD(params, 1.0, momentum=0.9)
+        training, before = AutoSGD(inner, settings={0: setting}), params["w"].item()
+        if saved is not None:
+            training.load_state_dict(saved)
+        inner.param_groups[0]["lr"], params.grad.flat[:] = rate, 1
+        training.step()
+        moves.append(before - params["w"].item())
+        assert (inner.param_groups[0]["lr"], inner.param_groups[0]["momentum"]) == (rate, 0.9)
+        saved = training.state_dict()
+    rates, buffers = np.array([0.5, 1, 0.5, 0.01]), np.array([1, 1.5, 1.75, 1.875])
+    assert moves == pytest.approx(5 * rates * buffers)
 
 
 def test_optimizers_that_outer_momentum_may_harm_are_left_alone():

@@ -71,7 +71,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             return
         adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
         if (chooser := averager.plan.chooser) is not None:
-            chooser.size = Size.of(adopted.params.arenas)
+            chooser.expect(Size.of(adopted.params.arenas))
             chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=has_gradients)
         if has_gradients:
             after: After = "host" if has_levels(comm, options) else "none"

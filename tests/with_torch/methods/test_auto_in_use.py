@@ -136,7 +136,7 @@ def test_backward_passes_outside_no_sync_do_not_lengthen_the_period():
 
 
 @pytest.mark.long
-def test_two_models_that_share_a_link_do_not_keep_probing_it():
+def test_two_models_that_share_a_link_both_learn_to_wait_little():
     def work(comm):
         models = network(), network()
         optimizers = [AutoSGD(AdamW(it.parameters()), model=it, comm=comm) for it in models]
@@ -149,6 +149,5 @@ def test_two_models_that_share_a_link_do_not_keep_probing_it():
                 optimizer.step()
         return (comm.computed() - begin_s) / 80
 
-    # A synchronous step of both would take over 100 s, and one with repeated probes 3 s. Each
-    # optimizer plans as if it had the link for itself, so they wait more than a tenth.
-    assert on_link(work, "1kbit/s") < 1.6
+    # A synchronous step of both would take over 100 s, and one with repeated probes 3 s.
+    assert on_link(work, "1kbit/s") < 1.25
