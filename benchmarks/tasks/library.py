@@ -9,8 +9,9 @@ from statistics import mean
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
+import jax.numpy as jnp
 
+from benchmarks.tasks.data import Array
 from benchmarks.tasks.models import Model
 from benchmarks.tasks.task import Task
 from benchmarks.tasks.workers import is_for_muon
@@ -38,20 +39,20 @@ def trained(
 ) -> Outcome:
     """Trains on a link on which an exact average takes as long as ``link_steps`` steps."""
     start, batches = task.start(seed), task.batches(seed, workers)
-    factors, gradient = task.rates() / task.lr, _gradient(task.model())
+    factors, evaluations = task.rates() / task.lr, task.evaluations()
     rate = lr.from_function(lambda step: float(factors[min(step, task.steps - 1)]))
 
     def train(comm: Communicator) -> Outcome:
         params, errors = Arena(start, comm), []
         training = AutoSGD(_optimizers(task, params), rate=rate, settings=settings)
+        places = tuple((it, params.layout.parts[it].start, params[it].shape) for it in params)
+        gradient = _gradient(task.model(), places, task.clip)
         for step, rows in enumerate(batches[:, comm.rank], 1):
-            for name, values in gradient(dict(params.items()), rows).items():
-                params.grad[name] += np.asarray(values)
-            params.grad.flat[:] *= min(1, task.clip / (np.linalg.norm(params.grad.flat) + 1e-6))
+            params.grad.flat[:] = gradient(params.flat, rows)
             training.step()
             if step == task.steps:
                 training.flush()
-            if step in task.evaluations() and comm.rank == 0:
+            if step in evaluations and comm.rank == 0:
                 errors.append(task.error(dict(params.items())))
         computing = task.steps * _STEP_S / comm.computed()
         return Outcome(mean(errors or [math.nan]), computing, str(training.setting))
@@ -67,8 +68,20 @@ def trained(
 
 
 @cache
-def _gradient(model: Model) -> Any:
-    return jax.jit(jax.grad(model.loss))
+def _gradient(
+    model: Model, places: tuple[tuple[str, int, tuple[int, ...]], ...], clip: float
+) -> Any:
+    """The clipped gradient of flat parameters, since passing each array to JAX takes longer."""
+
+    def loss(flat: Array, rows: Array) -> Array:
+        named = {it: flat[at : at + math.prod(shape)].reshape(shape) for it, at, shape in places}
+        return model.loss(named, rows)
+
+    def clipped(flat: Array, rows: Array) -> Array:
+        found = jax.grad(loss)(flat, rows)
+        return found * jnp.minimum(1, clip / (jnp.linalg.norm(found) + 1e-6))
+
+    return jax.jit(clipped)
 
 
 def _optimizers(task: Task, params: Arena) -> list[Any]:

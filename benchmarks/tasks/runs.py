@@ -46,11 +46,14 @@ class Runs:
         shortened = (replace(task, steps=int(share * task.steps)) for share in SHARES)
         return efficiency(loss, [self.synchronous(name, it) for it in shortened])
 
+    def once(self, key: str, run: Callable[[], Any]) -> Any:
+        """The result of ``run``, unless the file has one for this key."""
+        if key not in self._known:
+            self._known[key] = run()
+            with self._path.open("a") as file:
+                file.write(f"{json.dumps([key, self._known[key]])}\n")
+        return self._known[key]
+
     def _each(self, name: str, task: Task, words: str, run: Callable[[int], Any]) -> list[Any]:
-        keys = {seed: f"{name} {astuple(task)[1:]}, {words}, seed {seed}" for seed in self._seeds}
-        for seed, key in keys.items():
-            if key not in self._known:
-                self._known[key] = run(seed)
-                with self._path.open("a") as file:
-                    print(json.dumps([key, self._known[key]]), file=file)
-        return [self._known[key] for key in keys.values()]
+        key = f"{name} {astuple(task)[1:]}, {words}"
+        return [self.once(f"{key}, seed {seed}", partial(run, seed)) for seed in self._seeds]
