@@ -18,7 +18,7 @@ from localsgd import Arena, SharedDiLoCo, lr, solo
 from localsgd.comm.contract import Array
 from testbed.site_links import Line, World
 
-NAMES, SEEDS, JOB_STEPS = ("GPT", "characters"), range(3), 300
+NAMES, SEEDS, JOB_STEPS = ("GPT", "characters"), range(2), 300
 STEP_S = 1.0
 # A bucket in another region.
 LINE = Line(100e6 / 8, 100e6 / 8, 0.05)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from functools import cache
 from statistics import median_low
 from typing import Any, cast
@@ -29,8 +28,6 @@ _OVERHEAD_S = 0.025
 _SHORT_ROUND_S, _MANY_ROUNDS = 5.0, 1000
 # One slow link must not leave a run with fewer rounds.
 _FEWEST_ROUNDS = 16
-# The steps in which the rate of a new optimizer rises, in a run that has begun.
-_WARMUP_STEPS = 16
 
 
 def outer_name(kind: Inner) -> str:
@@ -55,23 +52,18 @@ def momentum_of(settings: Settings, ledger: Ledger) -> float | None:
 class InnerNumbers:
     """Changes rate, betas and weight decay of a site's optimizer during its steps.
 
+    With these numbers, a new job needs neither the state of an earlier optimizer nor a warm-up.
+
     Attributes:
         workers: as in ``Ledger``.
-        has_new_state: whether the optimizer began without state, on a model that is trained.
     """
 
-    workers, has_new_state = 1, False
-
     def __init__(self, kind: Inner) -> None:
-        self.kind, self.damping = kind, Damping()
+        self.kind, self.workers, self.damping = kind, 1, Damping()
 
-    def applied(self, optim: Any, step: int) -> AbstractContextManager[None]:
-        """A block for the step with this number, from 1, since the site has joined."""
-        setting = _setting(self.kind, self.workers)
-        if self.has_new_state and step < _WARMUP_STEPS and self.kind in ("adam", "muon", "optax"):
-            # Without second moments, Adam moves every parameter by the full rate.
-            setting = replace(setting, lr_factor=setting.lr_factor * step / _WARMUP_STEPS)
-        return self.damping.applied(optim, setting)
+    def applied(self, optim: Any) -> AbstractContextManager[None]:
+        """A block for one step."""
+        return self.damping.applied(optim, _setting(self.kind, self.workers))
 
 
 class Period:

@@ -120,7 +120,7 @@ class SiteAverager(ModelAverager):
         agreed_among(comm, "settings", prepare, list)
         super().__init__(every(SHORTEST_PERIOD if self._inner else period), comm, guard=None)
         # The numbers of merges, of merged samples, of this site's among them, and of sites.
-        self._state, self._trained, self._steps = [0, 0, 0, 1], 0, 0
+        self._state, self._trained = [0, 0, 0, 1], 0
 
     def check_companions(self, along: Sequence[Companion]) -> None:
         if others := [entry.words for entry in along if not is_buffers(entry)]:
@@ -128,7 +128,7 @@ class SiteAverager(ModelAverager):
         self._along = along
 
     def adjusting(self, optim: Any) -> AbstractContextManager[None]:
-        return nullcontext() if self._inner is None else self._inner.applied(optim, self._steps + 1)
+        return nullcontext() if self._inner is None else self._inner.applied(optim)
 
     def unadjusted(self) -> AbstractContextManager[None]:
         return nullcontext() if self._inner is None else self._inner.damping.suspended()
@@ -382,8 +382,6 @@ class SiteAverager(ModelAverager):
             self._update.applied.append([self._steps, self._state[0]])
             if self._inner is not None:
                 self._inner.workers = news["workers"]
-                if "site" in news:
-                    self._inner.has_new_state = self._state[1] > 0
         if "period" in news:
             self.engine.counting.schedule = every(news["period"])
         if news.get("load") or news.get("shift"):

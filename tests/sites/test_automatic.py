@@ -2,15 +2,16 @@
 
 import json
 import threading
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from localsgd import Arena, SharedDiLoCo, optim, solo
+from localsgd import Arena, SharedDiLoCo, optim, run_threads, solo
 from localsgd.checkpoint import Preempted
-from localsgd.sites import Client, averager, site, waiting
+from localsgd.sites import REPLAY, Client, averager, site, waiting
 from localsgd.sites.ledger import Ledger, Member
 from localsgd.sites.records import Job
 from localsgd.tuning import Setting, with_momentum
@@ -120,7 +121,7 @@ def next_move(job):
 
 
 @simulated
-def test_outer_step_and_rate_follow_the_rule_and_a_new_optimizer_warms_up():
+def test_outer_step_and_rate_follow_the_rule_for_the_sites_that_take_part():
     store, clock = Memory(), Clock()
     jobs = [with_adam(store, clock)]
     run_together(jobs, clock, lambda: jobs[0].training.rounds == 2)
@@ -131,7 +132,7 @@ def test_outer_step_and_rate_follow_the_rule_and_a_new_optimizer_warms_up():
     for job in jobs[1:]:
         job.turn()
     rule = with_momentum(Setting(8), "adam", workers=4)
-    assert next_move(jobs[-1]) == pytest.approx(rule.lr_factor / 16)
+    assert next_move(jobs[-1]) == pytest.approx(rule.lr_factor)
     run_together(jobs, clock, lambda: jobs[0].training.rounds == 40)
     assert merges(store)[-1].momentum == rule.outer_momentum
     # Adam's corrections are not exact after its betas have changed.
@@ -226,3 +227,24 @@ def test_a_signal_ends_a_job_whose_store_has_stopped_answering(monkeypatch, capl
     with pytest.raises(Preempted), training:
         next(batches)
     assert "ends without its last steps" in caplog.text
+
+
+def test_a_run_that_chooses_its_numbers_is_replayed_bit_for_bit(tmp_path, monkeypatch):
+    def train(comm, stop_after):
+        params = Arena({"w": np.ones(5, np.float32)}, comm)
+        training = SharedDiLoCo(optim.AdamW(params, lr=0.1), tmp_path / "run", "auto", keep=True)
+        with suppress(SystemExit), training:
+            for indices in training.batches(400, 1):
+                params.grad.flat[...] = params.flat - indices[0] % 7
+                training.step()
+                if training.steps == stop_after:
+                    break
+        return training.site
+
+    jobs = [(1, 20), (2, 40), (1, 20)]
+    numbers = [run_threads(ranks, train, steps, deadline_s=WAIT_S)[0] for ranks, steps in jobs]
+    for number, (ranks, steps) in zip(numbers, jobs, strict=True):
+        note = tmp_path / str(number)
+        monkeypatch.setenv(REPLAY, json.dumps([str(tmp_path / "run"), number, str(note)]))
+        run_threads(ranks, train, steps, deadline_s=WAIT_S)
+        assert int(note.read_text()) >= 1
