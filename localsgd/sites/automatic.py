@@ -10,6 +10,7 @@ import math
 from collections import deque
 from contextlib import AbstractContextManager
 from functools import cache
+from itertools import zip_longest
 from statistics import median_low
 from typing import Any, cast
 
@@ -60,6 +61,11 @@ class InnerNumbers:
 
     def __init__(self, kind: Inner) -> None:
         self.kind, self.workers, self.damping = kind, 1, Damping()
+
+    def follow(self, workers: int, peaks: list[float] | None) -> None:
+        """Takes these numbers of the ledger."""
+        pairs = zip_longest(self.damping.peaks, peaks or [], fillvalue=0.0)
+        self.workers, self.damping.peaks = workers, [*map(max, pairs)]
 
     def applied(self, optim: Any) -> AbstractContextManager[None]:
         """A block for one step."""

@@ -381,7 +381,7 @@ class SiteAverager(ModelAverager):
             self._trained *= not self.has_ended
             self._update.applied.append([self._steps, self._state[0]])
             if self._inner is not None:
-                self._inner.workers = news["workers"]
+                self._inner.follow(news["workers"], news["peaks"])
         if "period" in news:
             self.engine.counting.schedule = every(news["period"])
         if news.get("load") or news.get("shift"):
@@ -440,5 +440,6 @@ class SiteAverager(ModelAverager):
             site.pace = min(site.period, max(update.steps, site.pace // 2))
         update.wants = (site.pace * 9 // 4 + 2 + site.ahead) * self.lot.unit
         update.last, update.loss = self._is_leaving, loss if math.isfinite(loss) else None
+        update.peaks = None if self._inner is None else [*self._inner.damping.peaks]
         self._handover.cut = update, self._adapter.packed(self._buffers) if update.steps else b""
         site.has_news = False

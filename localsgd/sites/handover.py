@@ -35,7 +35,8 @@ class Handover:
             - ``load``: set the parameters to the model.
             - ``shift``: add ``model - scratch`` to the parameters.
             - ``state``: the numbers of merges, merged samples, own merged samples, and sites.
-            - ``order``, ``workers``, ``period``: the run's shuffle, workers and current period.
+            - ``order``, ``workers``, ``peaks``: as in the run's settings and ledger.
+            - ``period``: the period that the site has chosen.
             - ``deals``: more samples to train.
             - ``cut``: make an update.
             - ``end``: stop; a string that is not empty is an error.
@@ -69,7 +70,8 @@ class Handover:
             self.buffers = run.buffers
             own = 0 if member is None else member.samples
             state = [ledger.merges, ledger.merged, own, sites]
-            self.tell(state=state, order=run.settings.shuffle, workers=ledger.workers, **news)
+            news.update(order=run.settings.shuffle, workers=ledger.workers, peaks=ledger.peaks)
+            self.tell(state=state, **news)
 
     def clear(self) -> None:
         """Discards news and updates, so that the training thread leaves the arrays alone."""

@@ -75,6 +75,7 @@ class Ledger:
         norm: the largest of all merges, against which outliers are judged.
         round_s, work_s: those of the last merge with an outer step.
         joining, joining_s: the link of a job that is loading the model, and how long it counts.
+        peaks: as in ``Update``, for jobs that join after the rate has begun to fall.
     """
 
     total: int
@@ -93,6 +94,7 @@ class Ledger:
     work_s: float = 0.0
     joining: Link | None = field(default=None, metadata=OPTIONAL)
     joining_s: float = field(default=0.0, metadata=OPTIONAL)
+    peaks: list[float] | None = field(default=None, metadata=OPTIONAL)
 
     @property
     def finished(self) -> bool:
@@ -177,7 +179,7 @@ class Ledger:
             is_lost = member.missed >= MISSES and member.silent_s >= member.job.lost_after_s
             if is_lost or name in merge.refused or member.site in merge.left:
                 self.free = sorted(self.free + self.members.pop(name).lot)
-        self.merges += 1
+        self.merges, self.peaks = self.merges + 1, merge.peaks or self.peaks
         self.loss = self.loss if merge.loss is None else merge.loss
         if merge.outer or merge.refused:
             self.norm = max(self.norm, merge.norm)

@@ -111,6 +111,7 @@ class Merger:
             round_s=0.0,
             work_s=0.0,
             momentum=momentum_of(self._run.settings, ledger),
+            peaks=None if longest is None else longest.peaks,
         )
         loss = sum(loss * (share / weight) for loss, share in losses) if losses else None
         return replace(merge, loss=loss), payloads

@@ -105,6 +105,7 @@ class Update:
         last: whether it leaves.
         applied: for replays, pairs of a step and the number of merges that the site then had.
         run: the ``tag`` of the run's settings; None from versions that did not write it.
+        peaks: the highest learning rate of each group so far, if the run chooses its numbers.
     """
 
     site: int
@@ -116,6 +117,7 @@ class Update:
     loss: float | None = None
     applied: list[list[int]] = field(default_factory=list)
     run: int | None = field(default=None, metadata=OPTIONAL)
+    peaks: list[float] | None = field(default=None, metadata=OPTIONAL)
 
 
 @dataclass
@@ -132,6 +134,7 @@ class Merge:
         norm: that of the update with the most steps, or a higher limit after a refusal.
         round_s, work_s: seconds since the last merge, and of making this one.
         momentum: that of the outer step, if the run chooses it.
+        peaks: those of the update with the most steps.
     """
 
     took: list[list[int]]
@@ -145,6 +148,7 @@ class Merge:
     round_s: float
     work_s: float
     momentum: float | None = field(default=None, metadata=OPTIONAL)
+    peaks: list[float] | None = field(default=None, metadata=OPTIONAL)
 
 
 @dataclass

@@ -139,6 +139,13 @@ def test_outer_step_and_rate_follow_the_rule_for_the_sites_that_take_part():
     assert next_move(jobs[-1]) == pytest.approx(rule.lr_factor, rel=0.01)
     assert jobs[-1].training.param_groups[0]["lr"] == 1.0 and jobs[-1].training.period == 8
 
+    # The rule follows a falling rate less, also in a job that has never seen the highest one.
+    late = with_adam(store, clock)
+    late.training.param_groups[0]["lr"] = 0.5
+    late.turn()
+    rule = with_momentum(Setting(8), "adam", workers=5)
+    assert next_move(late) == pytest.approx(0.5 * rule.lr_factor_at(0.5, 1.0))
+
 
 def trained_by_job(store, **length):
     training, params = tally(store, 10, period=4)
