@@ -231,8 +231,12 @@ def _with_momentum(setting: Setting, inner: Inner, workers: int) -> Setting:
     setting = replace(setting, lr_recovery=0.0 if inner == "muon" else _RECOVERY)
     if inner == "sgd":
         return replace(setting, sgd_momentum=BETA1)
+    # The steps of a delay are added to a result that they have not seen, and Adam's large outer
+    # momentum amplifies them. Muon loses from smaller steps.
+    staleness = 1 + 2 * setting.delay / (setting.period or 1) if inner == "adam" else 1
     return replace(
         setting,
+        lr_factor=round(lr_factor / staleness, 3),
         beta1=BETA1 if inner == "adam" else None,
         # The second moment then remembers as many samples as in synchronous training.
         beta2_root=workers,

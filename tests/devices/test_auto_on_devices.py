@@ -49,7 +49,7 @@ def test_it_measures_the_link_between_devices_and_the_copies_to_the_host():
         model = nn.Linear(40, 40, device=device)
         optimizer = AutoSGD(torch.optim.SGD(model.parameters()), model=model, comm=comm)
         chooser = optimizer.averager.averager.plan.chooser
-        costs = chooser.prober.exact(chooser.size)
+        costs = chooser.prober.exact(chooser._size)
         assert costs.copy_s > 0 and costs.gradients_s(None, 4) == costs.direct_s > 0
 
     on_connected_devices(2, body, "1+1")

@@ -69,7 +69,7 @@ def test_a_running_training_keeps_its_setting_if_another_does_not_fit(caplog):
         params = model(comm)
         training = AutoSGD(optim.SGD(params, 1.0))
         chooser = training.averager.plan.chooser
-        chooser.size, chooser.review = None, lambda *_: Setting(**BLOCKING, direct=True)
+        chooser._size, chooser.review = None, lambda *_: Setting(**BLOCKING, direct=True)
         for _ in range(5):
             params.grad.flat[:] = comm.rank
             training.step()

@@ -286,3 +286,9 @@ def test_a_worker_learns_how_large_the_gradients_are_that_only_others_have():
     # Its own is 4² / 2, and the mean half of that; 8 bits round by up to a ninth.
     np.testing.assert_allclose(matrix, [8, 4, 0], rtol=0.12)
     np.testing.assert_array_equal(vector, [8, 0, 0])
+
+
+@pytest.mark.parametrize(("inner", "factor"), [("adam", 0.42), ("muon", 0.63)])
+def test_a_delay_lowers_only_the_rate_of_adam(inner, factor):
+    """4^(-1/3) = 0.63, and a delay of a quarter of the period divides it by 1.5."""
+    assert with_momentum(Setting(8, delay=2), inner, workers=4).lr_factor == factor
