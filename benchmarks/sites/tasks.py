@@ -33,18 +33,18 @@ def shared_loss(
         job_steps: after so many steps a job leaves, and a new one takes its place.
     """
     world, rows = World(), np.concatenate(task.batches(seed, 1)[:, 0])
-    factors, gradient, models = task.rates() / task.lr, _gradient(task.model()), []
+    factors, models = task.rates() / task.lr, []
     rate = lr.from_function(lambda done: float(factors[min(done // task.batch, task.steps - 1)]))
 
     def start() -> Any:
         params = Arena(task.start(seed), solo())
+        places = tuple((it, params.layout.parts[it].start, params[it].shape) for it in params)
+        gradient = _gradient(task.model(), places, task.clip)
 
         def add_gradient(indices: Array) -> None:
             # The last steps may be smaller, and each shape would be compiled.
             chosen = rows[np.resize(indices, task.batch // SITES)]
-            for name, values in gradient(dict(params.items()), chosen).items():
-                params.grad[name] += np.asarray(values)
-            params.grad.flat[:] *= min(1, task.clip / (np.linalg.norm(params.grad.flat) + 1e-6))
+            params.grad.flat[:] = gradient(params.flat, chosen)
 
         inner, store = _optimizers(task, params), world.through(line)
         training = SharedDiLoCo(inner, store, rate=rate, **options)
