@@ -1,4 +1,4 @@
-"""Cases of parametrized tests that ``make test`` leaves to ``make test-long`` and others."""
+"""Cases of tests that ``make test`` leaves to ``make test-long``, or that need a newer torch."""
 
 from __future__ import annotations
 
@@ -15,6 +15,15 @@ def long(*cases: Any) -> list[Any]:
 def faults(*cases: Any) -> list[Any]:
     """Cases for ``make test-faults``."""
     return _marked(pytest.mark.faults, cases)
+
+
+def needs_torch(version: str) -> pytest.MarkDecorator:
+    """Skips a test with an older torch, as in ``make test-versions``."""
+    import torch
+
+    from localsgd.torch.versions import is_older
+
+    return pytest.mark.skipif(is_older(torch.__version__, version), reason=f"needs torch {version}")
 
 
 def _marked(mark: pytest.MarkDecorator, cases: tuple[Any, ...]) -> list[Any]:

@@ -17,7 +17,7 @@ def test_a_package_is_tested_at_the_oldest_release_that_is_claimed(package: str)
     """Wherever it is claimed, as the extras claim torch several times, it is the same one."""
     oldest = set(re.findall(rf'"{package}>=([\d.]+)[,"]', CLAIMS))
     assert len(oldest) == 1
-    assert re.fullmatch(rf"{package}==[\d.]+", versions.claimed(package))
+    assert versions.claimed(package) == f"{package}=={oldest.pop()}"
 
 
 def test_all_that_the_package_needs_is_tested_so_and_the_oldest_python() -> None:

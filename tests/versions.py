@@ -22,7 +22,6 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from importlib.metadata import requires
 from pathlib import Path
 from threading import Lock
 
@@ -45,11 +44,6 @@ ON_RANKS = [
     for path in sorted(ROOT.glob("tests/frameworks/*_on_*ranks.py"))
     if "libraries" not in path.name
 ]
-# Tests of what the oldest torch lacks, or of torch's own classes, which behaved differently.
-NEWER_TORCH = (
-    *("test_sharded_models", "muon", "a_list_of_optimizers"),
-    *("arguments_are_checked_in_torchs_order", "nothing_to_average", "every_scheduler_changes"),
-)
 AT_ONCE, NOT_INSTALLED = 2, "not installed"
 QUICK = ("arrays", "comm/reduction", "optim", "outer", "test_packaging.py", "test_pages.py")
 
@@ -84,8 +78,7 @@ def cases(*, quick: bool) -> dict[str, Case]:
         for version in CLAIMED
     ]
     adapter = (("tests/with_torch",),)
-    older = ((*adapter[0], "-k", " and ".join(f"not {name}" for name in NEWER_TORCH)),)
-    found.append(Case("torch", OLDEST, OF_FRAMEWORKS[:1], older, ("torch", "numpy")))
+    found.append(Case("torch", OLDEST, OF_FRAMEWORKS[:1], adapter, ("torch", "numpy")))
     frameworks = (("2", "-x", *ON_RANKS), ("tests/frameworks/test_jax.py",))
     here = f"{sys.version_info.major}.{sys.version_info.minor}"
     on_devices = (*adapter, ("-m", "not faults", "tests/devices"))
@@ -107,8 +100,8 @@ def interpreter(version: str) -> str | None:
 
 def claimed(package: str) -> str:
     """The oldest release of a package that is claimed, as a requirement."""
-    lines = "\n".join(requires("localsgd") or ())
-    found = re.search(rf"^{package}\b[^;\n]*>=([\d.]+)", lines, re.MULTILINE)
+    # Not from the installed package, whose claims may be those of an earlier checkout.
+    found = re.search(rf'"{package}>=([\d.]+)', (ROOT / "pyproject.toml").read_text())
     assert found is not None
     return f"{package}=={found[1]}"
 

@@ -11,10 +11,18 @@ from torch.distributed.algorithms.model_averaging import hierarchical_model_aver
 
 import localsgd.torch as lt
 from localsgd import solo
+from marked import needs_torch
 from torch_ranks import run_ranks
 
 
-@pytest.mark.parametrize("kind", [lt.PeriodicModelAverager, torch_averagers.PeriodicModelAverager])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        lt.PeriodicModelAverager,
+        # Its warning named torch's own file in earlier versions.
+        pytest.param(torch_averagers.PeriodicModelAverager, marks=needs_torch("2.13")),
+    ],
+)
 def test_periodic_arguments_are_checked_in_torchs_order(kind: Any) -> None:
     """C4."""
 

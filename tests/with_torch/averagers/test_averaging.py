@@ -241,8 +241,9 @@ def test_nothing_to_average_is_an_error() -> None:
     """A11."""
 
     def body(rank: int) -> None:
-        for module in (ours, theirs):
-            with pytest.raises(ValueError, match="non-empty|at least one"):
+        # Older versions of torch raise RuntimeError.
+        for module, error in ((ours, ValueError), (theirs, (ValueError, RuntimeError))):
+            with pytest.raises(error, match="non-empty|at least one"):
                 module.average_parameters(iter([]), dist.group.WORLD)
             integers = parameter(1, dtype=torch.int64, grad=False)
             with pytest.raises(RuntimeError):

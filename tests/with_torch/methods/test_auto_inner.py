@@ -16,7 +16,8 @@ def test_it_knows_the_kinds():
         return kind_of([getattr(optim, name)([nn.Parameter(torch.zeros(2, 2))], **options)])
 
     assert {kind(it) for it in ("Adam", "AdamW", "NAdam", "RMSprop", "Adafactor")} == {"adam"}
-    assert (kind("SGD"), kind("Muon")) == ("sgd", "muon")
+    assert kind("SGD") == "sgd"
+    assert not hasattr(optim, "Muon") or kind("Muon") == "muon"  # torch 2.6 has none
     assert kind("ASGD") == kind("Rprop") == kind("Adam", betas=(0.5, 0.999)) == "other"
 
 
