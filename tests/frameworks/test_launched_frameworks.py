@@ -17,6 +17,16 @@ from released.programs import require_released_results
 HERE = Path(__file__).parent
 FILES = sorted(path.name for path in HERE.glob("*_on_ranks.py"))
 CLASSES = [name for name in FILES if not name.startswith("attached")]
+# What depends on the launcher, or on gloo as the backend; the job under mpirun has all other facts.
+UNDER_TORCHRUN = [
+    *(
+        f"attached_{name}_on_ranks.py::test_a_warm_up_over_all_steps_is_ddp"
+        for name in ("lightning", "transformers")
+    ),
+    *(f"attached_{name}_on_ranks.py" for name in ("accelerate", "signals")),
+    *CLASSES,
+    "released_on_two_ranks.py",
+]
 # Far more than any takes: each rank imports all frameworks on a busy machine.
 LIMIT_S = 900
 
@@ -55,7 +65,7 @@ def test_on_two_hosts_under_mpirun(tmp_path: Path) -> None:
 
 def test_under_torchrun(tmp_path: Path) -> None:
     launch = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    passes([*launch, "--nproc-per-node", "2"], 2, [*FILES, "released_on_two_ranks.py"], tmp_path)
+    passes([*launch, "--nproc-per-node", "2"], 2, UNDER_TORCHRUN, tmp_path)
 
 
 def test_resuming_under_accelerate_launch(tmp_path: Path) -> None:
