@@ -22,7 +22,7 @@ from localsgd.frameworks.accelerate_states import load_state, save_state
 from localsgd.frameworks.job import JOB, private_world, show
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.statistics import repeated
-from localsgd.frameworks.streams import count_samples
+from localsgd.frameworks.streams import count_samples, warn_of_padding
 from localsgd.frameworks.tensors import gathered, reduced
 from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, world
@@ -34,6 +34,7 @@ FSDP2 = (
     "to shard each worker's model, use FSDP2 (fsdp_version=2) with "
     "ParallelismConfig(dp_replicate_size=<workers>, dp_shard_size=<ranks per worker>)"
 )
+_USE_FSDP = "ACCELERATE_USE_FSDP"
 
 
 def attach_accelerator(
@@ -176,6 +177,11 @@ class AcceleratorHooks(Accelerator):
             return recursively_apply(repeated, tensor, self.num_processes, error_on_other_type=True)
         return super().gather(tensor)
 
+    def gather_for_metrics(self, *others: Any, **by_name: Any) -> Any:
+        """Gathers each sample once, and warns where that is not possible. Collective."""
+        warn_of_padding(self.gradient_state.active_dataloader)
+        return super().gather_for_metrics(*others, **by_name)
+
     def flush(self) -> None:
         """Averages the workers now, for example before evaluating or saving. Collective."""
         self.trainings.flush()
@@ -254,8 +260,8 @@ class LocalSGDAccelerator(AcceleratorHooks):
         if PartialState._shared_state.get("num_processes", comm.size) != comm.size:
             look_again()
         super().__init__(**by_name)
-        check_job(self, asks_for_fsdp=by_name.get("fsdp_plugin") is not None)
-        self._attach(Trainings(averaging, comm, compares_buffers=False))
+        check_job(self, fsdp_option=by_name.get("fsdp_plugin") and "fsdp_plugin")
+        self._attach(Trainings(averaging, comm, of_class=True))
         if self.dataloader_config.dispatch_batches is None:
             self.dataloader_config.dispatch_batches = False
         self.rng_types = [*(by_name.get("rng_types") or ())]
@@ -322,26 +328,34 @@ def look_again() -> None:
         AcceleratorState._shared_state.update(found)
 
 
-def check_job(accelerator: Any, *, asks_for_fsdp: bool = False) -> None:
-    """Raises ValueError unless accelerate sees all ranks, and shards at most with FSDP2."""
+def check_job(accelerator: Any, *, fsdp_option: str | None = None) -> None:
+    """Raises ValueError unless accelerate sees all ranks, and shards at most with FSDP2.
+
+    Args:
+        fsdp_option: the argument with which the program has asked for FSDP, if any.
+    """
     size, config = world().size, getattr(accelerator, "parallelism_config", None)
     if accelerator.distributed_type in (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM):
         raise ValueError(f"DeepSpeed and Megatron-LM must not be used with local SGD: {FSDP2}")
     if accelerator.num_processes > size:
         raise ValueError(
-            f"a new trainer or Accelerator needs all {accelerator.num_processes} processes, got "
-            f"{size} after a worker was lost: keep using the one that you have, or restart the job"
+            f"this trainer or Accelerator needs all {accelerator.num_processes} processes, got "
+            f"{size} after a worker was lost: use LocalSGDTrainer or LocalSGDAccelerator"
         )
     if accelerator.num_processes != size and not JOB.is_hidden:
         raise ValueError(
             f"accelerate must see all {size} processes, got {accelerator.num_processes}: call "
             "localsgd.frameworks.connect() before you create TrainingArguments or the Accelerator"
         )
-    asks_for_fsdp |= os.environ.get("ACCELERATE_USE_FSDP", "").lower() in ("1", "true")
+    asks_for_fsdp = fsdp_option or os.environ.get(_USE_FSDP, "").lower() in ("1", "true")
     if not accelerator.is_fsdp2 and (asks_for_fsdp or accelerator.distributed_type == "FSDP"):
+        if fsdp_option:
+            # accelerate has set it for this option, and would apply it to later trainers.
+            os.environ.pop(_USE_FSDP, None)
         raise ValueError(
-            "FSDP must be version 2, on several GPUs, got FSDP1 or a job in which accelerate "
-            f"ignores FSDP: {FSDP2}"
+            f"FSDP must be version 2, on several GPUs; otherwise {fsdp_option or _USE_FSDP} must "
+            "not be set with local SGD, got FSDP1 or a job in which accelerate ignores FSDP: "
+            f"{FSDP2}, or write a loop with localsgd.torch"
         )
     if config is not None and config.total_size > config.dp_replicate_size * config.dp_shard_size:
         raise ValueError(

@@ -53,8 +53,9 @@ def load_state(accelerator: Any, folder: Any, load: Callable[[Any], None]) -> No
         is_common = (given / "random_states_1.pkl").is_file() and not any(given.glob("localsgd_*"))
         if not own.exists() and not is_common:
             raise FileNotFoundError(
-                f"input_dir must have the state of each rank, but that of rank {comm.rank} is "
-                f"missing: {own}. Call save_state on all ranks, not only on the main process"
+                "input_dir must have the state of each rank, got one in which that of rank "
+                f"{comm.rank} is missing: {own}. Call save_state on all ranks, not only on the "
+                "main process"
             )
         return given, given if is_common and not (given / "rank-1").is_dir() else own
 

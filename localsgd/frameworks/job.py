@@ -7,7 +7,7 @@ import sys
 import traceback
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, wraps
 from importlib.util import find_spec
 from typing import Any
 
@@ -38,17 +38,23 @@ class Job:
 
     Attributes:
         is_private: whether the program has called ``private_world()``.
+        is_connected: whether it has called ``connect()``.
         is_hidden: whether they see a single process at the moment.
         is_shown: whether they have been shown all processes.
+        has_lost: whether the job was hidden again because a worker was lost.
         has_stepped: whether an optimizer has taken a step in the hidden job.
-        variables: those of the job, as far as they were removed or set here.
-        watching: ends the search for a trainer that trains alone.
+        group: the process group of all ranks, if it was started here under MPI.
+        variables: the job's environment variables that were removed or set here.
+        watching: removes the hook that warns of a trainer without DDP.
     """
 
     is_private: bool = False
+    is_connected: bool = False
     is_hidden: bool = False
     is_shown: bool = False
+    has_lost: bool = False
     has_stepped: bool = False
+    group: object = None
     variables: dict[str, str] = field(default_factory=dict)
     watching: ExitStack = field(default_factory=ExitStack)
 
@@ -66,7 +72,7 @@ def connect() -> Communicator:
     Raises:
         RuntimeError: if another process already has this process's rank.
     """
-    JOB.is_hidden = False
+    JOB.is_connected = True
     comm = show()
     export(JOB.variables)
     return comm
@@ -94,8 +100,9 @@ def private_world() -> Communicator:
 def show() -> Communicator:
     """Like ``connect()``, but the programs that a rank starts do not see the job.
 
-    Collective only the first time.
+    Collective only the first time, and the first time after a worker was lost.
     """
+    hide_after_loss()
     if not JOB.is_shown and (launcher() is not None or JOB.variables):
         _set(**{**take_counts(), **JOB.variables})
     if launcher() is not None and (launcher() != "MPI" or world().size > 1):
@@ -103,7 +110,8 @@ def show() -> Communicator:
             _set_variables(world())
         _start_distributed()
         _choose_device()
-    if JOB.is_hidden and world().rank == 0:
+    was_private = JOB.is_hidden and not (JOB.is_connected or JOB.has_lost)
+    if was_private and world().rank == 0:
         log.warning(
             "private_world() has hidden the job so far, but from here on frameworks see all "
             "workers, as under DDP: torchmetrics sums over them (do not sum its results again), a "
@@ -113,6 +121,24 @@ def show() -> Communicator:
     JOB.is_hidden, JOB.is_shown = False, True
     JOB.watching.close()
     return world()
+
+
+def hide_after_loss() -> bool:
+    """Hides the job if its process group has a lost worker, and returns whether it did so.
+
+    Not collective; ``show()`` then starts a group of the remaining workers.
+    """
+    if not _has_own_group() or dist.get_world_size() <= world().size:
+        return False
+    dist.destroy_process_group()
+    counts = take_counts()
+    JOB.variables = {name: it for name, it in JOB.variables.items() if name not in counts}
+    JOB.is_hidden, JOB.is_shown, JOB.has_lost = True, False, True
+    return True
+
+
+def _has_own_group() -> bool:
+    return JOB.group is not None and dist.group.WORLD is JOB.group
 
 
 def _warn_if_alone(*unused: Any) -> None:
@@ -154,6 +180,23 @@ def _start_distributed() -> None:
     if not dist.is_initialized():
         take_rank()
         start_distributed(_backends())
+        if launcher() == "MPI":
+            JOB.group = dist.group.WORLD
+            _give_way_to_program()
+
+
+@cache
+def _give_way_to_program() -> None:
+    """Lets ``init_process_group`` replace a group that the program has not asked for."""
+    start = dist.init_process_group
+
+    @wraps(start)
+    def replace(*arguments: Any, **options: Any) -> None:
+        if _has_own_group() and not JOB.is_connected:
+            dist.destroy_process_group()
+        start(*arguments, **options)
+
+    dist.init_process_group = replace
 
 
 def _choose_device() -> None:

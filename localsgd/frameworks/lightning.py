@@ -42,7 +42,7 @@ class LocalSGDStrategy(WholeHooks, DDPStrategy):
         """
         comm = show()
         super().__init__(**of_strategy)
-        trainings = Trainings(_resolved(averaging), comm, compares_buffers=False)
+        trainings = Trainings(_resolved(averaging), comm, of_class=True)
         self._attach(trainings, lightning.pytorch)
         if "SLURM_NTASKS" in os.environ and "SLURM_NTASKS_PER_NODE" not in os.environ:
             # The Trainer would refuse a job that was submitted with --ntasks.

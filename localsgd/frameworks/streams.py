@@ -7,6 +7,7 @@ other in every step. Here each reads the whole stream, and keeps every n-th batc
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Iterator, Sized
 from contextlib import contextmanager
 from typing import Any
@@ -14,6 +15,7 @@ from typing import Any
 from accelerate.data_loader import IterableDatasetShard
 from torch.utils.data import IterableDataset
 
+from localsgd.checks import caller_level
 from localsgd.frameworks.patching import patched
 
 
@@ -51,6 +53,24 @@ def count_samples(loader: Any) -> Any:
             batch_size = shard.batch_size * (1 if shard.split_batches else shard.num_processes)
             shard.dataset = _Counted(shard.dataset, loader, batch_size)
     return loader
+
+
+def warn_of_padding(loader: Any) -> None:
+    """Warns if ``gather_for_metrics`` cannot drop the samples that fill up this loader's batches.
+
+    Each of the loader's processes fills up its own last batch, and does not report by how much.
+    """
+    shard = getattr(loader, "dataset", None)
+    if not isinstance(shard, IterableDatasetShard) or shard.drop_last:
+        return
+    # With a single process, the length of a stream tells.
+    if loader.num_workers > (1 if isinstance(shard.dataset, Sized) else 0):
+        warnings.warn(
+            "gather_for_metrics counts some samples of this stream twice, unless they fill the "
+            f"last batches of all workers, since its loader has num_workers={loader.num_workers}: "
+            "evaluate with num_workers=0",
+            stacklevel=caller_level(),
+        )
 
 
 class _Counted:

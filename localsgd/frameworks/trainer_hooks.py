@@ -120,7 +120,7 @@ class TrainerHooks(Trainer):
     # Only while a training with ``enable_jit_checkpoint`` runs.
     _stopping: Stopping | None = None
     _is_preempted = _was_signaled = False
-    # The result of a trial, which a search releases only on rank 0.
+    # The model of the last trial, which a search deletes only on rank 0.
     _last_model: Any = None
 
     def _attach(self, statistics: Statistics, *, deal: bool) -> None:
@@ -319,7 +319,7 @@ class TrainerHooks(Trainer):
 
     @contextmanager
     def _evaluating(self, call: str) -> Iterator[None]:
-        # A rank that does this alone gets an error here, instead of waiting in torch.distributed.
+        # If only one rank calls this, it gets an error here, and does not hang in a collective.
         self.comm.collect(None, label=f"{call}, which all ranks must call")
         self._flush_once()
         with patched(self, _takes_steps=False):
@@ -455,7 +455,7 @@ class _Ends(TrainerCallback):
             control.should_evaluate &= not trainer._is_preempted
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        # Before the collectives of ``Trainer``, in which a rank that stops alone would wait.
+        # Before the collectives of ``Trainer``, which would hang if only one rank stopped.
         if control.should_training_stop:
             label = f"the end of training after step {state.global_step}"
             self._trainer.comm.collect(None, label=label)

@@ -13,9 +13,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from localsgd.checks import is_called_by
 from localsgd.comm import Communicator
+from localsgd.frameworks.job import JOB
 from localsgd.frameworks.waits import Waits
-from localsgd.torch import CoreAverager, GradientStage, PostLocalSGDOptimizer, adopt
+from localsgd.torch import AutoSGD, CoreAverager, GradientStage, PostLocalSGDOptimizer, adopt
 from localsgd.torch.arrays import ModuleBuffers, is_sharded
 from localsgd.torch.methods.front_door import FrontDoor
 
@@ -23,6 +25,12 @@ Averaging: TypeAlias = "Callable[..., PostLocalSGDOptimizer]"
 
 # The module that each wrapped optimizer was given, which its buffers and stage do not keep alive.
 _TRAINED: WeakKeyDictionary[Optimizer, nn.Module] = WeakKeyDictionary()
+# The modules in which frameworks accumulate gradients.
+_ACCUMULATING = (
+    "accelerate.accelerator",
+    "transformers.trainer",
+    "lightning.pytorch.loops.utilities",
+)
 
 
 class Trainings:
@@ -35,26 +43,25 @@ class Trainings:
         waits: warns if local steps wait for other workers.
     """
 
-    def __init__(
-        self, averaging: Averaging, comm: Communicator, *, compares_buffers: bool = True
-    ) -> None:
-        """Without ``compares_buffers``, caches and masks may differ between workers."""
-        self.comm, self._averaging, self._compares_buffers = comm, averaging, compares_buffers
+    def __init__(self, averaging: Averaging, comm: Communicator, *, of_class: bool = False) -> None:
+        """With ``of_class``, as in LocalSGDTrainer, caches and masks may differ between workers."""
+        self.comm, self._averaging, self._of_class = comm, averaging, of_class
         self.optimizers: list[PostLocalSGDOptimizer] = []
         self.models: list[nn.Module] = []
         self.waits = Waits(comm)
         self._unnested: WeakSet[GradientStage] = WeakSet()
+        # The optimizers that also average the passes which a framework accumulates.
+        self._each_pass: WeakSet[Optimizer] = WeakSet()
 
     def adopt(self, model: nn.Module) -> None:
         """Gives all workers the model of rank 0, unless it is frozen. Collective."""
         if model not in self.models and any(it.requires_grad for it in model.parameters()):
             buffers = adopt(model).buffers
-            if buffers is not None and not self._compares_buffers:
-                rules = buffers.rules
-                if "equal" in rules.values():
-                    adopt(
-                        model, rules={k: "keep" if it == "equal" else it for k, it in rules.items()}
-                    )
+            if buffers is not None and self._of_class:
+                if "equal" in buffers.rules.values():
+                    rules = {k: "keep" if it == "equal" else it for k, it in buffers.rules.items()}
+                    buffers = adopt(model, rules=rules).buffers or buffers
+                buffers.allow_resizing(model)
             self.models.append(model)
 
     def wrap(self, optimizer: Optimizer) -> PostLocalSGDOptimizer:
@@ -66,6 +73,10 @@ class Trainings:
         training = optimizer
         if not isinstance(training, PostLocalSGDOptimizer):
             training = self._wrapped(optimizer)
+        # Programs from before ``connect()`` made their own stage, and keep their results.
+        has_own_stage = training not in _TRAINED and not isinstance(training, AutoSGD)
+        if self._of_class and JOB.is_private and has_own_stage:
+            self._each_pass.add(training)
         if training not in self.optimizers:
             self.optimizers.append(training)
             if len(self.optimizers) == 1:
@@ -88,7 +99,8 @@ class Trainings:
         """Accumulates gradients without averaging them."""
         with ExitStack() as stack:
             for training in self.optimizers:
-                stack.enter_context(training.no_sync())
+                if training not in self._each_pass or not any(map(is_called_by, _ACCUMULATING)):
+                    stack.enter_context(training.no_sync())
             yield
 
     @contextmanager

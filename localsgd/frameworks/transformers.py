@@ -16,9 +16,9 @@ from accelerate import PartialState
 from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl
 from transformers.trainer_utils import has_length
 
-from localsgd.frameworks.accelerate import AcceleratorHooks, check_job
+from localsgd.frameworks.accelerate import AcceleratorHooks, check_job, look_again
 from localsgd.frameworks.accelerate_states import alone
-from localsgd.frameworks.job import JOB, private_world, show
+from localsgd.frameworks.job import JOB, hide_after_loss, private_world, show
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.statistics import Statistics
 from localsgd.frameworks.trainer_hooks import TrainerHooks, check_trainer, show_to
@@ -67,6 +67,8 @@ class LocalSGDTrainer(TrainerHooks):
             ValueError: with DeepSpeed or FSDP1.
         """
         args = by_name.get("args", of_trainer[1] if len(of_trainer) > 1 else None)
+        if hide_after_loss():
+            look_again()
         comm = world() if JOB.is_hidden else show()
         if args is not None and hasattr(args, "world_size"):
             if JOB.is_hidden:
@@ -79,9 +81,9 @@ class LocalSGDTrainer(TrainerHooks):
             args._n_gpu = min(args.n_gpu, 1)
         super().__init__(*of_trainer, **by_name)
         check_trainer(self)
-        check_job(self.accelerator, asks_for_fsdp=bool(self.args.fsdp))
+        check_job(self.accelerator, fsdp_option="fsdp" if self.args.fsdp else None)
         extend(self.accelerator, AcceleratorHooks)
-        self.accelerator._attach(Trainings(averaging, comm, compares_buffers=False))
+        self.accelerator._attach(Trainings(averaging, comm, of_class=True))
         self._attach(Statistics("auto"), deal=deal)
         self.add_callback(_Schedule(self))
 

@@ -69,7 +69,7 @@ def test_a_version_without_a_private_method_is_refused(comm, monkeypatch):
         attach(made, DILOCO)
 
 
-def test_metrics_over_a_stream_have_each_sample_once(comm):
+def test_metrics_over_a_stream_have_each_sample_once_or_warn(comm):
     class Stream(IterableDataset):
         def __iter__(self):
             return iter(range(11))
@@ -80,6 +80,10 @@ def test_metrics_over_a_stream_have_each_sample_once(comm):
         assert torch.cat([accelerator.gather_for_metrics(it) for it in loader]).tolist() == [
             *range(11)
         ]
+    if comm.size > 1:
+        loader = accelerator.prepare(DataLoader(Stream(), batch_size=2, num_workers=1))
+        with pytest.warns(UserWarning, match="counts some samples of this stream twice"):
+            assert len(torch.cat([accelerator.gather_for_metrics(it) for it in loader])) == 12
 
 
 def with_fabric(comm, averaging, epochs, *, load=None, save=None):

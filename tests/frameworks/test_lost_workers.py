@@ -23,7 +23,7 @@ from localsgd.frameworks import private_world, stopping
 from localsgd.frameworks.lightning import LocalSGDStrategy
 from localsgd.frameworks.transformers import LocalSGDTrainer
 from localsgd.torch import LocalSGD
-from released.jobs.parts import DATA, Model, arguments
+from released.jobs.parts import DATA, Model, arguments, sum_of_16
 
 comm = private_world()
 rank = comm.rank
@@ -33,7 +33,7 @@ def averaging(optimizer):
 
 class Dies(TrainerCallback):
     def on_step_end(self, args, state, control, **others):
-        if (rank, state.global_step) == (2, 3):
+        if (rank, state.global_step) == (0, 3):
             os.kill(os.getpid(), signal.SIGKILL)
 
 args, parts = arguments(max_steps=8, logging_steps=4), {"train_dataset": DATA}
@@ -41,6 +41,18 @@ trainer = LocalSGDTrainer(Model(), args, callbacks=[Dies()], averaging=averaging
 trainer.train()
 comm.agree(trainer.model.weight.item(), "the weight")
 print(f"{comm.size} workers have taken {trainer.state.global_step} steps\\n", end="", flush=True)
+
+# Rank 0 was lost, so another one must save.
+if comm.rank == 0:
+    alone = LocalSGDTrainer(Model(), arguments(), averaging=averaging, eval_dataset=DATA)
+    alone.evaluate()
+    alone.save_model("evaluated")
+trainer = LocalSGDTrainer(Model(), arguments(), averaging=averaging, **parts)
+trainer.train()
+trainer.save_model("trained")
+seen = sorted(sum(comm.collect(trainer.model.seen), []))
+assert seen == [*range(16)] and sum_of_16() == 32, seen
+rank = comm.rank
 
 class Module(LightningModule):
     def training_step(self, batch, index):
@@ -69,5 +81,7 @@ def test_a_trainer_continues_without_it_and_a_rank_that_fails_alone_saves(tmp_pa
         timeout=LIMIT_S,
     )
     assert ended.stdout.count("2 workers have taken 8 steps") == 2, ended.stderr
+    for folder in ("evaluated", "trained"):
+        assert (tmp_path / folder / "model.safetensors").is_file(), ended.stderr
     assert ended.returncode != 0 and "only here" in ended.stderr
     assert torch.load(tmp_path / "saved/step=3.ckpt")["global_step"] == 3, ended.stderr

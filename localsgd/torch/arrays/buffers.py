@@ -51,6 +51,9 @@ class ModuleBuffers:
     """The buffers of a module, which are averaged together with its parameters."""
 
     holds_buffers = True
+    # The buffers that a round leaves alone if workers have resized them differently.
+    _resizable: Sequence[str] = ()
+    _has_warned = False
 
     def __init__(
         self, model: nn.Module, comm: Communicator, rules: Mapping[str, Rule] | None = None
@@ -95,7 +98,7 @@ class ModuleBuffers:
         changed = [
             f"{name!r} {Form.of(tensor)}"
             for name, tensor in self._joined()
-            if not self._forms[name].fits(tensor)
+            if not self._forms[name].fits(tensor) and name not in self._resizable
         ]
         return ", ".join(["buffers", *changed])
 
@@ -111,6 +114,12 @@ class ModuleBuffers:
             lines = [f"buffer {name!r} {self._digest(name)}" for name in same]
             require_equal(all_ranks(group), lines)
 
+    def allow_resizing(self, model: nn.Module) -> None:
+        """Lets workers give buffers of unknown modules different shapes, as they do with caches."""
+        first = names_of(model)
+        known = {first[name] for name in known_rules(model)}
+        self._resizable = [name for name, it in self._joined() if name not in known and it.dim()]
+
     def withdraw(self) -> None:
         """As in ``localsgd.Buffers``."""
         self._is_withdrawn = True
@@ -118,8 +127,11 @@ class ModuleBuffers:
     def join(self, group: Communicator, weight: float | None) -> None:
         """Averages the buffers of all ranks, in place. Collective in ``group``."""
         tensors = dict(self._joined())
+        for name in self._resized_differently(all_ranks(group), tensors):
+            tensors.pop(name, None)
         forms = {name: Form.of(tensor) for name, tensor in tensors.items()}
-        values = {name: forms[name].array(copy) for name, copy in self.state_dict().items()}
+        copies = self.state_dict()
+        values = {name: form.array(copies[name]) for name, form in forms.items()}
         rules = {name: self._rules[name] for name in tensors}
         memory = Buffers(values, rules, solo(), start="keep")
         if self._is_withdrawn:
@@ -160,6 +172,21 @@ class ModuleBuffers:
             tensor = member.tensor()
             if self._rules[name] not in ("equal", "keep") and tensor is not None:
                 yield name, tensor
+
+    def _resized_differently(self, ranks: Communicator, tensors: Mapping[str, Tensor]) -> list[str]:
+        """The resizable buffers whose shapes or dtypes differ between ranks. Collective."""
+        if not self._resizable:
+            return []
+        own = {name: str(Form.of(tensors[name])) for name in self._resizable if name in tensors}
+        found = ranks.collect(own, label="the shapes of buffers")
+        names = [name for name in self._resizable if len({it.get(name) for it in found}) > 1]
+        if names and ranks.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                f"buffer {names[0]!r} is not averaged while its shape differs between workers; "
+                f"to confirm this, call adopt(model, rules={{{names[0]!r}: 'keep'}})"
+            )
+        return names
 
     def _digest(self, name: str) -> str:
         """A digest of a buffer's values, computed again only if torch has counted a change."""

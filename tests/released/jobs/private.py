@@ -3,11 +3,13 @@
 import os
 import subprocess
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from accelerate import FullyShardedDataParallelPlugin
 from lightning.pytorch import LightningModule
 from lightning.pytorch import Trainer as LightningTrainer
 from lightning.pytorch.plugins.environments import LightningEnvironment
@@ -17,6 +19,7 @@ from transformers import GPT2Config, GPT2Model, Trainer, TrainerCallback
 from localsgd.frameworks.accelerate import LocalSGDAccelerator
 from localsgd.frameworks.lightning import LocalSGDStrategy
 from localsgd.frameworks.transformers import LocalSGDTrainer, private_world
+from localsgd.torch import GradientStage, PeriodicModelAverager, PostLocalSGDOptimizer
 from released.jobs.parts import AVERAGING, DATA, Model, arguments, sum_of_16
 
 COMM = private_world()
@@ -174,6 +177,42 @@ def each_worker_extends_its_own_cache():
     return [model.weight.item(), model.cache.tolist()]
 
 
+def each_worker_extends_a_saved_cache():
+    accelerator, model = LocalSGDAccelerator(AVERAGING, cpu=True), Model()
+    model.register_buffer("cache", torch.arange(2.0))
+    inner, loader = torch.optim.SGD(model.parameters(), 0.1), DataLoader(DATA, 2)
+    model, optimizer, loader = accelerator.prepare(model, inner, loader)
+    for batch in loader:
+        model.cache = torch.arange(4.0 + COMM.rank)
+        accelerator.backward(model(**batch)["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+    accelerator.flush()
+    return [model.weight.item(), model.cache.tolist()]
+
+
+def an_own_stage_averages_each_pass():
+    model, gradients = Model(), []
+
+    def averaging(inner):
+        averager = PeriodicModelAverager(3, 4)
+        return PostLocalSGDOptimizer(inner, averager, gradients=GradientStage(model, averager))
+
+    accelerator = LocalSGDAccelerator(averaging, cpu=True, gradient_accumulation_steps=2)
+    accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+    for sample in DATA[COMM.rank : 4 : 2]:
+        with accelerator.accumulate(model):
+            accelerator.backward(model(**sample)["loss"])
+        gradients.append(model.weight.grad.item())
+    return gradients
+
+
+def a_refusal_of_fsdp_does_not_affect_later_trainers():
+    with suppress(ValueError):
+        LocalSGDAccelerator(AVERAGING, cpu=True, fsdp_plugin=FullyShardedDataParallelPlugin())
+    return _trained()
+
+
 def lightning_trains_with_a_cluster_environment():
     class Module(LightningModule):
         def __init__(self):
@@ -208,6 +247,10 @@ def saving_a_pretrained_model_after_training():
 
 def a_plain_trainer_after_training():
     return _own_predictions()
+
+
+def a_program_starts_its_own_process_group_after_training():
+    return [a_program_starts_its_own_process_group(), _trained()]
 
 
 def workers_wait_after_end_training():
