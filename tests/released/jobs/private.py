@@ -88,6 +88,7 @@ def a_child_process_sees_no_job():
 def a_program_starts_its_own_process_group():
     dist.init_process_group("gloo", init_method="localsgd://")
     size = dist.get_world_size()
+    dist.barrier()  # otherwise a fast rank closes its connections while the other still opens them
     dist.destroy_process_group()
     return size
 
