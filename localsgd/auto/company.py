@@ -28,7 +28,7 @@ class Company(NamedTuple):
     @classmethod
     def of(cls, ranks: Sequence[Sequence[int]]) -> Company:
         """The same on all ranks, from what each has found."""
-        nbytes, is_game = max(ranks)
+        nbytes, is_game = max(map(tuple, ranks))
         return cls(nbytes, bool(is_game))
 
 
