@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -136,18 +137,22 @@ def test_a_first_guess_is_corrected_after_few_steps_if_it_missed_the_computation
     assert periods[0] > 10_000 and setting.period < 30 and setting.outer_momentum > 0
 
 
-def test_waiting_for_rare_rounds_does_not_count_as_computation(caplog):
+def test_waiting_for_rare_rounds_does_not_count_as_computation():
     """Headers make the rounds of a tiny model take far longer than its bytes predict."""
 
     def work(comm):
         params = Arena({f"w{i}": np.zeros(16, np.float32) for i in range(4)}, comm)
         training = AutoSGD(optim.SGD(params, lr=0.01))
-        for _ in range(1500):
+        chooser = training._auto.plan.chooser
+        for number in range(600):
+            if number == 400:
+                # The next review would take thousands of steps to come.
+                chooser._clock = replace(chooser._clock, left_s=0.0)
             step(params, training)
-        return training._auto.plan.chooser.costs.step_s
+        return chooser.costs.step_s
 
     found = simulate(work, workers=2, step_time_s=0.1, network="wan=2kbit/s,1ms").results[0]
-    assert found == pytest.approx(0.1, rel=0.05)
+    assert found == pytest.approx(0.1, rel=0.01)
 
 
 def test_a_much_slower_worker_is_named_once_with_the_method_for_it(caplog):
