@@ -53,8 +53,6 @@ def momentum_of(settings: Settings, ledger: Ledger) -> float | None:
 class InnerNumbers:
     """Changes rate, betas and weight decay of a site's optimizer during its steps.
 
-    With these numbers, a new job needs neither the state of an earlier optimizer nor a warm-up.
-
     Attributes:
         workers: as in ``Ledger``.
     """
