@@ -35,7 +35,7 @@ def rows() -> Iterator[str]:
         command = [".venv-frameworks/bin/pytest", "-m", "long or not long", f"--junitxml={report}"]
         subprocess.run([*command, *(f"tests/{it}" for it in TESTS)], capture_output=True)
         cases = [*ElementTree.parse(report).iter("testcase")]
-    ran, failed = set(), set()
+    ran, failed = set[str](), set[str]()
     for case in cases:
         ran.add(name := case.attrib["name"].partition("[")[0])
         failed.update(name for it in case if it.tag in ("failure", "error", "skipped"))
