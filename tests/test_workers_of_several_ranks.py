@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import threading
 import warnings
 from functools import partial
 from pathlib import Path
@@ -285,6 +286,9 @@ def test_a_worker_restarts_in_asynchronous_training_if_one_of_its_ranks_has_a_na
 
 @pytest.mark.parametrize("lost", [0, 3])
 def test_others_continue_asynchronous_training_when_a_worker_loses_a_rank(lost: int) -> None:
+    # Steps that a worker takes far behind the other would be added to its steps, not averaged.
+    in_step = threading.Barrier(4, timeout=120)
+
     def body(comm: Communicator) -> tuple[int, list[float]]:
         rank = comm.rank
         workers, training, arena = asynchronous(comm, period=2, staleness=1000)
@@ -294,6 +298,8 @@ def test_others_continue_asynchronous_training_when_a_worker_loses_a_rank(lost: 
             arena.grad.flat[...] = -1.0
             training.step()
             compute()
+            if rank // 2 != lost // 2:
+                in_step.wait()
         training.flush()
         return workers.size, arena.flat.tolist()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable
 from types import FrameType
@@ -21,11 +22,14 @@ def lines_run(work: Callable[[], object]) -> int:
         count += event == "line"
         return trace
 
+    # A collection would run the finalizers of earlier tests.
+    gc.disable()
     sys.settrace(trace)
     try:
         work()
     finally:
         sys.settrace(before)
+        gc.enable()
     return count
 
 
