@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,7 +21,6 @@ import numpy as np
 
 from benchmarks.jobs import LIMIT_S, ROOT, script
 from benchmarks.report import Goal, Report, shown
-from localsgd.comm import cores
 from localsgd.comm.codecs import Changes, Sign
 from localsgd.comm.contract import ScalarRule
 from localsgd.comm.memory import available_bytes
@@ -78,6 +77,7 @@ def measure(rounds: int) -> Report:
     add(_LARGE, words, now := _job(ROOT, _LARGE, rounds, _FORMER))
     want("round-memory", "with a buffer of errors", now.models, 3.5, "models")
     report.notes.append(
+        "The added time is that of a period, less the processor time of its inner steps. "
         f"Copying the model takes {1e9 * now.copy_s / _LARGE:.1f} ns per parameter. Memory is the "
         "peak of a host besides model, optimizer and compiler. The hosts are processes with one "
         "core each, so a round in the background takes its time from the steps."
@@ -92,13 +92,9 @@ def measure(rounds: int) -> Report:
         growth = large.added_s / small.added_s * _SCALES[0] / _SCALES[1]
         want("round-scaling", "time per parameter", growth, 1.2, "times")
         want("round-scaling", "memory per parameter", large.models / small.models, 1.2, "times")
-    passes, copy = _with_two_threads(2 * rounds)
-    report.notes.append(
-        f"On one host, two threads make the compiled passes {passes:.2f} times as fast, and a copy "
-        f"{copy:.2f} times."
-    )
-    least = min(1.7, copy)
-    report.goals.append(Goal("round-threads", "2 against 1", passes, least, True, "times faster"))
+    faster = _with_two_threads(2 * rounds)
+    report.notes.append(f"On one host, two threads make the passes {faster:.2f} times as fast.")
+    report.goals.append(Goal("round-threads", "2 against 1", faster, 1.7, True, "times faster"))
     return report
 
 
@@ -131,11 +127,11 @@ class _Direct:
         return Changes(self._anchor[part], {})
 
 
-def _with_two_threads(rounds: int) -> tuple[float, float]:
-    """How many times faster the passes of a direct round are with two threads, and a copy."""
+def _with_two_threads(rounds: int) -> float:
+    """How many times faster the passes of a direct round are with two threads."""
     count, length = _LARGE // (1 << 21) << 21, 1 << 21
     random = np.random.default_rng(0)
-    values, anchor, momentum, other = (random.standard_normal(count, np.float32) for _ in range(4))
+    values, anchor, momentum = (random.standard_normal(count, np.float32) for _ in range(3))
     codec: Any = _Direct(anchor)
     rule = ScalarRule(nesterov_step, [anchor, momentum], (0.0, 0.5, 0.5))
     fused = Fused(Job("mean", [1.0, 1.0], codec=codec, finite=True), Sign(), rule)
@@ -149,17 +145,13 @@ def _with_two_threads(rounds: int) -> tuple[float, float]:
             combine = partial(fused.combine, batch, [message] * 2, [1.0, 1.0], home=0, own=own)
             combine(kept_start=batch.part.start, out=own, in_place=True)
 
-    def speedup(work: Callable[[], None]) -> float:
-        seconds: dict[str, list[float]] = {"1": [], "2": []}
-        for threads in [*seconds] * (rounds + 1):
-            os.environ["LOCALSGD_THREADS"], begin = threads, time.perf_counter()
-            work()
-            seconds[threads].append(time.perf_counter() - begin)
-        del os.environ["LOCALSGD_THREADS"]
-        return float(np.median(seconds["1"][1:]) / np.median(seconds["2"][1:]))
-
-    return speedup(passes), speedup(partial(cores.elementwise, np.copyto, other, values))
+    seconds: dict[str, list[float]] = {"1": [], "2": []}
+    for threads in [*seconds] * (rounds + 1):
+        os.environ["LOCALSGD_THREADS"], begin = threads, time.perf_counter()
+        passes()
+        seconds[threads].append(time.perf_counter() - begin)
+    return float(np.median(seconds["1"][1:]) / np.median(seconds["2"][1:]))
 
 
 if __name__ == "__main__":
-    script(measure, lambda options: None, rounds=5)
+    script(measure, lambda options: None, rounds=4)

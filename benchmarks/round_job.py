@@ -23,16 +23,25 @@ _WARM_UP_VALUES = 1_200_000
 
 
 def main(count: int, periods: int, kind: str, setting: dict[str, Any]) -> None:
-    comm = world()
+    comm, stepping_s = world(), [0.0]
+
+    def timed(step: Callable[[], object]) -> Callable[[], None]:
+        # Processor time, so that a thread which takes the core from a step counts as added.
+        def run() -> None:
+            begin = time.thread_time()
+            step()
+            stepping_s[0] += time.thread_time() - begin
+
+        return run
 
     def median_s(action: Callable[[], object], times: int = setting["period"]) -> float:
         found = []
         for _ in range(1 + periods):
             comm.barrier()
-            begin = time.perf_counter()
+            begin, stepping_s[0] = time.perf_counter(), 0.0
             for _ in range(times):
                 action()
-            found.append(time.perf_counter() - begin)
+            found.append(time.perf_counter() - begin - stepping_s[0])
         return float(np.median(found[1:]))
 
     def made(values: int) -> tuple[torch.nn.ParameterList, torch.optim.Optimizer]:
@@ -47,9 +56,10 @@ def main(count: int, periods: int, kind: str, setting: dict[str, Any]) -> None:
         with AutoSGD(of_small, model=small, settings={0: setting}) as optimizer:
             for _ in range(2 * setting["period"]):
                 optimizer.step()
-    bare_s, before = median_s(inner.step), _peak_bytes()
+    inner.step()
+    vars(inner)["step"], before = timed(inner.step), _peak_bytes()
     optimizer = AutoSGD(inner, model=model, settings={0: setting})
-    added_s = median_s(optimizer.step) - bare_s
+    added_s = median_s(optimizer.step)
     models = (_peak_bytes() - before) / (4 * count)
     optimizer.close()
     copy_s = median_s(lambda: [it.grad.copy_(it.detach()) for it in model], 1)
