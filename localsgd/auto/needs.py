@@ -10,10 +10,15 @@ from localsgd.comm.contract import Communicator
 from localsgd.comm.memory import available_bytes
 from localsgd.comm.units import size_in_words
 
-# On one core, as ``python -m benchmarks.round_cost`` measures it for float32.
-ROUND_S_PER_VALUE = 5e-9
+# For a float32 on one core, as ``python -m benchmarks.round_cost`` measures it.
+_DIRECT_S, _THROUGH_OWNERS_S = 5e-9, 8e-9
 # Needs below this are not worth a collective.
 _SMALL_BYTES = 64 << 20
+
+
+def core_s(setting: Setting, size: Size) -> float:
+    """About how long one core works for a round of the whole model."""
+    return size.values * (_DIRECT_S if setting.direct else _THROUGH_OWNERS_S)
 
 
 def host_bytes(setting: Setting, size: Size, hosts: int, ranks: int = 1) -> int:

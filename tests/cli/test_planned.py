@@ -40,6 +40,8 @@ def test_a_plan_has_a_row_for_every_method_and_recommends_one() -> None:
     taken = [line for line in lines if line.strip().startswith(">")]
     assert len(taken) == 1 and "automatic" in taken[0] and "localsgd.AutoSGD(" in lines[-1]
     assert "streaming (period 100, 4 fragments, delay 5, 4 bits) is the first" in text
+    # 2 + 3/4 models of 496 MB, and a quarter for each of 8 ranks; 8 ns for each parameter.
+    assert "need 2.36 GB on each host" in text and "about 992 ms of one core" in text
     assert "reaches 0.9" in text and "Model wall-clock" in text and "2503.09799" in text
 
 
