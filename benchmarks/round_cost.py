@@ -77,9 +77,9 @@ def measure(rounds: int) -> Report:
     add(_LARGE, words, now := _job(ROOT, _LARGE, rounds, _FORMER))
     want("round-memory", "with a buffer of errors", now.models, 3.5, "models")
     report.notes.append(
-        "The added time is that of a period, less the processor time of its inner steps. "
+        "The added time is that of a period minus the processor time of its inner steps. "
         f"Copying the model takes {1e9 * now.copy_s / _LARGE:.1f} ns per parameter. Memory is the "
-        "peak of a host besides model, optimizer and compiler. The hosts are processes with one "
+        "peak of a host without model, optimizer and compiler. The hosts are processes with one "
         "core each, so a round in the background takes its time from the steps."
     )
     if available_bytes() < 40 * _SCALES[1]:

@@ -53,7 +53,7 @@ ADVICE: dict[str, str] = {}
 
 
 def is_in_background() -> bool:
-    """Whether this thread runs beside a computation."""
+    """Whether this is background work that the training is not waiting for."""
     awaited = AWAITED.get()
     return awaited is not None and not awaited.is_set()
 

@@ -19,7 +19,7 @@ class Company(NamedTuple):
 
     Attributes:
         nbytes: the size of their parameters.
-        is_game: whether they may be opponents, as in a GAN. Muon beside another is none.
+        is_game: whether they may be opponents, as in a GAN. False if one of them is Muon.
     """
 
     nbytes: int = 0

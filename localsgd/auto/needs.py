@@ -22,7 +22,7 @@ def core_s(setting: Setting, size: Size) -> float:
 
 
 def host_bytes(setting: Setting, size: Size, hosts: int, ranks: int = 1) -> int:
-    """The memory of rounds on a host with this many ranks, besides models and optimizers."""
+    """The memory of rounds on a host with this many ranks, without models and optimizers."""
     if setting.period is None:
         return 0
     # Momentum and errors have at least 32 bits.

@@ -136,7 +136,7 @@ def show_plan(
         if (needs := made.needs) is not None:
             click.echo(
                 f"The rounds of AutoSGD need {size_in_words(needs.host_bytes)} on each host, "
-                f"besides models and optimizers. Each takes {seconds_in_words(needs.link_s)} on "
+                f"plus models and optimizers. Each takes {seconds_in_words(needs.link_s)} on "
                 f"the link, and about {seconds_in_words(needs.core_s)} of one core, which idle "
                 "cores share; the table leaves that out."
             )

@@ -51,7 +51,7 @@ class ModuleBuffers:
     """The buffers of a module, which are averaged together with its parameters."""
 
     holds_buffers = True
-    # The buffers that a round leaves alone if workers have resized them differently.
+    # The buffers that a round skips if workers have resized them differently.
     _resizable: Sequence[str] = ()
     _has_warned = False
 
