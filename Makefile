@@ -114,7 +114,7 @@ bench: .venv-bench/ready .venv-bench-mpich/ready ## Measure speed, against the p
 	.venv-bench/bin/python -m benchmarks
 
 # It continues from the results in out/race. AGAIN=PowerSGD measures the runs with that name again.
-bench-race: .venv-frameworks/race ## Time and bytes to the same loss, against DDP and torchft (needs root; 45 minutes)
+bench-race: .venv-frameworks/race ## Time and bytes to the same loss, against DDP and torchft (needs root; an hour)
 	.venv-frameworks/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
 
 # It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.
