@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import re
 import secrets
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
+from typing import Any, Protocol, TypeAlias, runtime_checkable
 from urllib.parse import unquote
 
 from localsgd.folder_lock import folder_at
@@ -21,8 +23,10 @@ _CONNECTION = (
 # The most objects that S3 deletes in one request.
 _MOST_DELETED = 1000
 # A request fails after this time without a byte of its answer. That includes the time to send it,
-# and obstore shows no progress of uploads, so large ones only have a limit for the whole request.
-_SILENCE, _SMALL_BYTES = "30s", 64 << 10
+# and obstore shows no progress of uploads. So a large one may take four times as long as the
+# previous one suggests, also if that has failed; the first is expected at 1 Mbit/s.
+_SILENCE_S, _SMALL_BYTES = 30.0, 64 << 10
+_MARGIN, _FIRST_BYTE_S, _LONGEST_S = 4, 8 / 1e6, 86_400
 
 
 @runtime_checkable
@@ -115,13 +119,17 @@ class Bucket:
         vendor = {"s3": "AWS", "gs": "GOOGLE", "az": "AZURE"}[url[:2]]
         given = {name: os.environ.get(f"{vendor}_{name.upper()}") for name in _CONNECTION}
         options = {name: value for name, value in given.items() if value}
-        options = {"timeout": "600s", **options, **config.pop("client_options", {})}
-        config.setdefault("retry_config", {"max_retries": 2})
+        options = {"timeout": f"{_LONGEST_S}s", **options, **config.pop("client_options", {})}
+
+        @cache
+        def connect(silence_s: float, retries: int) -> Any:
+            own: Any = {"read_timeout": f"{silence_s * 1000:.0f}ms", **options}
+            settings: Any = {"retry_config": {"max_retries": retries}, **config}
+            return store.from_url(url, client_options=own, **settings)
+
+        self._connect, self._byte_s = connect, _FIRST_BYTE_S
         with self._translated():
-            self._store, self._for_uploads = (
-                store.from_url(url, client_options=cast(Any, it), **config)
-                for it in ({"read_timeout": _SILENCE, **options}, options)
-            )
+            self._store = connect(_SILENCE_S, 2)
 
     def __str__(self) -> str:
         return self._url
@@ -146,11 +154,27 @@ class Bucket:
     def create(self, key: str, data: bytes) -> bool:
         # Azure may answer with either error.
         exists = self._errors.AlreadyExistsError, self._errors.PreconditionError
-        store = self._store if len(data) <= _SMALL_BYTES else self._for_uploads
-        with self._translated(), suppress(*exists):
+        with self._translated(), suppress(*exists), self._for_upload(len(data)) as store:
             store.put(key, data, mode="create")
             return True
         return False
+
+    @contextmanager
+    def _for_upload(self, size: int) -> Iterator[Any]:
+        """A connection with a timeout that suits this many bytes; measures the upload."""
+        if size <= _SMALL_BYTES:
+            yield self._store
+            return
+        # Few different timeouts, since each needs its own connections.
+        limit_s, begin_s = _SILENCE_S, time.monotonic()
+        while limit_s < min(_MARGIN * size * self._byte_s, _LONGEST_S):
+            limit_s *= 2
+        try:
+            yield self._connect(limit_s, 0)
+        except Exception:
+            self._byte_s = max(self._byte_s, (time.monotonic() - begin_s) / size)
+            raise
+        self._byte_s = (time.monotonic() - begin_s) / size
 
     def keys(self, folder: str) -> list[str]:
         with self._translated():

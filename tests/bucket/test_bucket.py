@@ -3,8 +3,11 @@
 import os
 import socket
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -12,7 +15,7 @@ from localsgd import solo
 from localsgd.sites import Bucket, Client, stores
 from site_jobs import assert_once_per_epoch, count_samples, in_threads
 from testbed.seaweed import BUCKET, seaweed
-from watchdog import run_program
+from watchdog import WAIT_S, run_program
 
 
 @pytest.fixture(scope="module")
@@ -71,16 +74,45 @@ def test_a_server_that_is_gone_is_reported():
             client.probe(race=False)
 
 
+def test_an_upload_that_is_too_slow_for_its_timeout_gets_a_longer_one(monkeypatch):
+    monkeypatch.setattr(stores, "_SILENCE_S", 0.2)
+    monkeypatch.setattr(stores, "_FIRST_BYTE_S", 0.0)
+
+    class Slow(BaseHTTPRequestHandler):
+        def do_PUT(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            time.sleep(1.0)
+            with suppress(OSError):
+                self.wfile.write(b'HTTP/1.0 200 OK\r\nETag: "1"\r\nContent-Length: 0\r\n\r\n')
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Slow) as slow, ThreadPoolExecutor(1) as pool:
+        pool.submit(slow.serve_forever)
+        try:
+            store = local_bucket(slow.server_port)
+            with pytest.raises(OSError, match="error sending request"):
+                store.create("a/b", bytes(1 << 20))
+            client = Client(store)
+            client.outage_s = WAIT_S
+            assert client.create("a/b", bytes(1 << 20))
+        finally:
+            slow.shutdown()
+
+
+def local_bucket(port):
+    return Bucket(
+        "s3://runs/local",
+        endpoint=f"http://127.0.0.1:{port}",
+        access_key_id="dummy",
+        secret_access_key="dummy",
+        client_options={"allow_http": True},
+    )
+
+
 def test_a_request_ends_if_the_server_sends_nothing(monkeypatch):
-    monkeypatch.setattr(stores, "_SILENCE", "100ms")
+    monkeypatch.setattr(stores, "_SILENCE_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        store = Bucket(
-            "s3://runs/silent",
-            endpoint=f"http://127.0.0.1:{silent.getsockname()[1]}",
-            access_key_id="dummy",
-            secret_access_key="dummy",
-            client_options={"allow_http": True},
-        )
-        for request in (partial(store.get, "a/b", 1), partial(store.create, "a/b", b"1")):
+        store = local_bucket(silent.getsockname()[1])
+        uploads = (partial(store.create, "a/b", bytes(it)) for it in (1, 70_000))
+        for request in (partial(store.get, "a/b", 1), *uploads):
             with pytest.raises(OSError, match="error sending request"):
                 request()
