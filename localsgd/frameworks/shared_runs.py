@@ -13,6 +13,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import TrainerCallback
 
+from localsgd.comm.log import log
 from localsgd.torch import SharedDiLoCo
 
 # More steps than any site takes.
@@ -20,13 +21,14 @@ _ENDLESS = 2**40
 
 
 def _check_length(trainer: Any, batches: int, *, has_rate: bool) -> None:
-    """Raises ValueError for a length or a schedule that the run cannot follow."""
+    """Raises ValueError for a length or a schedule that the run cannot follow; else may warn."""
     args = trainer.args
     if args.max_steps <= 0:
         return
     per_step = args.gradient_accumulation_steps * args.world_size
     steps = math.ceil(args.num_train_epochs * batches / per_step)
-    problem = ""
+    epochs = args.max_steps * per_step / batches
+    problem, remedy = "", f"for a run of max_steps, pass num_train_epochs={epochs:.4g} instead"
     if args.max_steps > steps:
         problem = f"the run has only {steps} steps"
     elif args.get_warmup_steps(args.max_steps) and not has_rate:
@@ -34,8 +36,12 @@ def _check_length(trainer: Any, batches: int, *, has_rate: bool) -> None:
     if problem:
         raise ValueError(
             "with SharedDiLoCo, num_train_epochs is the length of the run, and max_steps only ends "
-            f"this job, got max_steps={args.max_steps}, with which {problem}: for a run of that "
-            f"many steps, pass num_train_epochs={args.max_steps * per_step / batches:.4g} instead"
+            f"this job, got max_steps={args.max_steps}, with which {problem}: {remedy}"
+        )
+    if args.process_index == 0 and args.max_steps < steps:
+        log.warning(
+            f"this job leaves after max_steps={args.max_steps}, while the run and the schedule of "
+            f"its learning rate last {steps} such steps: {remedy}"
         )
 
 
