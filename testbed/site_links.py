@@ -20,6 +20,9 @@ from localsgd.simulate.turns import Actor, Stage
 from localsgd.sites import Client, Log, Store
 from testbed.sites import Clock, Memory, Puppet, Watched, accounts, count, tally
 
+# The parameters of ``run_uneven_sites``; with fewer, headers would be most of each transfer.
+_SIZE = 4096
+
 
 @dataclass(frozen=True)
 class Line:
@@ -172,11 +175,11 @@ class _Through(Watched):
 
 
 class Uneven(NamedTuple):
-    """The seconds of a run, of its fastest site alone, and that the end may wait for others."""
+    """The seconds of a run and of its fastest site alone, and the periods that this would take."""
 
     run_s: float
     alone_s: float
-    allowance_s: float
+    periods: float
 
 
 def run_uneven_sites(seed: int) -> Uneven:
@@ -198,7 +201,7 @@ def run_uneven_sites(seed: int) -> Uneven:
         down_s, up_s = (draw.choice([0.001, 0.02, 0.2]) * steps * fastest_s for _ in range(2))
         stall_s = draw.random() * samples * fastest_s
         stall = stall_s, stall_s + draw.choice([0, 0, 20]) * bool(index)
-        line = Line(4 * samples / down_s, 4 * samples / up_s, draw.choice([0, 0.02]), stall)
+        line = Line(4 * _SIZE / down_s, 4 * _SIZE / up_s, draw.choice([0, 0.02]), stall)
         step_s = fastest_s * (draw.choice([1, 2, 5, 10, 20]) if index else 1)
         after_s = draw.choice([0, draw.random() * samples * fastest_s]) * bool(index)
         sites.append((line, step_s, after_s))
@@ -207,7 +210,7 @@ def run_uneven_sites(seed: int) -> Uneven:
         world = World()
         for line, step_s, after_s in chosen:
             store = world.through(line)
-            training, params = tally(store, samples, period=period, rate=rate)
+            training, params = tally(store, samples, _SIZE, period=period, rate=rate)
             batches = training.batches(samples, 1)
             world.start(training, batches, partial(count, params), step_s, after_s=after_s)
         world.run(lambda: world.jobs[0].averager.has_ended, fastest_s, 10_000)
@@ -218,6 +221,4 @@ def run_uneven_sites(seed: int) -> Uneven:
         assert np.all(accounts(world.store, trained)[0] == 1), "a sample is lost or doubled"
         return world.ended_s
 
-    # At the end, the run waits for a stalled site, and for the few steps that a slow one holds.
-    stalled_s = max(line.stall[1] - line.stall[0] for line, _, _ in sites)
-    return Uneven(seconds(sites), seconds(sites[:1]), stalled_s + 10 * max(it[1] for it in sites))
+    return Uneven(seconds(sites), seconds(sites[:1]), samples / steps)

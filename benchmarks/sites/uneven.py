@@ -37,9 +37,10 @@ def random_rows() -> Iterator[str]:
     yield row(what, f"{failures.total()} of {RUNS:,}{words}", "", "0", not failures)
     slow = [it for it in runs if it.run_s > 1.3 * it.alone_s]
     what = "of these, more than 1.3 times as long as the fastest site alone"
-    yield row(what, str(len(slow)), "", "0", not slow)
-    late = sum(it.run_s > 1.3 * it.alone_s + it.allowance_s for it in runs)
-    yield row("the same, allowing for a stall and ten steps of the slowest site", str(late))
+    ratio = max((it.run_s / it.alone_s for it in runs), default=0)
+    periods = max((it.periods for it in slow), default=0)
+    words = f", up to {ratio:.2f} times; none has more than {periods:.1f} periods" * bool(slow)
+    yield row(what, f"{len(slow)}{words}", "", "0", not slow)
 
 
 def _on_three_links() -> tuple[World, Counter[int], int]:

@@ -39,6 +39,16 @@ def scaled_codec(job: Job, dtype: np.dtype[Any]) -> Scaled | None:
     return codec if isinstance(codec, Scaled) and codec.loops is not None else None
 
 
+def apply_update(update: Callable[[slice, Array], object], part: slice, mean: Array) -> None:
+    """As ``update(part, mean)``, with the loop of the second pass once that pays off."""
+    rule = update.rule if isinstance(update, HasRule) and mean.dtype == np.float32 else None
+    if rule is None or len(rule.kept) > 2 or not pays_off(mean.size, loops.stepping):
+        update(part, mean)
+        return
+    kept, numbers = [it[part] for it in rule.kept], tuple(map(np.float32, rule.numbers))
+    loops.stepping(rule.step, len(kept))(mean, *[*kept, _NONE][:2], numbers, False)
+
+
 class Fused:
     """The passes of one rank in one mean. Arrays are those of a batch.
 

@@ -60,9 +60,9 @@ def combining(codec: Loops, step: Step | None, kept: int) -> Callable[..., bool]
     With ``own``, this host is number ``home``. If there is a base, the result gets what its message
     has lost of ``own``; otherwise ``own`` counts instead of that message. ``total`` is the sum of
     the weights if ``divides``, else its reciprocal. The other arguments are those of ``_write`` and
-    ``_stepping``. Returns whether all results are finite.
+    ``stepping``. Returns whether all results are finite.
     """
-    read, write, take_step = _reading(codec), compiled_once(_write), _stepping(step, kept)
+    read, write, take_step = _reading(codec), compiled_once(_write), stepping(step, kept)
 
     def combine(
         tiles: Array,
@@ -198,7 +198,7 @@ def _write(result: Array, out: Array, keeps_own: bool, is_relative: bool) -> boo
 
 
 @cache
-def _stepping(step: Step | None, kept: int) -> Callable[..., None]:
+def stepping(step: Step | None, kept: int) -> Callable[..., None]:
     """Applies a ``ScalarRule`` with up to two arrays; with ``checks``, only to finite means."""
     scalar: Any = step and compiled_once(step)
 

@@ -6,6 +6,8 @@ means of the rows and columns of each second moment, and raise their own to at l
 
     v = max(v, rows · columnsᵀ / mean of rows)
 
+A new job of ``SharedDiLoCo`` continues from the same factors.
+
 Source of the factors: Shazeer and Stern, Adafactor (arXiv 1804.04235).
 """
 
@@ -37,7 +39,11 @@ class SecondMoments:
         """Nothing can differ: what is sent depends only on the shapes of the parameters."""
 
     def join(self, group: Communicator, weight: float | None) -> None:
-        matrices = list(self._matrices())
+        matrices = [
+            (shape, moment)
+            for shape, _, moment in self._each()
+            if shape and 0 < shape[0] + math.prod(shape[1:]) <= _MOST_SHARE * math.prod(shape)
+        ]
         if not matrices:
             return
         sizes = [size for shape, _ in matrices for size in (shape[0], math.prod(shape[1:]))]
@@ -49,27 +55,70 @@ class SecondMoments:
             if moment is not None
         ]
         for moment, rows, columns in known:
-            rows[:] = _on_host(moment.mean(tuple(range(1, moment.ndim))))
-            columns[:] = _on_host(moment.mean(0)).ravel()
+            rows[:], columns[:] = _means(moment)
         # A worker with NaN is left to the guard.
         np.nan_to_num(means, copy=False, posinf=0)
         group.allreduce(means, "mean", codec=codecs.E5M2(), label=self.words)
         for moment, rows, columns in known:
-            if rows.any():
+            if rows.mean() > 0:
                 _raise_to(moment, rows / rows.mean(), columns)
 
-    def _matrices(self) -> Iterator[tuple[tuple[int, ...], Any]]:
-        """The shape of every parameter that takes part, and its second moment if it has one."""
-        optim, state = self._optim, self._optim.state
+    @property
+    def exist(self) -> bool:
+        """Whether the optimizer has any yet."""
+        return any(moment is not None for _, _, moment in self._each())
+
+    @property
+    def length(self) -> int:
+        """That of a summary."""
+        return sum(1 + sum(_sides(shape)) for shape, _, _ in self._each())
+
+    def summary(self) -> Array:
+        """For each parameter its number of steps, and the means of its rows and columns."""
+        found = np.zeros(self.length, np.float32)
+        for state, moment, (steps, rows, columns) in self._in(found):
+            steps[:], (rows[:], columns[:]) = float(state.get("step", 0)), _means(moment)
+        return found
+
+    def continue_from(self, summary: Array, factor: float) -> None:
+        """Gives a new optimizer the steps of a summary, and ``factor`` times its moments."""
+        for state, moment, (steps, rows, columns) in self._in(summary):
+            if rows.mean() > 0:
+                _raise_to(moment, rows / rows.mean(), factor * columns)
+                if "step" in state:
+                    state["step"] += int(steps[0])
+
+    def _in(self, summary: Array) -> Iterator[tuple[dict[str, Any], Any, list[Array]]]:
+        """The state of each parameter with a second moment, that, and its parts of a summary."""
+        end = 0
+        for shape, state, moment in self._each():
+            rows, columns = _sides(shape)
+            part = summary[end : (end := end + 1 + rows + columns)]
+            if moment is not None and rows * columns:
+                yield state, moment, np.split(part, [1, 1 + rows])
+
+    def _each(self) -> Iterator[tuple[tuple[int, ...], dict[str, Any], Any]]:
+        """The shape and the state of every parameter, and its second moment if it has one."""
+        optim, states = self._optim, self._optim.state
         named = {name: it[name] for it in getattr(optim, "arenas", ()) for name in it.names}
         for param in (param for group in optim.param_groups for param in group["params"]):
             shape = tuple((named[param] if isinstance(param, str) else param).shape)
-            if shape and 0 < shape[0] + math.prod(shape[1:]) <= _MOST_SHARE * math.prod(shape):
-                own = state.get(param, {})
-                moment: Any = next((own[key] for key in _KEYS if key in own), None)
-                # Not one that is quantized, factored, sharded or complex.
-                is_plain = type(moment).__name__ in ("ndarray", "Tensor") and moment.shape == shape
-                yield shape, moment if is_plain and "float" in str(moment.dtype) else None
+            state = states.get(param, {})
+            moment: Any = next((state[key] for key in _KEYS if key in state), None)
+            # Not one that is quantized, factored, sharded or complex.
+            is_plain = type(moment).__name__ in ("ndarray", "Tensor") and moment.shape == shape
+            yield shape, state, moment if is_plain and "float" in str(moment.dtype) else None
+
+
+def _sides(shape: tuple[int, ...]) -> tuple[int, int]:
+    """The numbers of rows and columns."""
+    return math.prod(shape[:1]), math.prod(shape[1:])
+
+
+def _means(moment: Any) -> tuple[Array, Array]:
+    """Those of the rows, and those of the columns."""
+    matrix = moment if moment.ndim > 1 else moment.reshape(-1, 1)
+    return _on_host(matrix.mean(tuple(range(1, matrix.ndim)))), _on_host(matrix.mean(0)).ravel()
 
 
 def _on_host(values: Any) -> Array:
@@ -77,7 +126,8 @@ def _on_host(values: Any) -> Array:
 
 
 def _raise_to(moment: Any, rows: Array, columns: Array) -> None:
-    rows, columns = rows.reshape(-1, *[1] * (moment.ndim - 1)), columns.reshape(moment.shape[1:])
+    rows = rows.reshape((*moment.shape[:1], *[1] * (moment.ndim - 1)))
+    columns = columns.reshape(moment.shape[1:])
     if isinstance(moment, np.ndarray):
         np.maximum(moment, rows * columns, out=moment)
     else:

@@ -28,11 +28,11 @@ Inner: TypeAlias = Literal["adam", "muon", "optax", "sgd", "other"]
 # Local steps cost some loss and processor time, so a small saving is not worth them.
 _TOLERANCE_OF_GRADIENTS = 2
 # Shorter periods do not lower the loss, and each round takes processor time that no probe shows.
-_SHORTEST_PERIOD = 8
+SHORTEST_PERIOD = 8
 # Every further fragment costs a latency; together these may take this share of a period.
 _MOST_LATENCY = 0.25
 # Outer momentum oscillates if results arrive later than this part of a period.
-_PERIOD_IN_DELAYS = 4
+PERIOD_IN_DELAYS = 4
 # Up to here, 1 bit from every host to all others is less than 2 bits to owners and back.
 _MOST_DIRECT_HOSTS = 3
 # Outer momentum multiplies the progress by this times √workers. Inner and outer momentum together
@@ -193,9 +193,9 @@ def _local_settings(
         for delay in sorted({0, math.floor(fragment_s / step_s), math.ceil(fragment_s / step_s)}):
             exposed_s = costs.state_s + fragments * max(0.0, fragment_s - delay * step_s)
             # The rounds of the fragments share the link, so each ends before the next starts.
-            in_turn = max(fragments, max(fragments, _PERIOD_IN_DELAYS) * delay)
+            in_turn = max(fragments, max(fragments, PERIOD_IN_DELAYS) * delay)
             for_latency = (fragments - 1) * costs.latency_s / (_MOST_LATENCY * step_s)
-            period = math.ceil(max(_SHORTEST_PERIOD, in_turn, for_latency, exposed_s / allowed_s))
+            period = math.ceil(max(SHORTEST_PERIOD, in_turn, for_latency, exposed_s / allowed_s))
             yield Setting(period, bits, fragments, delay, direct=is_direct)
 
 

@@ -67,6 +67,8 @@ def show_status(where: str, *, follow: bool) -> None:
             for entry, _ in log:
                 if entry.join is not None:
                     click.echo(f"site {entry.by} on {entry.join.host} joined")
+                if entry.takeover is not None:
+                    click.echo(f"site {entry.by} took over the samples of site {entry.takeover}")
                 if entry.merge is not None:
                     for site in sorted(sites - set(ledger.members)):
                         words = "left" if int(site) in entry.merge.left else "was lost"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 from zlib import crc32
@@ -129,6 +130,7 @@ class SharedDiLoCo(FrontDoor):
         accumulate: int = 1,
         total_samples: int | None = None,
         extend: bool = False,
+        epoch: int | None = None,
     ) -> Iterator[Any]:
         """Joins the run, loads its model, and yields batches until the run is finished. Collective.
 
@@ -144,6 +146,8 @@ class SharedDiLoCo(FrontDoor):
             total_samples: the length of the run instead of ``epochs``, for example steps times the
                 global batch size, or tokens divided by the length of a sample.
             extend: whether to continue a finished run that was shorter.
+            epoch: in a loop over epochs, the current one, from 0. The batches then end when all
+                sites together have passed it, which is estimated between merges.
 
         Raises:
             ValueError: if settings or model differ from the run's, or the store is not suitable.
@@ -172,16 +176,26 @@ class SharedDiLoCo(FrontDoor):
                 checked_count("accumulate", accumulate, at_least=1),
                 checked_flag("extend", extend),
             )
+            if epoch is not None:
+                checked_count("epoch", epoch, at_least=0)
+                if epoch * count >= data.total:
+                    raise ValueError(
+                        f"epoch must be below the run's {data.total / count:g} epochs, got "
+                        f"{epoch}: pass the number of epochs in your loop as epochs="
+                    )
             if averager.data not in (None, data):
                 raise ValueError(f"batches() must continue with {averager.data}, got {data}")
             return data
 
         self._sync.check_open()
-        data = agreed(self.comm, "arguments of batches()", prepare, lambda made: [repr(made)])
+        data = agreed(self.comm, "arguments of batches()", prepare, lambda it: [f"{it}, {epoch=}"])
         if averager.data is None:
             self._sync.begin()
-            averager.prepare(data, self._adapter())
-        return self._with_rate(averager.batches(loads[0]))
+            averager.prepare(data, self._adapter(), self._sync.optim)
+        until = math.inf if epoch is None else (epoch + 1) * data.samples
+        return self._with_rate(
+            averager.batches(loads[0], until if until < data.total else math.inf)
+        )
 
     def _with_rate(self, batches: Iterator[Any]) -> Iterator[Any]:
         for batch in batches:

@@ -8,21 +8,21 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from itertools import zip_longest
 from statistics import median_low
 from typing import Any, cast
 
 from localsgd.auto.inner import Damping
-from localsgd.auto.rule import Inner, with_momentum
+from localsgd.auto.moments import SecondMoments
+from localsgd.auto.rule import PERIOD_IN_DELAYS, SHORTEST_PERIOD, Inner, with_momentum
 from localsgd.auto.setting import Setting
+from localsgd.comm.contract import Array
 from localsgd.sites.ledger import Ledger
 from localsgd.sites.records import Settings
 
-SHORTEST_PERIOD = 8
-# Outer momentum oscillates if a merge arrives later than this part of a period.
-_PERIOD_IN_DELAYS = 4
 # The part of a delay that no transfer shows: polls, and switches between threads.
 _OVERHEAD_S = 0.025
 # The log is never deleted, so rounds are only shorter than this if the run has few of them.
@@ -55,7 +55,11 @@ class InnerNumbers:
 
     Attributes:
         workers: as in ``Ledger``.
+        inherited: the optimizer's moments, and what ``Moments.load`` gave for them. It is added
+            after the next step, since optimizers create their state in their first.
     """
+
+    inherited: tuple[SecondMoments, Array] | None = None
 
     def __init__(self, kind: Inner) -> None:
         self.kind, self.workers, self.damping = kind, 1, Damping()
@@ -65,9 +69,18 @@ class InnerNumbers:
         pairs = zip_longest(self.damping.peaks, peaks or [], fillvalue=0.0)
         self.workers, self.damping.peaks = workers, [*map(max, pairs)]
 
-    def applied(self, optim: Any) -> AbstractContextManager[None]:
+    @contextmanager
+    def applied(self, optim: Any) -> Iterator[None]:
         """A block for one step."""
-        return self.damping.applied(optim, _setting(self.kind, self.workers))
+        inherited, self.inherited = self.inherited, None
+        # A state that the program has loaded is better than a summary.
+        if inherited is not None and inherited[0].exist:
+            inherited = None
+        with self.damping.applied(optim, _setting(self.kind, self.workers)):
+            yield
+        if inherited is not None:
+            moments, values = inherited
+            moments.continue_from(values[1:], float(values[0]))
 
 
 class Period:
@@ -87,7 +100,7 @@ class Period:
         links = [it.link for it in ledger.active]
         work_s = median_low(self.works_s or [0.0]) + _OVERHEAD_S
         needs = [
-            _PERIOD_IN_DELAYS * (link.both_s + work_s) / step_s
+            PERIOD_IN_DELAYS * (link.both_s + work_s) / step_s
             for link in (*links, ledger.joining or links[0])
         ]
         run_steps = ledger.total / sum(it.job.unit for it in ledger.active)

@@ -22,7 +22,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from localsgd.arrays import Arena, Arenas
-from localsgd.auto.rule import Inner
+from localsgd.auto.moments import SecondMoments
+from localsgd.auto.rule import SHORTEST_PERIOD, Inner
 from localsgd.checkpoint import Preempted
 from localsgd.checkpoint.preemption import Notice
 from localsgd.checks import agreed_among, checked_flag, checked_number
@@ -33,10 +34,11 @@ from localsgd.engine import Companion, Fragment, KeptArrays, ModelAverager, Supp
 from localsgd.outer import OuterOptimizer
 from localsgd.schedules import every
 from localsgd.sites.adapter import Adapter
-from localsgd.sites.automatic import SHORTEST_PERIOD, InnerNumbers, outer_name
+from localsgd.sites.automatic import InnerNumbers, outer_name
 from localsgd.sites.client import Client
 from localsgd.sites.handover import Handover
 from localsgd.sites.lot import Data, Lot
+from localsgd.sites.moments import MOMENT_STEPS, Moments
 from localsgd.sites.pieces import codec_named, outer_named, unpacked
 from localsgd.sites.records import FORMAT, Job, Settings, Update
 from localsgd.sites.replay import REPLAY, replayed
@@ -81,10 +83,12 @@ class SiteAverager(ModelAverager):
     data: Data | None = None
     site: Site | None = None
     number: int | None = None
-    has_ended = _has_looped = _is_leaving = _got_signal = False
+    has_ended = _has_looped = _has_epochs = _is_leaving = _got_signal = False
+    _is_between_epochs = False
     _thread: threading.Thread | None = None
     _notice: Notice | None = None
     _script: Iterator[int] | None = None
+    _moments: SecondMoments | None = None
     _along: Sequence[Companion] = ()
 
     def __init__(
@@ -149,8 +153,12 @@ class SiteAverager(ModelAverager):
         total = 0 if self.data is None else self.data.total
         return min(total, merged + (self._trained - own) * sites)
 
-    def prepare(self, data: Data, adapter: Adapter) -> None:
-        """Describes the model, and prepares to join; call it after ``begin``. Collective."""
+    def prepare(self, data: Data, adapter: Adapter, optim: Any = None) -> None:
+        """Describes the model, and prepares to join; call it after ``begin``. Collective.
+
+        Args:
+            optim: the inner optimizer, if a run that chooses its numbers is to keep its moments.
+        """
         assert self.engine.trained.known is not None
         self.data, self._adapter, comm = data, adapter, self.comm
         self._arenas = arenas = self.engine.trained.known.arenas
@@ -163,6 +171,8 @@ class SiteAverager(ModelAverager):
             handover.model.take(arenas)
         self._buffers = adapter.buffers()
         self._start_again(None, data.order)
+        if optim is not None and self._inner is not None and self._inner.kind in ("adam", "muon"):
+            self._moments = SecondMoments(optim)
         if comm.rank:
             return
         settings = Settings(
@@ -187,42 +197,52 @@ class SiteAverager(ModelAverager):
         run = Run(settings, Client(self._store), handover.anchors)
         run.buffers = adapter.packed(self._buffers)
         job = Job(socket.gethostname(), comm.size, self.lot.unit, self._lost_after_s)
-        self.site = Site(run, handover, job, adapter.rules, extend=data.extend)
+        own, batch_size = self._moments, job.unit // comm.size
+        moments = None if own is None else Moments(run, own.length, batch_size)
+        self.site = Site(run, handover, job, adapter.rules, extend=data.extend, moments=moments)
         if self._replay:
-            self._script = replayed(run, handover, self._replay[1], job.unit, Path(self._replay[2]))
+            site, note = self._replay[1], Path(self._replay[2])
+            self._script = replayed(run, handover, site, job.unit, note, moments)
             self._news_step: int | None = None
 
     def _start_again(self, number: int | None, order: int | None) -> None:
         assert self.data is not None
         self.number, self.lot = number, Lot(self.data, self.comm.rank, self.comm.size, order)
         self._update, self._losses = Update(number or 0), list[Any]()
-        self._trained = self._steps = self._given = self._state[2] = 0
+        self._trained = self._steps = self._given = self._summarized = self._state[2] = 0
 
     # The loop
 
-    def batches(self, load: Callable[[Lot], Iterable[T]]) -> Iterator[T]:
+    def batches(self, load: Callable[[Lot], Iterable[T]], until: float = math.inf) -> Iterator[T]:
         """Yields what ``load`` makes of this site's batches, until the run ends. Collective.
+
+        Args:
+            until: it ends earlier once ``samples`` has reached this number.
 
         Raises:
             Preempted: after ``SIGTERM`` or ``SIGUSR1`` on any rank, once the site has left.
         """
         assert self.data is not None
         is_main = threading.current_thread() is threading.main_thread()
-        self._notice = notice = Notice() if is_main else None
+        if not self._is_between_epochs:
+            self._notice = Notice() if is_main else None
+        notice, self._is_between_epochs = self._notice, False
         if self.site is not None and not (self._replay or self._has_looped):
             self._thread = threading.Thread(
                 target=self.site.serve, name="localsgd-site", daemon=True
             )
             self._thread.start()
             atexit.register(self.stop)
-        if self.has_ended and not self._is_leaving and self.comm.rank == 0:
+        is_unexpected = self.has_ended and not (self._is_leaving or self._has_epochs)
+        if is_unexpected and self.comm.rank == 0:
             log.warning(
-                "the run is finished, so this call of batches() gives no data: instead of a loop "
-                "over epochs, pass epochs= to the first call"
+                "the run is finished, so this call of batches() gives no data: in a loop over "
+                "epochs, pass their number as epochs=, and the current one as epoch="
             )
+        self._has_epochs |= until < math.inf
         self._has_looped = True
         try:
-            while self._wait():
+            while self._wait() and self.samples < until:
                 lot, self._given, self._step_began = self.lot, 0, time.monotonic()
                 for count, batch in enumerate(load(lot), 1):
                     self._given += 1
@@ -231,14 +251,17 @@ class SiteAverager(ModelAverager):
                         continue
                     if self._given:
                         raise ValueError(self._misuse("another batch was taken"))
-                    if self.lot is not lot or self.has_ended or self._is_leaving:
+                    is_over = self.has_ended or self._is_leaving or self.samples >= until
+                    if is_over or self.lot is not lot:
                         break
             if self._is_leaving and self.merged_samples < self.data.total:
                 if notice is not None:
                     notice.ends = True
                 raise Preempted(self.step)
+            self._is_between_epochs = not self.has_ended
         finally:
-            if notice is not None:
+            # A signal during an evaluation between two epochs takes effect in the second.
+            if notice is not None and not self._is_between_epochs:
                 notice.forget()
 
     def _misuse(self, words: str) -> str:
@@ -313,6 +336,8 @@ class SiteAverager(ModelAverager):
 
     def stop(self) -> None:
         """Ends the background thread without a last update, as if the job were killed."""
+        if self._is_between_epochs and self._notice is not None:
+            self._notice.forget()
         if self.site is not None and self._thread is not None:
             self.site.client.stopped.set()
             self.site.wake.set()
@@ -382,6 +407,11 @@ class SiteAverager(ModelAverager):
             self._update.applied.append([self._steps, self._state[0]])
             if self._inner is not None:
                 self._inner.follow(news["workers"], news["peaks"])
+        if news.get("moments") and self._moments is not None and self._inner is not None:
+            own = self._handover.inherited
+            inherited = np.empty(1 + self._moments.length, np.float32) if own is None else own
+            self.comm.broadcast(inherited, 0)
+            self._inner.inherited = self._moments, inherited
         if "period" in news:
             self.engine.counting.schedule = every(news["period"])
         if news.get("load") or news.get("shift"):
@@ -438,6 +468,9 @@ class SiteAverager(ModelAverager):
         if update.steps:
             self._handover.scratch.start_take(self._arenas)
             site.pace = min(site.period, max(update.steps, site.pace // 2))
+        is_due = self._steps - self._summarized >= (1 if self._is_leaving else MOMENT_STEPS)
+        if is_due and self._moments is not None and self._moments.exist:
+            self._handover.summary, self._summarized = self._moments.summary(), self._steps
         update.wants = (site.pace * 9 // 4 + 2 + site.ahead) * self.lot.unit
         update.last, update.loss = self._is_leaving, loss if math.isfinite(loss) else None
         update.peaks = None if self._inner is None else [*self._inner.damping.peaks]

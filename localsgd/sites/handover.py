@@ -37,11 +37,14 @@ class Handover:
             - ``state``: the numbers of merges, merged samples, own merged samples, and sites.
             - ``order``, ``workers``, ``peaks``: as in the run's settings and ledger.
             - ``period``: the period that the site has chosen.
+            - ``moments``: let the optimizer continue from ``inherited``.
             - ``deals``: more samples to train.
             - ``cut``: make an update.
             - ``end``: stop; a string that is not empty is an error.
         cut: an update that is not encoded yet, and its buffers.
         update: the encoded one that is not merged yet, and its pieces.
+        summary: of this site's second moments, which is saved once that update is merged.
+        inherited: what ``Moments.load`` gave when the site joined.
     """
 
     def __init__(self, model: Fragment, scratch: Fragment) -> None:
@@ -51,6 +54,8 @@ class Handover:
         self.cut: tuple[Update, bytes] | None = None
         self.update: tuple[Update, list[Payload]] | None = None
         self.buffers = b""
+        self.summary: Array | None = None
+        self.inherited: Array | None = None
 
     @property
     def anchors(self) -> list[Array]:
@@ -76,7 +81,7 @@ class Handover:
     def clear(self) -> None:
         """Discards news and updates, so that the training thread leaves the arrays alone."""
         with self.lock:
-            self.news, self.cut, self.update = {}, None, None
+            self.news, self.cut, self.update, self.summary = {}, None, None, None
             self.scratch.finish_take()
 
     def encode(self, run: Run) -> None:
@@ -102,17 +107,18 @@ class Handover:
         """Applies a merge that the ledger has to the model, and prepares the parameters' move."""
         with self.lock:
             self.encode(run)
-            befores = [part.flat for part in self.scratch.parts]
-            if payloads and "shift" not in self.news:
-                for before, anchor in zip(befores, self.anchors, strict=True):
-                    before[...] = anchor
-                self.news["shift"] = True
+            copies, own = "shift" not in self.news, list[Payload]()
             if self.update is not None and any(site == took[0] for took in merge.took):
-                # The parameters have this update already, and now get it as part of the mean.
-                own = self.update[1] if self.update[0].weight else []
-                for blocks, payload in zip(run.pieces.blocks, own, strict=False):
-                    for block in blocks:
-                        befores[block.arena][block.part] -= run.pieces.decoded(block, payload)
-                self.update = None
-            run.step(merge, payloads, ledger.outer_steps)
+                own, self.update = self.update[1] if self.update[0].weight else [], None
+
+            def remember(piece: int, block: Block) -> None:
+                before = self.scratch.parts[block.arena].flat[block.part]
+                if copies:
+                    before[...] = self.model.parts[block.arena].flat[block.part]
+                if own:
+                    # The parameters have this update already, and now get it as part of the mean.
+                    before -= run.pieces.decoded(block, own[piece])
+
+            run.step(merge, payloads, ledger.outer_steps, remember)
+            self.news.update({"shift": True} if payloads else {})
             self.tell_state(run, ledger, site)

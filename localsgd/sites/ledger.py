@@ -122,6 +122,10 @@ class Ledger:
         """Whether an entry can be the next one."""
         if entry.previous != self.previous:
             return False
+        if entry.takeover is not None:
+            is_plain = not (entry.claim or entry.join or entry.merge or entry.link or entry.total)
+            sites = {entry.by, entry.takeover}
+            return is_plain and len(sites) == 2 and all(map(self.member, sites))
         if entry.total is not None:
             return self.finished and entry.total > self.total
         if entry.link is not None and not entry.by:
@@ -138,6 +142,10 @@ class Ledger:
         if entry.merge is not None:
             self.caller, self.merger = None, entry.by
             return self._merge(entry.merge)
+        if entry.takeover is not None:
+            lot = self.members.pop(str(entry.takeover)).lot
+            self.members[str(entry.by)].lot += [list(part) for part in lot]
+            return {entry.by: lot}
         if entry.join is not None:
             self.members[str(entry.by)] = Member(entry.by, entry.join)
         if entry.total is not None:

@@ -6,6 +6,7 @@ between the pieces of a long transfer, so it is not dropped while it makes progr
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from copy import copy, deepcopy
 from statistics import median_low
@@ -32,10 +33,10 @@ def first_merger(ledger: Ledger) -> int | None:
         for it in ledger.members.values()
         if it.site == ledger.caller or (it.asked and not it.missed)
     }
-    if ledger.caller not in works_s:
+    if ledger.caller is None or not works_s:
         return ledger.caller
     best = min(works_s, key=works_s.__getitem__)
-    return best if 2 * works_s[best] + 1 < works_s[ledger.caller] else ledger.caller
+    return best if 2 * works_s[best] + 1 < works_s.get(ledger.caller, math.inf) else ledger.caller
 
 
 class Reporter:

@@ -51,7 +51,11 @@ class Merger:
         self.updates, self.refused = {}, {}
 
     def gather(self, ledger: Ledger) -> bool:
-        """Fetches new updates; returns whether only sites that missed the last round lack one."""
+        """Fetches new updates; returns whether the merge need not wait for others.
+
+        It does not wait for sites without data or that missed the last round.
+        """
+        self.updates = {site: it for site, it in self.updates.items() if ledger.member(site)}
         is_complete = True
         for member in ledger.members.values():
             site, key = member.site, key_of("updates", member.site, member.updates, 0)
@@ -60,12 +64,17 @@ class Merger:
             try:
                 found = self._run.client.read(key, self._pieces.size(0))
                 if found is None:
-                    is_complete = is_complete and (member.missed > 0 or not member.asked)
+                    has_news = bool(member.lot) or site == ledger.caller
+                    is_complete &= member.missed > 0 or not (member.asked and has_news)
                     continue
                 update = loaded(Update, found[0], key)
                 if update.run not in (None, self._run.settings.tag):
                     raise Damaged(f"{key} is left from a deleted run")
                 fits = update.site == site and update.samples <= length(member.lot)
+                if not fits and self._run.log is not None and self._run.log.peek():
+                    # Its site may have claimed more since this one read the log.
+                    is_complete = False
+                    continue
                 if not (fits and bool(update.steps) == bool(update.samples) == bool(found[1])):
                     raise Damaged(f"{key} does not fit the log")
                 self.updates[site] = update, [found[1]]
@@ -81,7 +90,7 @@ class Merger:
                 it for site, (it, _) in sorted(self.updates.items()) if site not in self.refused
             ]
             trained, before = [it for it in good if it.weight and it.steps], len(self.refused)
-            squares = dict.fromkeys((update.site for update in trained), 0.0)
+            squares = {update.site: list[float]() for update in trained}
             self._next_rest = {} if trained else self._rest
             with np.errstate(all="ignore"):
                 buffers = self._buffers(trained)
@@ -89,7 +98,8 @@ class Merger:
                     self._piece(piece, ledger, trained, squares, buffers)
                     for piece in (self._pieces if trained else ())
                 ]
-            norms = {site: math.sqrt(square) for site, square in squares.items()}
+            # Threads append in any order.
+            norms = {site: math.sqrt(sum(sorted(it))) for site, it in squares.items()}
             has_outlier |= self._refuse_outliers(norms, ledger.norm)
             if len(self.refused) == before:
                 break
@@ -121,10 +131,10 @@ class Merger:
         piece: int,
         ledger: Ledger,
         trained: list[Update],
-        squares: dict[int, float],
+        squares: dict[int, list[float]],
         buffers: bytes,
     ) -> Payload:
-        """A piece of the mean; adds to the squared norm of each update."""
+        """A piece of the mean; appends the squared norms of each update's blocks."""
         pieces, total = self._pieces, sum(it.weight for it in trained)
 
         def fetch(update: Update) -> list[tuple[Update, Payload]]:
@@ -146,21 +156,23 @@ class Merger:
             mean += self._rest.get(where, 0)
             for update, payload in given:
                 values = pieces.decoded(block, payload)
-                squares[update.site] += float(np.einsum("i,i", values, values))
+                squares[update.site].append(float(np.einsum("i,i", values, values)))
                 mean += np.multiply(values, update.weight / total, out=values)
             self._next_rest[where] = mean
             return mean
 
-        made = pieces.encoded(piece, mean_of, buffers)
-        for block in pieces.blocks[piece]:
-            self._next_rest[block.arena, block.part.start] -= pieces.decoded(block, made)
-        return made
+        return pieces.encoded(piece, mean_of, buffers, keep_error=True)
 
     def _refuse_outliers(self, norms: dict[int, float], so_far: float) -> bool:
         """Returns whether it has refused a finite update."""
-        found = False
+        found, steps = False, {site: self.updates[site][0].steps for site in norms}
         for site, norm in norms.items():
-            others = [it for other, it in norms.items() if other != site and 0 < it < math.inf]
+            # In a warm-up, an update grows with the square of its steps.
+            others = [
+                it * max(1, steps[site] / steps[other]) ** 2
+                for other, it in norms.items()
+                if other != site and 0 < it < math.inf
+            ]
             usual = max(so_far, median_low(others) if len(others) > (not so_far) else 0.0)
             if not math.isfinite(norm):
                 self.refused[site] = NOT_FINITE

@@ -6,16 +6,18 @@ import ast
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import prod
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 
 from localsgd import outer
 from localsgd.comm import Codec, codecs
 from localsgd.comm.contract import Array
+from localsgd.comm.cores import LEAST_VALUES, in_threads
 from localsgd.comm.dtypes import work_dtype
 from localsgd.sites.records import Settings, Tensor
 
+T = TypeVar("T")
 Payload: TypeAlias = "bytes | memoryview"
 _SCALED = {it.__name__.lower(): it for it in (codecs.Int8, codecs.E3M0, codecs.TwoBit, codecs.Sign)}
 # Their steps work on single numbers, which all processors round alike.
@@ -83,6 +85,7 @@ class Pieces:
         self.dtypes = [np.dtype(arena[0].dtype) for arena in settings.arenas]
         self.counts = [sum(prod(it.shape) for it in arena) for arena in settings.arenas]
         self.blocks: list[list[Block]] = []
+        self._least = max(1, LEAST_VALUES // settings.block)
         for index, count in enumerate(self.counts):
             for start in range(0, count, settings.block):
                 if not self.blocks or len(self.blocks[-1]) == settings.piece:
@@ -99,11 +102,29 @@ class Pieces:
         """The bytes of a compressed piece."""
         return int(self.blocks[piece][-1].place.stop) + (0 if piece else self.buffer_bytes)
 
-    def encoded(self, piece: int, values_of: Callable[[Block], Array], buffers: bytes) -> bytes:
-        """The payload of a piece."""
+    def each(self, piece: int, work: Callable[[Block], T]) -> list[T]:
+        """As ``map`` over the blocks of a piece, on idle cores."""
+        blocks = self.blocks[piece]
+        parts = in_threads(lambda some: [*map(work, blocks[some])], len(blocks), least=self._least)
+        return [result for part in parts for result in part]
+
+    def encoded(
+        self,
+        piece: int,
+        values_of: Callable[[Block], Array],
+        buffers: bytes,
+        *,
+        keep_error: bool = False,
+    ) -> bytes:
+        """The payload of a piece. With ``keep_error``, the values become what it has lost."""
         payload = np.zeros(self.blocks[piece][-1].place.stop, np.uint8)
-        for block in self.blocks[piece]:
-            self._codec.encode(values_of(block), payload[block.place])
+
+        def encode(block: Block) -> None:
+            self._codec.encode(values := values_of(block), payload[block.place])
+            if keep_error:
+                values -= self.decoded(block, payload.data)
+
+        self.each(piece, encode)
         return b"".join([payload.data, b"" if piece else buffers])
 
     def decoded(self, block: Block, payload: Payload) -> Array:

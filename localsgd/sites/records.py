@@ -5,12 +5,14 @@
     updates/SITE-NUMBER-PIECE   a site's compressed pseudo-gradient; Update is the header of piece 0
     merges/MERGE-TAG-PIECE      the compressed mean of a round's updates
     snapshots/MERGE-TAG-PIECE   anchor and outer state; the Ledger is the header of piece 0
+    moments/MERGE-SITE-0        a summary of a site's second moments, with Origin as its header
 
 Piece 0 is written last, and ends with the model's buffers. Keys consist only of numbers, so no text
 from a store becomes a path.
 
-Format 2 adds entries that report a link or lengthen the run, and runs without a fixed period. A run
-of format 1 gets none of these, so that jobs of older versions can still take part.
+Format 2 adds entries that report a link or lengthen the run, and runs without a fixed period.
+Format 3 adds takeovers. An older run gets no newer entries, so that jobs of older versions can
+still take part; these ignore moments.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from localsgd.checks import parse_json
 from localsgd.sites.client import Damaged
 
 T = TypeVar("T")
-FORMAT = 2
+FORMAT = 3
 # The metadata of a field that older versions did not write.
 OPTIONAL = {"optional": True}
 
@@ -76,12 +78,26 @@ class Settings:
 
 @dataclass
 class Job:
-    """A job that joins; ``unit`` is the number of samples in a step of all its ranks."""
+    """A job that joins.
+
+    Attributes:
+        unit: the number of samples in a step of all its ranks.
+        moments: merge and site of those from which its optimizer continues.
+    """
 
     host: str
     ranks: int
     unit: int
     lost_after_s: float
+    moments: list[int] | None = field(default=None, metadata=OPTIONAL)
+
+
+@dataclass
+class Origin:
+    """The ``tag`` of the run that moments belong to, and the samples in each of their gradients."""
+
+    run: int
+    batch_size: int
 
 
 @dataclass(frozen=True)
@@ -153,7 +169,7 @@ class Merge:
 
 @dataclass
 class Entry:
-    """An entry of the log: a join, a claim, a merge, a report, a new length, or a round's call.
+    """An entry of the log: a join, claim, merge, report, takeover, new length, or round's call.
 
     Attributes:
         by: the site, whose number is that of the entry with which it joined; 0 before that.
@@ -162,6 +178,7 @@ class Entry:
         claim: how many more samples it wants.
         link: a report of its link, which also shows that it is alive.
         total: the new number of samples of a run that was finished.
+        takeover: a site that leaves the run, and whose whole lot ``by`` gets.
     """
 
     by: int
@@ -172,11 +189,12 @@ class Entry:
     merge: Merge | None = None
     link: Link | None = field(default=None, metadata=OPTIONAL)
     total: int | None = field(default=None, metadata=OPTIONAL)
+    takeover: int | None = field(default=None, metadata=OPTIONAL)
 
     @property
     def is_call(self) -> bool:
         """Whether it asks all sites for their updates."""
-        return not (self.claim or self.join or self.merge or self.link or self.total)
+        return not any((self.claim, self.join, self.merge, self.link, self.total, self.takeover))
 
 
 def log_key(number: int) -> str:

@@ -8,6 +8,7 @@ from pathlib import Path
 from localsgd.sites.client import Damaged
 from localsgd.sites.handover import Handover
 from localsgd.sites.joining import check_length, check_settings
+from localsgd.sites.moments import Moments
 from localsgd.sites.records import Update, key_of, loaded
 from localsgd.sites.run import Log, Run
 
@@ -15,7 +16,9 @@ from localsgd.sites.run import Log, Run
 REPLAY = "LOCALSGD_REPLAY_SITE"
 
 
-def replayed(run: Run, handover: Handover, site: int, unit: int, note: Path) -> Iterator[int]:
+def replayed(
+    run: Run, handover: Handover, site: int, unit: int, note: Path, moments: Moments | None = None
+) -> Iterator[int]:
     """Prepares each piece of news for the site, and yields the step after which it must take it.
 
     Raises:
@@ -32,6 +35,8 @@ def replayed(run: Run, handover: Handover, site: int, unit: int, note: Path) -> 
             check_length(total, whole, extend=False)
             if entry.join.unit != unit:
                 raise ValueError(f"site {site} had {entry.join.unit} samples in a step, got {unit}")
+            if moments is not None and entry.join.moments:
+                handover.inherited = moments.load(entry.join.moments)
     log = run.load(0, whole.settings.tag)
     entries = iter(log)
 
@@ -44,6 +49,7 @@ def replayed(run: Run, handover: Handover, site: int, unit: int, note: Path) -> 
         advance()
     handover.clear()
     handover.tell_state(run, log.ledger, site, site=site, load=True, deals=deals)
+    handover.tell(moments=handover.inherited is not None)
     step = 0
     for number in range(updates):
         keys = [key_of("updates", site, number, piece) for piece in run.pieces]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 from zlib import crc32
 
@@ -12,11 +13,12 @@ import numpy as np
 
 from localsgd.comm.contract import Array, as_bytes
 from localsgd.comm.dtypes import work_dtype
+from localsgd.comm.reduction.fused import apply_update
 from localsgd.outer import ANCHOR, Anchor
 from localsgd.outer.ramped import Ramped
 from localsgd.sites.client import Client, Damaged, Object
 from localsgd.sites.ledger import Ledger, Ranges
-from localsgd.sites.pieces import Payload, Pieces, bytes_of, outer_named, unpacked
+from localsgd.sites.pieces import Block, Payload, Pieces, bytes_of, outer_named, unpacked
 from localsgd.sites.records import Entry, Merge, Settings, dumped, key_of, loaded, log_key
 
 _NUMBERS = re.compile(r"\w+/(\d+)-(\d+)-(\d+)(\.draft-\w+)?")
@@ -122,12 +124,13 @@ class Run:
 
     def checksum(self) -> int:
         """A checksum of the model: sums of its bits, which take a tenth of the time of a CRC."""
-        sums = []
-        for blocks in self.pieces.blocks:
-            for block in blocks:
-                values = self.arrays[block.arena][ANCHOR][block.part]
-                bits = values.view(f"<u{values.itemsize}")
-                sums.append(bits.sum(dtype=bits.dtype))
+
+        def sum_of(block: Block) -> int:
+            values = self.arrays[block.arena][ANCHOR][block.part]
+            bits = values.view(f"<u{values.itemsize}")
+            return int(bits.sum(dtype=bits.dtype))
+
+        sums = [it for piece in self.pieces for it in self.pieces.each(piece, sum_of)]
         return crc32(np.array(sums, "<u8").data)
 
     def tensors(self) -> dict[str, Array]:
@@ -155,8 +158,14 @@ class Run:
         ]
         return [*self.client.each(lambda it: self.client.require(*it)[1], wanted)]
 
-    def step(self, merge: Merge, payloads: Sequence[Payload], outer_step: int) -> None:
-        """Applies a merge to the model, block by block."""
+    def step(
+        self,
+        merge: Merge,
+        payloads: Sequence[Payload],
+        outer_step: int,
+        before: Callable[[int, Block], None] | None = None,
+    ) -> None:
+        """Applies a merge to the model in one pass; calls ``before`` for each piece's blocks."""
         if not payloads:
             return
         if self.checksum() != merge.model:
@@ -166,12 +175,16 @@ class Run:
             )
         chosen = self.outer if merge.momentum is None else Ramped(merge.momentum, 0)
         outer = chosen if merge.outer else None
-        anchors = [Anchor(it, it[ANCHOR].dtype, outer, outer_step) for it in self.arrays]
-        for blocks, payload in zip(self.pieces.blocks, payloads, strict=True):
-            for block in blocks:
-                mean = self.pieces.decoded(block, payload)
-                np.subtract(self.arrays[block.arena][ANCHOR][block.part], mean, out=mean)
-                anchors[block.arena](block.part, mean)
+
+        def apply(piece: int, block: Block) -> None:
+            if before is not None:
+                before(piece, block)
+            arrays, mean = self.arrays[block.arena], self.pieces.decoded(block, payloads[piece])
+            np.subtract(arrays[ANCHOR][block.part], mean, out=mean)
+            apply_update(Anchor(arrays, arrays[ANCHOR].dtype, outer, outer_step), block.part, mean)
+
+        for piece in self.pieces:
+            self.pieces.each(piece, partial(apply, piece))
         self.buffers = self.pieces.buffers_in(payloads[0])
 
     # Snapshots
@@ -216,7 +229,7 @@ class Run:
 
     def snapshots(self) -> list[tuple[int, int]]:
         """The number of merges and the tag of each complete snapshot, the newest first."""
-        found = [numbers for key, numbers in self._listed("snapshots") if key.endswith("-0")]
+        found = [numbers for key, numbers in self.listed("snapshots") if key.endswith("-0")]
         return [it for it in reversed(found) if it[0] or it[1] == self.settings.tag]
 
     def load_newest(
@@ -252,15 +265,16 @@ class Run:
         The log stays: a site that was frozen could otherwise create a deleted entry again.
         """
         old = []
-        for key, (site, number) in self._listed("updates"):
+        for key, (site, number) in self.listed("updates"):
             member = ledger.member(site)
             if site < ledger.next and (member is None or number < member.updates):
                 old.append(key)
         oldest = min((merges for merges, _ in self.snapshots()[:2]), default=0)
-        old += [key for key, (merges, _) in self._listed("snapshots") if merges < oldest]
-        old += [key for key, (merges, _) in self._listed("merges") if merges <= oldest]
+        old += [key for key, (merges, _) in self.listed("snapshots") if merges < oldest]
+        old += [key for key, (merges, _) in self.listed("merges") if merges <= oldest]
         self.client.delete(old)
 
-    def _listed(self, folder: str) -> list[tuple[str, tuple[int, int]]]:
+    def listed(self, folder: str) -> list[tuple[str, tuple[int, int]]]:
+        """The keys in a folder, each with its first two numbers."""
         matches = filter(None, map(_NUMBERS.fullmatch, self.client.keys(folder)))
         return [(found[0], (int(found[1]), int(found[2]))) for found in matches]

@@ -16,6 +16,7 @@ from typing import Any
 from localsgd.arrays import Rule
 from localsgd.comm.log import log
 from localsgd.comm.units import seconds_in_words
+from localsgd.comm.waiting.waiter import AWAITED
 from localsgd.sites.automatic import Period
 from localsgd.sites.client import Damaged
 from localsgd.sites.handover import Handover
@@ -23,10 +24,12 @@ from localsgd.sites.joining import check_length, create_or_check
 from localsgd.sites.ledger import Ledger, Member, length
 from localsgd.sites.links import Reporter, first_merger, slowest_link
 from localsgd.sites.merging import Merger
+from localsgd.sites.moments import Moments
 from localsgd.sites.pieces import Payload
 from localsgd.sites.records import Entry, Job, Merge, dumped, key_of
 from localsgd.sites.run import Run
 from localsgd.sites.snapshots import Snapshots
+from localsgd.sites.stragglers import Stragglers
 
 SNAPSHOT_EVERY = 32
 OUTAGE_S = 3600.0
@@ -57,10 +60,18 @@ class Site:
     steps = queued = ahead = _due_step = 0
     step_s = 0.0
     has_news = is_idle = is_leaving = is_joining = False
+    _is_standby = _was_taken_over = False
     error: BaseException | None = None
 
     def __init__(
-        self, run: Run, handover: Handover, job: Job, rules: Mapping[str, Rule], *, extend: bool
+        self,
+        run: Run,
+        handover: Handover,
+        job: Job,
+        rules: Mapping[str, Rule],
+        *,
+        extend: bool,
+        moments: Moments | None = None,
     ) -> None:
         """``extend`` allows it to lengthen a finished run to the ``total`` of its settings."""
         self.run, self.client, self.handover, self.job = run, run.client, handover, job
@@ -68,6 +79,7 @@ class Site:
         self._total, self._extend, self._automatic = run.settings.total or 0, extend, Period()
         self._reporter = Reporter(run, job.lost_after_s)
         self._snapshots = Snapshots(run, job.lost_after_s / 6)
+        self._moments, self._stragglers = moments, Stragglers(run)
         self.pace, self._slow_downloads, self._slow_uploads = min(self.period, _FIRST_PACE), 0, 0
         self._awaited: set[int] = set()
         self._drops, self._upload_s, self._is_checked = 0, 0.0, False
@@ -106,6 +118,8 @@ class Site:
 
     def serve(self) -> None:
         """Takes turns until the site has ended, and passes an error to the training thread."""
+        # Passes over the model then leave the training its cores.
+        AWAITED.set(threading.Event())
         try:
             while not self.client.stopped.is_set() and (pause_s := self.turn()) is not None:
                 self.wake.wait(pause_s)
@@ -126,6 +140,8 @@ class Site:
         if self.number is not None:
             self._post()
             self._follow()
+        elif self._stands_by:
+            self._follow()
         elif self.handover.news:
             # A job that does not train, because it evaluates, must not take data again.
             return self._poll_s
@@ -141,6 +157,14 @@ class Site:
             self._snapshots.proceed(self.ledger)
             return 0.001
         return self._poll_s
+
+    @property
+    def _stands_by(self) -> bool:
+        """Whether another site has taken over this one's lot, and seems to finish the run."""
+        if not self._is_standby or self.ledger.free:
+            return False
+        limit_s = self.job.lost_after_s + 2 * max(self._round_s, self.ledger.round_s)
+        return self.now() - self._merged_at < limit_s
 
     @property
     def _owes_update(self) -> bool:
@@ -165,6 +189,7 @@ class Site:
     def _join(self) -> None:
         """Loads the newest model, and appends the entry whose number becomes that of this site."""
         self.is_joining, self.client.on_transfer = True, self._reporter.on_transfer
+        self._is_standby, self._stragglers = False, Stragglers(self.run)
         if not self._is_checked:
             create_or_check(self.run)
         self.handover.clear()
@@ -181,7 +206,9 @@ class Site:
         elif not self._is_checked:
             self.client.probe(race=False)
         self._is_checked, self.client.outage_s = True, OUTAGE_S
-        count = (self.pace * 3 // 2 + 1 + self.ahead) * self.job.unit
+        found = self._moments.newest() if self._moments and not self.ledger.finished else None
+        self.job.moments, self.handover.inherited = found or (None, None)
+        count = (self.pace + self.ahead) * self.job.unit
         while self.number is None and not (self.ledger.finished or self.is_leaving):
             self._append(self.ledger.next, join=self.job, claim=count, link=self._reporter.link)
         self.is_joining = False
@@ -237,6 +264,7 @@ class Site:
         member = ledger.member(self.number)
         updates = 0 if member is None else member.updates
         dealt = ledger.apply(entry, checksum)
+        self._stragglers.follow(ledger, entry, dealt)
         if entry.join is not None and is_own:
             self._reporter.has_joined(entry.by, entry.link)
             self._is_asked = self._is_posted = False
@@ -244,7 +272,13 @@ class Site:
             log.info(
                 f"site {entry.by} joins {self.client.store} at {ledger.merged / ledger.total:.0%}"
             )
-            handover.tell_state(self.run, ledger, entry.by, site=entry.by, load=True)
+            news = {"site": entry.by, "load": True, "moments": bool(self.job.moments)}
+            handover.tell_state(self.run, ledger, entry.by, **news)
+        elif member is not None and entry.takeover == member.site:
+            log.info(f"site {entry.by} trains the last samples of this site, since it is faster")
+            self._is_standby = self._was_taken_over = True
+            self._merged_at = self.now()
+            self._forget_steps()
         elif merge is not None:
             self._merger.end_round(was_own=is_own)
             self._merged_at = self.now()
@@ -259,6 +293,9 @@ class Site:
                 if not self.run.settings.keep:
                     keys = [key_of("updates", member.site, updates, it) for it in self.run.pieces]
                     self.client.delete(keys)
+                summary, handover.summary = handover.summary, None
+                if self._moments is not None and summary is not None:
+                    self._moments.save(summary, ledger.merges, member.site)
             if member.site in merge.left:
                 self._reporter.site = None
             elif ledger.member(member.site) is None:
@@ -280,10 +317,13 @@ class Site:
                 "raise lost_after_s if it is slow, and call skip_step() if a loss is not finite"
             )
         log.warning(f"site {self.number} was dropped, since {reason}; its data is dealt again")
+        self._forget_steps()
+        self.handover.tell(site=None)
+
+    def _forget_steps(self) -> None:
         self._reporter.site = None
         self._merger.end_round(was_own=False)
         self.handover.clear()
-        self.handover.tell(site=None)
 
     # Rounds
 
@@ -320,8 +360,12 @@ class Site:
         # One site should call most rounds, so that they do not race for every entry.
         steps = self.period + (ledger.merger not in (None, member.site)) * (1 + self.period // 4)
         self._due_step = self._called_step + steps
+        # Two jobs must not take the same samples from each other for ever.
+        may_take_over = is_idle and self.steps and not (self._was_taken_over or self.is_leaving)
         if is_low and has_room and ledger.free and not self.is_leaving:
             self._append(member.site, claim=(self.pace + self._low - self.queued) * unit)
+        elif may_take_over and (slow := self._stragglers.find(ledger, member, self.step_s)):
+            self._append(member.site, takeover=slow.site)
         elif not member.asked:
             if self.steps >= self._due_step or self.is_leaving or (is_idle and self._is_stalled()):
                 self._append(member.site)
@@ -379,8 +423,10 @@ class Site:
         )
         round_s, work_s = (round(self.now() - it, 3) for it in (self._merged_at, begin))
         merge = replace(merge, tag=tag if payloads else None, round_s=round_s, work_s=work_s)
-        # It stays valid after joins, claims and calls.
+        # It stays valid after joins, claims and calls, but not after a takeover of its samples.
         while self.number == site and self.ledger.merges < number:
+            if not all(self.ledger.member(took[0]) for took in merge.took):
+                return
             if self._append(site, payloads, merge=merge):
                 self._save_if_due(number)
 

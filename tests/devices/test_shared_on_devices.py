@@ -46,3 +46,22 @@ def test_sites_on_devices_end_equal_and_are_replayed_bit_for_bit_on_the_cpu(mode
             patch.setenv(REPLAY, json.dumps([str(store), 1, str(note)]))
             on_cpu(ranks, partial(train, store=store))
         assert int(note.read_text()) >= 2
+
+
+def second_moment(comm, device, store, gradient):
+    """That of a job after two steps."""
+    model = nn.Linear(3, 2).to(device)
+    inner = torch.optim.AdamW(model.parameters())
+    with ours.SharedDiLoCo(inner, store, "auto", model=model, comm=comm) as optimizer:
+        for _ in zip(range(2), optimizer.batches(90, 2), strict=False):
+            for param in model.parameters():
+                param.grad = torch.full_like(param, gradient)
+            optimizer.step()
+    return inner.state[model.weight]["exp_avg_sq"].cpu()
+
+
+@simulated
+def test_a_job_on_a_device_continues_with_the_moments_of_another(mode, tmp_path):
+    (first,) = on_devices(1, partial(second_moment, store=tmp_path, gradient=2.0))
+    (second,) = on_devices(1, partial(second_moment, store=tmp_path, gradient=0.0))
+    torch.testing.assert_close(second, 0.999 * first)

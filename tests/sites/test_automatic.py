@@ -147,6 +147,63 @@ def test_outer_step_and_rate_follow_the_rule_for_the_sites_that_take_part():
     assert next_move(late) == pytest.approx(0.5 * rule.lr_factor_at(0.5, 1.0))
 
 
+def after_one_step(store, gradients, *, batch=1, ranks=1, steps=1, state=None, period="auto"):
+    """The state of a job's Adam after its first step, and after its last."""
+
+    def job(comm):
+        params = Arena({name: np.zeros(np.shape(it)) for name, it in gradients.items()}, comm)
+        inner, states = optim.Adam(params, lr=0.1, betas=(0.9, 0.999)), []
+        if state is not None:
+            inner.load_state_dict(state)
+        with SharedDiLoCo(inner, store, period) as training:
+            for _ in zip(range(steps), training.batches(10_000, batch), strict=False):
+                for name, gradient in gradients.items():
+                    params.grad[name] = gradient
+                training.step()
+                states.append(inner.state_dict())
+        return states[0], states[-1]
+
+    return run_threads(ranks, job, deadline_s=WAIT_S)[-1]
+
+
+LARGE = {"matrix": np.outer([1.0, 2, 0], [3.0, 1]), "vector": np.array([4.0, 0.5]), "number": 2.0}
+NONE = {name: 0 * np.array(it) for name, it in LARGE.items()}
+
+
+@pytest.mark.parametrize(("batch", "ranks", "factor"), [(4, 1, 1), (4, 2, 1), (1, 1, 4), (8, 1, 1)])
+def test_a_new_job_continues_with_the_second_moments_of_the_last(batch, ranks, factor):
+    store = Memory()
+    after_one_step(store, LARGE, batch=4, steps=20)
+    first, _ = after_one_step(store, NONE, batch=batch, ranks=ranks)
+    for name, gradient in LARGE.items():
+        wanted = factor * (1 - 0.999**20) * np.square(gradient)
+        np.testing.assert_allclose(first["state"][name]["exp_avg_sq"], wanted, rtol=1e-6)
+        assert first["state"][name]["step"] == 21
+    assert len(store.keys("moments")) == 1
+
+
+def test_a_loaded_state_a_fixed_period_and_a_damaged_summary_get_no_moments():
+    store, fixed = Memory(), Memory()
+    own, _ = after_one_step(store, NONE)
+    after_one_step(store, LARGE, steps=20)
+    after_one_step(fixed, LARGE, steps=20, period=4)
+    found = [after_one_step(store, NONE, state=own), after_one_step(fixed, NONE, period=4)]
+    after_one_step(store, LARGE, steps=20)
+    store.folders["moments"].update(dict.fromkeys(store.keys("moments"), b"cut"))
+    for first, _ in [*found, after_one_step(store, NONE)]:
+        assert not first["state"]["vector"]["exp_avg_sq"].any()
+
+
+@simulated
+def test_a_job_that_is_killed_leaves_recent_moments():
+    store, clock = Memory(), Clock()
+    killed = with_adam(store, clock)
+    run_together([killed], clock, lambda: killed.training.steps == 300)
+    late = with_adam(store, clock)
+    run_together([late], clock, lambda: late.training.steps == 1)
+    assert 256 < late.training.optim.state["w"]["step"] < 300
+
+
 def trained_by_job(store, **length):
     training, params = tally(store, 10, period=4)
     with training:

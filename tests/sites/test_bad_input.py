@@ -206,7 +206,7 @@ def test_a_site_gives_up_on_a_store_that_is_away_for_an_hour_and_notices_a_delet
 @pytest.mark.parametrize(
     ("key", "change", "words"),
     [
-        (FIRST, {"format": 3, "period": "new"}, "format 2 or older, got 3: update localsgd"),
+        (FIRST, {"format": 4, "period": "new"}, "format 3 or older, got 4: update localsgd"),
         (FIRST, {"tag": "../../secret"}, "log/0000000000 is truncated or damaged"),
         (FIRST, {"outer": "outer.SGD(lr=exit())"}, "outer must be SGD"),
         (FIRST, {"block": 0}, "is damaged"),

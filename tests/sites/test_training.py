@@ -1,12 +1,15 @@
 """What sites compute, and how they share rounds and data."""
 
 import logging
+import math
 import tracemalloc
 from functools import partial
+from itertools import chain
 
 import ml_dtypes
 import numpy as np
 import pytest
+from numpy.random import default_rng
 
 from localsgd import (
     Arena,
@@ -20,6 +23,8 @@ from localsgd import (
     run_threads,
     solo,
 )
+from localsgd.comm import compiled
+from localsgd.outer import Anchor
 from localsgd.sites import Data, averager, lot, site
 from site_jobs import (
     PLAIN,
@@ -143,6 +148,36 @@ def test_a_model_of_several_dtypes_travels_in_pieces_and_frozen_parameters_stay(
     assert {key.rpartition("-")[2] for key in store.keys("merges")} == {"0", "1", "2", "3"}
 
 
+@pytest.mark.parametrize("period", [4, "auto"])
+@simulated
+def test_compiled_loops_and_threads_give_the_bits_of_numpy(period, monkeypatch):
+    def model(threads, compiles):
+        monkeypatch.setenv("LOCALSGD_THREADS", threads)
+        monkeypatch.setattr(compiled, "_has_numba", lambda: compiles)
+        store, clock, sites = Memory(), Clock(), []
+        for seed in range(2):
+            params, draw = Arena({"w": np.zeros(400_003, np.float32)}, solo()), default_rng(seed)
+            training = SharedDiLoCo(optim.Adam(params, lr=0.1), store, period)
+            fill = partial(draw.standard_normal, None, np.float32, params.grad.flat)
+            sites.append(Puppet(training, training.batches(48, 1), lambda _, it=fill: it(), clock))
+        finish(sites, clock)
+        return params.flat.tobytes()
+
+    pytest.importorskip("numba")
+    monkeypatch.setenv("LOCALSGD_COMPILE", "first")
+    wanted = model("1", False)
+    monkeypatch.setattr(Anchor, "__call__", only_without_outer_step(Anchor.__call__))
+    assert model("3", True) == wanted
+
+
+def only_without_outer_step(call):
+    def checked(anchor, *others):
+        assert anchor.rule is None
+        call(anchor, *others)
+
+    return checked
+
+
 @simulated
 def test_buffers_are_merged_by_their_rules_and_reach_a_later_site():
     store, clock = Memory(), Clock()
@@ -237,14 +272,14 @@ def test_the_store_keeps_two_snapshots_and_the_merges_after_the_older_one():
 
 
 @simulated
-def test_the_last_site_says_that_it_waits_for_a_dead_one_and_then_trains_its_samples(messages):
+def test_a_new_site_says_that_it_waits_for_a_dead_one_and_then_trains_its_samples(messages):
     store, clock = Memory(), Clock()
-    sites = [puppet(store, clock) for _ in range(2)]
-    run_together(sites, clock, lambda: clock.now > 2)
-    finish(sites[:1], clock)
-    assert messages.count("waiting for the samples of site 2, until it is lost") == 1
+    sites = [puppet(store, clock, 8) for _ in range(2)]
+    run_together(sites[:1], clock, lambda: clock.now > 2)
+    finish(sites[1:], clock)
+    assert messages.count("waiting for the samples of site 1, until it is lost") == 1
     assert 60 < clock.now < 90
-    assert_once_per_epoch(store, [it.trained for it in sites], sites[0].params["seen"])
+    assert_once_per_epoch(store, [it.trained for it in sites], sites[1].params["seen"])
 
 
 @simulated
@@ -254,7 +289,7 @@ def test_a_site_without_the_store_stops_after_its_lot():
     only.turn()
     for _ in range(100):
         only.step()
-    assert only.training.steps == 4
+    assert only.training.steps == 2
 
 
 def test_jobs_that_start_at_once_from_other_values_end_with_one_model(tmp_path):
@@ -341,7 +376,36 @@ def test_a_second_loop_over_a_finished_run_names_epochs(tmp_path, messages):
     for _ in range(2):
         for _ in training.batches(4, 2):
             training.step()
-    assert training.steps == 2 and "pass epochs= to the first call" in messages[-1]
+    assert training.steps == 2 and "the current one as epoch=" in messages[-1]
+
+
+def samples_by_epoch(comm, store, epochs=3, stop_after=None):
+    params, found = Arena({"w": np.zeros(1)}, comm), []
+    with SharedDiLoCo(optim.SGD(params, lr=1.0), store, 4) as training:
+        for epoch in range(math.ceil(epochs)):
+            found.append([])
+            for indices in training.batches(12, 1, epochs=epochs, epoch=epoch):
+                found[-1] += chain(*comm.collect(indices.tolist()))
+                training.step()
+                if training.steps == stop_after:
+                    return found
+    return found
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_loop_over_epochs_gets_each_sample_once_in_each(ranks, tmp_path, messages):
+    for found in run_threads(ranks, samples_by_epoch, tmp_path, 2.5, deadline_s=WAIT_S):
+        assert [sorted(it) for it in found[:2]] == 2 * [[*range(12)]] and len(found[2]) == 6
+    assert not any("no data" in it for it in messages)
+
+
+def test_a_later_job_passes_over_the_epochs_that_are_finished(tmp_path, messages):
+    assert [*map(len, samples_by_epoch(solo(), tmp_path, stop_after=17))] == [12, 5]
+    assert [*map(len, samples_by_epoch(solo(), tmp_path))] == [0, 7, 12]
+    assert samples_by_epoch(solo(), tmp_path) == [[], [], []]
+    assert not any("no data" in it for it in messages)
+    with pytest.raises(ValueError, match="epoch must be below the run's 1 epochs, got 1"):
+        tally(Memory(), 4)[0].batches(4, 1, epoch=1)
 
 
 @pytest.mark.parametrize("samples", [2, 5, 1000, 4097])

@@ -15,6 +15,8 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, WeightedRandomSampler
 
 from localsgd import run_threads, solo
+from localsgd.checkpoint import Preempted
+from localsgd.checkpoint.preemption import SIGNALS
 from localsgd.cli.sites import export_model
 from localsgd.torch import SharedDiLoCo
 from site_jobs import PLAIN, assert_once_per_epoch, in_threads, merges
@@ -64,6 +66,30 @@ def test_a_loader_that_reads_ahead_loses_nothing_when_its_site_is_dropped_or_die
         job(dies_after=15)
     assert_once_per_epoch(tmp_path, [trained], job(dies_after=None))
     assert [[*it.refused] for it in merges(tmp_path) if it.refused] == [[str(*spoiled)]]
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.RMSprop, torch.optim.RAdam])
+def test_a_new_job_takes_steps_as_short_as_those_of_the_last_would_be(kind, tmp_path):
+    def make():
+        model = nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last)
+        return model, kind(model.parameters(), lr=0.01, weight_decay=0)
+
+    def step(model, optimizer, gradient):
+        before = model.weight.detach().clone()
+        for param in model.parameters():
+            param.grad = torch.full_like(param, gradient)
+        optimizer.step()
+        return (model.weight - before).abs().max().item()
+
+    for gradient, steps in [(100.0, 20), (1.0, 2)]:
+        model, inner = make()
+        with SharedDiLoCo(inner, tmp_path, "auto", model=model, comm=solo()) as optimizer:
+            batches = zip(range(steps), optimizer.batches(1000, 1), strict=False)
+            moves = [step(model, optimizer, gradient) for _ in batches]
+    model, plain = make()
+    wanted = [step(model, plain, it) for it in 20 * [100.0] + [1.0, 1.0]]
+    # It lacks the first moment of the large gradients.
+    assert moves[1] < 1.02 * wanted[-1] and moves[1] < moves[0] / 10
 
 
 class Net(nn.Module):
@@ -186,6 +212,22 @@ def test_sigterm_to_a_job_and_its_loaders_workers_saves_its_steps(tmp_path):
         job.communicate(b"\n", JOB_S)
     assert job.returncode == 75
     assert sum(samples for merge in merges(tmp_path) for _, samples, _ in merge.took) == 12
+
+
+def test_a_signal_between_two_epochs_ends_the_job_with_its_steps_merged(tmp_path):
+    (_, optimizer), handlers = tally(tmp_path, 6), {it: signal.getsignal(it) for it in SIGNALS}
+    # Without it, a mistake would end the tests.
+    signal.signal(signal.SIGUSR1, lambda *_: None)
+    try:
+        with pytest.raises(Preempted), optimizer:
+            for epoch in range(3):
+                for _ in optimizer.batches(6, 2, epochs=3, epoch=epoch):
+                    optimizer.step()
+                signal.raise_signal(signal.SIGUSR1)
+    finally:
+        for pair in handlers.items():
+            signal.signal(*pair)
+    assert optimizer.merged_samples == 8
 
 
 def test_the_export_of_a_compiled_model_loads_into_a_plain_one(tmp_path):
