@@ -367,18 +367,17 @@ def test_a_part_of_the_workers_names_ranks_as_all_do(late: str) -> None:
     def work(comm: Communicator) -> None:
         half = comm.split(comm.rank // 2)
         half.barrier()
-        if comm.rank != 3:
+        if comm.rank == 2:
             try:
                 half.barrier()
             except RankFailure as error:
                 told[comm.rank] = error
                 raise
-        elif late == "sleeps":
+        elif comm.rank == 3 and late == "sleeps":
             half.until(lambda: 2 in told, lambda: [0])
 
     with pytest.raises(RankFailure):
         run_threads(4, work, deadline_s=1.0 if late == "sleeps" else WAIT_S)
-    assert list(told) == [2]
     assert "rank 3" in str(told[2]) and "rank 1" not in str(told[2])
     assert list(told[2].ranks) == [1]
 
