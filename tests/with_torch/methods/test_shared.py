@@ -216,14 +216,18 @@ def test_sigterm_to_a_job_and_its_loaders_workers_saves_its_steps(tmp_path):
 
 def test_a_signal_between_two_epochs_ends_the_job_with_its_steps_merged(tmp_path):
     (_, optimizer), handlers = tally(tmp_path, 6), {it: signal.getsignal(it) for it in SIGNALS}
+
+    def train():
+        for epoch in range(3):
+            for _ in optimizer.batches(6, 2, epochs=3, epoch=epoch):
+                optimizer.step()
+            signal.raise_signal(signal.SIGUSR1)
+
     # Without it, a mistake would end the tests.
     signal.signal(signal.SIGUSR1, lambda *_: None)
     try:
         with pytest.raises(Preempted), optimizer:
-            for epoch in range(3):
-                for _ in optimizer.batches(6, 2, epochs=3, epoch=epoch):
-                    optimizer.step()
-                signal.raise_signal(signal.SIGUSR1)
+            train()
     finally:
         for pair in handlers.items():
             signal.signal(*pair)
