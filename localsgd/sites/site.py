@@ -417,10 +417,12 @@ class Site:
     def _merge(self, site: int) -> None:
         begin, ledger, tag = self.now(), self.ledger, secrets.randbits(32)
         (merge, payloads), number = self._merger.merged(ledger, self.period), ledger.merges + 1
-        self.client.write_all(
+        if not self.client.write_all(
             (key_of("merges", number, tag, piece), bytes(payload), b"")
             for piece, payload in enumerate(payloads)
-        )
+        ):
+            # Pieces may be missing. The next turn tries again with another tag.
+            return
         round_s, work_s = (round(self.now() - it, 3) for it in (self._merged_at, begin))
         merge = replace(merge, tag=tag if payloads else None, round_s=round_s, work_s=work_s)
         # It stays valid after joins, claims and calls, but not after a takeover of its samples.

@@ -41,7 +41,7 @@ class Snapshots:
         if not is_leaving():
             self.pending.extend(objects)
         # Piece 0 has the header, and shows that all others exist.
-        if self.pending[0][2]:
+        if self.pending and self.pending[0][2]:
             self.proceed(ledger)
 
     def proceed(self, ledger: Ledger) -> None:

@@ -265,6 +265,28 @@ def test_a_run_of_format_1_gets_no_entry_that_older_jobs_would_misread(monkeypat
         Puppet(training, training.batches(512, 1, epochs=5, extend=True), None, Clock()).turn()
 
 
+@simulated
+def test_a_merge_with_a_piece_that_was_not_confirmed_does_not_enter_the_log():
+    store, clock, asked = Memory(), Clock(), []
+
+    def unsure(request, key, call):
+        """The answer to a write is lost, and the download that checks it is cut."""
+        found = call()
+        if key.startswith("merges") and len(asked) < 2:
+            asked.append(request)
+            return False if request == "PUT" else found[:-1]
+        return found
+
+    def job(where):
+        training, params = tally(where, 8, 512, period=4)
+        return Puppet(training, training.batches(8, 1), partial(count, params), clock)
+
+    first = job(Watched(store, unsure))
+    run_together([first], clock, lambda: first.training.rounds == 1)
+    finish([late := job(store), first], clock)
+    assert asked == ["PUT", "GET"] and late.training.merged_samples == 8
+
+
 def test_pieces_are_transferred_side_by_side():
     together = threading.Barrier(4, timeout=WAIT_S)
     found = Client(Memory()).each(lambda it: it and (together.wait(), it)[1], range(5))
