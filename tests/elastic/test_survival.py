@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -29,6 +30,7 @@ from localsgd import (
     solo,
 )
 from marked import long
+from watchdog import WAIT_S
 
 COUNT = 37
 
@@ -163,6 +165,8 @@ def test_outer_momentum_is_what_it_was(hosts: str, first: int) -> None:
         for step in range(1, 9):
             if step == first:
                 Survival(training)
+                # A loss also ends a rank that is still in that constructor.
+                are_ready.wait()
             arena.grad.flat[...] = noise(me, step)
             if (me, step) == (1, 5):
                 raise KeyError
@@ -170,6 +174,7 @@ def test_outer_momentum_is_what_it_was(hosts: str, first: int) -> None:
         return arena.flat.copy()
 
     size = sum(map(int, hosts.split("+")))
+    are_ready = threading.Barrier(size, timeout=WAIT_S)
     found = run_threads(size, body, hosts=hosts, fault_tolerant=True)
     everyone = list(range(size))
     wanted = written_out({0: everyone, 6: [0, *everyone[2:]]}, 8, 0.7, 0.9)
