@@ -88,9 +88,9 @@ class FreezingWorker(TorchWorker):
             super()._set_gradient(key, values)
 
 
-# numpy has no view of a tensor in bfloat16.
+# numpy has no view of a tensor in bfloat16, and torch's Adam rounds by the processor.
 NAMES = [
     name
     for name in (*trainings.AVERAGERS, *trainings.METHODS, *trainings.SETTINGS)
-    if not name.endswith("bfloat16")
+    if not name.endswith(("bfloat16", "AdamW"))
 ]

@@ -159,6 +159,8 @@ METHODS: dict[str, tuple[str, Callable[[], Mapping[str, Any]]]] = {
 }
 
 _LOCAL = {"period": 4, "bits": 2, "outer_momentum": 0.5, "lr_factor": 0.5}
+_DIRECT = {**_LOCAL, "bits": 1, "direct": True, "outer_ramp": 2, "short_flush": True}
+_FOR_ADAM = {"beta1": 0.5, "beta2_root": 3, "decay_factor": 0.5, "moment_period": 2}
 # The settings of ``AutoSGD``, by the name of the training.
 SETTINGS: dict[str, dict[int, dict[str, Any]]] = {
     "AutoSGD, synchronous": {},
@@ -169,6 +171,11 @@ SETTINGS: dict[str, dict[int, dict[str, Any]]] = {
     "AutoSGD, local after the save": {2: {"bits": 8}, 6: {"period": 2, "bits": 4}},
     "AutoSGD, synchronous again": {1: {"period": 2, "bits": 1}, 4: {}},
     "AutoSGD, synchronous after the save": {0: {**_LOCAL, "delay": 2}, 7: {"bits": 8}},
+    "AutoSGD, direct": {0: _DIRECT},
+    "AutoSGD, direct in the background": {0: {**_DIRECT, "delay": 2}},
+    "AutoSGD, direct fragments": {1: {**_DIRECT, "bits": 8, "fragments": 2, "delay": 1}},
+    "AutoSGD, direct, then synchronous": {0: {**_DIRECT, "bits": 2, "delay": 3}, 6: {}},
+    "AutoSGD, direct with AdamW": {0: {**_DIRECT, **_FOR_ADAM, "period": 2, "delay": 2}},
 }
 
 # Inner optimizers, with their arguments except the learning rate.
@@ -236,6 +243,8 @@ class Worker:
             return getattr(localsgd, method)(inner, comm=comm, **arguments())
         if self.name in SETTINGS:
             inner = optim.SGD(self._arenas, lr=0.125, momentum=0.5)
+            if self.name.endswith("AdamW"):
+                inner = optim.AdamW(self._arenas, lr=0.125)
             return localsgd.AutoSGD(inner, comm=comm, settings=SETTINGS[self.name])
         method = self.name.removeprefix("with ")
         # Muon only takes matrices.

@@ -9,7 +9,7 @@ import pytest
 
 from localsgd import run_threads
 from localsgd.torch import Checkpoints
-from released import pickles, stored, trainings
+from released import pickles, programs, stored, trainings
 from released.continuing import (
     RELEASED,
     cases_of,
@@ -41,6 +41,10 @@ def on_ranks(work, *arguments):
 @pytest.mark.parametrize(("release", "name"), cases_of(STATES))
 def test_a_state_dict_continues_as_it_did_in_its_release(release: str, name: str) -> None:
     continue_state_dicts(release, name, STATES[release][name], TorchWorker)
+
+
+def test_programs_with_autosgd_give_the_results_that_they_gave():
+    programs.require_released_results("autosgd")
 
 
 @pytest.mark.parametrize("release", FROZEN)
