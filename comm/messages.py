@@ -123,6 +123,14 @@ class Messages(Members):
         with self._collective:
             self._handshake.enter(Header("barrier"))
 
+    def optional_barrier(self) -> bool:
+        """Waits until every rank begins a collective; returns whether it is this one for all.
+
+        Ranks that make another call notice nothing: it goes together with this rank's next one.
+        """
+        with self._collective:
+            return self._handshake.enter_optional()
+
     def collect(self, value: Json, *, label: str = "") -> list[Json]:
         with self._collective:
             return self._collect(Header("collect", label), value)

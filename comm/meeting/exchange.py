@@ -92,7 +92,6 @@ class Exchange:
                 still.pop()
             return not still
 
-        self.sent_early.clear()
         while send_early and not all_here() and (messages := send_early()):
             self.sent_early += messages
         mail.until(all_here, missing)

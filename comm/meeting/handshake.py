@@ -62,7 +62,7 @@ class Header(NamedTuple):
         return f"{call} (collective {sequence})"
 
 
-_INVALID = Header("an invalid call")
+_INVALID, _OPTIONAL = Header("an invalid call"), Header("optional barrier")
 
 
 def digest(*values: object) -> int:
@@ -146,19 +146,17 @@ class Handshake:
         Raises:
             MismatchError: on every rank, if their calls differ.
         """
-        packed, table = self._meet(call)
-        tables = [table]
-        if self._elsewhere:
-            same = _all_same(_rows(table))
-            data = offer() if offer and same else None
-            tables = self._trade(table, data, is_payload, send_early if same else None)
-        headers = [packed] * self._size
-        # Usually all headers are equal.
-        if b"".join(tables) != packed * self._size:
-            headers = self._by_rank(tables)
-            if not _all_same(headers):
-                self._raise_mismatch(headers, call)
+        headers, are_same = self._compare(call, offer, is_payload, send_early)
+        if not are_same:
+            self._raise_mismatch(headers, call)
         return [] if call.weight is None else [_weight_of(each) for each in headers]
+
+    def enter_optional(self) -> bool:
+        """Waits until all ranks make a call; returns whether they all make this one.
+
+        If they do not, it has no effect: the others wait for this rank's next call.
+        """
+        return self._compare(_OPTIONAL)[1]
 
     def weights_here(self) -> list[float]:
         """The weights of this host's ranks in a collective that they have entered."""
@@ -168,9 +166,7 @@ class Handshake:
         """Tells the other ranks that the arguments of this rank's call were invalid."""
         try:
             self._board.write(f"{type(error).__name__}: {error}")
-            _, table = self._meet(_INVALID)
-            tables = self._trade(table) if self._elsewhere else [table]
-            self._explain(self._by_rank(tables))
+            self._explain(self._compare(_INVALID)[0])
             self.told = error
         except BaseException as failure:
             self.fail(failure)
@@ -211,6 +207,36 @@ class Handshake:
             dests = self._elsewhere if self._mail.is_direct else self._exchange.readers
             self._monitor.messages.tell(LEFT, self.sequence, "", dests)
 
+    def _compare(
+        self,
+        call: Header,
+        offer: Callable[[], Array] | None = None,
+        is_payload: bool = True,
+        send_early: Callable[[], Sent] | None = None,
+    ) -> tuple[list[bytes], bool]:
+        """The headers of all ranks, and whether they make the same call; arguments as ``enter``."""
+        self._exchange.sent_early.clear()
+        while True:
+            packed, table = self._meet(call)
+            tables = [table]
+            if self._elsewhere:
+                same = _all_same(_rows(table))
+                data = offer() if offer and same else None
+                early = send_early if same else None
+                tables = self._exchange.trade(table, data, is_payload=is_payload, send_early=early)
+                self._monitor.traded = self.sequence
+            # Usually all headers are equal.
+            if b"".join(tables) == packed * self._size:
+                return [packed] * self._size, True
+            headers = self._by_rank(tables)
+            if _OPTIONAL.pack(self.sequence) not in headers:
+                return headers, _all_same(headers)
+            # The next attempt has the same slot of the board, with the data that ranks have shown.
+            self.sequence += 1
+            self.host_barrier()
+            if call is _OPTIONAL:
+                return headers, False
+
     def _meet(self, call: Header) -> tuple[bytes, bytes]:
         """This rank's header, and those of all ranks of this host once they have entered."""
         packed = call.pack(self.sequence + 1)
@@ -218,18 +244,6 @@ class Handshake:
         self._board.show(packed, call.name, self.sequence)
         self.host_barrier()
         return packed, self._board.headers(self.sequence)
-
-    def _trade(
-        self,
-        table: bytes,
-        offer: Array | None = None,
-        is_payload: bool = True,
-        send_early: Callable[[], Sent] | None = None,
-    ) -> list[bytes]:
-        """For each host, the headers of its ranks, once all hosts have entered."""
-        tables = self._exchange.trade(table, offer, is_payload=is_payload, send_early=send_early)
-        self._monitor.traded = self.sequence
-        return tables
 
     def _by_rank(self, tables: Sequence[bytes]) -> list[bytes]:
         """The headers of all ranks, in rank order."""
