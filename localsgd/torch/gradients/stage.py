@@ -12,7 +12,7 @@ If a backend connects the workers' devices, blocks are reduced there, always dur
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Literal, get_args
@@ -20,12 +20,14 @@ from weakref import WeakKeyDictionary, ref
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd import Variable
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from localsgd import averagers as core
-from localsgd.checks import agreed_among, checked_count
+from localsgd.checks import agreed_among, checked_count, instances_of
 from localsgd.comm import NON_MEMBER, MismatchError, NoWeight, Traffic, Workers
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.waiting import ADVICE
@@ -63,9 +65,9 @@ class GradientStage:
         on_begin: called before gradients are averaged; None for nothing.
         holder: repeats the averaging if a worker is lost; None: errors are raised.
         mirror: copies buffers whenever all workers average gradients; None leaves them.
-        belongs_to_step: whether a backward pass is one of training; others are not averaged.
-        has_passed, is_averaged: whether such a pass has run outside of ``no_sync``, and whether
-            gradients were averaged, since the caller has reset these.
+        belongs_to_step: whether a backward pass averages its gradients; None: all do.
+        has_passed: whether such a pass has run outside of ``no_sync``, since ``forget_passes``.
+        is_averaged: whether gradients were averaged since then, and no pass has added to them.
     """
 
     on_begin: Callable[[], None] | None = None
@@ -73,6 +75,8 @@ class GradientStage:
     mirror: Mirror | None = None
     belongs_to_step: Callable[[], bool] | None = None
     has_passed = is_averaged = False
+    # If the last pass did not belong to the step: one of its gradients, and that one's version.
+    _postponed: tuple[Tensor, int] | None = None
 
     @outside_modes()
     def __init__(
@@ -198,6 +202,18 @@ class GradientStage:
         finally:
             self._synchronizing = before
 
+    def forget_passes(self) -> None:
+        """Call it when gradients were used or discarded."""
+        self.has_passed, self.is_averaged, self._postponed = False, False, None
+
+    @property
+    def changes_after_pass(self) -> int | None:
+        """How often the program has changed gradients that ``belongs_to_step`` left unaveraged.
+
+        None if there are no such gradients.
+        """
+        return None if self._postponed is None else self._postponed[0]._version - self._postponed[1]
+
     @outside_modes()
     def average(self, *, skip: bool = False) -> bool:
         """Averages the accumulated gradients now, for example after clipping them on each rank.
@@ -217,7 +233,7 @@ class GradientStage:
                 did not when the stage was made.
             MismatchError, RankFailure: from the reductions.
         """
-        group, self._averaged, self.is_averaged = self.group, True, True
+        group, self._averaged, self.is_averaged, self._postponed = self.group, True, True, None
         if group is not None and self._pass is None:
             group = self._open_pass()
         self._pass = None
@@ -225,7 +241,7 @@ class GradientStage:
             self._include_unfrozen(group)
         params = [param for block in self._blocks for param in block.params]
         if group is not None and self._averager.leaves_out_gradients and not skip:
-            skip = is_left_out(self._averager, all(map(_has_finite_gradient, params)))
+            skip = is_left_out(self._averager, has_finite_gradients(params))
         if skip:
             self._averager.take_back_samples()
             self._weight = 0.0
@@ -334,6 +350,8 @@ class GradientStage:
             self.on_begin()
         self._averager.before_gradients(self._hold)
         if (group := self.group) is not None:
+            if not self._label and (model := self._model()) is not None:
+                _check_no_bucket_views(model)
             self._begin_pass(group)
         return group
 
@@ -355,9 +373,14 @@ class GradientStage:
 
     def _completed(self, param: Tensor) -> None:
         """Records a complete gradient, and starts reducing complete blocks, in order."""
-        if not self._synchronizing or (self.belongs_to_step and not self.belongs_to_step()):
+        self.is_averaged = False
+        if not self._synchronizing:
             return
-        group, self.has_passed = self.group, True
+        if self.belongs_to_step and not self.belongs_to_step():
+            if param.grad is not None:
+                self._postponed = param.grad, param.grad._version
+            return
+        group, self.has_passed, self._postponed = self.group, True, None
         if group is None:
             return
         number = torch._C._current_graph_task_id()
@@ -454,12 +477,30 @@ def close_stage_of(model: nn.Module) -> None:
         _STAGES[model].close()
 
 
+def _check_no_bucket_views(model: nn.Module) -> None:
+    """Raises ValueError if a DDP wrapper in use needs the gradients in memory that it owns."""
+    has_group = dist.is_available() and dist.is_initialized()
+    for ddp in instances_of(DistributedDataParallel) if has_group else ():
+        # A wrapper has a reducer once it is complete, and sets the flag in its first forward pass.
+        is_in_use = hasattr(ddp, "reducer") and getattr(ddp, "_lazy_init_ran", False)
+        if (
+            is_in_use
+            and ddp.gradient_as_bucket_view
+            and {*ddp.parameters()} & {*model.parameters()}
+        ):
+            raise ValueError(
+                "localsgd averages the gradients of this model, so DistributedDataParallel cannot "
+                "keep them in its buckets (gradient_as_bucket_view=True): train it without DDP"
+            )
+
+
 def _dense(gradient: Tensor) -> Tensor:
     return gradient.to_dense() if gradient.is_sparse else gradient
 
 
-def _has_finite_gradient(param: Tensor) -> bool:
-    return param.grad is None or bool(_dense(param.grad).isfinite().all())
+def has_finite_gradients(params: Iterable[Tensor]) -> bool:
+    """Whether no gradient of these parameters has NaN or infinity."""
+    return all(it.grad is None or bool(_dense(it.grad).isfinite().all()) for it in params)
 
 
 def _give(param: Tensor, home: Tensor | None) -> None:

@@ -16,15 +16,16 @@ from localsgd import methods
 from localsgd.auto import Setting, Size
 from localsgd.comm import NON_MEMBER
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
-from localsgd.store import weakly
+from localsgd.store import Value, weakly
 from localsgd.torch.arrays import ModuleBuffers, adopt
 from localsgd.torch.device import wait_for_devices
 from localsgd.torch.device.timing import DeviceTasks
 from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradients
-from localsgd.torch.gradients.stage import After
+from localsgd.torch.gradients.stage import After, has_finite_gradients
 from localsgd.torch.methods.front_door import FrontDoor
 from localsgd.torch.training import as_one
-from localsgd.torch.training.loop import Loop
+from localsgd.torch.training.discards import Discards
+from localsgd.torch.training.eval_passes import CHANGED_TOO_EARLY, EvalPasses
 from localsgd.torch.training.scales import Scales
 
 if TYPE_CHECKING:
@@ -66,7 +67,11 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         averager, comm = self._auto, self.comm
         averager.arguments = "optimizer, model=model"
         averager.stopwatch.synchronize = partial(wait_for_devices, inner)
-        self._loop, self._scales = Loop(model), Scales()
+        self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
+        self._scales = Scales()
+        averager.engine.state.declare(
+            "mixes modes", Value(self._eval_passes, "mixes_modes", missing=False)
+        )
         if comm is NON_MEMBER:
             return
         adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
@@ -76,7 +81,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         if has_gradients:
             after: After = "host" if has_levels(comm, options) else "none"
             self.gradients = self._stage = stage = GradientStage(model, averager, after=after)
-            stage.holder, stage.belongs_to_step = self.survival, self._loop.belongs_to_step
+            stage.holder, stage.belongs_to_step = self.survival, self._eval_passes.averages_now
             for entry in self.along if comm.size > 1 or comm.growable or comm.joining else ():
                 if isinstance(entry, ModuleBuffers) and entry.affecting_steps():
                     stage.mirror = Mirror(entry)
@@ -89,36 +94,52 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             )
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Removes the gradients. In local steps, a step that the loop has skipped is counted."""
+        """Removes the gradients. If other workers take a step with theirs, it counts as skipped."""
         if (stage := self._stage) is not None:
-            has_gradients, stage.has_passed, stage.is_averaged = stage.has_passed, False, False
-            if self._loop.clears(has_gradients=has_gradients) and self.comm.size > 1:
-                self._count_skipped_step()
+            has_gradients = stage.has_passed
+            stage.forget_passes()
+            self._eval_passes.record_zero_grad()
+            if has_gradients and self._discards.record_discard() and self.comm.size > 1:
+                self._count_if_skipped()
         super().zero_grad(set_to_none)
 
-    def _count_skipped_step(self) -> None:
+    def _count_if_skipped(self) -> None:
         self._sync.say_once(
-            "gradients were discarded without optimizer.step(). On a slow link only some workers "
-            "may do that, and the others may wait for them: call optimizer.skip_step() instead"
+            "gradients were discarded without optimizer.step(), which makes workers wait for each "
+            "other on a slow link: to skip a step, call optimizer.skip_step(), and put a pass that "
+            "is no step into `with optimizer.no_sync():`"
         )
-        if not self._auto.averages_gradients:
-            self._loop.steps()
-            self._auto.take_back_samples()
-            self._sync.announce_checked(skips=True)
-            self._sync.count_step()
+        if self._auto.averages_gradients:
+            return
+        # NaN is the usual reason to skip a step, so there is no need to ask the others.
+        if has_finite_gradients(it for group in self.param_groups for it in group["params"]):
+            with self._auto.communicating():
+                if self._discards.is_common(self.steps, self.setting.period or 1):
+                    return
+        self._discards.record_step()
+        self._auto.take_back_samples()
+        self._sync.announce_checked(skips=True)
+        self._sync.count_step()
 
     def skip_step(self) -> None:
-        self._loop.steps()
+        self._record_step()
         super().skip_step()
         if self._stage is not None:
-            self._stage.has_passed = self._stage.is_averaged = False
+            self._stage.forget_passes()
+
+    def _record_step(self) -> None:
+        if (stage := self._stage) is not None:
+            self._discards.record_step()
+            self._eval_passes.record_step(
+                ends_in_eval=stage.changes_after_pass is not None, has_other_pass=stage.has_passed
+            )
 
     def _with_gradients(self, loss: Any) -> Any:
         """Makes a synchronous step equal on all workers, however the loop has got its gradients."""
         stage, found_inf = self.gradients, vars(self).get("found_inf")
         if found_inf is not None:
             self._scales.find_scaler()
-        self._loop.steps()
+        self._record_step()
         if self._synchronizes_norms and self.setting.period and dist.is_initialized():
             self._sync.say_once(
                 "SyncBatchNorm waits for all workers also in local steps: on a slow link, use "
@@ -129,13 +150,15 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
                 self._auto.before_gradients(self._sync.hold)
             return loss
         if stage is self._stage and stage.group is not None and not stage.is_averaged:
-            # As after torch.autograd.grad, or a pass that did not look like one of training.
+            # As after torch.autograd.grad, no_sync or a pass in eval mode.
+            if stage.changes_after_pass:
+                self._sync.say_once(CHANGED_TOO_EARLY)
             stage.average()
             if isinstance(found_inf, Tensor) and (group := stage.group) is not None:
                 found_inf.fill_(any(self._sync.hold(lambda: group.collect(bool(found_inf)))))
                 self._sync.hold(lambda: self._scales.make_equal(group, in_step=True))
         if stage is self._stage:
-            stage.has_passed = stage.is_averaged = False
+            stage.forget_passes()
         if isinstance(self.optim, LBFGS) and loss is not None and stage.group is not None:
             # The loss decides how often it calls the closure.
             own = loss.item() if isinstance(loss, Tensor) else float(loss)

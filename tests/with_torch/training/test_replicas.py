@@ -112,3 +112,14 @@ def test_a_wrapper_that_was_kept_is_found_also_with_views_and_a_hook(compiles):
         return sum("DistributedDataParallel averages" in str(it.message) for it in caught)
 
     assert run_ranks(2, body) == [1, 0]
+
+
+def test_autosgd_names_the_remedy_if_ddp_keeps_the_gradients_in_its_buckets():
+    def body(rank):
+        model = DistributedDataParallel(nn.Linear(3, 1), gradient_as_bucket_view=True)
+        optimizer = ours.AutoSGD(torch.optim.SGD(model.parameters()), model=model.module)
+        with pytest.raises(ValueError, match="train it without DDP"):
+            model(torch.ones(1, 3)).sum().backward()
+        assert optimizer.steps == 0
+
+    run_ranks(2, body)

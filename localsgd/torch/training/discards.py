@@ -1,0 +1,55 @@
+"""``Discards``: tells a step that a worker has skipped from a backward pass that is no step.
+
+Under DDP, a decision that depends on the gradients is the same on all workers. In local steps it is
+not, and a worker that discards its gradients instead of calling ``step`` falls behind the others.
+It must count that step. But if all workers discard theirs, as after a pass that makes a batch
+adversarial, they still agree, and nothing may be counted. So the worker asks the others.
+"""
+
+from __future__ import annotations
+
+from localsgd.comm import Communicator
+from localsgd.comm.unanimous import is_unanimous
+from localsgd.dependents import ACTIVITY
+
+# After this many steps in a row without discarded gradients, discarding them is no habit.
+_CLEAN_STEPS = 2
+# A worker waits this long for an answer, and until one that is so many times slower has caught up.
+_TIMEOUT_S, _MOST_SLOWDOWN = 10.0, 4
+
+
+class Discards:
+    """Follows the calls of ``zero_grad`` and ``step`` of one optimizer."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        # The clean steps in a row, and the steps of all trainings after this one's last.
+        self._clean, self._all_steps = 0, -1
+        # When the workers last had reason to be at the same step, and the steps since then.
+        self._since_s, self._steps_since = 0.0, 0
+
+    def record_step(self) -> None:
+        """Records a step that is about to be counted."""
+        if not self._steps_since:
+            self._since_s = self._comm.now()
+        self._clean, self._all_steps = self._clean + 1, ACTIVITY.steps + 1
+        self._steps_since += 1
+
+    def record_discard(self) -> bool:
+        """Records that gradients are discarded; returns whether that may be a skipped step.
+
+        A GAN or SAM discards gradients, too, but in every step, or after another optimizer's.
+        """
+        if self._clean < _CLEAN_STEPS:
+            self._clean = -1
+        return self._clean >= _CLEAN_STEPS and self._all_steps == ACTIVITY.steps
+
+    def is_common(self, step: int, period: int) -> bool:
+        """Whether all workers discard gradients after this step; all that do get the same answer.
+
+        Args:
+            period: the most steps by which another worker can be behind.
+        """
+        share, self._steps_since = period / max(period, self._steps_since), 0
+        timeout_s = _TIMEOUT_S + _MOST_SLOWDOWN * share * (self._comm.now() - self._since_s)
+        return is_unanimous(self._comm, step, label="discard", timeout_s=timeout_s)
