@@ -82,7 +82,7 @@ class Survival:
         self._parts = Parts(parts, [comm, everybody, training, training.optim])
         trained.averager.supports.require("survival", type(trained.averager).__name__)
         if trained.is_resuming:
-            trained.begin()
+            trained.resume()
         self._arrays = trained.averager.engine.arrays
         self._arrays.prepare_for_losses()
         if comm.growable or comm.joining:
@@ -136,7 +136,7 @@ class Survival:
         try:
             found = work()
             if self._trained.is_resuming and not any(it.starts_from_mean for it in self._arrays):
-                self._trained.begin()
+                self._trained.resume()
             return found
         finally:
             self._is_holding = False

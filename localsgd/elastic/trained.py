@@ -80,6 +80,13 @@ class Trained:
         frozen = getattr(self._training.optim, "frozen", ())
         self.averager.continue_with(self.arenas, frozen=frozen)
 
+    def resume(self) -> None:
+        """Begins with the parameters of a loaded state. Collective.
+
+        If the program trains others, the next step changes to them, as in the run that has saved.
+        """
+        self.averager.begin(self.arenas)
+
     @property
     def is_resuming(self) -> bool:
         """Whether a state was loaded that other workers can only read after ``begin``."""

@@ -38,6 +38,7 @@ from localsgd.torch.arrays import (
     with_arrays,
     with_tensors,
 )
+from localsgd.torch.arrays.arrangement import restore_layout, saved_layout
 from localsgd.torch.averagers.earlier_states import leave_out_frozen, may_include_frozen
 from localsgd.torch.averagers.selecting import Params, params_in, tensors_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
@@ -104,6 +105,8 @@ class CoreAverager(ModelAverager):
     # The optimizer with these parameters, and the arrangement of a loaded or copied state.
     _optim: Any = None
     _wanted: Arrangement | None = None
+    # The layout of a loaded state, and the optimizer's parameters at that time.
+    _layout: tuple[list[Any], list[Tensor]] | None = None
     _outer_on_device = False
 
     def __init__(self, averager: core.ModelAverager, *, outer_on_device: bool = False) -> None:
@@ -257,9 +260,24 @@ class CoreAverager(ModelAverager):
                 home.reshard()
             self._known = home
 
+    def resume(self, params: Params) -> None:
+        """As ``begin``, but leaves a change since a loaded state to the next step. Collective."""
+        if self._wanted is not None and self.averager.comm is not NON_MEMBER:
+            self.averager.meet_for_change()
+            self.place(params)
+            self._arrange(self._wanted, params)
+            assert self._home is not None and self._known is not None
+            if self._home.names != self._known.names:
+                self._home = self._known
+                return
+        self.begin(params)
+
     @outside_modes()
     def _arrange(self, wanted: Arrangement, params: Params) -> None:
         """Begins with the parameters to which a loaded or copied state belongs. Collective."""
+        if self._layout is not None:
+            saved, listed = self._layout
+            restore_layout(saved, wanted, listed, params_in(params), self.comm)
         known = arranged(wanted, params_in(params), self.comm)
         with host_access():
             self.averager.continue_with(known.arenas)
@@ -360,6 +378,10 @@ class CoreAverager(ModelAverager):
         state: dict[str, Any] = with_tensors(self._averager.state_dict())
         if self._optim is not None and self.arrangement is not None:
             state["arrangement"] = saved_arrangement(self.arrangement, self._listed())
+            if self._known is not None and not self.takes_the_mean:
+                state["layout"] = saved_layout(self.arrangement, self._listed())
+            elif self._layout is not None:
+                state["layout"] = self._layout[0]
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -390,6 +412,7 @@ class CoreAverager(ModelAverager):
         try:
             self.averager.load_state_dict(state)
             self._wanted = wanted
+            self._layout = (state["layout"], self._listed()) if "layout" in state else None
         except BaseException:
             self.averager.load_state_dict(before)
             self._wanted = arrangement
@@ -403,6 +426,7 @@ class CoreAverager(ModelAverager):
         copied = type(self).__new__(type(self))
         memo[id(self)] = copied
         vars(copied).update(vars(self), _home=None, _known=None, _optim=None, _wanted=None)
+        copied._layout = None
         copied._averager = deepcopy(self._averager, memo)
         return copied
 

@@ -109,6 +109,9 @@ class TrainedTensors(Trained):
     def begin(self) -> None:
         self._wrapped.begin(self._training.param_groups)
 
+    def resume(self) -> None:
+        self._wrapped.resume(self._training.param_groups)
+
     def _which_parameters(self) -> Any:
         return self._wrapped.progress
 
