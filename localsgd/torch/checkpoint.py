@@ -19,6 +19,7 @@ from localsgd.comm.contract import Array, Json
 from localsgd.resizing import SavedStates
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import buffer_rules, sharded_like, with_arrays, with_shards, with_tensors
+from localsgd.torch.arrays.quantized import quantized_weights, without_quantized
 from localsgd.torch.comm import ProcessGroup, communicator, either, outside_modes
 from localsgd.torch.device import default_generators
 
@@ -33,7 +34,8 @@ class Checkpoints(core.Checkpoints):
         saves = Checkpoints("run", parts, when=every(100))
         step = saves.load() or 0
 
-    Files contain no pickles. Tensors are loaded to the device on which the object has them.
+    Files contain no pickles, and no quantized weights, which the program loads with its model.
+    Tensors are loaded to the device on which the object has them.
     ``torch.default_generator`` includes the default generators of the modules' accelerators.
     """
 
@@ -78,10 +80,15 @@ class Checkpoints(core.Checkpoints):
             return _in_arrays(Part(generators.state, generators.load, generators.resized))
         part = super()._part(name, value)
         if isinstance(value, Module):
-            part = Part(part.state, partial(_load_module, value), partial(_resized, value))
+            state = partial(_module_state, value)
+            part = Part(state, partial(_load_module, value), partial(_resized, value))
         elif hasattr(value, "param_groups"):
             part = Part(part.state, partial(_load_optimizer, value, part.load), part.resized)
         return _in_arrays(part) if hasattr(value, "state_dict") else part
+
+
+def _module_state(module: Module) -> dict[str, Any]:
+    return without_quantized(module, module.state_dict())
 
 
 def _load_module(module: Module, state: Mapping[str, Any]) -> None:
@@ -89,9 +96,16 @@ def _load_module(module: Module, state: Mapping[str, Any]) -> None:
     own = module.state_dict()
     names = {name.replace(_COMPILED, ""): name for name in own}
     found = {names.get(name.replace(_COMPILED, ""), name): value for name, value in state.items()}
-    module.load_state_dict(
-        {key: sharded_like(own[key], found[key]) if key in own else found[key] for key in found}
-    )
+    found = {key: sharded_like(own[key], it) if key in own else it for key, it in found.items()}
+    if not quantized_weights(module):
+        module.load_state_dict(found)
+        return
+    found = without_quantized(module, found)
+    if different := sorted(found.keys() ^ without_quantized(module, own).keys()):
+        raise ValueError(
+            f"the saved model must have the same entries, got a difference: {different}"
+        )
+    module.load_state_dict(found, strict=False)
 
 
 def _load_optimizer(optim: Any, load: Callable[[Any], object], state: Mapping[str, Any]) -> None:

@@ -13,6 +13,8 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 def pytest_configure(config):
     # transformers 4 says so if checkpoints are less than a second apart.
     config.addinivalue_line("filterwarnings", "ignore:mtime may not be reliable")
+    # In a docstring of torchao, when Python first compiles it.
+    config.addinivalue_line("filterwarnings", "ignore:.*invalid escape sequence")
 
 
 @pytest.fixture(scope="session")

@@ -68,8 +68,8 @@ def adopt(
         comm, process_group: two names for the workers that train it; None for all. On other ranks
             nothing changes, and the result has neither params nor buffers.
         start: "broadcast" copies all values of rank 0, like DDP: parameters, frozen ones included,
-            buffers, and extra state that is a tensor. It does not copy buffers whose rule is
-            "keep". "keep" copies nothing.
+            buffers, and extra state that is a tensor. It does not copy quantized weights, or
+            buffers whose rule is "keep". "keep" copies nothing.
         rules: how to average buffers, by name or pattern (``"*.angles"``), instead of the rules
             that ``ModuleBuffers`` chooses.
 

@@ -25,6 +25,7 @@ from torch import Tensor
 
 from localsgd.arrays import Arena
 from localsgd.comm.contract import Array
+from localsgd.torch.arrays.quantized import CLASS_KEY, has_parts, put_together, taken_apart
 from localsgd.torch.arrays.shards import (
     handle_of,
     is_sharded,
@@ -290,13 +291,20 @@ def with_tensors(saved: Any) -> Any:
 
 def with_arrays(saved: Any) -> Any:
     """Replaces tensors by arrays, which share the memory of CPU tensors."""
-    return _converted(saved, Tensor, lambda tensor: array_on(local_of(tensor).detach().cpu()))
+
+    def convert(tensor: Tensor) -> Any:
+        if has_parts(local := local_of(tensor)):
+            return with_arrays(taken_apart(local))
+        return array_on(local.detach().cpu())
+
+    return _converted(saved, Tensor, convert)
 
 
 def _converted(saved: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
     """Converts all objects of a type in nested mappings, lists and tuples."""
     if isinstance(saved, Mapping) and not isinstance(saved, Counter):
-        return {key: _converted(value, kind, convert) for key, value in saved.items()}
+        found = {key: _converted(value, kind, convert) for key, value in saved.items()}
+        return put_together(found) if kind is np.ndarray and CLASS_KEY in found else found
     if type(saved) in (list, tuple):
         return type(saved)(_converted(value, kind, convert) for value in saved)
     return convert(saved) if isinstance(saved, kind) else saved

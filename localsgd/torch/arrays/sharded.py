@@ -74,8 +74,7 @@ def check_optimizer(optim: object) -> None:
 
     Raises:
         TypeError: for something without ``param_groups``; a ZeroRedundancyOptimizer; DeepSpeed's;
-            one with state of fewer than 32 bits (bitsandbytes, torchao) or with master weights;
-            shards of FSDP1.
+            one with master weights; shards of FSDP1.
     """
     groups = getattr(optim, "param_groups", None)
     if groups is None:
@@ -90,11 +89,6 @@ def check_optimizer(optim: object) -> None:
         raise TypeError(
             f"optim must step the module's own parameters, got {kinds[0]}, which steps copies that "
             "DeepSpeed shards: use a torch.optim optimizer without DeepSpeed"
-        )
-    if _bits(optim, kinds) < 32:
-        raise TypeError(
-            f"optim must have state of floating point, got {kinds[0]}, whose state is of codes, "
-            "which have no mean: use the one of 32 bits"
         )
     check_no_masters(optim)
     for index, group in enumerate(groups):
@@ -120,14 +114,3 @@ def check_no_masters(optim: Any) -> None:
             "weights, which would overwrite the result of every round: keep the parameters in "
             "float32 without master weights, and compute under torch.autocast"
         )
-
-
-def _bits(optim: object, kinds: list[str]) -> int:
-    """The number of bits of each number in an optimizer's state, as its library reports it."""
-    if any(kind.startswith("bitsandbytes.") for kind in kinds):
-        return int(getattr(getattr(optim, "args", None), "optim_bits", 32))
-    if any(
-        kind.startswith("torchao.") and kind.endswith(("8bit", "4bit", "Fp8")) for kind in kinds
-    ):
-        return 8
-    return 32

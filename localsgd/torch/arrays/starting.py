@@ -2,7 +2,7 @@
 
 Trained parameters are copied in their arenas. This module copies the rest: frozen parameters, all
 buffers, and extra state that is a tensor. Without this copy, the first average compares the values
-and warns if they differ.
+and warns if they differ. Quantized weights are only compared.
 """
 
 from __future__ import annotations
@@ -17,22 +17,26 @@ from localsgd.comm import all_ranks
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
 from localsgd.torch.arrays.forms import Form, copied, without_repeats
+from localsgd.torch.arrays.quantized import codes_of, quantized_weights
 from localsgd.torch.arrays.sharded import check_memory
 from localsgd.torch.arrays.shards import is_sharded, memory_of
 from localsgd.torch.device import upload
 
-_PIECE_BYTES = 16 << 20
+_PIECE_BYTES, _COMPARED_CODES = 16 << 20, 4096
 _EXTRA = "_extra_state"
 
 
 def untrained_state(model: nn.Module) -> dict[str, Tensor]:
-    """The tensors of a model except the parameters that require a gradient, by full name.
+    """The tensors of a model by full name, without trained or quantized parameters.
 
     Raises:
         TypeError, ValueError: for a tensor whose values are not in this process.
     """
+    quantized = quantized_weights(model)
     found: dict[str, Tensor] = {
-        name: param for name, param in model.named_parameters() if not param.requires_grad
+        name: param
+        for name, param in model.named_parameters()
+        if not (param.requires_grad or name in quantized)
     }
     found.update(model.named_buffers())
     for name, tensor in found.items():
@@ -63,6 +67,8 @@ def start_equal(model: nn.Module, comm: Communicator, own: Collection[str]) -> N
     """
     tensors = agreed(comm, "models", lambda: untrained_state(model), described)
     ranks = all_ranks(comm)
+    advice = "quantized weights are not copied, so load the same model on all"
+    _warn(comm, _quantized_lines(model), "from different values", advice)
     for name, tensor in tensors.items():
         _send(tensor.clone() if name in own else tensor, comm if is_sharded(tensor) else ranks)
     if ranks.rank != 0:
@@ -76,16 +82,12 @@ def warn_of_other_values(comm: Communicator, tensors: Mapping[str, Tensor]) -> N
 
     It is not an error, since torch's averagers also accept different values.
     """
-    lines = [
-        f"{name!r} with digest {digest_of(copied(_laid_out(tensor)[1]).numpy())[:16]}"
-        for name, tensor in tensors.items()
-    ]
     advice = (
         "localsgd.torch.adopt(model) copies those of rank 0 to all; if ranks hold different stages "
         "of a pipeline, pass process_group=localsgd.Workers.of(n, localsgd.torch.world()), with n "
         "ranks for each model"
     )
-    _warn(comm, lines, "from different values", advice)
+    _warn(comm, _digests(tensors), "from different values", advice)
 
 
 def warn_of_other_rates(comm: Communicator, params: object) -> None:
@@ -98,6 +100,19 @@ def warn_of_other_rates(comm: Communicator, params: object) -> None:
     ]
     advice = "an optimizer's state must be loaded on every rank"
     _warn(comm, lines, "with different learning rates", advice)
+
+
+def _quantized_lines(model: nn.Module) -> list[str]:
+    """For each quantized weight, a digest of its first codes."""
+    weights = quantized_weights(model).items()
+    return _digests({name: codes_of(it).flatten()[:_COMPARED_CODES] for name, it in weights})
+
+
+def _digests(tensors: Mapping[str, Tensor]) -> list[str]:
+    return [
+        f"{name!r} with digest {digest_of(copied(_laid_out(codes_of(it))[1]).numpy())[:16]}"
+        for name, it in tensors.items()
+    ]
 
 
 def _warn(comm: Communicator, lines: list[str], how: str, advice: str) -> None:

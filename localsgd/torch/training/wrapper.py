@@ -74,8 +74,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
         Raises:
             TypeError: for an averager without these methods; for sharded parameters, or an
-                optimizer that shards, is DeepSpeed's, or has master weights or state of fewer than
-                32 bits; or for ``state`` or ``buffers`` with an averager not from localsgd.
+                optimizer that shards, is DeepSpeed's, or has master weights; or for ``state`` or
+                ``buffers`` with an averager not from localsgd.
             ValueError: if the optimizer does not support the policy, or does not have the key.
             MismatchError: on every rank, if options differ or those of another rank are invalid.
         """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import warnings
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -70,14 +69,9 @@ def optimizer_of(library: str, name: str, **attributes: Any) -> torch.optim.Opti
             optimizer_of("deepspeed.runtime.zero.stage_1_and_2", "DeepSpeedZeroOptimizer"),
             "stage_1_and_2.DeepSpeedZeroOptimizer, which steps copies",
         ),
-        (optimizer_of("torchao.optim.adam", "AdamW4bit"), "adam.AdamW4bit, whose state"),
-        (
-            optimizer_of("bitsandbytes.optim.adam", "Adam", args=SimpleNamespace(optim_bits=8)),
-            "adam.Adam, whose state",
-        ),
     ],
 )
-def test_optimizers_of_libraries_that_shard_or_quantise_are_refused_when_wrapped(
+def test_optimizers_of_libraries_that_shard_are_refused_when_wrapped(
     optim: torch.optim.Optimizer, message: str
 ) -> None:
     with pytest.raises(TypeError, match=message):
@@ -88,8 +82,6 @@ def test_optimizers_of_libraries_that_shard_or_quantise_are_refused_when_wrapped
     "optim",
     [
         optimizer_of("deepspeed.ops.adam.fused_adam", "FusedAdam"),
-        optimizer_of("torchao.optim.adam", "_AdamW"),
-        optimizer_of("bitsandbytes.optim.adam", "Adam", args=SimpleNamespace(optim_bits=32)),
     ],
 )
 def test_their_plain_optimizers_are_not(optim: torch.optim.Optimizer) -> None:
