@@ -19,6 +19,8 @@ from functools import cache
 from importlib.util import find_spec
 from typing import Any, Generic, TypeVar
 
+from .log import log
+
 LARGE_BYTES = 1 << 20
 # Longer than it takes to replace a lost worker: loops for one worker less would be useless then.
 _WANTED_S = 5.0
@@ -41,20 +43,29 @@ def compiled(loop: Loop, *, any_order: bool = False) -> Loop | None:
     Args:
         any_order: whether the function's sums may be reordered.
     """
-    if find_spec("numba") is None:
+    if (numba := _numba()) is None:
         return None
-    numba = _numba()
     fastmath = {"reassoc"} if any_order else False
     return numba.njit(loop, nogil=True, error_model="numpy", fastmath=fastmath)  # type: ignore[no-any-return]
 
 
-@cache
 def _numba() -> Any:
-    """The module, which from now on reports when it compiles."""
+    """The module; None if it is not installed or does not load."""
+    with _LOADING:
+        return _load_numba() if _has_numba() else None
+
+
+@cache
+def _load_numba() -> Any:
+    """Imports the module, which from now on reports when it compiles."""
     Compiler.begun += 1
     try:
         import numba
         from numba.core import event
+    # It refuses a numpy that it does not know, and a broken installation can raise anything.
+    except Exception as error:
+        log.warning(f"numba does not load, so numpy computes the same, more slowly: {error}")
+        return None
     finally:
         Compiler.ended += 1
 
@@ -87,7 +98,8 @@ def pays_off(count: int, use: Hashable, worth: int = _WORTH_COMPILING) -> bool:
     if count < _LONG or not _has_numba():
         return False
     _VALUES[use] += count
-    return _VALUES[use] >= worth or os.environ.get("LOCALSGD_COMPILE") == "first"
+    is_worth_it = _VALUES[use] >= worth or os.environ.get("LOCALSGD_COMPILE") == "first"
+    return is_worth_it and _numba() is not None
 
 
 def loop_for(count: int, function: Loop, *, any_order: bool = False) -> Loop | None:
@@ -123,7 +135,7 @@ class Later(Generic[Loop]):
         self._loop: Loop | None = None
         self._error: BaseException | None = None
         self._since = time.monotonic()
-        if find_spec("numba") is None:
+        if not _has_numba():
             return
         if os.environ.get("LOCALSGD_COMPILE") == "first":
             self._compile()
@@ -150,10 +162,9 @@ class Later(Generic[Loop]):
 
     def _compile(self) -> None:
         try:
-            loop = self._make()
-            assert loop is not None
-            loop(*self._example)
-            self._loop = loop
+            if (loop := self._make()) is not None:
+                loop(*self._example)
+                self._loop = loop
         except BaseException as error:
             self._error = error
 
@@ -172,6 +183,7 @@ def _wait(timeout_s: float | None = None) -> None:
             thread.join(timeout_s)
 
 
+_LOADING = threading.Lock()
 # The number of values so far, by their use.
 _VALUES: Counter[Hashable] = Counter()
 _COMPILED: dict[Hashable, Any] = {}

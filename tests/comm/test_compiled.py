@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator
@@ -16,7 +17,7 @@ from localsgd.comm.compiled import LARGE_BYTES, Later, compiled, settle
 from localsgd.comm.reduction import mean_loop
 from localsgd.optim import adam
 from oracle import same_bits, shifted_mean, some_values
-from watchdog import WAIT_S
+from watchdog import WAIT_S, run_program
 
 COUNT = LARGE_BYTES // 4 + 3
 
@@ -118,3 +119,19 @@ def test_a_process_forks_when_nothing_is_being_compiled(monkeypatch: pytest.Monk
     if child == 0:
         os._exit(later.loop() is None)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+def test_numpy_continues_with_one_message_if_numba_does_not_load(tmp_path):
+    (tmp_path / "numba.py").write_text("raise ImportError('Numba needs NumPy 2.5 or less')")
+    program = (
+        "import numpy as np, localsgd\n"
+        "def work(comm):\n"
+        "    values = np.full(300_000, comm.rank, np.float32)\n"
+        "    comm.allreduce(values, 'mean', codec=localsgd.codecs.TwoBit())\n"
+        "    comm.allreduce(values, 'mean')\n"
+        "    return values.mean()\n"
+        "print(*localsgd.run_threads(2, work, hosts='1+1'))"
+    )
+    found = run_program([sys.executable, "-c", program], cwd=tmp_path)
+    assert found.stdout.split() == ["0.5", "0.5"], found.stderr
+    assert found.stderr.count("numba does not load") == 1
