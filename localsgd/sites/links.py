@@ -1,16 +1,23 @@
 """``Reporter``: measures a site's link, and reports it in the log.
 
 Reports decide the period and which site merges. They are also heartbeats: a site writes them
-between the pieces of a long transfer, so it is not dropped while it makes progress.
+between the pieces of a long transfer, so it is not dropped while it makes progress. A piece of a
+snapshot is many times larger than one of an update, so heartbeats also continue during its upload.
 """
 
 from __future__ import annotations
 
 import math
+import threading
+import time
 from collections import deque
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext, suppress
 from copy import copy, deepcopy
 from statistics import median_low
 
+from localsgd.comm.waiting import Beside
+from localsgd.sites.client import Damaged
 from localsgd.sites.ledger import Ledger
 from localsgd.sites.records import Link
 from localsgd.sites.run import Log, Run
@@ -58,7 +65,7 @@ class Reporter:
         self._update_bytes, self._least_bytes = sum(sizes), max(sizes) // 2
         # Medians, so that an outage does not count as a slow link.
         self._ups_s, self._downs_s = deque[float](maxlen=5), deque[float](maxlen=5)
-        self._reported = Link()
+        self._reported, self._reporting = Link(), threading.Lock()
         self._ahead: Log | None = None
         self._first_merges: int | None = None
 
@@ -99,7 +106,29 @@ class Reporter:
         if is_long or more_s > _CHANGE * less_s + self.least_s:
             self._report(link, log)
 
+    @contextmanager
+    def heartbeats(self) -> Iterator[None]:
+        """A block during which another thread writes heartbeats; it must not change the ledger."""
+        # A simulated clock has no room for another thread.
+        is_simulated = self._run.client.now is not time.monotonic
+        with nullcontext() if is_simulated else closing(Beside(self._beat, "localsgd-heartbeat")):
+            yield
+
+    def _beat(self, _: float) -> float | None:
+        link, log = self.link, self._run.log
+        if link is None or log is None or self.site is None:
+            return None
+        if self._run.client.now() > self.heartbeat_at:
+            # The site gets the same error when it uses the log again.
+            with suppress(OSError, RuntimeError, Damaged):
+                self._report(link, log)
+        return self._interval_s / 4
+
     def _report(self, link: Link, log: Log) -> None:
+        with self._reporting:
+            self._append_report(link, log)
+
+    def _append_report(self, link: Link, log: Log) -> None:
         """A report needs no model, so a copy of the ledger reads ahead to the end of the log."""
         if self._ahead is None or self._ahead.ledger.next < log.ledger.next:
             self._ahead = copy(log)

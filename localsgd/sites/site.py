@@ -154,7 +154,8 @@ class Site:
             self.handover.tell_state(self.run, self.ledger, 0, load=True, end="")
             return None
         if self._snapshots.pending and not (self.is_leaving or self._owes_update):
-            self._snapshots.proceed(self.ledger)
+            with self._reporter.heartbeats():
+                self._snapshots.proceed(self.ledger)
             return 0.001
         return self._poll_s
 
@@ -435,4 +436,5 @@ class Site:
     def _save_if_due(self, number: int) -> None:
         ledger = self.ledger
         if ledger.finished or (number % SNAPSHOT_EVERY == 0 and not self._snapshots.pending):
-            self._snapshots.begin(ledger, lambda: self.is_leaving)
+            with self._reporter.heartbeats():
+                self._snapshots.begin(ledger, lambda: self.is_leaving)

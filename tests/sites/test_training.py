@@ -2,6 +2,7 @@
 
 import logging
 import math
+import threading
 import tracemalloc
 from functools import partial
 from itertools import chain
@@ -37,7 +38,7 @@ from site_jobs import (
     puppet,
     simulated,
 )
-from testbed.sites import Clock, Memory, Puppet, Watched, run_together, tally
+from testbed.sites import Clock, Memory, Puppet, Watched, count, run_together, tally
 from watchdog import WAIT_S
 
 
@@ -440,3 +441,26 @@ def test_a_large_run_that_began_with_a_stored_order_keeps_it(monkeypatch):
     second = puppet(store, clock)
     finish([second], clock)
     assert_once_per_epoch(store, [first.trained, second.trained], second.params["seen"])
+
+
+def test_a_site_is_not_dropped_while_it_uploads_one_piece_of_a_snapshot(monkeypatch):
+    """The upload lasts until the site has written two heartbeats; without them it would not end."""
+    monkeypatch.setattr(site, "SNAPSHOT_EVERY", 2)
+    memory, heartbeats, in_time = Memory(), threading.Semaphore(0), []
+
+    def watch(_, key, call):
+        if key.startswith("snapshots/0000000002") and not in_time:
+            while heartbeats.acquire(blocking=False):
+                pass
+            in_time.append(all(heartbeats.acquire(timeout=WAIT_S) for _ in range(2)))
+        found = call()
+        if key.startswith("log/") and found is True and any(it.link for it in entries(memory)[-1:]):
+            heartbeats.release()
+        return found
+
+    training, params = tally(Watched(memory, watch), 64, period=2, lost_after_s=0.1)
+    with training:
+        for indices in training.batches(64, 1):
+            count(params, indices)
+            training.step()
+    assert in_time == [True]
