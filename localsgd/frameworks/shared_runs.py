@@ -45,6 +45,19 @@ def _check_length(trainer: Any, batches: int, *, has_rate: bool) -> None:
         )
 
 
+def _epochs_of(args: Any, training: SharedDiLoCo) -> float:
+    """The length of the run. Collective."""
+    epochs: float = args.num_train_epochs
+    if epochs % 1 == 0 or training._site.whole_epochs() != math.ceil(epochs):
+        return epochs
+    if args.process_index == 0:
+        log.warning(
+            f"an older version has started this run, and rounded num_train_epochs={epochs:g} up: "
+            f"it continues for {math.ceil(epochs)} epochs in all"
+        )
+    return math.ceil(epochs)
+
+
 class SiteBatches(TrainerCallback):
     """The batches of a site, as one long epoch of its trainer."""
 
@@ -52,7 +65,7 @@ class SiteBatches(TrainerCallback):
         """``loader`` is the trainer's ``DataLoader``, before accelerate has prepared it."""
         self._trainer, self._training, self._loader = trainer, training, loader
         _check_length(trainer, len(loader), has_rate=training.rate is not None)
-        self._epochs, self._steps = trainer.args.num_train_epochs, trainer.state.max_steps
+        self._epochs, self._steps = _epochs_of(trainer.args, training), trainer.state.max_steps
         self._epoch: int | None = None
 
     def as_epoch(self) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from localsgd.frameworks.accelerate_states import alone
 from localsgd.frameworks.job import JOB, show
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
+from localsgd.frameworks.samplers import has_length_of_share, yields_own_share
 from localsgd.frameworks.shared_runs import SiteBatches
 from localsgd.frameworks.statistics import Gather, Statistics
 from localsgd.frameworks.stopping import Stopping
@@ -114,6 +115,8 @@ class TrainerHooks(Trainer):
     _interleaves = False
     _resumed: Checkpoint | None = None
     _takes_steps = False
+    # Whether a training is making its loader, and whether the last one's sampler had divided it.
+    _compares_samplers, _has_shares = False, True
     _flushed_step: int | None = None
     # The loader for training, as it was before accelerate divided it.
     _unprepared: Any = None
@@ -190,7 +193,7 @@ class TrainerHooks(Trainer):
         pruned = getattr(sys.modules.get("optuna"), "TrialPruned", ()) if self.comm.rank else ()
         try:
             with (
-                patched(self, _takes_steps=True, _interleaves=interleaves),
+                patched(self, _takes_steps=True, _compares_samplers=True, _interleaves=interleaves),
                 patched(module, skip_first_batches=keeping_epoch(module.skip_first_batches)),
                 self._preemptible(),
             ):
@@ -242,8 +245,15 @@ class TrainerHooks(Trainer):
             return True
         if not (isinstance(sampler, Sized) and has_length(self.train_dataset)):
             return False
-        is_whole = sampler is loader.batch_sampler or len(sampler) == len(self.train_dataset)
-        return not is_whole and abs(len(sampler) - len(self.train_dataset) / self.comm.size) < 1
+        dataset, comm = self.train_dataset, self.comm
+        if sampler is loader.batch_sampler or not has_length_of_share(
+            sampler, len(dataset), comm.size
+        ):
+            return False
+        # One rank may ask for a loader without the others, except for the one that is trained.
+        if self._compares_samplers:
+            self._has_shares = yields_own_share(sampler, dataset, comm)
+        return self._has_shares
 
     def _request_checkpoint(self) -> None:
         self._was_signaled = True
@@ -440,6 +450,7 @@ class _Ends(TrainerCallback):
         self._trainer = trainer
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        self._trainer._compares_samplers = False
         if isinstance(self._trainer.averaged, SharedDiLoCo):
             require_version("transformers", "5.6", "SharedDiLoCo in a Trainer")
             require_members(Trainer, ["_run_epoch"])

@@ -16,6 +16,7 @@ from accelerate import PartialState
 from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl
 from transformers.trainer_utils import has_length
 
+from localsgd.comm.unanimous import is_unanimous
 from localsgd.frameworks.accelerate import AcceleratorHooks, check_job, look_again
 from localsgd.frameworks.accelerate_states import alone
 from localsgd.frameworks.job import JOB, hide_after_loss, private_world, show
@@ -28,6 +29,8 @@ from localsgd.torch import local_device, world
 __all__ = ["LocalSGDTrainer", "private_world"]
 
 _LOGGING = ("logging_strategy", "logging_steps")
+# How often in a row, and how long, a rank waits for the others to log, too.
+_MOST_LONE_LOGS, _LOG_TIMEOUT_S = 2, 10.0
 
 
 class LocalSGDTrainer(TrainerHooks):
@@ -42,7 +45,7 @@ class LocalSGDTrainer(TrainerHooks):
 
     It is like ``attach(Trainer(…), averaging)``, with these differences. It divides samples as a
     ``DistributedSampler`` does. Each worker evaluates all of ``eval_dataset``, so one rank may call
-    ``evaluate()`` alone. A log has the loss of all workers if the arguments ask all for it, and
+    ``evaluate()`` alone. A log has the mean loss if all workers log after this step, and
     otherwise this worker's. After ``private_world()``, each rank above 0 also saves a whole
     checkpoint, as ``rank-1/checkpoint-10``.
     """
@@ -52,7 +55,7 @@ class LocalSGDTrainer(TrainerHooks):
     # Whether all ranks log by the same schedule, and what that and the others ask for now.
     _logs_together = False
     _scheduled = TrainerControl()
-    _saves_alone = False
+    _saves_alone, _lone_logs = False, 0
 
     def __init__(
         self, *of_trainer: Any, averaging: Averaging, deal: bool = True, **by_name: Any
@@ -128,7 +131,7 @@ class LocalSGDTrainer(TrainerHooks):
 
     def _maybe_log_save_evaluate(self, tr_loss: Any, *others: Any, **by_name: Any) -> None:
         """Ranks share their losses when the schedule says so, whether or not they then log."""
-        if self._logs_together and self._scheduled.should_log:
+        if self._logs_together and (self._scheduled.should_log or self._do_all_log()):
             self._share_statistics()
             steps = self.state.global_step - self._globalstep_last_logged
             found = self.comm.collect([repr(tr_loss.item()), steps])
@@ -137,6 +140,15 @@ class LocalSGDTrainer(TrainerHooks):
                 tr_loss.fill_(steps * sum(losses) / len(losses))
         with _without_gathering(self):
             super()._maybe_log_save_evaluate(tr_loss, *others, **by_name)
+
+    def _do_all_log(self) -> bool:
+        """Whether a callback asks for a log on all ranks; one that logs alone soon stops asking."""
+        if not self.control.should_log or self._lone_logs >= _MOST_LONE_LOGS:
+            return False
+        step = self.state.global_step
+        found = is_unanimous(self.comm, step, label="log", timeout_s=_LOG_TIMEOUT_S)
+        self._lone_logs = 0 if found else self._lone_logs + 1
+        return found
 
     def _evaluate(self, *of_trainer: Any, **by_name: Any) -> Any:
         self._flush_once()

@@ -15,7 +15,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,7 +26,7 @@ from localsgd.auto.moments import SecondMoments
 from localsgd.auto.rule import SHORTEST_PERIOD, Inner
 from localsgd.checkpoint import Preempted
 from localsgd.checkpoint.preemption import Notice
-from localsgd.checks import agreed_among, checked_flag, checked_number
+from localsgd.checks import agreed, agreed_among, checked_flag, checked_number
 from localsgd.comm import Codec, Traffic
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
@@ -42,7 +42,7 @@ from localsgd.sites.moments import MOMENT_STEPS, Moments
 from localsgd.sites.pieces import codec_named, outer_named, unpacked
 from localsgd.sites.records import FORMAT, Job, Settings, Update
 from localsgd.sites.replay import REPLAY, replayed
-from localsgd.sites.run import Run
+from localsgd.sites.run import Log, Run
 from localsgd.sites.site import Site
 from localsgd.sites.stores import Where, open_store
 from localsgd.sites.waiting import Wait
@@ -204,6 +204,18 @@ class SiteAverager(ModelAverager):
             site, note = self._replay[1], Path(self._replay[2])
             self._script = replayed(run, handover, site, job.unit, note, moments)
             self._news_step: int | None = None
+
+    def whole_epochs(self) -> int | None:
+        """The epochs of the run in the store, if its format has no other lengths. Collective."""
+
+        def read() -> int | None:
+            with suppress(FileNotFoundError):
+                settings = None if self.comm.rank else Log(Client(self._store)).settings
+                return settings.epochs if settings and settings.format == 1 else None
+            return None
+
+        found: int | None = self.comm.collect(agreed(self.comm, "runs", read, lambda _: []))[0]
+        return found
 
     def _start_again(self, number: int | None, order: int | None) -> None:
         assert self.data is not None

@@ -13,6 +13,7 @@ from accelerate import PartialState
 from datasets import Dataset
 from peft import LoraConfig, PeftModel, get_peft_model
 from torch import nn
+from torch.utils.data import RandomSampler, SubsetRandomSampler
 from transformers import (
     EarlyStoppingCallback,
     LlamaForCausalLM,
@@ -28,6 +29,7 @@ from transformers import (
 from frameworks.small import Model, Samples, alike, assert_close, digest, shared_folder
 from frameworks.trainers import (
     ALL_WARM_UP,
+    WORDS,
     Collectives,
     StopAt,
     arguments,
@@ -152,6 +154,33 @@ SITUATIONS = {
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_a_warm_up_over_all_steps_is_ddp(comm, situation):
     assert_like_ddp(comm, lambda folder: trainer(folder, **SITUATIONS[situation]()))
+
+
+@pytest.mark.parametrize("kind", ["the same part", "a random part", "each rank's share"])
+def test_a_sampler_is_divided_unless_the_indices_of_the_ranks_differ(comm, kind):
+    count = 4 * comm.size
+    samplers = {
+        "the same part": lambda: SubsetRandomSampler(range(0, count * comm.size, comm.size)),
+        "a random part": lambda: RandomSampler(range(count * comm.size), num_samples=count),
+        "each rank's share": lambda: range(comm.rank, count * comm.size, comm.size),
+    }
+
+    class Choosing(Trainer):
+        def _get_train_sampler(self, *dataset):
+            return samplers[kind]()
+
+    def make(folder):
+        options = {"max_steps": -1, "num_train_epochs": 1, "gradient_accumulation_steps": 1}
+        return trainer(folder, data=sentences(count * comm.size), kind=Choosing, **options)
+
+    if kind != "each rank's share":
+        assert_like_ddp(comm, make)
+        return
+    made = attach(make(shared_folder(comm)), DILOCO)
+    batches = recorded(made)
+    made.train()
+    numbers = [row[0] for batch in batches for row in batch["input_ids"]]
+    assert numbers == [it % WORDS for it in samplers[kind]()]
 
 
 def test_auto_sgd_is_ddp_while_it_is_synchronous(comm):
@@ -397,6 +426,25 @@ def test_two_jobs_in_turn_train_each_sample_of_a_shared_run_once_per_epoch(comm)
     assert max(rates[3:]) < 0.76 * rates[0]
     saved = LlamaForCausalLM.from_pretrained(folder / f"checkpoint-{made.state.global_step}")
     assert digest(saved.state_dict()) == digest(made.model.state_dict()) and alike(comm, saved)
+
+
+@pytest.mark.skipif(not hasattr(Trainer, "_run_epoch"), reason="it needs transformers 5")
+def test_a_shared_run_whose_epochs_were_rounded_up_continues(comm, monkeypatch, caplog):
+    """5cfa8ccd wrote format 1, and began a run of 2 epochs for 1.5."""
+    folder, numbers = shared_folder(comm), []
+    for format, epochs, stop in ((1, 2, 2), (3, 1.5, 0)):
+        monkeypatch.setattr("localsgd.sites.averager.FORMAT", format)
+        options = {
+            "max_steps": -1,
+            "num_train_epochs": epochs,
+            "parts": {"callbacks": [StopAt(stop)]},
+        }
+        made = trainer(folder, data=sentences(24), **options)
+        batches = recorded(attach(made, partial(SharedDiLoCo, store=folder / "run", period=2)))
+        made.train()
+        numbers += [row[0] for batch in batches for row in batch["input_ids"]]
+    assert sorted(it for own in comm.collect(numbers) for it in own) == sorted(2 * [*range(24)])
+    assert ("continues for 2 epochs in all" in caplog.text) == (comm.rank == 0)
 
 
 @pytest.mark.skipif(not hasattr(Trainer, "_run_epoch"), reason="it needs transformers 5")

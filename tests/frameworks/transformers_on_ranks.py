@@ -175,6 +175,19 @@ def test_all_evaluate_the_same_model_and_one_logs(comm: Communicator, capfd: Any
     assert capfd.readouterr().out.count("eval_loss") == (4 if comm.rank == 0 else 0)
 
 
+def test_a_log_that_a_callback_asks_for_on_all_ranks_has_their_mean_loss(comm):
+    class Asking(Losses):
+        def on_step_end(self, args, state, control, **others):
+            control.should_log |= state.global_step % 4 == 0
+
+    def losses(seen, **logging):
+        trainer(comm, shared_folder(comm), callbacks=[seen], **logging).train()
+        return [log["loss"] for log in seen.logs if "loss" in log]
+
+    wanted = losses(Losses(), logging_strategy="steps", logging_steps=4)
+    assert len(wanted) == 2 and comm.collect(losses(Asking())) == [wanted] * comm.size
+
+
 def test_one_worker_can_evaluate_and_save_by_itself(comm: Communicator) -> None:
     folder = shared_folder(comm)
     made = trainer(comm, folder)
