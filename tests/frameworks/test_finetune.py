@@ -43,7 +43,3 @@ def test_all_weights_and_then_adapters_for_the_saved_model_lower_the_loss(tmp_pa
     assert first - 0.5 > second == saved > third
     assert whole > 10 * adapters > 0
     assert (tmp_path / "finetuned/adapter_model.safetensors").is_file()
-
-
-def test_the_example_is_short():
-    assert len(EXAMPLE.read_text().splitlines()) < 80

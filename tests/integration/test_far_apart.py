@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
-from statistics import median
 
 import pytest
 
@@ -49,5 +48,7 @@ def test_no_step_waits_for_a_link(tmp_path: Path, ranks: list[int]) -> None:
     found = [json.loads(line) for line in ended.stdout.splitlines()]
     merged = {(fragment, rank) for its, _, _ in found for fragment, rank in its}
     assert merged == {(fragment, rank) for fragment in range(2) for rank in range(size)}
-    assert max(median(took_s) for _, took_s, _ in found) < 2 * DELAY_S
+    # A step that waits does so in every period, whereas a busy machine delays some at random.
+    fastest_s = [min(took_s[phase::40]) for _, took_s, _ in found for phase in range(40)]
+    assert max(fastest_s) < DELAY_S
     assert [model for *_, model in found] == [found[0][2]] * size
