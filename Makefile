@@ -12,13 +12,16 @@ WITH_PROCESSES := $(addprefix tests/,checkpoint cli comm decoupled integration r
 INSTALL := pip install --quiet --no-compile --editable
 # What takes long but is no job to which something happens.
 LONG := -m "long and not faults"
+# About half of the time of test-frameworks.
+TRAINERS := tests/frameworks/test_launched_frameworks.py
+QUICK_FAULTS := tests/elastic tests/comm/test_growing.py tests/cli/test_restarts.py
 
 # Tests start hundreds of processes, each of which would compile all sources anew.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet bench-tasks check-gpu $(CONFORMANCE) test-faults test-faults-quick soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet bench-tasks check-gpu $(CONFORMANCE) test-faults test-faults-quick test-faults-share test-trainers test-libraries test-versions-quick soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -69,8 +72,13 @@ test-devices: .venv-bench/ready ## The adapter on a simulated accelerator (needs
 test-bucket: .venv/ready .venv-seaweedfs/ready ## SharedDiLoCo with a real S3 server on loopback (needs micromamba)
 	.venv/bin/pytest -q tests/bucket
 
-test-frameworks: .venv-frameworks/ready ## transformers, Lightning, accelerate and JAX, on 1 to 4 ranks and under torchrun
-	.venv-frameworks/bin/pytest -q tests/frameworks
+test-frameworks: test-trainers test-libraries ## transformers, Lightning, accelerate and JAX, on 1 to 4 ranks and under torchrun
+
+test-trainers: .venv-frameworks/ready
+	.venv-frameworks/bin/pytest -q $(TRAINERS)
+
+test-libraries: .venv-frameworks/ready
+	.venv-frameworks/bin/pytest -q -m "not faults" --ignore=$(TRAINERS) tests/frameworks
 
 test-torch-long: .venv-bench/ready
 	.venv-bench/bin/pytest -q $(LONG) tests/with_torch
@@ -81,10 +89,14 @@ test-slurm: .venv/ready .venv-mpich4/ready .venv-frameworks/ready ## Jobs under 
 
 test-internet: .venv-frameworks/ray .venv-mpich/ready ## Two hosts over a real WireGuard tunnel, and Ray (root; installs Debian's packages)
 	.venv-frameworks/bin/python -m testbed.packages wireguard
-	LOCALSGD_REQUIRE_HOSTS=1 $(LIMIT) .venv-frameworks/bin/pytest -q tests/internet
+	LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1800 .venv-frameworks/bin/pytest -q tests/internet
 
 test-versions: .venv/ready .venv-mpich/ready ## The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick
 	.venv/bin/python tests/versions.py $(QUICK) $(VERSIONS)
+
+# For CI: the oldest and the newest Python that are installed, with what depends on versions most.
+test-versions-quick: .venv/ready .venv-mpich/ready
+	.venv/bin/python tests/versions.py --quick 3.10 3.13
 
 check-gpu: .venv-bench/ready ## The same tests on real GPUs, and the time of steps and rounds; DEVICE=sim tries the command
 	.venv-bench/bin/python tests/check_gpu.py $(if $(DEVICE),--device $(DEVICE)) -- -m "not faults" $(ALSO)
@@ -98,7 +110,11 @@ test-faults: .venv/ready .venv-mpich/ready .venv-bench/ready ## Jobs that lose r
 	.venv-bench/bin/pytest -q -m faults tests/with_torch
 
 test-faults-quick: .venv/ready .venv-mpich/ready ## A part of test-faults: lost ranks, their replacements, and restarts
-	.venv/bin/pytest -q -m faults tests/elastic tests/comm/test_growing.py tests/cli/test_restarts.py
+	LOCALSGD_TEST_SHARE=1 .venv/bin/pytest -q -m faults $(QUICK_FAULTS)
+
+# For CI: an eighth of the others, by name.
+test-faults-share: .venv-bench/ready .venv-mpich/ready
+	LOCALSGD_TEST_SHARE=8 .venv-bench/bin/pytest -v -m faults $(QUICK_FAULTS:%=--ignore=%)
 
 chaos: .venv/ready ## Train under FAULTS=100 faults from SEED=0 in real processes, from job FROM=0
 	.venv/bin/python tests/chaos.py --faults $(or $(FAULTS),100) --seed $(or $(SEED),0) --from $(or $(FROM),0)

@@ -34,6 +34,7 @@ from hypothesis.stateful import (
 
 import localsgd
 from localsgd import Merging, Quorum, RankFailure, ShardSampler, every, run_threads
+from shares import share_of
 from watchdog import WAIT_S
 from workers import compute
 
@@ -318,7 +319,7 @@ class Sequences(RuleBasedStateMachine):
 
 def check_sequences(kind, count):
     how = settings(
-        max_examples=int(os.environ.get("LOCALSGD_SEQUENCES", count)),
+        max_examples=int(os.environ.get("LOCALSGD_SEQUENCES", share_of(count))),
         stateful_step_count=14,
         database=None,
         suppress_health_check=list(HealthCheck),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
@@ -16,6 +17,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from backends import under_mpi
+from shares import in_share
 from watchdog import TEST_S, watched
 
 # Tests of hosts and clusters use ``testbed``. Last on the path: ``import comm`` must not find the
@@ -70,6 +72,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         tests[item.nodeid.partition("[")[0]].append(item)
     kept = {item for combinations in tests.values() for item in each_value_once(combinations)}
+    kept = set(in_share([item for item in items if item in kept]))
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
 
@@ -102,6 +105,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.stash[ERRORS] = os.dup(2)
 
 
+def pytest_collection_finish() -> None:
+    # Otherwise each full collection, and each search for a DDP wrapper, visits all tests and torch.
+    gc.freeze()
+
+
 def pytest_unconfigure() -> None:
     if OWN_ROOT is not None:
         shutil.rmtree(OWN_ROOT, ignore_errors=True)
@@ -112,6 +120,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     own = item.get_closest_marker("limit_s")
     with watched(item.nodeid, own.args[0] if own else TEST_S, item.config.stash[ERRORS]):
         return (yield)
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Adds the time of a test to the file from which ``.ci/run`` prints the slowest."""
+    if (path := os.environ.get("LOCALSGD_TEST_TIMES")) and report.duration > 1:
+        with open(path, "a") as file:
+            file.write(f"{report.duration:.0f} s {report.nodeid}\n")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,9 +1,10 @@
 """Runs a body on ranks that are processes with a torch.distributed group, torch's own and ours.
 
 Without MPI our averagers run on the same group, so torch's classes are the oracle in the same
-processes. These are started afresh and kept, since torch has threads and must not be forked. A
-body is a closure and cannot be sent to them: every rank runs the test itself, as far as its call of
-``run_ranks``, and there the body. A rank that fails or hangs ends the others, and says where.
+processes. These are kept, and forked from a server that has only imported torch, since a process
+that has used it has threads. A body is a closure and cannot be sent to them: every rank runs the
+test itself, as far as its call of ``run_ranks``, and there the body. A rank that fails or hangs
+ends the others, and says where.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
@@ -128,7 +130,8 @@ def _receive(ranks: Sequence[tuple[Any, Connection]], answers: dict[int, Any]) -
 
 
 def _started() -> tuple[Any, Connection]:
-    context = multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["torch", "torch._dynamo"])
     here, there = context.Pipe()
     process = context.Process(target=_serve, args=(there,), daemon=True)
     process.start()
@@ -152,6 +155,9 @@ def _serve(pipe: Connection) -> None:
     # Many tests need only the steps of a warm-up.
     warnings.filterwarnings("ignore", "gradients are not averaged in the warm-up")
     torch.set_num_threads(1)
+    # Otherwise all ranks would draw the server's numbers.
+    torch.seed(), np.random.seed()
+    gc.freeze()
     while True:
         try:
             _HERE.test, _HERE.rank, _HERE.folder = pipe.recv()

@@ -8,7 +8,8 @@ release that is claimed of every package it needs, the others the newest that pi
 `frameworks` are the suites of the adapter and of the frameworks, with the oldest of these, on that
 interpreter. `newest-torch` is the adapter, also on the simulated accelerator, with the release that
 `pip install '.[torch]'` gives this Python; on Linux it needs about 6 GB. With `--quick` one process
-runs what versions have most to do with. Two environments are tested at a time.
+runs what versions have most to do with, and only the oldest runs on ranks. Two environments are
+tested at a time.
 """
 
 from __future__ import annotations
@@ -73,13 +74,12 @@ def cases(*, quick: bool) -> dict[str, Case]:
     """All, by name."""
     alone = tuple(f"tests/{name}" for name in QUICK) if quick else ("--ignore=tests/conformance",)
     suites = (alone, ("3", "--with-mpi", "tests/conformance"))
-    found = [
-        Case(version, version, NEEDED if version == OLDEST else (), suites, ("numpy",))
-        for version in CLAIMED
-    ]
+    found = [Case(OLDEST, OLDEST, NEEDED, suites, ("numpy",))]
+    # The others have the MPI packages of ``make test``.
+    found += [Case(it, it, (), suites[:1] if quick else suites, ("numpy",)) for it in CLAIMED[1:]]
     adapter = (("tests/with_torch",),)
     found.append(Case("torch", OLDEST, OF_FRAMEWORKS[:1], adapter, ("torch", "numpy")))
-    frameworks = (("2", "-x", *ON_RANKS), ("tests/frameworks/test_jax.py",))
+    frameworks = (("2", "-x", *ON_RANKS), ("-m", "not faults", "tests/frameworks/test_jax.py"))
     here = f"{sys.version_info.major}.{sys.version_info.minor}"
     on_devices = (*adapter, ("-m", "not faults", "tests/devices"))
     found.append(Case("newest-torch", here, (), on_devices, ("torch", "numpy"), ("torch",)))

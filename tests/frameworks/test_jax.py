@@ -126,6 +126,7 @@ def test_params_are_a_copy() -> None:
     assert float(model.params["scale"]) == 9.0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_local_sgd_is_the_mean_of_workers_alone(size: int) -> None:
     def work(comm: Communicator) -> list[Any]:
@@ -228,6 +229,7 @@ def test_trees_that_differ_are_an_error_on_every_rank() -> None:
     assert len(set(run_threads(3, work))) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["diloco", "local"])
 @pytest.mark.parametrize("layout", ["3", "2+1"])
 def test_the_example_on_ranks_has_the_bits_of_threads(layout: str, method: str) -> None:

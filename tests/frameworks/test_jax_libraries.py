@@ -95,6 +95,7 @@ def reference(params, rest, loss):
     return params, tree_map(lambda a, b: (a + b) / 2, *rests)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", [linen, with_nnx, equinox])
 def test_a_model_with_statistics_and_dropout_trains_with_the_mean_gradient(library):
     params, first, loss = library()

@@ -37,6 +37,7 @@ def run(script: Path, launch: list[str], folder: Path) -> str:
     return ended.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("page", "launch"),
     [
@@ -52,6 +53,7 @@ def test_programs_of_jax_and_of_earlier_releases_run(
     run(script, launch, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("launch", [[], ACCELERATE], ids=["alone", "accelerate launch"])
 def test_the_example_trains_with_each_framework(launch: list[str], tmp_path: Path) -> None:
     example = ROOT / "examples/three_frameworks.py"

@@ -92,6 +92,7 @@ sys.stdout.write(f"weights {weights}\\n")
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "launch",
     [
