@@ -5,6 +5,7 @@ With ``settings={}`` each must train as under DDP, and with local steps as the f
 
 from __future__ import annotations
 
+import warnings
 from contextlib import nullcontext
 from functools import partial
 
@@ -120,6 +121,29 @@ def in_eval_mode(model, optimizer, rank, step, no_sync):
     accumulation(model.eval(), optimizer.zero_grad() or optimizer, rank, step, no_sync)
 
 
+def second_loss_without_dropout(model, optimizer, rank, step, no_sync):
+    optimizer.zero_grad()
+    error(model, batch(rank, step)).backward()
+    error(model.eval(), batch(rank, step, 1)).backward()
+    model.train()
+    if step:
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+    optimizer.step()
+
+
+def adversarial_batches_now_and_then(model, optimizer, rank, step, no_sync):
+    x = batch(rank, step)
+    optimizer.zero_grad()
+    for _ in range(2 * (step % 3 == 2)):
+        error(model, x.requires_grad_()).backward()
+        x = (x + 0.1 * x.grad.sign()).detach()
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "gradients were discarded")
+            optimizer.zero_grad()
+    error(model, x).backward()
+    optimizer.step()
+
+
 class Tied(nn.Module):
     def __init__(self):
         super().__init__()
@@ -174,6 +198,8 @@ SCRIPTS = {
     "autograd.grad": (mlp, adamw, gradients_by_hand, plain),
     "saliency map": (mlp, adamw, saliency_on_rank_0, None),
     "eval mode": (mlp, adamw, in_eval_mode, None),
+    "a second pass in eval mode": (mlp, adamw, second_loss_without_dropout, None),
+    "adversarial batches": (mlp, sgd, adversarial_batches_now_and_then, None),
     "tied weights and constant buffers": (Tied, adamw, plain, None),
     "unused experts": (Experts, adamw, plain, None),
     "moving average": (Centered, adamw, plain, None),
