@@ -18,10 +18,11 @@ from statistics import median_low
 from typing import Any
 
 from localsgd.arrays import Arena
-from localsgd.auto.company import Company, Member
 from localsgd.auto.probes import Prober, Size
+from localsgd.auto.resources import lack_of_memory
 from localsgd.auto.rule import Costs, Trainee, caution, choose, still_suits
 from localsgd.auto.setting import Setting
+from localsgd.auto.siblings import Registration, Siblings
 from localsgd.auto.stopwatch import Laps, Stopwatch
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
@@ -104,7 +105,7 @@ class Chooser:
     """
 
     _size: Size | None = None
-    _has_cautioned = False
+    _has_cautioned = _has_named_lack = False
     # How long a meeting may wait for a round of another optimizer.
     _stall_s = 0.0
 
@@ -116,7 +117,8 @@ class Chooser:
         self.next_review, self.correction, self.probes_s = 2, 1.0, 0.0
         self.has_chosen = self.is_provisional = self._has_named_slow_worker = False
         self.costs: Costs | None = None
-        self._clock, self._member, self._company = Clock(), Member(comm, trainee.inner), Company()
+        self._clock, self._siblings = Clock(), Siblings()
+        self._registration = Registration(comm, trainee.inner)
         # Of this process: the step and the times of the last meeting, or of the first step; and the
         # time at which the current step began, while it looks ahead.
         self._mark: tuple[int, float, float] | None = None
@@ -125,7 +127,7 @@ class Chooser:
 
     def expect(self, size: Size) -> None:
         """Gives the size of the model before training has begun."""
-        self._size, self._member.nbytes = size, size.nbytes
+        self._size, self._registration.nbytes = size, size.nbytes
 
     def entries(self) -> Entries:
         """The entries of the state; one that was saved with given settings has none."""
@@ -149,7 +151,7 @@ class Chooser:
     def count(self, step: int) -> None:
         """Records the end of a step, and times the following one if the next review needs it."""
         self._stopwatch.stop(step)
-        self._member.count_step()
+        self._registration.count_step()
         if self._mark is None:
             self._mark = self._marked(step)
         self._began_s = self._computed_s() if self._looks_again else None
@@ -166,10 +168,10 @@ class Chooser:
         """A setting for the step after this one, if exact gradients are hopeless. Collective."""
         assert self._began_s is not None
         self._stopwatch.synchronize()
-        own = [self._computed_s() - self._began_s, self._size, self._own_company()]
+        own = [self._computed_s() - self._began_s, self._size, self._own_siblings()]
         with self._stopwatch.paused():
             times, sizes, others = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
-            self._company = Company.of(others)
+            self._siblings = Siblings.of(others)
             step_s, size = max(1e-6, *times), Size(*max(sizes))
             begin_s = self._comm.now()
             costs = replace(self.prober.exact(size), step_s=step_s)
@@ -183,12 +185,12 @@ class Chooser:
         self.next_review = step + _ENOUGH_STEPS
         return choose(self.costs.times(self._load(size)), self._trainee_of(size), self._waiting)
 
-    def _own_company(self) -> Company:
-        return self._member.company(with_new=not self.has_chosen)
+    def _own_siblings(self) -> Siblings:
+        return self._registration.siblings(with_new=not self.has_chosen)
 
     def _load(self, size: Size) -> float:
         """The bytes of all optimizers that share the link, relative to those of this one."""
-        return 1 + self._company.nbytes / size.nbytes
+        return 1 + self._siblings.nbytes / size.nbytes
 
     def _marked(self, step: int) -> tuple[int, float, float]:
         return step, self._stopwatch.clock_s, self._stopwatch.busy_s
@@ -217,6 +219,16 @@ class Chooser:
         self._mark = self._marked(step)
         self._stopwatch.start(is_on=self._clock.is_timed)
         return chosen
+
+    def fits(self, chosen: Setting, current: Setting, arenas: Sequence[Arena]) -> bool:
+        """Whether all hosts have the memory to switch; warns once if not. Collective."""
+        if chosen == current:
+            return True
+        lack = lack_of_memory(self._comm, [chosen], Size.of(arenas), current)
+        if lack is not None and not self._has_named_lack:
+            self._has_named_lack = True
+            self._warn(f"workers continue with {current.in_words}, since {lack}")
+        return lack is None
 
     def _glance(self, step: int, pace_s: float) -> None:
         """Plans the next meeting, which is a review if the pace has changed or one is due."""
@@ -254,7 +266,7 @@ class Chooser:
         chosen = choose(costs, trainee, self._waiting) if changes else current
         self.is_provisional, self.has_chosen = not self.has_chosen and chosen != Setting(), True
         doubt_s = None if suits or changes else clock.doubt_s or 0.0
-        self._stall_s = chosen.delay * costs.step_s if self._company.nbytes else 0.0
+        self._stall_s = chosen.delay * costs.step_s if self._siblings.nbytes else 0.0
         left_s = max(_INTERVAL_S, _INTERVAL_IN_PROBES * (self.probes_s + self._stall_s))
         pace_s = costs.step_s + (0.0 if chosen != current else laps.pace_s - laps.step_s)
         left_s = left_s if doubt_s is None else _DOUBT_S - doubt_s
@@ -306,18 +318,18 @@ class Chooser:
         watch, now = self._stopwatch, self._marked(step)
         watch.laps = {it: lap for it, lap in watch.laps.items() if 0 <= step - it < _MOST_STEPS}
         span = [round(max(0, a - b), 6) for a, b in zip(now, self._mark or now, strict=True)]
-        company = self._own_company() if self._clock.is_timed else self._company
-        own = [[*watch.laps.items()], Size.of(arenas), span, company]
+        siblings = self._own_siblings() if self._clock.is_timed else self._siblings
+        own = [[*watch.laps.items()], Size.of(arenas), span, siblings]
         timed, sizes, spans, others = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
         steps, seconds, busy_s = map(max, zip(*spans, strict=True))
-        self._company = Company.of(others)
+        self._siblings = Siblings.of(others)
         return Laps.of([*map(dict, timed)]), Size(*max(sizes)), seconds, busy_s, steps
 
     def _trainee_of(self, size: Size) -> Trainee:
         value_bytes, largest = size.nbytes / size.values, size.largest / size.values
         trainee = self._trainee.among(self._comm.size, len(self._comm.topology.hosts))
         # Outer momentum makes two players circle.
-        inner = "other" if self._company.is_game else trainee.inner
+        inner = "other" if self._siblings.is_game else trainee.inner
         return replace(trainee, inner=inner, value_bytes=value_bytes, largest=largest)
 
     def _name_slow_worker(self, laps: Laps) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from localsgd.arrays import Arena
 from localsgd.auto.chooser import Chooser
 from localsgd.auto.setting import Setting
 from localsgd.checks import checked_count
-from localsgd.schedules import Schedule, Streaming
+from localsgd.engine import Companion, is_buffers
+from localsgd.engine.hooks import has_come_due
+from localsgd.schedules import Schedule, Streaming, every
 
 _NEVER = sys.maxsize
 # After local steps the workers' optimizers differ, so equal gradients do not keep them equal.
@@ -26,11 +29,13 @@ class AutoSchedule:
         streaming: the rounds of the current setting.
         meets_anyway: whether workers also meet now and then in synchronous training.
         verify: the steps after which they compare their parameters, if they must be equal.
+        moments: shares the inner optimizer's second moments; None if that is not possible.
     """
 
     streaming: Streaming
     meets_anyway = False
     verify: Schedule | None = None
+    moments: Companion | None = None
 
     def __init__(
         self, given: dict[int, Setting] | None, chooser: Chooser | None, *, has_gradients: bool
@@ -68,6 +73,13 @@ class AutoSchedule:
         starts = [start for start in self.given if start <= step]
         return self.given[max(starts)] if starts else Setting()
 
+    def wanted_after(self, step: int, arenas: Sequence[Arena]) -> Setting | None:
+        """The given setting, or a new choice; None if there is neither. Collective in a review."""
+        if self.chooser is None or not self.is_reviewed(step):
+            return self.given_after(step)
+        chosen = self.chooser.review(step, self.setting, arenas)
+        return chosen if chosen and self.chooser.fits(chosen, self.setting, arenas) else None
+
     def add(self, step: int, setting: Setting) -> None:
         """Makes a setting the current one."""
         # The step may have been set back, by loading a state without the averager's.
@@ -95,6 +107,27 @@ class AutoSchedule:
         is_due = self.meets_anyway and step % self.setting.buffer_period == 0
         return is_due and self.averages_gradients and not self.streaming.due(step)
 
+    def companions_due(
+        self, along: Sequence[Companion], step: int, last_met: int
+    ) -> Sequence[Companion]:
+        """What workers average after this step besides the parameters.
+
+        Args:
+            last_met: the step of the first fragment's last round, or of a later flush.
+        """
+        if self.meets_in_synchronous_step(step):
+            return [companion for companion in along if is_buffers(companion)]
+        if 0 not in self.streaming.leaving(step):
+            return ()
+        # A flush averages buffers, but shares no moments.
+        setting, last_round = self.setting, step - self.streaming.period
+        if not has_come_due(every(setting.buffer_period), last_met, step):
+            along = [companion for companion in along if not is_buffers(companion)]
+        if self.moments is None or not setting.moment_period:
+            return along
+        shares_moments = has_come_due(every(setting.moment_period), last_round, step)
+        return [*along, self.moments] if shares_moments else along
+
     def due(self, step: int) -> bool:
         return (
             self.streaming.due(step)
@@ -114,6 +147,11 @@ class AutoSchedule:
     def saved(self) -> dict[str, Any]:
         past = [[step, setting.options()] for step, setting in self.past.items()]
         return {"past": past, "since": self.streaming.warmup_steps}
+
+    @saved.setter
+    def saved(self, saved: Mapping[str, Any]) -> None:
+        self.past = {step: Setting.of(options) for step, options in saved["past"]}
+        self.restart(saved["since"])
 
     def __repr__(self) -> str:
         return "automatic"

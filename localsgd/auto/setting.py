@@ -9,6 +9,7 @@ from typing import Any
 
 from localsgd.checks import checked_count, checked_flag, checked_number, make_fields_plain
 from localsgd.comm import Codec, codecs
+from localsgd.engine import FlushOptions, Phase
 from localsgd.outer import SGD, OuterOptimizer
 from localsgd.outer.ramped import Ramped
 
@@ -20,55 +21,59 @@ CODECS: Mapping[int, Codec] = {
 }
 # Gradients have no error feedback, so small ones must not be rounded to zero.
 _OF_GRADIENTS = codecs.E5M2()
-_OF_ROUNDS = ("period", "bits", "fragments", "delay", "direct", "short_flush", "buffer_period")
+_COMMUNICATION = ("period", "bits", "fragments", "delay", "direct", "short_flush", "buffer_period")
 
 
 @dataclass(frozen=True)
 class Setting:
     """How workers synchronize; by default they average exact gradients in every step.
 
+    The first seven attributes say how to communicate, the next two describe the outer step, and the
+    rest change the inner optimizer.
+
     Attributes:
         period: local steps per round; None averages gradients in every step instead.
         bits: per value that hosts send: 8, or with a period also 4, 2 or 1; None is exact.
         fragments: the number of parts of the model whose rounds take turns, at most ``period``.
         delay: the steps during which a round runs in the background, at most ``period``.
-        outer_momentum: the Nesterov momentum of the outer step.
-        lr_factor, beta1: a factor for the inner learning rate, and a limit for Adam's first beta.
-            Outer momentum makes up for them, and the workers drift apart less.
         direct: whether every host sends its change to all others, and keeps what ``bits`` have lost
             in its parameters. For few hosts.
-        outer_ramp: limits the outer momentum of round k to ``k / (k + outer_ramp)``.
-        lr_recovery: multiplies ``lr_factor``, up to 1, by this power of the highest learning rate
-            so far over the current one. Rates that are tensors or within optax do not show.
-        sgd_momentum: a limit for the momentum of SGD, whose rate rises to make up for it.
-        beta2_root: Adam's second moment remembers so many times as many steps, up to 1,000.
-        decay_factor: a factor for decoupled weight decay.
-        moment_period: the steps between exchanges of the second moment's rows and columns.
-        cautious: whether to use ``plain`` instead with an optimizer that the rule leaves alone.
         short_flush: whether ``flush()`` sends compressed changes instead of the exact model.
         buffer_period: the steps between averages of buffers, which are exact while training waits.
+        outer_momentum: the Nesterov momentum of the outer step.
+        outer_ramp: limits the outer momentum of round k to ``k / (k + outer_ramp)``.
+        lr_factor, beta1: a factor for the inner learning rate, and a limit for Adam's first beta.
+            Outer momentum makes up for them, and the workers drift apart less.
+        lr_recovery: multiplies ``lr_factor``, up to 1, by this power of the highest learning rate
+            so far over the current one. Rates that are tensors or within optax do not show.
+        decay_factor: a factor for decoupled weight decay.
+        beta2_root: Adam's second moment remembers so many times as many steps, up to 1,000.
+        sgd_momentum: a limit for the momentum of SGD, whose rate rises to make up for it.
+        moment_period: the steps between exchanges of the second moment's rows and columns.
+        cautious: whether to use ``plain`` instead with an optimizer that the rule leaves alone.
 
     Raises:
         TypeError, ValueError: for a number out of range.
     """
 
-    period: int | None = None
-    bits: int | None = None
-    fragments: int = 1
-    delay: int = 0
-    outer_momentum: float = 0.0
-    lr_factor: float = 1.0
-    beta1: float | None = None
-    direct: bool = False
-    outer_ramp: int = 0
-    beta2_root: int = 1
-    decay_factor: float = 1.0
-    moment_period: int | None = None
-    cautious: bool = False
-    short_flush: bool = False
-    buffer_period: int = 100
-    lr_recovery: float = 0.0
-    sgd_momentum: float | None = None
+    # In the order of printed lines and of positional arguments, which mixes the three kinds.
+    period: int | None = None  # communication
+    bits: int | None = None  # communication
+    fragments: int = 1  # communication
+    delay: int = 0  # communication
+    outer_momentum: float = 0.0  # outer step
+    lr_factor: float = 1.0  # inner optimizer
+    beta1: float | None = None  # inner optimizer
+    direct: bool = False  # communication
+    outer_ramp: int = 0  # outer step
+    beta2_root: int = 1  # inner optimizer
+    decay_factor: float = 1.0  # inner optimizer
+    moment_period: int | None = None  # inner optimizer
+    cautious: bool = False  # inner optimizer
+    short_flush: bool = False  # communication
+    buffer_period: int = 100  # communication
+    lr_recovery: float = 0.0  # inner optimizer
+    sgd_momentum: float | None = None  # inner optimizer
 
     def __post_init__(self) -> None:
         make_fields_plain(self)
@@ -78,24 +83,33 @@ class Setting:
             if self.options() not in ({}, {"bits": 8}):
                 raise ValueError(f"a setting without a period can only have bits=8, got {self}")
             return
+        self._check_communication()
+        self._check_outer_step()
+        self._check_inner_changes()
+
+    def _check_communication(self) -> None:
         period = checked_count("period", self.period, at_least=1)
         checked_count("fragments", self.fragments, at_least=1, at_most=period)
         checked_count("delay", self.delay, at_least=0, at_most=period)
-        checked_number("outer_momentum", self.outer_momentum, below=1)
-        checked_number("lr_factor", self.lr_factor, above=0)
         if checked_flag("direct", self.direct) and self.bits is None:
             raise ValueError(f"a setting with direct=True must have bits, got {self}")
+        checked_flag("short_flush", self.short_flush)
+        checked_count("buffer_period", self.buffer_period, at_least=1)
+
+    def _check_outer_step(self) -> None:
+        checked_number("outer_momentum", self.outer_momentum, below=1)
         checked_count("outer_ramp", self.outer_ramp, at_least=0)
-        checked_count("beta2_root", self.beta2_root, at_least=1)
+
+    def _check_inner_changes(self) -> None:
+        checked_number("lr_factor", self.lr_factor, above=0)
+        checked_number("lr_recovery", self.lr_recovery, below=1)
         checked_number("decay_factor", self.decay_factor)
+        if self.beta1 is not None:
+            checked_number("beta1", self.beta1, below=1)
+        checked_count("beta2_root", self.beta2_root, at_least=1)
         if self.moment_period is not None:
             checked_count("moment_period", self.moment_period, at_least=1)
         checked_flag("cautious", self.cautious)
-        checked_flag("short_flush", self.short_flush)
-        checked_count("buffer_period", self.buffer_period, at_least=1)
-        if self.beta1 is not None:
-            checked_number("beta1", self.beta1, below=1)
-        checked_number("lr_recovery", self.lr_recovery, below=1)
         if self.sgd_momentum is not None:
             checked_number("sgd_momentum", self.sgd_momentum, above=0, below=1)
 
@@ -122,7 +136,7 @@ class Setting:
     @property
     def plain(self) -> Setting:
         """The same rounds, without outer momentum and changes of the inner optimizer."""
-        return Setting(**{name: it for name, it in self.options().items() if name in _OF_ROUNDS})
+        return Setting(**{key: getattr(self, key) for key in _COMMUNICATION})
 
     @property
     def outer(self) -> OuterOptimizer | None:
@@ -160,3 +174,19 @@ class Setting:
             return f"synchronous steps{size}"
         every = "step" if self.period == 1 else f"{self.period} steps"
         return f"a round{size} every {every}{' in the background' * (self.delay > 0)}"
+
+
+def phase_of(setting: Setting, *, keeps_equal: bool) -> Phase:
+    """What the engine needs of a setting's communication and outer step, besides the schedule."""
+    if setting.period is None:
+        return Phase(keeps_equal=keeps_equal)
+    flush = None
+    if setting.short_flush and setting.bits:
+        flush = FlushOptions(
+            codec=CODECS[max(setting.bits, 4)],
+            frequent_codec=CODECS[8],
+            switch_codec=CODECS[max(setting.bits, 2 if setting.direct else 4)],
+            momentum_in=setting.momentum_in if setting.outer_momentum else None,
+            is_direct=setting.direct,
+        )
+    return Phase(setting.outer, setting.codec, setting.direct, flush)

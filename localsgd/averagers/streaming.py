@@ -12,17 +12,15 @@ added to the result.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from localsgd.arrays import Arenas, Plan, fragments_of
 from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number, workers_of
-from localsgd.comm import NON_MEMBER, Codec
+from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 from localsgd.engine.averager import ModelAverager, Options
 from localsgd.engine.counting import Ledger
 from localsgd.engine.guard import RAISING, Guard
-from localsgd.engine.hooks import Companion
 from localsgd.engine.in_turn import InTurn
 from localsgd.engine.merges import Merge
 from localsgd.engine.streams import Streams
@@ -40,6 +38,9 @@ class StreamingAverager(ModelAverager):
     With one fragment, no delay and no mixing, the results have the same bits as with
     ``ModelAverager(every(period))``. Other arrays (``along``) are averaged whenever a round of the
     first fragment starts. A worker's weight is its samples since the last round of the fragment.
+
+    Workers differ while rounds are running, and afterwards because of ``mixing``.
+    ``average_parameters`` returns whether a round of a fragment has started or ended.
     """
 
     supports = Supports(update_of=False, leaving_out=False, verify=False, new_schedule=False)
@@ -122,29 +123,12 @@ class StreamingAverager(ModelAverager):
     def mixing(self, mixing: float) -> None:
         self._in_turn.mixing = mixing
 
-    def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
-        """Counts one local step; applies results that are due, and starts rounds that are due.
-
-        Like ``ModelAverager.average_parameters``, but workers differ while rounds are running, and
-        afterwards because of ``mixing``.
-
-        Returns:
-            Whether a round of a fragment has started or ended.
-        """
-        if self.comm is not NON_MEMBER and not self.begun:
-            self.begin(params)
-        is_due = self.is_due()
-        super().average_parameters(params, along)
-        return is_due
-
     def land(self, params: Arenas) -> None:
         """Waits for all running rounds, and applies their results now.
 
         Not collective, except between ``load_state_dict`` and the first step.
         """
-        if not self.begun and any(stream.away for stream in self._streams.streams):
-            self.begin(params)
-        self._in_turn.land(self.engine.trained.of(params))
+        self._in_turn.land_now(params)
 
     def words(self) -> list[str]:
         plan = self._streams.plan

@@ -2,6 +2,7 @@
 
 from localsgd.engine.averager import ModelAverager, agreed_schedule
 from localsgd.engine.counting import Ledger
+from localsgd.engine.flushes import FlushOptions
 from localsgd.engine.fragment import Fragment
 from localsgd.engine.guard import RAISING, Guard
 from localsgd.engine.hooks import (
@@ -18,6 +19,8 @@ from localsgd.engine.in_turn import InTurn
 from localsgd.engine.kept_arrays import KeptArrays, Use
 from localsgd.engine.mean import Mean
 from localsgd.engine.participation import Participation
+from localsgd.engine.phases import InPhases, Phase
+from localsgd.engine.policy import StepPolicy
 from localsgd.engine.rounds import Due
 from localsgd.engine.streams import Streams
 from localsgd.engine.supports import Supports
@@ -27,8 +30,10 @@ __all__ = [
     "WATCHERS",
     "Companion",
     "Due",
+    "FlushOptions",
     "Fragment",
     "Guard",
+    "InPhases",
     "InTurn",
     "KeptArrays",
     "Kind",
@@ -38,8 +43,10 @@ __all__ = [
     "Noting",
     "Observer",
     "Participation",
+    "Phase",
     "Round",
     "Scheduled",
+    "StepPolicy",
     "Streams",
     "Supports",
     "Use",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any, ClassVar, TypedDict, TypeVar
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
@@ -26,6 +26,7 @@ from localsgd.engine.kept_arrays import KeptArrays
 from localsgd.engine.mean import Mean
 from localsgd.engine.merges import Merge, Merges, checked_merge
 from localsgd.engine.participation import Participation, checked_participation
+from localsgd.engine.policy import StepPolicy, WarmupPolicy
 from localsgd.engine.rounds import Rounds
 from localsgd.engine.supports import Supports
 from localsgd.outer import OuterOptimizer
@@ -148,6 +149,7 @@ class ModelAverager:
         arrays.has_update = has_update
         self.engine = Engine(counting, rounds, arrays)
         self._rule: Mean[Any] = Mean(self)
+        self._policy: StepPolicy = WarmupPolicy(counting)
         if method is not None:
             arrays.merges = Merges(comm, method, outer, arrays.counts)
             if supports.update_of:
@@ -178,18 +180,25 @@ class ModelAverager:
             RankFailure: if a worker died before the round.
         """
         engine, counting = self.engine, self.engine.counting
+        if self._rule.begins_itself and self.comm is not NON_MEMBER and not self.begun:
+            self.begin(params)
         arenas, step = engine.trained.of(params), counting.step + 1
         group, held = self.group_due(step), False
         if self.outer is not None and step > counting.initial_steps:
             self.outer.count_step()
         # Ranks that wait for this one print it.
         self.comm.progress[0] = step - counting.jumped
+        self._policy.end_step(step)
         if group is not None:
-            engine.rounds.announce(arenas, group, "round", step)
-            for due in self._rule.rounds_due(arenas, "round", step, group, along):
-                held = engine.rounds.run(self._rule, arenas, due)
+            held = self._synchronize(arenas, step, group, along)
         counting.step, counting.ledger.of_step = step, None
         return held
+
+    def _synchronize(
+        self, arenas: Sequence[Arena], step: int, group: Communicator, along: Sequence[Companion]
+    ) -> bool:
+        """Runs the rounds after a step that is due; returns whether the workers met. Collective."""
+        return self._rule.synchronize(arenas, "round", step, group, along)
 
     def sit_out(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts a step of the other workers, which this one does not take since it is out of data.
@@ -213,14 +222,11 @@ class ModelAverager:
         Raises:
             MismatchError, RankFailure: as ``average_parameters``.
         """
-        arenas, rounds = self.engine.trained.of(params), self.engine.rounds
         if self.comm is NON_MEMBER:
             return False
         if not self.begun:
             self.begin(params)
-        rounds.announce(arenas, self.comm, "flush", self.step)
-        for due in self._rule.rounds_due(arenas, "flush", self.step, self.comm, along):
-            rounds.run(self._rule, arenas, due)
+        self._rule.synchronize(self.engine.trained.of(params), "flush", self.step, self.comm, along)
         return True
 
     def mean_of(self, params: Arenas) -> dict[str, Array]:
@@ -263,7 +269,7 @@ class ModelAverager:
             return None
         # After the first steps, so that later rounds start from equal parameters.
         is_last = step == self.engine.counting.initial_steps > 0 and not self.takes_the_mean
-        return self.comm if self.schedule.due(step) or is_last else None
+        return self.comm if self.schedule.due(step) or is_last or self._rule.is_due(step) else None
 
     def next_group(self) -> Communicator | None:
         """The workers that this one averages with after its next step, or None."""
@@ -299,37 +305,33 @@ class ModelAverager:
         outer = "" if self.outer is None else f", outer={self.outer!r}"
         return f"{type(self).__name__}({self.schedule!r}{outer})"
 
-    # What a training asks
+    # For trainings: the members of ``StepPolicy``
+
+    def before_gradients(self, hold: Hold) -> None:
+        self._policy.before_gradients(hold)
 
     @property
     def averages_gradients(self) -> bool:
-        """Whether all workers should average the gradients of the next step, as in a warm-up."""
-        return self.step < getattr(self.schedule, "warmup_steps", 0)
+        return self._policy.averages_gradients
 
     @property
     def gradient_codec(self) -> Codec | None:
-        """How hosts compress the gradients of the next step; None sends them exactly."""
-        return None
+        return self._policy.gradient_codec
 
     @property
     def leaves_out_gradients(self) -> bool:
-        """Whether averages of gradients should leave out a worker with NaN or infinity."""
-        return False
-
-    def before_gradients(self, hold: Hold) -> None:
-        """Called on all workers before a step's gradients are averaged or used, also repeatedly."""
+        return self._policy.leaves_out_gradients
 
     def communicating(self) -> AbstractContextManager[None]:
-        """A block in which this worker communicates outside of rounds, as ``AutoSGD`` times it."""
-        return nullcontext()
+        return self._policy.communicating()
 
     def adjusting(self, optim: Any) -> AbstractContextManager[None]:
-        """A block for the step of the inner optimizer, whose numbers ``AutoSGD`` changes in it."""
-        return nullcontext()
+        return self._policy.adjusting(optim)
 
     def unadjusted(self) -> AbstractContextManager[None]:
-        """A block within ``adjusting`` for the program's code, which must see its own numbers."""
-        return nullcontext()
+        return self._policy.unadjusted()
+
+    # What differs in asynchronous training
 
     def role(self) -> tuple[int, bool]:
         """This worker's unique number, and whether it should do what only one worker does."""

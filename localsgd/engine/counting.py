@@ -90,6 +90,10 @@ class Ledger:
         if self._last_step is None:
             self._last_step = step
 
+    @property
+    def is_out_of_data(self) -> bool:
+        return self._last_step is not None
+
     def record(self, count: int) -> None:
         """Adds samples to the counts of all levels."""
         self.of_step = (self.of_step or 0) + count

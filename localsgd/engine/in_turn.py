@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from localsgd.arrays import Arena, FlatArrays
+from localsgd.arrays import Arena, Arenas, FlatArrays
 from localsgd.comm.contract import Communicator
 from localsgd.engine.averager import ModelAverager
 from localsgd.engine.fragment import Fragment
@@ -25,6 +25,8 @@ class InTurn(Mean[ModelAverager]):
         mixing: how much of its own value a worker keeps when a result arrives.
         keeps_progress: whether the steps during a round are added to its result.
     """
+
+    begins_itself = True
 
     def __init__(
         self,
@@ -78,8 +80,8 @@ class InTurn(Mean[ModelAverager]):
                 due.join(weight)
             due.along = []
         stream.samples, due.done = self.engine.counting.ledger.samples[due.fragment], False
-        in_background, is_lean = self.streaming.delay > 0, self._arrays().is_lean
-        if is_lean:
+        in_background, saves_memory = self.streaming.delay > 0, self._arrays().saves_memory
+        if saves_memory:
             # The buffers are free, unless the program has set the step during a round.
             self.land(arenas)
         stream.leave(
@@ -90,7 +92,7 @@ class InTurn(Mean[ModelAverager]):
             label,
             in_background=in_background,
             keep_progress=self.keeps_progress,
-            is_lean=is_lean,
+            saves_memory=saves_memory,
         )
         if not in_background:
             self._arrive(stream, arenas, due.step)
@@ -100,7 +102,8 @@ class InTurn(Mean[ModelAverager]):
         if due.fragment is None:
             for index, stream in enumerate(self.streams):
                 self.engine.counting.ledger.settle(index, due.step)
-                stream.set_anchor(arenas)
+                if due.kind == "round":
+                    stream.set_anchor(arenas)
 
     def evaluate(self, copies: Sequence[FlatArrays]) -> None:
         """The mean of a fragment is weighted by the samples since its last round started."""
@@ -117,6 +120,12 @@ class InTurn(Mean[ModelAverager]):
         """Waits for all running rounds, and applies their results."""
         for stream in self.streams:
             self._arrive(stream, arenas, self.engine.counting.step)
+
+    def land_now(self, params: Arenas) -> None:
+        """As ``land``, at the program's request; a state that was just loaded may have rounds."""
+        if not self.averager.begun and any(stream.is_running for stream in self.streams):
+            self.averager.begin(params)
+        self.land(self.engine.trained.of(params))
 
     def _arrive(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
         if stream.arrive(arenas, self.mixing):

@@ -24,7 +24,12 @@ class Mean(Generic[A]):
 
     Every method takes the mean in flushes and in its first steps. So other rules derive from this
     one, and override what differs.
+
+    Attributes:
+        begins_itself: whether the first step calls ``begin``, if the program has not.
     """
+
+    begins_itself = False
 
     def __init__(self, averager: A) -> None:
         self._averager, self.engine = Owner(averager), averager.engine
@@ -33,6 +38,28 @@ class Mean(Generic[A]):
     def averager(self) -> A:
         """The averager, with the numbers that a program may change."""
         return self._averager()
+
+    def is_due(self, step: int) -> bool:
+        """Whether the workers must meet after this step, also if the schedule has no round."""
+        return False
+
+    def synchronize(
+        self,
+        arenas: Sequence[Arena],
+        kind: Kind,
+        step: int,
+        group: Communicator,
+        along: Sequence[Companion],
+    ) -> bool:
+        """Runs the rounds after a step, or a flush; returns whether workers met. Collective."""
+        rounds, held = self.engine.rounds, False
+        rounds.announce(arenas, group, kind, step)
+        for due in self.rounds_due(arenas, kind, step, group, along):
+            held = rounds.run(self, arenas, due)
+            if held and due.done:
+                rounds.watch.verify(arenas, due)
+        # A step of streaming may only apply a result.
+        return held or self.engine.arrays.are_of_fragments
 
     def rounds_due(
         self,

@@ -53,6 +53,7 @@ class Due:
         fragment: the number of the fragment that it averages; None: the whole model.
         initial: whether it is in the synchronous or warm-up steps, so that a round takes the mean.
         done: whether it ends with this step. Otherwise the result arrives later.
+        ends_phase: whether it is a flush before training continues with other rounds.
     """
 
     kind: Kind
@@ -63,6 +64,7 @@ class Due:
     fragment: int | None
     initial: bool
     done: bool = True
+    ends_phase: bool = False
 
     @property
     def takes_the_mean(self) -> bool:
@@ -159,7 +161,6 @@ class Rounds:
         ledger.settle(level, due.step)
         if due.done:
             self.complete(arenas, group, due.kind, due.step, group.traffic - before)
-            self.watch.verify(arenas, due)
         return True
 
     def average(

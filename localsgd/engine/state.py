@@ -10,6 +10,7 @@ from typing import Any
 from localsgd.checks import caller_level, words_of
 from localsgd.comm import NON_MEMBER, Topology
 from localsgd.comm.changes import Change
+from localsgd.comm.log import log
 from localsgd.engine.counting import Counting
 from localsgd.engine.hyperparameters import Hyperparameters
 from localsgd.engine.kept_arrays import KeptArrays, Use
@@ -39,10 +40,15 @@ class State:
     Attributes:
         for_joining: additional entries for a worker that joins.
         shares_optimizer: whether each rank also has only a part of the optimizer's state.
-        before_loading: gets a state before it is loaded, if the entries depend on it.
+        arrange_for: for an averager whose fragments and arrays depend on its state. It gets a
+            state before that is loaded, and whether to replace also arrays that would fit.
+        after_loading: called when ``load`` has succeeded.
     """
 
-    before_loading: Callable[[Mapping[str, Any]], None] | None = None
+    arrange_for: Callable[[Mapping[str, Any], bool], None] | None = None
+    after_loading: Callable[[], None] | None = None
+    # Whether the last ``load`` got the state of another rank, and has left out its arrays.
+    _lacks_arrays = False
 
     def __init__(self, counting: Counting, arrays: KeptArrays, trained: TrainedParameters) -> None:
         self._counting, self._arrays, self._trained = counting, arrays, trained
@@ -82,24 +88,66 @@ class State:
             return {**self._state("saved"), **self._saved_by()}
 
     def load(self, state_dict: Mapping[str, Any]) -> None:
-        """As ``ModelAverager.load_state_dict``."""
-        trained, before = self._trained, None
+        """As ``ModelAverager.load_state_dict``.
+
+        Scripts for DDP load the state of rank 0 on all ranks. With ``arrange_for`` that is allowed:
+        the arrays then start again from the model, as ``is_incomplete`` explains.
+        """
+        trained, is_foreign = self._trained, False
         self._arrays.finish_rounds()
-        frozen = frozen_in(state_dict) if self._arrays.leaves_out_frozen else []
-        if frozen != trained.frozen and trained.known is not None:
-            # The saved arrays belong to other parameters, with which training begins again.
-            before = self.snapshot()
-            trained.reset()
+        before = None if self.arrange_for is None else self.snapshot()
         try:
+            if self.arrange_for is not None:
+                # Arrays that are in parts wait for ``begin``, on the rank that has saved them, too.
+                is_divided = isinstance(state_dict, Mapping) and SAVED_BY in state_dict
+                self.arrange_for(state_dict, is_divided)
+                if is_foreign := self.of_another_rank(state_dict) and not self.shares_optimizer:
+                    empty = self.saved()["fragments"]
+                    state_dict = {**state_dict, "fragments": empty, SAVED_BY: None}
+            frozen = frozen_in(state_dict) if self._arrays.leaves_out_frozen else []
+            if frozen != trained.frozen and trained.known is not None:
+                # The saved arrays belong to other parameters, with which training begins again.
+                before = before or self.snapshot()
+                trained.reset()
             self._load(state_dict, "saved")
         except BaseException:
             if before is not None:
                 self.put_back(before)
             raise
-        trained.frozen = frozen
+        trained.frozen, self._lacks_arrays = frozen, is_foreign
+        if self.after_loading is not None:
+            self.after_loading()
+
+    def is_incomplete(self) -> bool:
+        """Whether a rank has loaded a state without its own arrays; warns once. Collective.
+
+        Loading is not collective, so the ranks find that out when training continues.
+        """
+        comm, own = self._counting.comm, [self._arrays.are_loaded, self._lacks_arrays]
+        loaded, lacking = zip(*comm.collect_ranks(own, label="the loaded state"), strict=True)
+        self._lacks_arrays = False
+        is_incomplete = any(lacking) or (any(loaded) and not all(loaded))
+        if is_incomplete and comm.rank == comm.part == 0:
+            log.warning(
+                "workers have loaded the optimizer's state of another rank, so outer momentum "
+                "starts again, and the run does not continue bit for bit. For that, let each rank "
+                "save its own state, as Checkpoints does"
+            )
+        return is_incomplete
 
     def resized(self, saved: SavedStates) -> dict[str, Any]:
         """As ``ModelAverager.resized_state``."""
+        if self.arrange_for is None:
+            return self._resized(saved)
+        self._arrays.finish_rounds()
+        before = self.snapshot()
+        try:
+            self.arrange_for(saved.own, False)
+            return self._resized(saved)
+        finally:
+            self.put_back(before)
+
+    def _resized(self, saved: SavedStates) -> dict[str, Any]:
         entries = self._entries("saved")
         current = SavedStates(
             saved.comm, saved.before, lambda rank: current_state(saved.of(rank), entries)
@@ -139,8 +187,8 @@ class State:
 
     def take_over(self, state: Mapping[str, Any]) -> None:
         """Loads another rank's ``for_new``, except what concerns only that one. Not collective."""
-        if self.before_loading is not None:
-            self.before_loading(state)
+        if self.arrange_for is not None:
+            self.arrange_for(state, False)
         self._trained.begin_alone(state.get("frozen", []))
         if not self._arrays.begun and self._trained.known is not None:
             self._arrays.begin_alone(self._trained.known)
@@ -176,8 +224,8 @@ class State:
         }
 
     def _load(self, state_dict: Mapping[str, Any], use: Use) -> None:
-        if self.before_loading is not None:
-            self.before_loading(state_dict)
+        if self.arrange_for is not None:
+            self.arrange_for(state_dict, False)
         entries = self._entries(use)
         state = state_dict if use == "running" else current_state(state_dict, entries)
         found = [*each_entry(entries, state, "an averager's state dict")]

@@ -34,7 +34,7 @@ class Stream:
 
     Attributes:
         fragment: the parameters; without any before training begins.
-        away: whether a round is running.
+        is_running: whether a round has started and its result has not arrived.
         held: whether the last round took place; False if all weights were 0.
         samples: this worker's samples in the last round; None if none were recorded.
         traffic: the bytes that this worker sent and received for it.
@@ -67,7 +67,7 @@ class Stream:
         self._can_cancel, self._loaded = False, None
         self._waiting: Callable[[Communicator], None] | None = None
         self._request: Request | None = None
-        self.away, self.held, self.traffic = False, True, Traffic()
+        self.is_running, self.held, self.traffic = False, True, Traffic()
         self.samples: int | None = None
 
     def begin(self, fragment: Fragment, arenas: Sequence[Arena]) -> None:
@@ -81,7 +81,7 @@ class Stream:
 
     def resume(self) -> None:
         """Takes a loaded result into the buffers, once no other stream needs them to begin."""
-        if self.away and self._loaded is not None:
+        if self.is_running and self._loaded is not None:
             self.fragment.content = self._checked("away", self._loaded)
         self._loaded = None
 
@@ -133,7 +133,7 @@ class Stream:
         *,
         in_background: bool,
         keep_progress: bool,
-        is_lean: bool = False,
+        saves_memory: bool = False,
     ) -> None:
         """Starts a round with the current parameters. Collective.
 
@@ -143,12 +143,12 @@ class Stream:
                 If workers may be lost, it starts only at ``set_off``, and can be canceled until it
                 arrives.
             keep_progress: whether local steps from now on are added to the result.
-            is_lean: whether a codec may then leave only the change in the buffers, to save a copy.
+            saves_memory: whether a codec may then leave only the change in the buffers.
         """
         fragment = self.fragment
         parts, self._can_cancel = fragment.parts, in_background and self.may_fail
         codecs = self._compressed.codecs(parts)
-        is_change = is_lean and keep_progress and bool(codecs)
+        is_change = saves_memory and keep_progress and bool(codecs)
         fragment.start_take(arenas, keep_progress=keep_progress and not is_change)
         fragment.is_change = is_change
         for codec in codecs:
@@ -188,7 +188,7 @@ class Stream:
                 work(self._comm)
             except NoWeight:
                 self.held = False
-        self.away = True
+        self.is_running = True
 
     def set_off(self) -> None:
         """Starts a waiting round in the background."""
@@ -210,7 +210,7 @@ class Stream:
                 self.held = False
             except NotFiniteError:
                 # On every rank, so that training can continue from a saved state.
-                self._request, self.away, self._can_cancel = None, False, False
+                self._request, self.is_running, self._can_cancel = None, False, False
                 raise
             self._request = None
 
@@ -242,10 +242,10 @@ class Stream:
 
     def arrive(self, arenas: Sequence[FlatArrays], mixing: float) -> bool:
         """Copies the result of a round to the parameters; returns whether there was one."""
-        if not self.away:
+        if not self.is_running:
             return False
         self.wait()
-        self.away = self._can_cancel = False
+        self.is_running = self._can_cancel = False
         if self.held:
             self._outer.settle(self.fragment.parts, self._outer_at_start)
             self.fragment.give(arenas, mixing)
@@ -267,7 +267,7 @@ class Stream:
 
     def move_to(self, fragment: Fragment, arenas: Sequence[Arena]) -> None:
         """Continues in these buffers, with the result that will arrive or else the parameters."""
-        if self.away:
+        if self.is_running:
             fragment.content = self.fragment.content
         else:
             fragment.take(arenas)
@@ -294,7 +294,7 @@ class Stream:
 
         When you set it, nothing may run in the background.
         """
-        if not self.away:
+        if not self.is_running:
             return None
         if self._can_cancel:
             return True
@@ -306,8 +306,8 @@ class Stream:
     @on_its_way.setter
     def on_its_way(self, saved: Any) -> None:
         self._request = self._waiting = None
-        self.away, self._can_cancel = saved is not None, saved is True
-        if self.away and not self._can_cancel:
+        self.is_running, self._can_cancel = saved is not None, saved is True
+        if self.is_running and not self._can_cancel:
             self._outer.means = deepcopy(saved.get("means", {}))
             if self._has_fragment:
                 self.fragment.content = saved
@@ -317,17 +317,17 @@ class Stream:
     @contextmanager
     def ended(self) -> Iterator[None]:
         """Waits for the current round and shows the state after it; a failed one is left out."""
-        away = self.away
-        self.away = self.finish() and self.away
+        was_running = self.is_running
+        self.is_running = self.finish() and self.is_running
         can_cancel, self._can_cancel = self._can_cancel, False
-        turned = self._kept.values() if can_cancel and self.away and self.held else ()
+        turned = self._kept.values() if can_cancel and self.is_running and self.held else ()
         points = [kept.point for kept in turned]
         for kept in turned:
             kept.turn()
         try:
             yield
         finally:
-            self.away, self._can_cancel = away, can_cancel
+            self.is_running, self._can_cancel = was_running, can_cancel
             for kept, point in zip(turned, points, strict=True):
                 kept.point = point
 

@@ -29,14 +29,14 @@ class Streams(KeptArrays):
     Attributes:
         plan: the names in every fragment, or their number.
         land: applies the results of all running rounds to these arenas.
-        lean: rounds, one at a time, whose buffers nothing reads between them; None for others.
+        serial: rounds, one at a time, whose buffers nothing reads between them; None for others.
             Unless workers may be lost, their fragments share one buffer, and a blocking round of
             the whole model needs none.
     """
 
     are_of_fragments = True
     streams: Sequence[Stream] = ()
-    lean: Streaming | None = None
+    serial: Streaming | None = None
     land: Callable[[Sequence[Arena]], None]
 
     def divide(
@@ -106,16 +106,16 @@ class Streams(KeptArrays):
             stream.resume()
 
     @property
-    def is_lean(self) -> bool:
-        return self.lean is not None and not self.streams[0].may_fail
+    def saves_memory(self) -> bool:
+        return self.serial is not None and not self.streams[0].may_fail
 
     def _shared(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
         """Fragments in memory that workers average in place. Collective."""
         lengths = [Fragment.lengths(names, arenas) for names in plan]
-        if self.lean is None or not self.is_lean:
+        if self.serial is None or not self.saves_memory:
             pool = Pool(self._comm, chain(*lengths))
             return [Fragment(names, arenas, pool.allocate) for names in plan]
-        if len(plan) == 1 and not self.lean.delay:
+        if len(plan) == 1 and not self.serial.delay:
             return [Fragment.in_place(arenas)]
         pool = Pool(self._comm, max(lengths, key=Pool.nbytes))
         return [Fragment(names, arenas, copy(pool).allocate) for names in plan]
@@ -147,7 +147,7 @@ class Streams(KeptArrays):
     def prepare_for_losses(self) -> None:
         for stream in self.streams:
             stream.wait()
-        if self.is_lean and self.begun:
+        if self.saves_memory and self.begun:
             parts = [part for stream in self.streams for part in stream.fragment.parts]
             pool = Pool(self._comm, [(part.layout.count, part.dtype) for part in parts])
             for stream in self.streams:

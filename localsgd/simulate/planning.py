@@ -22,8 +22,8 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from localsgd.auto import CODECS, Costs, Trainee, choose, fewest_bits
-from localsgd.auto.needs import core_s, host_bytes
 from localsgd.auto.probes import Size
+from localsgd.auto.resources import core_s, host_bytes
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm.dtypes import FLOATS
 from localsgd.simulate.candidates import Candidate, automatic, catalogue

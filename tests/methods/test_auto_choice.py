@@ -198,7 +198,7 @@ def test_buffers_are_averaged_every_hundred_synchronous_steps():
     assert run_threads(2, work) == [[0, 50, 50], [99, 50, 51]]
 
 
-def test_a_short_flush_takes_the_extrapolation_back_once_and_loses_no_progress():
+def test_a_short_flush_takes_the_extrapolation_back_once_and_the_next_step_restores_it():
     """Every period moves the mean by 1, so with momentum 0.5 a round moves it by 2 in the end."""
 
     def work(comm, flushes):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, AutoSGD, optim, run_threads
-from localsgd.auto import needs
+from localsgd.auto import resources
 from localsgd.auto.probes import Size
 from localsgd.tuning import Setting
 
@@ -33,7 +33,7 @@ def test_the_estimate_is_what_the_arrays_take(setting, hosts, models):
             params.grad.flat[:] = np.random.default_rng([comm.rank, step]).normal(size=1200)
             training.step()
         training.averager.land(params)
-        streams = training.averager._streams.streams
+        streams = training.averager.engine.arrays.streams
         buffers = {it.flat.ctypes.data: it.flat for s in streams for it in s.fragment.parts}
         buffers.pop(params.flat.ctypes.data, None)
         kept = [of for s in streams for each in s.group.kept.values() for of in each.arrays]
@@ -41,14 +41,14 @@ def test_the_estimate_is_what_the_arrays_take(setting, hosts, models):
         sizes = [it.size / (hosts if k == "result" else 1) for of in kept for k, it in of.items()]
         return 4 * (sum(sizes) + sum(it.size for it in buffers.values()))
 
-    assert needs.host_bytes(Setting(**setting), Size(4800, 1200, 300), hosts) == models * 4800
+    assert resources.host_bytes(Setting(**setting), Size(4800, 1200, 300), hosts) == models * 4800
     assert run_threads(hosts, work, hosts="+".join("1" * hosts)) == [models * 4800] * hosts
 
 
 @pytest.fixture
 def small_hosts(monkeypatch):
-    monkeypatch.setattr(needs, "_SMALL_BYTES", 0)
-    monkeypatch.setattr(needs, "available_bytes", lambda: 9000)
+    monkeypatch.setattr(resources, "_SMALL_BYTES", 0)
+    monkeypatch.setattr(resources, "available_bytes", lambda: 9000)
 
 
 @pytest.mark.usefixtures("small_hosts")

@@ -1,4 +1,4 @@
-"""``Member``: tells an ``AutoSGD`` about the others of its worker, which share its link."""
+"""Tells an ``AutoSGD`` about the others in its process, which share its link."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from weakref import WeakKeyDictionary, WeakSet
 from localsgd.auto.rule import Inner
 from localsgd.comm.contract import Communicator
 
-_MEMBERS: WeakKeyDictionary[Communicator, WeakSet[Member]] = WeakKeyDictionary()
+_REGISTRY: WeakKeyDictionary[Communicator, WeakSet[Registration]] = WeakKeyDictionary()
 _TICKS = count()
 
 
-class Company(NamedTuple):
+class Siblings(NamedTuple):
     """The other optimizers that are in use.
 
     Attributes:
@@ -26,14 +26,14 @@ class Company(NamedTuple):
     is_game: bool = False
 
     @classmethod
-    def of(cls, ranks: Sequence[Sequence[int]]) -> Company:
+    def of(cls, ranks: Sequence[Sequence[int]]) -> Siblings:
         """The same on all ranks, from what each has found."""
         nbytes, is_game = max(map(tuple, ranks))
         return cls(nbytes, bool(is_game))
 
 
-class Member:
-    """One optimizer.
+class Registration:
+    """Makes one optimizer known to the others of its communicator, while it exists.
 
     Attributes:
         nbytes: the size of its parameters, as far as it is known.
@@ -43,18 +43,19 @@ class Member:
         self._comm, self._inner, self.nbytes = comm, inner, 0
         self._stepped: int | None = None
         self._asked = next(_TICKS)
-        _MEMBERS.setdefault(comm, WeakSet()).add(self)
+        _REGISTRY.setdefault(comm, WeakSet()).add(self)
 
     def count_step(self) -> None:
         self._stepped = next(_TICKS)
 
-    def company(self, *, with_new: bool) -> Company:
+    def siblings(self, *, with_new: bool) -> Siblings:
         """Those that have stepped since the last call; ``with_new`` adds those that never have."""
         others = [
-            it
-            for it in _MEMBERS.get(self._comm, ())
-            if it is not self and (with_new if it._stepped is None else it._stepped > self._asked)
+            other
+            for other in _REGISTRY.get(self._comm, ())
+            if other is not self
+            and (with_new if other._stepped is None else other._stepped > self._asked)
         ]
         self._asked = next(_TICKS)
-        has_muon = any(it._inner == "muon" for it in (self, *others))
-        return Company(sum(it.nbytes for it in others), bool(others) and not has_muon)
+        has_muon = any(each._inner == "muon" for each in (self, *others))
+        return Siblings(sum(other.nbytes for other in others), bool(others) and not has_muon)

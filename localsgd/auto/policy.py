@@ -1,0 +1,66 @@
+"""``AutoPolicy``: times the steps of ``AutoSGD``, and applies the current setting to them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
+
+from localsgd.auto.inner import Damping
+from localsgd.auto.schedule import AutoSchedule
+from localsgd.auto.setting import Setting
+from localsgd.auto.stopwatch import Stopwatch
+from localsgd.comm import Codec
+from localsgd.engine.engine import Engine
+from localsgd.engine.hooks import Hold
+from localsgd.store import Value
+
+
+class AutoPolicy:
+    """The ``StepPolicy`` of ``AutoSGD``."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        plan: AutoSchedule,
+        stopwatch: Stopwatch,
+        switch_now: Callable[[Setting], None],
+    ) -> None:
+        """``switch_now`` begins a setting in the middle of a synchronous step."""
+        self._counting, self._plan, self._stopwatch = engine.counting, plan, stopwatch
+        self._switch_now, self._damping = switch_now, Damping()
+        self.leaves_out_gradients = engine.rounds.watch.guard.not_finite == "leave out"
+        engine.state.declare("peak rates", Value(self._damping, "peaks", missing=[]))
+
+    def before_gradients(self, hold: Hold) -> None:
+        """In the first steps of a process, avoids exact gradients that would take far too long."""
+        chooser, counting = self._plan.chooser, self._counting
+        if chooser is None or self._plan.was_local or not chooser.looks_ahead:
+            return
+        counting.comm.progress[0] = counting.step + 1 - counting.jumped
+        setting = hold(lambda: chooser.look_ahead(counting.step))
+        chooser.end_look()
+        if setting is not None:
+            self._switch_now(setting)
+
+    @property
+    def averages_gradients(self) -> bool:
+        return self._plan.averages_gradients
+
+    @property
+    def gradient_codec(self) -> Codec | None:
+        return self._plan.setting.codec if self._plan.averages_gradients else None
+
+    def communicating(self) -> AbstractContextManager[None]:
+        return self._stopwatch.waiting()
+
+    def adjusting(self, optim: Any) -> AbstractContextManager[None]:
+        return self._damping.applied(optim, self._plan.setting)
+
+    def unadjusted(self) -> AbstractContextManager[None]:
+        return self._damping.suspended()
+
+    def end_step(self, step: int) -> None:
+        if self._plan.chooser is not None:
+            self._stopwatch.is_idle = self._counting.ledger.is_out_of_data
+            self._plan.chooser.count(step)

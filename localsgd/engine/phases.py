@@ -1,0 +1,200 @@
+"""``InPhases``: streaming whose fragments, codec and outer optimizer change during training.
+
+Every phase starts from parameters that are equal on all workers, with new fragments, a new anchor
+and no outer momentum. A last blocking round makes them equal; if it does not, a flush.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from localsgd.arrays import Arena
+from localsgd.checks import difference_of, digest_of
+from localsgd.comm import Codec
+from localsgd.comm.contract import Communicator
+from localsgd.engine.averager import ModelAverager
+from localsgd.engine.counting import Ledger
+from localsgd.engine.flushes import CompressedFlushes, FlushOptions, flush_weight
+from localsgd.engine.hooks import Companion, Kind
+from localsgd.engine.in_turn import InTurn
+from localsgd.engine.rounds import Due
+from localsgd.engine.stream_guard import StreamGuard
+from localsgd.engine.streams import Streams
+from localsgd.outer import OuterOptimizer
+from localsgd.schedules import Streaming
+from localsgd.store import weakly
+
+
+@dataclass(frozen=True)
+class Phase:
+    """The rounds and flushes of a part of the training.
+
+    Attributes:
+        outer, codec: as ``outer`` and ``compress`` of ``ModelAverager``.
+        is_direct: whether hosts exchange their changes directly; needs both of these.
+        flush: None if flushes are exact.
+        keeps_equal: whether all workers should have the same parameters after every step.
+    """
+
+    outer: OuterOptimizer | None = None
+    codec: Codec | None = None
+    is_direct: bool = False
+    flush: FlushOptions | None = None
+    keeps_equal: bool = False
+
+
+class InPhases(InTurn):
+    """Runs the rounds of the current phase. Local steps during a round are added to its result."""
+
+    def __init__(
+        self,
+        averager: ModelAverager,
+        streams: Streams,
+        companions_due: Callable[[Sequence[Companion], int, int], Sequence[Companion]],
+    ) -> None:
+        """``arrange`` must follow.
+
+        Args:
+            companions_due: gets the companions, a step, and that of the first fragment's last round
+                or flush. It returns what to average after the step besides the parameters.
+        """
+        super().__init__(averager, streams, Streaming(1, 1), keeps_progress=False)
+        self._phase, self._companions_due = Phase(), companions_due
+        self._guard = StreamGuard(self.engine, weakly(self.land))
+        self._flushes = CompressedFlushes(self.engine)
+        # Whether the workers were equal when the current flush began.
+        self._are_equal = False
+        self.engine.counting.ledger = Ledger(1, nested=False)
+
+    def arrange(self, phase: Phase, streaming: Streaming) -> None:
+        """Replaces fragments and arrays by those of a phase, which have not begun."""
+        streams, counting = self._arrays(), self.engine.counting
+        self._phase, self._flushes.retracted = phase, []
+        self.streaming, self.keeps_progress = streaming, streaming.delay > 0
+        streams.optimizer, count = phase.outer, streaming.fragments
+        streams.divide(count, counting, phase.codec, error_feedback=True, direct=phase.is_direct)
+        is_serial = count * streaming.delay <= streaming.period
+        streams.serial = streaming if is_serial and self.averager.guard.verify is None else None
+        counting.ledger.resize(count, streaming.warmup_steps)
+
+    def is_due(self, step: int) -> bool:
+        return bool(self._flushes.retracted) and step == self._flushes.last_step + 1
+
+    def synchronize(
+        self,
+        arenas: Sequence[Arena],
+        kind: Kind,
+        step: int,
+        group: Communicator,
+        along: Sequence[Companion],
+    ) -> bool:
+        self.engine.rounds.announce(arenas, group, kind, step)
+        due = self.engine.rounds.due(kind, step, group, along)
+        with self._guard.repairing(arenas, due):
+            if kind == "flush":
+                self._flush(arenas, due)
+            else:
+                last_met = self.engine.counting.ledger.settled[0]
+                self._run_rounds(arenas, due, self._companions_due(along, step, last_met))
+        if kind == "flush" or self._phase.keeps_equal:
+            self._guard.verify_equal(arenas, due)
+        return True
+
+    def end_phase(self, arenas: Sequence[Arena], along: Sequence[Companion], step: int) -> None:
+        """Makes the workers equal, instead of the rounds after this step. Collective."""
+        rounds, comm, phase = self.engine.rounds, self.averager.comm, self._phase
+        rounds.announce(arenas, comm, "round", step)
+        with self._guard.repairing(arenas, rounds.due("round", step, comm, along)):
+            self._restore(arenas, step)
+            self.land(arenas)
+            # Only one round of a step can be undone, and one may just have arrived.
+            if phase.codec is not None and not (phase.is_direct or self.streams[0].may_fail):
+                self._run_blocking_rounds(arenas, step)
+            if not self._workers_differ(arenas):
+                return
+            if self._flush_options is None:
+                self._run(arenas, self.rounds_due(arenas, "flush", step, comm, along))
+            else:
+                self._are_equal, due = False, rounds.due("flush", step, comm, along)
+                self._run(arenas, [replace(due, ends_phase=True)])
+
+    def equalize(self, arenas: Sequence[Arena]) -> None:
+        """Sets the workers to their exact mean if they differ, before ``begin``. Collective."""
+        if self._workers_differ(arenas):
+            self.engine.rounds.average_now(arenas)
+
+    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
+        """Also runs a flush of all fragments at once: a compressed one, or one of equal workers."""
+        if due.kind == "round" or due.fragment is not None:
+            return super().combine(arenas, due, weight)
+        options, label = self._flush_options, due.label()
+        weight = flush_weight(due.group, weight, label)
+        if self._are_equal:
+            self.engine.rounds.watch.look(due.group, arenas, weight, label)
+        due.ready(weight)
+        if options is not None and due.ends_phase:
+            self._flushes.end_phase(self.streams, arenas, options, due.step)
+        elif options is not None:
+            streams, streaming = self.streams, self.streaming
+            self._flushes.flush(streams, arenas, options, streaming, are_equal=self._are_equal)
+        return weight
+
+    def _run_rounds(self, arenas: Sequence[Arena], due: Due, along: Sequence[Companion]) -> None:
+        """Applies the results and starts the rounds that are due after a step. Collective."""
+        step, streaming = due.step, self.streaming
+        self._restore(arenas, step)
+        arriving = [self.streams[index] for index in streaming.arriving(step)]
+        arriving = [stream for stream in arriving if stream.is_running or not streaming.delay]
+        if along and 0 not in streaming.leaving(step):
+            alone = replace(due, along=along)
+            with due.group.as_one():
+                alone.ready(None)
+                alone.join(None)
+            along = ()
+        self._run(arenas, self.rounds_due(arenas, "round", step, due.group, along))
+        for stream in arriving:
+            self._guard.verify_result(stream, due, streaming, is_direct=self._phase.is_direct)
+
+    def _flush(self, arenas: Sequence[Arena], due: Due) -> None:
+        self.land(arenas)
+        self._are_equal = not self._workers_differ(arenas)
+        if self._are_equal or self._flush_options is not None:
+            self._run(arenas, [due])
+        else:
+            self._run(arenas, self.rounds_due(arenas, "flush", due.step, due.group, due.along))
+
+    def _restore(self, arenas: Sequence[Arena], step: int) -> None:
+        """Undoes what the last flush has retracted; a job with other hosts may have loaded it."""
+        if (options := self._flush_options) is None:
+            self._flushes.retracted = []
+        elif self._flushes.retracted:
+            before = self.averager.comm.traffic
+            self._flushes.restore(self.streams, arenas, options, step)
+            self.engine.rounds.traffic += self.averager.comm.traffic - before
+
+    def _run_blocking_rounds(self, arenas: Sequence[Arena], step: int) -> None:
+        """One of every fragment, whatever the schedule says. Collective."""
+        rounds, comm = self.engine.rounds, self.averager.comm
+        before = self.streaming, self.keeps_progress
+        self.streaming, self.keeps_progress = replace(self.streaming, delay=0), False
+        try:
+            indexes = range(len(self.streams))
+            self._run(arenas, (rounds.due("round", step, comm, (), index) for index in indexes))
+        finally:
+            self.streaming, self.keeps_progress = before
+
+    def _run(self, arenas: Sequence[Arena], rounds: Iterable[Due]) -> None:
+        for due in rounds:
+            self.engine.rounds.run(self, arenas, due)
+
+    @property
+    def _flush_options(self) -> FlushOptions | None:
+        """None if flushes are exact, as always on one host."""
+        return self._phase.flush if len(self.averager.comm.topology.hosts) > 1 else None
+
+    def _workers_differ(self, arenas: Sequence[Arena]) -> bool:
+        """Whether any bit of the parameters differs. Collective."""
+        comm = self.averager.comm
+        digests = [digest_of(arena.read()) for arena in arenas] if comm.size > 1 else []
+        return difference_of(comm, digests) is not None
