@@ -39,6 +39,9 @@ class AutoAverager(ModelAverager):
     arguments = "optimizer"
     _arrays_type = Streams
     _rule: InPhases
+    _policy: AutoPolicy
+    # The step after which ``_switch_now`` has begun a setting, without comparing the workers.
+    _switched_after = 0
 
     def __init__(
         self,
@@ -99,8 +102,10 @@ class AutoAverager(ModelAverager):
         settings = [] if self.comm.joining else [plan.setting, *later]
         if lack := lack_of_memory(self.comm, settings, Size.of(arenas), Setting()):
             raise MemoryError(lack)
-        if self.engine.state.is_incomplete():
+        if is_incomplete := self.engine.state.is_incomplete():
             self._arrange(self.step)
+        # Two kinds of GPU round a synchronous step differently.
+        if is_incomplete or self._switched_after == self.step > 0:
             self._rule.equalize(arenas)
         # Another optimizer may be timing its step.
         with self.stopwatch.paused():
@@ -131,7 +136,7 @@ class AutoAverager(ModelAverager):
 
     def _switch_now(self, setting: Setting) -> None:
         """Switches before a step's gradients are averaged; the training then calls ``begin``."""
-        samples = self.samples_of_step
+        samples, self._switched_after = self.samples_of_step, self.step
         self._adopt(self.step, setting)
         if samples is not None:
             self.record_samples(samples)
@@ -172,6 +177,8 @@ class AutoAverager(ModelAverager):
             self.reset()
         self.plan.restart(self.step)
         self._rule.streaming = self.plan.streaming
+        # A state without steps is that of a plain optimizer, with the program's betas.
+        self._policy.bias_correction.last = None if self.step else [None, 1]
         super().start_period()
 
     def words(self) -> list[str]:

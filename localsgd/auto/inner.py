@@ -11,6 +11,7 @@ from itertools import chain, repeat
 from numbers import Real
 from typing import Any
 
+from localsgd.auto.adam_state import FIRST_MOMENT, SECOND_MOMENT, scale
 from localsgd.auto.rule import BETA1, Inner
 from localsgd.auto.setting import Setting
 
@@ -157,6 +158,55 @@ class Damping:
     def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
         self._originals.append((group, key, group[key]))
         group[key] = value
+
+
+class BiasCorrection:
+    """Keeps the length of Adam's steps when a setting changes its betas.
+
+    After t steps, Adam divides a moment by 1 - beta^t, which assumes that beta was always the same.
+    So the moment is multiplied by (1 - new^t) / (1 - old^t).
+
+    Attributes:
+        last: ``beta1`` and ``beta2_root`` of the last step's setting; None if they are unknown.
+    """
+
+    def __init__(self) -> None:
+        self.last: list[Any] | None = [None, 1]
+
+    def follow(self, optim: Any, setting: Setting) -> None:
+        """Call it before each step, while the optimizer has the program's betas."""
+        last, self.last = self.last, [setting.beta1, setting.beta2_root]
+        # The error of another beta1 alone fades in a few steps, and printed lines repeat it.
+        if last is None or last[1] == setting.beta2_root:
+            return
+        for each in getattr(optim, "optimizers", [optim]):
+            for group in each.param_groups:
+                if _corrects_bias(each, group):
+                    old, new = (_changed(group["betas"], *it) for it in (last, self.last))
+                    for param in group["params"]:
+                        _rescale(each.state.get(param, {}), group, old, new)
+
+
+def _corrects_bias(optim: Any, group: Mapping[str, Any]) -> bool:
+    is_adam = any("Adam" in kind.__name__ for kind in type(optim).__mro__) and "betas" in group
+    return is_adam and bool(group.get("bias_correction", group.get("correct_bias", True)))
+
+
+def _changed(betas: Sequence[Any], beta1: float | None, beta2_root: int) -> tuple[float, float]:
+    """Adam's betas with these keys of a setting."""
+    first, second = float(betas[0]), float(betas[1])
+    return first if beta1 is None else min(first, beta1), _root(second, beta2_root)
+
+
+def _rescale(
+    state: dict[str, Any], group: Mapping[str, Any], old: Sequence[float], new: Sequence[float]
+) -> None:
+    # apex counts steps by group.
+    steps = float(state.get("step", group.get("step", 0)))
+    for keys, before, after in zip((FIRST_MOMENT, SECOND_MOMENT), old, new, strict=True):
+        # NAdam corrects its first moment by the product of the betas that it has used.
+        if steps and before != after and not (keys is FIRST_MOMENT and "mu_product" in state):
+            scale(state, keys, (1 - after**steps) / (1 - before**steps))
 
 
 def _root(beta2: Any, root: int) -> Any:

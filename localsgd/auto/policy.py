@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from localsgd.auto.inner import Damping
+from localsgd.auto.inner import BiasCorrection, Damping
 from localsgd.auto.schedule import AutoSchedule
 from localsgd.auto.setting import Setting
 from localsgd.auto.stopwatch import Stopwatch
@@ -17,7 +17,11 @@ from localsgd.store import Value
 
 
 class AutoPolicy:
-    """The ``StepPolicy`` of ``AutoSGD``."""
+    """The ``StepPolicy`` of ``AutoSGD``.
+
+    Attributes:
+        bias_correction: follows the changes of Adam's betas.
+    """
 
     def __init__(
         self,
@@ -30,7 +34,9 @@ class AutoPolicy:
         self._counting, self._plan, self._stopwatch = engine.counting, plan, stopwatch
         self._switch_now, self._damping = switch_now, Damping()
         self.leaves_out_gradients = engine.rounds.watch.guard.not_finite == "leave out"
+        self.bias_correction = BiasCorrection()
         engine.state.declare("peak rates", Value(self._damping, "peaks", missing=[]))
+        engine.state.declare("last betas", Value(self.bias_correction, "last", missing=None))
 
     def before_gradients(self, hold: Hold) -> None:
         """In the first steps of a process, avoids exact gradients that would take far too long."""
@@ -55,6 +61,7 @@ class AutoPolicy:
         return self._stopwatch.waiting()
 
     def adjusting(self, optim: Any) -> AbstractContextManager[None]:
+        self.bias_correction.follow(optim, self._plan.setting)
         return self._damping.applied(optim, self._plan.setting)
 
     def unadjusted(self) -> AbstractContextManager[None]:

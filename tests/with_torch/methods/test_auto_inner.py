@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 import pytest
 import torch
 from torch import nn, optim
 
+from chosen import chosen
 from localsgd import run_threads, solo
 from localsgd.auto import kind_of
+from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD
 
 
@@ -48,6 +52,46 @@ def test_steps_have_the_changed_numbers_and_the_program_its_own(inner, given, wa
 
     found, rate = trained({0: setting}, 0.25, given)
     assert rate == 0.25 and torch.equal(found, trained({}, 0.125, given | wanted)[0])
+
+
+@pytest.mark.parametrize(
+    ("inner", "options"),
+    [(optim.Adam, {}), (optim.Adam, {"amsgrad": True}), (optim.Adamax, {})],
+    ids=["Adam", "AMSGrad", "Adamax"],
+)
+def test_steps_keep_their_length_when_the_betas_change_also_after_resuming(inner, options):
+    """With a constant gradient, every step is as long as the learning rate."""
+    few, many = ({**chosen(hosts), "outer_momentum": 0, "lr_factor": 1} for hosts in (4, 16))
+    model, comm, saved, lengths = nn.ParameterList([torch.zeros(3)]), solo(), None, []
+    for _ in range(12):
+        made = inner(model.parameters(), 0.01, (0.9, 0.95), **options)
+        optimizer = AutoSGD(made, model=model, comm=comm, settings={3: many, 6: few, 9: {}})
+        if saved is not None:
+            optimizer.load_state_dict(saved)
+        before, model[0].grad = model[0].mean().item(), torch.ones(3)
+        optimizer.step()
+        lengths.append(before - model[0].mean().item())
+        saved = deepcopy(optimizer.state_dict())
+    assert lengths == pytest.approx([0.01] * 12, rel=1e-4)
+
+
+def test_a_switch_in_the_second_step_allows_workers_that_round_differently():
+    """The first step is slow, as on a GPU, so only the second shows that the link is too slow."""
+
+    def work(comm):
+        model = nn.ParameterList([torch.ones(64, 64)])
+        optimizer = AutoSGD(optim.AdamW(model.parameters()), model=model, comm=comm)
+        for step in range(4):
+            optimizer.zero_grad()
+            model[0].square().sum().backward()
+            optimizer.step()
+            if step == 0:
+                model[0].data[0, 0] += 1e-7 * comm.rank
+        return optimizer.line
+
+    slow = {(rank, 1): 5.0 for rank in (0, 1)}
+    job = {"workers": 2, "step_time_s": 0.05, "network": "wan=100kbit/s,10ms", "stragglers": slow}
+    assert all("settings={1: dict(period=" in line for line in simulate(work, **job).results)
 
 
 def test_workers_share_second_moments_also_if_one_has_none():
