@@ -20,6 +20,12 @@ _MOST_BETA2 = 0.999
 _LIKE_ADAM = ("Adam", "RMSprop", "Adafactor")
 # These find their own rate or average their steps, and outer momentum would interfere.
 _ON_THEIR_OWN = ("ScheduleFree", "DAdapt", "Prodigy")
+# What the entries of "betas" are, by a part of the class's name. bitsandbytes uses that key for all
+# its optimizers. In other classes they are Adam's.
+_BETAS = {"RMSprop": ("beta2",), "SGD": ("momentum",), "Lion": (), "LARS": (), "Adagrad": ()}
+_ADAMS_BETAS = ("beta1", "beta2")
+# The keys of groups without "betas".
+_KEYS = {"beta2": "alpha", "momentum": "momentum"}
 # The states of optax's transformations.
 _OPTAX_ADAM = {"ScaleByAdamState", "ScaleByAmsgradState", "ScaleByRmsState", "FactoredState"}
 _OPTAX_SGD = {"TraceState"}
@@ -49,8 +55,28 @@ def _kind_of(optimizer: Any) -> Inner:
         return "muon"
     if any(it in names for it in _LIKE_ADAM):
         # A program lowers beta1 this far where momentum harms, as in GANs.
-        return "other" if any(it.get("betas", [1])[0] <= BETA1 for it in groups) else "adam"
-    return "sgd" if {"SGD", "FusedSGD"} & set(classes) else "other"
+        firsts = (_decay_rate(optimizer, group, "beta1") for group in groups)
+        return "other" if any(it is not None and it <= BETA1 for it in firsts) else "adam"
+    return "sgd" if {"SGD", "FusedSGD", "SGD8bit", "SGD32bit"} & set(classes) else "other"
+
+
+def _names_of(kind: type) -> str:
+    """Those of a class and of its bases."""
+    return " ".join(base.__name__ for base in kind.__mro__)
+
+
+def _betas_of(optim: object) -> tuple[str, ...]:
+    """The meanings of the first entries of "betas"."""
+    names = _names_of(type(optim))
+    others = (meanings for name, meanings in _BETAS.items() if name in names)
+    return _ADAMS_BETAS if "Adam" in names else next(others, _ADAMS_BETAS)
+
+
+def _decay_rate(optim: object, group: Mapping[str, Any], meaning: str) -> Any:
+    """A group's "beta1", "beta2" or "momentum", wherever it keeps that; None if it has none."""
+    if "betas" in group and meaning in (meanings := _betas_of(optim)):
+        return group["betas"][meanings.index(meaning)]
+    return None if "betas" in group and meaning == "beta2" else group.get(_KEYS.get(meaning, ""))
 
 
 def _kind_of_optax(state: Any) -> Inner:
@@ -109,8 +135,7 @@ class Damping:
         self._applied = optim, setting
         optimizers = getattr(optim, "optimizers", [optim])
         groups = [(each, group) for each in optimizers for group in each.param_groups]
-        # Reading a tensor would wait for its device.
-        rates = [float(it) if isinstance(it := own.get("lr"), Real) else 0.0 for _, own in groups]
+        rates = [_rate_of(each, group) for each, group in groups]
         self.peaks = [*map(max, rates, chain(self.peaks, repeat(0.0)))]
         for (each, group), rate, peak in zip(groups, rates, self.peaks, strict=True):
             self._scale_rate(each, group, setting.lr_factor_at(rate, peak))
@@ -129,20 +154,17 @@ class Damping:
             self._replace(vars(optim), "update_scale", optim.update_scale * factor)
 
     def _change(self, optim: Any, group: dict[str, Any], setting: Setting) -> None:
-        limit, momentum = setting.sgd_momentum, group.get("momentum", 0)
+        limit = setting.sgd_momentum
+        momentum = 0 if limit is None else _decay_rate(optim, group, "momentum") or 0
         # A rate that is a tensor may be shared by groups with different momenta.
         if limit is not None and limit < momentum < 1 and isinstance(group["lr"], Real):
-            self._replace(group, "momentum", limit)
+            self._replace_decay_rate(optim, group, "momentum", limit)
             self._replace(group, "lr", group["lr"] * (1 - limit) / (1 - momentum))
-        if setting.beta1 is not None and "betas" in group:
-            first, *others = group["betas"]
+        if setting.beta1 is not None and (first := _decay_rate(optim, group, "beta1")) is not None:
             # ``0 * first`` keeps the type: torch refuses a float beside a tensor.
-            self._replace(group, "betas", (min(first, setting.beta1 + 0 * first), *others))
-        if setting.beta2_root != 1 and "betas" in group:
-            first, second, *others = group["betas"]
-            self._replace(group, "betas", (first, _root(second, setting.beta2_root), *others))
-        elif setting.beta2_root != 1 and "alpha" in group:
-            self._replace(group, "alpha", _root(group["alpha"], setting.beta2_root))
+            self._replace_decay_rate(optim, group, "beta1", min(first, setting.beta1 + 0 * first))
+        if setting.beta2_root != 1 and (second := _decay_rate(optim, group, "beta2")) is not None:
+            self._replace_decay_rate(optim, group, "beta2", _root(second, setting.beta2_root))
         if setting.decay_factor != 1 and group.get("weight_decay") and _is_decoupled(optim, group):
             self._replace(group, "weight_decay", group["weight_decay"] * setting.decay_factor)
 
@@ -154,6 +176,16 @@ class Damping:
         while self._originals:
             group, key, value = self._originals.pop()
             group[key] = value
+
+    def _replace_decay_rate(
+        self, optim: Any, group: dict[str, Any], meaning: str, value: Any
+    ) -> None:
+        if "betas" in group and meaning in (meanings := _betas_of(optim)):
+            betas = [*group["betas"]]
+            betas[meanings.index(meaning)] = value
+            self._replace(group, "betas", tuple(betas))
+        else:
+            self._replace(group, _KEYS[meaning], value)
 
     def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
         self._originals.append((group, key, group[key]))
@@ -188,7 +220,7 @@ class BiasCorrection:
 
 
 def _corrects_bias(optim: Any, group: Mapping[str, Any]) -> bool:
-    is_adam = any("Adam" in kind.__name__ for kind in type(optim).__mro__) and "betas" in group
+    is_adam = "Adam" in _names_of(type(optim)) and "betas" in group
     return is_adam and bool(group.get("bias_correction", group.get("correct_bias", True)))
 
 
@@ -209,6 +241,14 @@ def _rescale(
             scale(state, keys, (1 - after**steps) / (1 - before**steps))
 
 
+def _rate_of(optim: object, group: Mapping[str, Any]) -> float:
+    """A group's learning rate; 0 if it has none, or reading it may wait for a device."""
+    rate = group.get("lr")
+    # torchao turns every rate into a tensor on the CPU.
+    is_on_host = isinstance(rate, Real) or "_AdamBase" in _names_of(type(optim))
+    return float(group["lr"]) if is_on_host else 0.0
+
+
 def _root(beta2: Any, root: int) -> Any:
     """A beta2 whose mean remembers ``root`` times as many steps, within the limit."""
     return max(beta2, min(beta2 ** (1 / root), _MOST_BETA2 + 0 * beta2))
@@ -216,6 +256,7 @@ def _root(beta2: Any, root: int) -> Any:
 
 def _is_decoupled(optim: Any, group: Mapping[str, Any]) -> bool:
     """Whether the weight decay shrinks the parameters itself, and is no part of the gradient."""
-    names = " ".join(it.__name__ for it in type(optim).__mro__)
-    by_name = any(it in names for it in ("AdamW", "Muon", "Adafactor"))
+    by_name = any(it in _names_of(type(optim)) for it in ("AdamW", "Muon", "Adafactor"))
+    # Every Adam of bitsandbytes is an AdamW.
+    by_name |= getattr(optim, "optimizer_name", None) == "adam"
     return by_name or bool(group.get("decoupled_weight_decay") or getattr(optim, "adam_w_mode", 0))
