@@ -108,6 +108,8 @@ class Prober:
         is_slow = costs.exact_s > _SLOW_VALUE_S * size.values
         values = min(size.values, _FEWEST_VALUES) if is_slow else size.values
         latency_s, compressed_s = self._probe(values, self._average(CODECS[fewest_bits(hosts)]))
+        # Compressed rounds carry the optimizer's state only as often as buffers.
+        costs = replace(costs, state_s=0.0, buffers_s=costs.buffers_s + costs.state_s)
         return replace(costs, compressed_s=compressed_s, latency_s=latency_s)
 
     def _average(self, codec: Codec | None) -> Task:

@@ -122,7 +122,9 @@ class AutoSchedule:
         # A flush averages buffers, but shares no moments.
         setting, last_round = self.setting, step - self.streaming.period
         if not has_come_due(every(setting.buffer_period), last_met, step):
-            along = [companion for companion in along if not is_buffers(companion)]
+            # Exact state, as of schedule-free optimizers, would outweigh a compressed round.
+            is_compressed = setting.period is not None and setting.bits is not None
+            along = [] if is_compressed else [it for it in along if not is_buffers(it)]
         if self.moments is None or not setting.moment_period:
             return along
         shares_moments = has_come_due(every(setting.moment_period), last_round, step)

@@ -40,6 +40,7 @@ class Setting:
             in its parameters. For few hosts.
         short_flush: whether ``flush()`` sends compressed changes instead of the exact model.
         buffer_period: the steps between averages of buffers, which are exact while training waits.
+            With ``bits``, also those of a schedule-free optimizer's state.
         outer_momentum: the Nesterov momentum of the outer step.
         outer_ramp: limits the outer momentum of round k to ``k / (k + outer_ramp)``.
         lr_factor, beta1: a factor for the inner learning rate, and a limit for Adam's first beta.

@@ -13,6 +13,7 @@ from localsgd import run_threads, solo
 from localsgd.auto import kind_of
 from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD
+from with_torch.schedule_free import ScheduleFreeSGD
 
 
 def test_it_knows_the_kinds():
@@ -92,6 +93,38 @@ def test_a_switch_in_the_second_step_allows_workers_that_round_differently():
     slow = {(rank, 1): 5.0 for rank in (0, 1)}
     job = {"workers": 2, "step_time_s": 0.05, "network": "wan=100kbit/s,10ms", "stragglers": slow}
     assert all("settings={1: dict(period=" in line for line in simulate(work, **job).results)
+
+
+def schedule_free(comm, settings, steps):
+    """The setting, the bytes of each step, and the parameters to evaluate after a flush."""
+    model, sent = nn.ParameterList([torch.zeros(64, 64)]), []
+    inner = ScheduleFreeSGD(model.parameters(), lr=0.1)
+    optimizer = AutoSGD(inner, model=model, comm=comm, settings=settings)
+    optimizer.train()
+    for _ in range(steps):
+        before = comm.traffic.sent
+        optimizer.zero_grad()
+        (model[0] - 2 * comm.rank).square().sum().backward()
+        optimizer.step()
+        sent.append(comm.traffic.sent - before)
+    optimizer.flush()
+    optimizer.eval()
+    return optimizer.setting, sent, model[0].detach().clone()
+
+
+def test_compressed_rounds_carry_schedule_free_state_only_as_often_as_buffers():
+    settings = {0: {"period": 4, "bits": 2, "buffer_period": 18}}
+    (_, sent, first), (*_, second) = run_threads(2, schedule_free, settings, 42, hosts="1+1")
+    assert [step for step, count in enumerate(sent, 1) if count >= 4 * 64 * 64] == [20, 36]
+    assert torch.equal(first, second)
+
+
+def test_the_rule_gives_schedule_free_state_half_of_the_waiting_and_keeps_rounds_frequent():
+    """An exact average takes 20 steps, and workers may wait for a ninth of a step."""
+    network = f"wan={32 * 64 * 64 // 20}bit/s,1ms"
+    job = simulate(lambda it: schedule_free(it, None, 2), workers=2, step_time_s=1, network=network)
+    setting = job.results[0][0]
+    assert setting.period == 8 and setting.buffer_period == pytest.approx(2 * 20 * 9, rel=0.1)
 
 
 def test_workers_share_second_moments_also_if_one_has_none():
