@@ -26,6 +26,7 @@ hooks: [docs/site_pages.py]
 extra_css: [site.css]
 exclude_docs: |
   *.py
+  *.txt
   __pycache__
 validation:
   omitted_files: warn

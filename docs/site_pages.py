@@ -23,23 +23,7 @@ from mkdocs.structure.pages import Page
 ROOT = Path(__file__).resolve().parents[1]
 LINK = re.compile(r"\]\((?!\w+:)([^)#\s]+)")
 FIRST, CUT = "localsgd", ("localsgd", "localsgd.torch")
-# Names that other packages of localsgd use, but programs do not: left out of the reference.
-INTERNAL = re.findall(
-    r"\w+",
-    """
-    apply_rate as_arenas be_held begin_rate begin_round begun beside call called check
-    check_arrays check_state_dict check_step check_stochastic checked checked_groups checked_plan
-    checked_rules computed continue_without count_step create_optimizer Elsewhere flattened
-    fragments_of get_train_dataloader group_due group_of Grouped growable has_mean HasGroups held
-    is_distributed is_due joining keyed keyed_at Loaded make_state map_again matched_rules mean_of
-    note now on_train_start Part prepare_data_loader prepare_model prepare_optimizer put_back
-    ready regroup require_equal reserve_state reset_state resized_buffers resized_state
-    restored root_device scalar_step set_off settle_regrouping
-    setup simulated sit_out snapshot started_as state_for_new summon summoned take_over
-    takes_the_mean until update_long Way weight_of_finite welcome withdraw words
-    arrangement attach check_companions keeps_arrays load_model_state_dict start_period
-    """,
-)
+INTERNAL = re.sub("#.*", "", (ROOT / "docs/internal_names.txt").read_text("utf-8")).split()
 # Modules of which programs use only these names.
 PUBLIC = {
     "localsgd.sites": ["Bucket", "Folder", "Store", "open_store"],

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -48,25 +48,12 @@ MODULES = {
     "localsgd.tuning": "Costs Setting Trainee choose",
 }
 # Class members by which the parts of localsgd work together: free to change.
-INTERNAL = """
-    allow_uneven along be_held begin_round begun beside by_parameter call called check
-    check_state_dict check_step checked checked_groups checked_state comes computed connect
-    counts_steps decide dimensions forget_samples group_due group_of growable has_samples held
-    holder is_due join keyed kept last_round left_out levels make_state map_again means_state meets
-    members memory mix mixed next_period on_begin place progress put_back ready regroup report
-    reserve_state reset_state resized_state samples_of_step scalar_step scratch set_off
-    settle_regrouping shrink simulated sit_out snapshot state_for_new state_keys summon summoned
-    survival take take_back_samples take_over takes_the_mean taking_part until update update_long
-    welcome words
-"""
+INTERNAL = re.sub("#.*", "", (ROOT / "docs/internal_names.txt").read_text("utf-8")).split()
 # Of those, what the manual tells users to write or to use in their own classes, by class.
 EXTENDED = {
-    "Block": "scratch",
-    "Companion": "join ready words",
-    "DecidingSchedule": "checked_state last_round next_period report",
-    "Keep": "place",
-    "Optimizer": "by_parameter checked counts_steps dimensions kept means_state state_keys update",
-    "OuterOptimizer": "begin_round by_parameter kept scalar_step snapshot state_keys update",
+    "Companion": "ready words",
+    "Optimizer": "checked",
+    "OuterOptimizer": "begin_round scalar_step snapshot",
     "Transport": "check",
 }
 
@@ -90,8 +77,12 @@ def _targets(node: ast.AST) -> Iterator[ast.AST]:
         yield from ast.walk(target)
 
 
-def stubs() -> dict[str, str]:
-    """The public modules as Python without bodies, types and ``self``: a line for every name."""
+def stubs(internal: Collection[str] = ()) -> dict[str, str]:
+    """The public modules as Python without bodies, types and ``self``: a line for every name.
+
+    Args:
+        internal: class members to leave out, unless they are in ``EXTENDED``.
+    """
     extensions = griffe.load_extensions("unpack_typeddict", _AllAttributes)
     package: Any = griffe.load(
         "localsgd", search_paths=[ROOT], extensions=extensions, try_relative_path=False
@@ -104,7 +95,8 @@ def stubs() -> dict[str, str]:
             continue
         public = [key for key, member in module.members.items() if member.is_public]
         names = [key for key in chosen.split() or module.exports or public if key in module.members]
-        lines = [line for key in sorted(names) for line in _lines(key, module.members[key])]
+        members = {key: module.members[key] for key in sorted(names)}
+        lines = [line for key, member in members.items() for line in _lines(key, member, internal)]
         found[name] = "\n".join([*lines, ""])
     return found
 
@@ -148,7 +140,7 @@ def options() -> dict[str, str]:
     return found
 
 
-def _lines(name: str, found: Any) -> Iterator[str]:
+def _lines(name: str, found: Any, internal: Collection[str]) -> Iterator[str]:
     found = found.final_target if found.is_alias else found
     if found.is_module and name in found.members and not found.members[name].is_alias:
         found = found.members[name]  # a function in a file of its name
@@ -156,9 +148,9 @@ def _lines(name: str, found: Any) -> Iterator[str]:
         yield f"class {name}:"
         yield f"    {_constructor(found)}"
         members = {key: member for key, member in found.all_members.items() if key[0] != "_"}
-        internal = set(INTERNAL.split()).difference(EXTENDED.get(name, "").split())
-        for key in sorted(members.keys() - internal):
-            yield from (f"    {line}" for line in _lines(key, members[key]))
+        left_out = set(internal).difference(EXTENDED.get(name, "").split())
+        for key in sorted(members.keys() - left_out):
+            yield from (f"    {line}" for line in _lines(key, members[key], internal))
     elif found.is_function:
         yield _signature(name, found)
     else:

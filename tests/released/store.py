@@ -13,7 +13,7 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
 from pages import PAGES, ROOT, program  # noqa: E402
-from released.interface import not_in, options, stubs  # noqa: E402
+from released.interface import INTERNAL, not_in, options, stubs  # noqa: E402
 
 
 def is_new(name: str, text: str) -> bool:
@@ -23,7 +23,7 @@ def is_new(name: str, text: str) -> bool:
 
 def store(folder: Path) -> None:
     """Writes what is new of the public interface, and of the programs of pages and examples."""
-    texts = {f"interface/{module}.pyi": stub for module, stub in stubs().items()}
+    texts = {f"interface/{module}.pyi": stub for module, stub in stubs(INTERNAL).items()}
     for name in texts:
         for path in HERE.glob(f"*/{name}"):
             texts[name] = not_in(texts[name], path.read_text("utf-8"))
