@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from localsgd.arrays import Arena, Arenas
@@ -62,7 +63,9 @@ class AutoAverager(ModelAverager):
                 given = {step: it.plain if it.cautious else it for step, it in given.items()}
             return share, given
 
-        share, given = agreed_among(comm, "settings", prepare, lambda it: [repr(it), f"{trainee}"])
+        # The stages of a pipeline may have different dtypes.
+        kinds = repr(replace(trainee, value_bytes=4))
+        share, given = agreed_among(comm, "settings", prepare, lambda it: [repr(it), kinds])
         may_grow = comm is not NON_MEMBER and (comm.growable or comm.joining)
         chooses = given is None and comm is not NON_MEMBER and (comm.size > 1 or may_grow)
         self.stopwatch, self.on_switch = Stopwatch(comm), list[Callable[[Setting], None]]()

@@ -88,7 +88,8 @@ def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None
     # A worker that joins must find the same settings as the others.
     if comm is not NON_MEMBER and not (comm.growable or comm.joining):
         trainee = trainee.among(comm.size, len(comm.topology.hosts))
-    return {0: choose(Costs(step_s=1, exact_s=100, compressed_s=7, latency_s=0.1), trainee, 0.1)}
+    costs = Costs(step_s=1, exact_s=25 * trainee.value_bytes, compressed_s=7, latency_s=0.1)
+    return {0: choose(costs, trainee, 0.1)}
 
 
 class Chooser:

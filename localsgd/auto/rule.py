@@ -44,6 +44,8 @@ _RAMP = 4
 # A schedule lowers the rate to remove noise, as the workers' mean does, too. So local steps follow
 # it less. Muon gains nothing from that.
 _RECOVERY = 0.3
+# Below this mean size, most values have 16 bits.
+_HALF_PRECISION_BYTES = 3
 # Second moments change slowly, and training waits for their exchange.
 _MOMENT_STEPS, _MOMENT_ROUNDS = 128, 8
 # Where the tasks of the benchmark lose half of their computation, and from where to say so.
@@ -166,7 +168,8 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
     # Buffers may take half of the time that workers may wait.
     buffer_period = max(best.buffer_period, math.ceil(2 * costs.buffers_s / allowed_s))
     best = replace(best, short_flush=compresses, buffer_period=buffer_period)
-    return _with_momentum(best, trainee.inner, trainee.workers)
+    best = _with_momentum(best, trainee.inner, trainee.workers)
+    return _at_full_rate(best) if trainee.value_bytes < _HALF_PRECISION_BYTES else best
 
 
 def still_suits(
@@ -244,6 +247,15 @@ def _with_momentum(setting: Setting, inner: Inner, workers: int) -> Setting:
         decay_factor=round(1 / noise, 3),
         moment_period=max(_MOMENT_STEPS, _MOMENT_ROUNDS * (setting.period or 1)),
     )
+
+
+def _at_full_rate(setting: Setting) -> Setting:
+    """The setting with the program's rate, and so much less outer momentum that it moves as fast.
+
+    Fine-tuning steps are near the rounding step of 16-bit parameters, so smaller ones would vanish.
+    """
+    momentum = max(0.0, 1 - (1 - setting.outer_momentum) / setting.lr_factor)
+    return replace(setting, outer_momentum=round(momentum, 3), lr_factor=1.0, lr_recovery=0.0)
 
 
 def caution(setting: Setting, workers: int) -> str | None:

@@ -114,6 +114,16 @@ def _is_of_torch(optim: object) -> bool:
     return any(kind.__module__.startswith("torch.") for kind in type(optim).__mro__)
 
 
+def _value_bytes(optim: Any) -> int:
+    """2 if most trained values have 16 bits, otherwise 4."""
+    if hasattr(optim, "arenas"):
+        sizes = [(arena.layout.count, arena.dtype.itemsize) for arena in optim.arenas]
+    else:
+        params = (param for group in optim.param_groups for param in group["params"])
+        sizes = [(param.numel(), param.element_size()) for param in params if param.requires_grad]
+    return 2 if sum(count if size == 2 else -count for count, size in sizes) > 0 else 4
+
+
 def has_levels(comm: Communicator, options: Mapping[str, Any]) -> bool:
     """Whether the workers of a host should average their gradients between rounds.
 
@@ -133,7 +143,8 @@ def automatic(
     levels: bool,
 ) -> Recipe:
     """Makes the averager of ``AutoSGD``."""
-    trainee = Trainee(kind_of(optimizers_in(inner)), has_gradients=has_gradients, has_levels=levels)
+    kind, value_bytes = kind_of(optimizers_in(inner)), _value_bytes(inner)
+    trainee = Trainee(kind, value_bytes, has_gradients=has_gradients, has_levels=levels)
     moments = SecondMoments(inner) if has_gradients else None
     return lambda comm, steps, rounds: AutoAverager(
         comm, trainee, waiting=waiting, settings=settings, guard=rounds["guard"], moments=moments

@@ -8,6 +8,7 @@ from itertools import count
 
 import numpy as np
 import pytest
+from ml_dtypes import bfloat16
 
 import localsgd
 from localsgd import Arena, AutoSGD, Checkpoints, Guard, MismatchError, every, optim, run_threads
@@ -107,6 +108,18 @@ def test_up_to_three_hosts_exchange_one_bit_directly():
 
     # The link is busy all the time, with 1.125 bits to every other host or 2.25 in 32.
     assert [chosen(it) for it in (2, 3, 4)] == [(1, True, 112), (1, True, 168), (2, False, 224)]
+
+
+@pytest.mark.parametrize(("dtype", "numbers"), [(np.float32, (0.42, 0.75)), (bfloat16, (1, 0.405))])
+def test_parameters_of_16_bits_keep_the_rate_and_get_less_momentum(dtype, numbers, monkeypatch):
+    """0.42 / (1 - 0.75) = 1 / (1 - 0.405)"""
+    monkeypatch.setenv("LOCALSGD_SLOW_LINK", "1")
+
+    def work(comm):
+        return AutoSGD(optim.AdamW(Arena({"w": np.zeros(4, dtype)}, comm), 0.1)).setting
+
+    setting = run_threads(4, work, hosts="1+1+1+1")[0]
+    assert (setting.period, setting.lr_factor, setting.outer_momentum) == (8, *numbers)
 
 
 def test_it_counts_the_workers_of_a_host_as_one():
