@@ -65,16 +65,20 @@ def messages():
 
 
 @pytest.mark.parametrize(
-    ("wait", "bits", "periods"),
+    ("wait", "bits", "period"),
     [
-        (0.05, None, [None]),
-        (0.3, 8, [None]),
-        pytest.param(10, 2, [9], marks=pytest.mark.long),
-        (100, 2, range(8, 19)),
-        pytest.param(400, 2, range(28, 65), marks=pytest.mark.long),
+        (0.05, None, None),
+        (0.3, 8, None),
+        # It blocks for 0.94 steps, and workers may wait for a ninth of a step.
+        pytest.param(10, 2, 9, marks=pytest.mark.long),
+        # The largest array is 0.4 of the model, so it needs a delay of 4 or 15; a period has four.
+        (100, 2, 16),
+        pytest.param(400, 2, 60, marks=pytest.mark.long),
     ],
 )
-def test_it_takes_the_mildest_setting_that_waits_a_tenth_of_the_time(wait, bits, periods):
+def test_it_takes_the_mildest_setting_that_waits_a_tenth_of_the_time(wait, bits, period):
+    """A round takes 4/3 · 2.25/32 of ``wait``: 2.25 bits per value, which queue at receivers."""
+
     def work(comm):
         params, training = start(comm)
         # On these links even the times that workers compare at first take several steps to send.
@@ -85,9 +89,8 @@ def test_it_takes_the_mildest_setting_that_waits_a_tenth_of_the_time(wait, bits,
 
     found = on_link(wait, work).results
     assert len({setting for setting, _ in found}) == 1
-    assert found[0][0].bits == bits and found[0][0].period in periods
-    # Comparing the pace adds up to a fiftieth.
-    assert max(waiting for _, waiting in found) < 0.12
+    assert (found[0][0].bits, found[0][0].period) == (bits, period)
+    assert max(waiting for _, waiting in found) < 0.1
 
 
 @pytest.mark.long
@@ -112,8 +115,8 @@ def test_a_plan_predicts_the_choice(wait):
     planned = plan(Workload(Cluster(4, 1, None, link), sum(SIZES.values()), 1.0, 1000)).automatic
     found = on_link(wait, work).results[0]
     candidate = planned.candidate
-    # A plan leaves out that simulated messages queue at their receivers.
-    assert candidate.period == pytest.approx(found.period or 1, rel=0.25)
+    # A plan leaves out that simulated messages queue at their receivers, so its rounds take 3/4.
+    assert 3 / 4 * (found.period or 1) <= candidate.period <= (found.period or 1)
     assert candidate.delay == found.delay
     assert candidate.codec is found.codec and planned.utilization >= 0.9
 
@@ -221,9 +224,9 @@ def test_a_choice_from_slow_first_steps_is_soon_corrected_without_an_exact_avera
 
     cold = {(rank, step): 5.0 for rank in range(4) for step in (1, 2)}
     first, corrected, exact_steps = on_link(100, work, stragglers=cold).results[0]
-    assert first < corrected == pytest.approx(on_link(100, work).results[0][0], rel=0.3)
-    # Rounds in 2 bits, and a last one of each setting.
-    assert exact_steps < 0.6
+    assert first < corrected == on_link(100, work).results[0][0]
+    # Fewer than five rounds of 2.25 bits in 32, with those that end a setting, and their headers.
+    assert exact_steps < 0.4
 
 
 @pytest.mark.long

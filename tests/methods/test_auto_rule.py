@@ -11,6 +11,7 @@ import pytest
 from ml_dtypes import bfloat16
 
 import localsgd
+from chosen import chosen
 from localsgd import Arena, AutoSGD, Checkpoints, Guard, MismatchError, every, optim, run_threads
 from localsgd.auto import kind_of
 from localsgd.auto.rule import caution
@@ -81,7 +82,7 @@ def test_optimizers_that_outer_momentum_may_harm_are_left_alone():
 
 def test_two_players_do_not_circle_with_the_setting_for_adam():
     """A generator's mean g and a linear critic's weight w, which settle at g = 1 and w = 0."""
-    setting = with_momentum(Setting(8, 2), "adam").options()
+    setting = {**chosen(4, link_steps=10), "cautious": True}
 
     def work(comm, setting):
         params, errors = Arena({"g": np.zeros(8), "w": np.zeros(8)}, comm), []
@@ -101,13 +102,13 @@ def test_two_players_do_not_circle_with_the_setting_for_adam():
 
 
 def test_up_to_three_hosts_exchange_one_bit_directly():
-    def chosen(hosts):
+    def rounds_of(hosts):
         costs = Costs(step_s=1, exact_s=3200, compressed_s=1)
         found = choose(costs, Trainee(workers=hosts, hosts=hosts), 0.1)
         return found.bits, found.direct, found.period
 
     # The link is busy all the time, with 1.125 bits to every other host or 2.25 in 32.
-    assert [chosen(it) for it in (2, 3, 4)] == [(1, True, 112), (1, True, 168), (2, False, 224)]
+    assert [rounds_of(it) for it in (2, 3, 4)] == [(1, True, 112), (1, True, 168), (2, False, 224)]
 
 
 @pytest.mark.parametrize(("dtype", "numbers"), [(np.float32, (0.42, 0.75)), (bfloat16, (1, 0.405))])

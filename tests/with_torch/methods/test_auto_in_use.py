@@ -12,14 +12,12 @@ from torch import nn
 from torch.optim import Adamax, AdamW, NAdam, RAdam
 from torch.optim.lr_scheduler import LinearLR
 
+from chosen import chosen
 from localsgd import run_threads
 from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD
-from localsgd.tuning import Setting, with_momentum
 
-LOCAL = {0: with_momentum(Setting(8, 2), "adam").options()}
-DIRECT = {0: with_momentum(Setting(8, 1, direct=True), "adam", workers=2).options()}
-EIGHT_BITS = {0: {"bits": 8}}
+EIGHT_BITS, TWO_BITS, ONE_BIT = {0: {"bits": 8}}, {0: chosen(2, link_steps=10)}, {0: chosen(2)}
 
 
 def seeded(model):
@@ -63,11 +61,11 @@ def trained(start, loss_of, steps, settings, inner=AdamW, lr=0.003, flush_every=
     return train([0, 1]), run_threads(2, lambda comm: train([comm.rank], comm), hosts="1+1")[0]
 
 
-def progress(start, steps, settings=LOCAL, **options):
-    """How far the loss falls with local steps, relative to synchronous training."""
-    models = start, *trained(start, copying, steps, settings, **options)
-    first, synchronous, local = (copying(it, 9, 0, 2000).item() for it in models)
-    return (first - local) / (first - synchronous)
+def loss_ratio(start, steps, **options):
+    """The held-out loss with local steps, relative to that of synchronous training."""
+    models = trained(start, copying, steps, ONE_BIT, **options)
+    synchronous, local = (copying(model, 9, 0, 2000).item() for model in models)
+    return local / synchronous
 
 
 def on_link(work, rate):
@@ -88,34 +86,53 @@ def test_a_parameter_with_tiny_gradients_learns_with_gradients_in_8_bits():
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("settings", "most"), [(EIGHT_BITS, 0), (LOCAL, 0.02), (DIRECT, 0.03)], ids=["8", "2", "1"]
+    ("settings", "rates"),
+    [(EIGHT_BITS, 0), (TWO_BITS, 2), ({0: chosen(4)}, 2), (ONE_BIT, 3)],
+    ids=["8", "2", "2 through owners", "1"],
 )
-def test_rows_without_gradients_do_not_drift(settings, most):
+def test_rows_without_gradients_do_not_drift(settings, rates):
+    """The manual allows them as much as two steps of Adam in 2 bits, and three in 1."""
     start = seeded(nn.Embedding(40, 16, padding_idx=0))
 
     def loss_of(model, rank, step):
         return (model(torch.randint(20, (16,), generator=draws(rank, step))) - 1).square().mean()
 
     moved = (trained(start, loss_of, 200, settings, lr=0.01)[1].weight - start.weight).abs()
-    assert moved[1:20].mean() > 0.5 and moved[[0, *range(20, 40)]].max() <= most
+    assert moved[1:20].mean() > 0.5 and moved[[0, *range(20, 40)]].max() <= rates * 0.01
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("flush_every", [1, 5, 12])
-def test_a_flush_after_each_short_epoch_keeps_the_outer_momentum(flush_every):
-    assert progress(network(), 60, flush_every=flush_every) > 0.95
+def test_a_flush_after_each_short_epoch_gives_the_loss_of_one_flush():
+    once, *others = (loss_ratio(network(), 64, flush_every=epoch) for epoch in (64, 8, 1))
+    # As in test_auto_flushes.py, twice the difference between seeds.
+    assert max(others) < 1.1 * once
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("inner", [AdamW, NAdam, RAdam, Adamax])
 def test_outer_momentum_makes_up_for_the_lower_rate_within_a_few_rounds(inner):
-    assert progress(network(), 64, inner=inner) > 0.95
+    """The manual gives two workers with a period of 8 an efficiency of 100 %."""
+    assert loss_ratio(network(), 64, inner=inner) < 1
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("settings", [LOCAL, DIRECT], ids=["2", "1"])
-def test_the_lower_rate_does_not_stall_parameters_in_bfloat16(settings):
-    assert progress(network().bfloat16(), 200, settings, lr=5e-4) > 0.75
+def test_local_steps_lose_no_more_in_bfloat16_than_in_float32(monkeypatch):
+    """Fine-tuning at a rate near the rounding step of the weights, which is 2^-10 from 0.125 on."""
+    monkeypatch.setenv("LOCALSGD_SLOW_LINK", "1")
+    teacher = network().requires_grad_(False)
+    for param in teacher.parameters():
+        param += 0.015 * torch.randn(param.shape, generator=draws(0, 0))
+
+    def loss_of(model, rank, step, count=16):
+        x = torch.randn(count, 16, generator=draws(rank, step))
+        return (model(x.to(model[0].weight.dtype)).float() - teacher(x)).square().mean()
+
+    def ratio(dtype):
+        models = trained(network().to(dtype), loss_of, 100, None, lr=6e-4)
+        synchronous, local = (loss_of(model, 9, 0, 2000).item() for model in models)
+        return local / synchronous
+
+    assert ratio(torch.bfloat16) <= ratio(torch.float32)
 
 
 @pytest.mark.long
@@ -149,5 +166,5 @@ def test_two_models_that_share_a_link_both_learn_to_wait_little():
                 optimizer.step()
         return (comm.computed() - begin_s) / 80
 
-    # A synchronous step of both would take over 100 s, and one with repeated probes 3 s.
+    # Each may wait for a tenth of the time, so both for a fifth. A synchronous step takes 100 s.
     assert on_link(work, "1kbit/s") < 1.25
