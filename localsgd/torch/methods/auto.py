@@ -104,6 +104,9 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         super().zero_grad(set_to_none)
 
     def _count_if_skipped(self) -> None:
+        # In uneven(), workers need not take the same number of steps.
+        if self._auto.uneven:
+            return
         self._sync.say_once(
             "gradients were discarded without optimizer.step(), which makes workers wait for each "
             "other on a slow link: to skip a step, call optimizer.skip_step(), and put a pass that "

@@ -181,6 +181,23 @@ def test_a_pass_that_all_workers_discard_changes_nothing(settings, hosts):
     assert found == wanted
 
 
+def test_a_discarded_pass_is_no_step_while_another_worker_is_out_of_data():
+    def work(comm, extra):
+        model, optimizer = start(comm, BLOCKING)
+        with optimizer.uneven():
+            for step in range([5, 14][comm.rank]):
+                if step in extra:
+                    loss_of(model, comm.rank, 99).backward()
+                    optimizer.zero_grad()
+                loss_of(model, comm.rank, step).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return optimizer.steps, values(model).tolist()
+
+    wanted = run_threads(2, work, (), hosts="1+1")
+    assert run_threads(2, work, (3, 7, 11), hosts="1+1") == wanted and wanted[0][0] == 14
+
+
 @pytest.mark.parametrize("settings", [BLOCKING, BACKGROUND], ids=["blocking", "background"])
 def test_steps_that_only_some_workers_discard_count_as_skipped(settings):
     """Rank 0 is at the common pass of step 6 while the others still skip theirs."""
