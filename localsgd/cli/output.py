@@ -50,11 +50,12 @@ _MPICH = f"{_DOUBLE}{_TAG}=   BAD TERMINATION OF ONE OF YOUR APPLICATION PROCESS
 # Messages are never longer.
 _LINES = r"(?:.*\n){,17}"
 _ABORT = r"Abort\(\d+\) on node \d+ \(rank \d+ in comm \d+\): application called MPI_Abort"
-# Open MPI's signal handler prints these lines after a crash, and its runtime sometimes the last one
+# Open MPI's signal handler prints these lines after a crash, and its runtime sometimes the last two
 # when a process has ended.
 _SIGNAL = (
     r"\[[\w.-]+:\d+\] (?:\*\*\* (?:Process received signal|End of error message) \*\*\*|Signal: |"
     r"Signal code: |Failing at address: |Associated errno: |\[ ?\d+\] |PMIX ERROR: )"
+    r"|\[warn\] Epoll MOD\(\d+\) on fd \d+ failed"
 )
 # These, and zero bytes, belong to a message only if they follow one.
 _AFTER = r"YOUR APPLICATION TERMINATED|This typically refers|Please see the FAQ"

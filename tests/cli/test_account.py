@@ -185,7 +185,8 @@ def test_what_the_program_says_goes_through_unchanged(tmp_path: Path, library: s
     _, output, said, whole = fail(tmp_path, body, ranks=1, library=library)
     assert output == f"{'-' * 74}\nout\n{'=' * 83}\n"
     assert said.startswith(f"{'-' * 74}\nerrors\nhalf") and "KeyError: 'no such batch'" in said
-    assert output in whole and "errors\nhalf" in whole
+    # The lines of the two streams may alternate.
+    assert {*output.splitlines(), "errors"} <= {*whole.splitlines()} and "half" in whole
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
