@@ -21,7 +21,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet bench-tasks check-gpu $(CONFORMANCE) test-faults test-faults-quick test-faults-share test-trainers test-libraries test-versions-quick soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet test-tools bench-tasks check-gpu $(CONFORMANCE) test-faults test-faults-quick test-faults-share test-trainers test-libraries test-versions-quick soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -90,6 +90,9 @@ test-slurm: .venv/ready .venv-mpich4/ready .venv-frameworks/ready ## Jobs under 
 test-internet: .venv-frameworks/ray .venv-mpich/ready ## Two hosts over a real WireGuard tunnel, and Ray (root; installs Debian's packages)
 	.venv-frameworks/bin/python -m testbed.packages wireguard
 	LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1800 .venv-frameworks/bin/pytest -q tests/internet
+
+test-tools: .venv/ready ## LLaMA-Factory, TRL and OpenCLIP from PyPI under localsgd wrap, against DDP (root); TOOLS=trl
+	.venv/bin/python tests/tools/check_tools.py $(TOOLS)
 
 test-versions: .venv/ready .venv-mpich/ready ## The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick
 	.venv/bin/python tests/versions.py $(QUICK) $(VERSIONS)

@@ -67,6 +67,7 @@ nav:
   - Overview: index.md
   - Start:
       - Quick start: start.md
+      - Wrap a DDP program: wrap.md
       - From DDP: pytorch.md
       - AutoSGD: autosgd.md
       - Two machines: internet.md

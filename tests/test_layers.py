@@ -13,7 +13,7 @@ LAYERS = (
     *("data", "optim", "outer", "store", "engine", "averagers", "gradients", "training"),
     # So the core names neither of the averagers that differ most from the others.
     *("auto", "tuning", "simulate", "gossip", "decoupled", "checkpoint", "elastic", "sites"),
-    *("methods", "telemetry", "cli", "moved", "localsgd", "torch", "jax", "frameworks"),
+    *("methods", "telemetry", "cli", "moved", "localsgd", "torch", "jax", "frameworks", "wrap"),
 )
 
 

@@ -38,6 +38,8 @@ FOLDER, _CALLED = "LOCALSGD_ERRORS", "LOCALSGD_CALLED"
 INPUT = "LOCALSGD_INPUT"
 # The variable with each host's address and interface, and the variables that depend on them.
 NETWORK = "LOCALSGD_NETWORK"
+# The variable with the address and port of rank 0, a name for the job, and the slots of each host.
+TORCHRUN = "LOCALSGD_TORCHRUN"
 # Encloses messages to the launcher on standard error.
 MARK = "\x1e"
 # The module that ends an MPI job, if the program has imported it.
@@ -51,6 +53,7 @@ _TOGETHER_S, _NAP_S = 0.5, 0.01
 def main() -> None:
     """Runs the program; its errors end this process as usual."""
     _use_network()
+    _imitate_torchrun()
     if sys.argv[1] == "--exec":
         _read_input(is_first=_rank() == "0")
         os.execv(sys.argv[2], sys.argv[2:])
@@ -86,6 +89,33 @@ def _use_network() -> None:
                 for name, value in variables.items():
                     os.environ[name] = value.format(address=address, interface=interface)
                 return
+
+
+def _imitate_torchrun() -> None:
+    """Sets the variables that torchrun would give this rank, for ``localsgd run --wrap``."""
+    if TORCHRUN not in os.environ:
+        return
+    address, port, name, slots = json.loads(os.environ.pop(TORCHRUN))
+
+    def of_mpi(open_mpi: str, mpich: str) -> str:
+        return os.environ.get(f"OMPI_COMM_WORLD_{open_mpi}") or os.environ[mpich]
+
+    rank, size = of_mpi("RANK", "PMI_RANK"), of_mpi("SIZE", "PMI_SIZE")
+    host = sum(int(rank) >= end for end in itertools.accumulate(slots[:-1]))
+    os.environ.update(
+        RANK=rank,
+        WORLD_SIZE=size,
+        ROLE_RANK=rank,
+        ROLE_WORLD_SIZE=size,
+        LOCAL_RANK=of_mpi("LOCAL_RANK", "MPI_LOCALRANKID"),
+        LOCAL_WORLD_SIZE=of_mpi("LOCAL_SIZE", "MPI_LOCALNRANKS"),
+        GROUP_RANK=str(host),
+        GROUP_WORLD_SIZE=str(len(slots)),
+        MASTER_ADDR=address,
+        MASTER_PORT=str(port),
+        TORCHELASTIC_RUN_ID=name,
+        TORCHELASTIC_RESTART_COUNT=os.environ.get("LOCALSGD_RESTART", "0"),
+    )
 
 
 def _abort_mpi_at_exit(code: int) -> None:

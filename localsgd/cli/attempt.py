@@ -10,10 +10,10 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from localsgd.cli.as_rank import FOLDER
 from localsgd.cli.host_watch import HostWatch
@@ -88,6 +88,9 @@ class JobOptions:
     restarts: int = 0
     host_deadline_s: float = 30.0
     grace_s: float = 30.0
+    wrap: bool = False
+    settings: Mapping[int, Mapping[str, Any]] | None = None
+    waiting: float | None = None
     ports: str | None = None
     no_check: bool = False
 

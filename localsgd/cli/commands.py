@@ -25,6 +25,7 @@ from localsgd.cli.options import (
     OneLine,
     ScriptLast,
 )
+from localsgd.cli.wrapping import OPTIONS, wrapped
 from localsgd.comm.topology import MOST_RANKS
 from localsgd.comm.waiting import launcher
 from localsgd.simulate import Faults, Model, Stragglers, Troubles, Workload
@@ -51,13 +52,34 @@ def localsgd() -> None:
     """Train with local SGD on many workers.
 
     \b
+    localsgd wrap torchrun … train.py   run a DDP program over a slow link
     localsgd new train                  write a first program, train.py
     localsgd run -n 4 train.py          run it on 4 workers of this machine
     localsgd run --help                 options for clusters and failures
     """
 
 
-@localsgd.command(cls=OneLine, params=[*PLACEMENT, *JOB], context_settings=_COMMAND_LAST)
+@localsgd.command(cls=OneLine, params=[*OPTIONS], context_settings=_COMMAND_LAST)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+def wrap(command: tuple[str, ...], settings: dict[int, Any] | None, waiting: float | None) -> None:
+    """Run COMMAND, which trains with DDP, with AutoSGD instead.
+
+    \b
+    localsgd wrap torchrun --nnodes 2 --node-rank 0 --master-addr a train.py
+    localsgd wrap llamafactory-cli train config.yaml
+
+    The program needs no changes. Put `localsgd wrap` before the command on every machine. Signals,
+    terminal and exit code are those of COMMAND.
+    """
+    wrapped(command, settings, waiting)
+
+
+@localsgd.command(cls=OneLine, params=[*PLACEMENT, *JOB, *OPTIONS], context_settings=_COMMAND_LAST)
+@click.option(
+    "--wrap",
+    is_flag=True,
+    help="Run a program for torchrun, with AutoSGD instead of DDP; see localsgd wrap.",
+)
 @click.option("--fault-tolerant", is_flag=True, help="Continue without lost workers (Open MPI 5).")
 @click.option(
     "--restarts",
@@ -91,6 +113,7 @@ def run(**given: Any) -> None:
     \b
     localsgd run -n 4 train.py --lr 0.1
     localsgd run -n 8 --hosts a:4,b:4 --restarts 3 train.py
+    localsgd run --wrap --hosts a,b ddp_train.py
 
     COMMAND is a Python script with its arguments, a module after -m, or any program. Usual
     settings of MPI are made for you unless you have set them: more workers than cores, running as

@@ -95,13 +95,14 @@ def remote_of(checked: Checked, mpirun: Mpirun) -> Remote:
         if _OF_DAEMONS.isdisjoint(given) and (common := _common_name(checked)):
             name = "PRTE_MCA_prte" if mpirun.major >= 5 else "OMPI_MCA_oob_tcp"
             variables[f"{name}_if_include"] = common
+    addresses = dict(zip(checked.names, network.addresses, strict=True))
     if any(facts["same"][what] == MISSING for facts in checked.facts for what in _FOR_RANKS):
         # A program that is not Python; ``as_rank.py`` cannot run before it.
-        return Remote(variables, options, own)
+        return Remote(variables, options, own, addresses)
     interfaces = dict(zip(network.addresses, network.interfaces, strict=True))
     of_ranks = {name: value for name, value in of_ranks.items() if name not in given}
     variables[NETWORK] = json.dumps([interfaces, of_ranks], separators=(",", ":"))
-    return Remote(variables, options, own)
+    return Remote(variables, options, own, addresses)
 
 
 def _common_name(checked: Checked) -> str:

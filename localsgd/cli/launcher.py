@@ -93,11 +93,13 @@ class Remote:
         variables: further environment variables.
         options: further options of mpirun.
         own: the names of variables that each host keeps as it has them.
+        addresses: where the hosts reach each other, by name, as far as that is known.
     """
 
     variables: Mapping[str, str] = field(default_factory=dict)
     options: Sequence[str] = ()
     own: Sequence[str] = ()
+    addresses: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

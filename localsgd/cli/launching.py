@@ -24,6 +24,7 @@ from localsgd.cli.messages import LaunchError, Misused, say
 from localsgd.cli.monitoring import terminal, watched
 from localsgd.cli.processes import own_folder, remove_folders
 from localsgd.cli.supervise import run_job
+from localsgd.cli.wrapping import torchrun_variable, wrap_variables
 from localsgd.comm import MismatchError, RankFailure, Topology
 from localsgd.comm.transports import find_program, told
 from localsgd.decoupled import DOOR, Invitation
@@ -57,12 +58,16 @@ def launched(options: JobOptions) -> int:
             raise LaunchError(f"--layout: {error}") from None
     if options.respawn and not options.fault_tolerant:
         raise LaunchError("--respawn must come with --fault-tolerant")
+    _check_wrap(options, has_unknown_hosts=not hosts and mpirun.finds_hosts)
 
     is_python = AS_RANK in words[1:2]
     own = {} if options.tag_output else terminal()
     if not is_python and not options.fault_tolerant:
         paths = [STARTUP, os.environ.get("PYTHONPATH")]
         own["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    if options.wrap:
+        python_path = own.get("PYTHONPATH", os.environ.get("PYTHONPATH"))
+        own.update(wrap_variables(options.settings, options.waiting, python_path))
     if options.door is not None:
         own[DOOR] = str(options.door.resolve())
     if options.ports is not None:
@@ -83,10 +88,12 @@ def launched(options: JobOptions) -> int:
         script = None if not is_python else "" if options.module else words[2]
         remote = _checked(options, placement, mpirun, agent, script, {**mpirun.given, **own})
         watch.note_answers()
-    if not is_python and (all_here or NETWORK in remote.variables):
+    if not is_python and (all_here or options.wrap or NETWORK in remote.variables):
         words = [sys.executable, "-I", "-S", AS_RANK, "--exec", *words]
 
     def job(placement: Placement, variables: dict[str, str]) -> Job:
+        if options.wrap:
+            variables = {**variables, **torchrun_variable(placement, remote.addresses)}
         return mpirun.job(
             words,
             placement.ranks,
@@ -106,6 +113,28 @@ def launched(options: JobOptions) -> int:
             return run_job(Plan(options, job, placement, watch, is_python, notes, segments))
         finally:
             remove_folders(notes, segments)
+
+
+def _check_wrap(options: JobOptions, *, has_unknown_hosts: bool) -> None:
+    """Raises Misused for options that need ``--wrap``, or that do not work with it."""
+    if not options.wrap:
+        if options.settings is not None or options.waiting is not None:
+            raise Misused("--settings and --waiting must come with --wrap")
+    elif options.fault_tolerant or options.door is not None:
+        raise Misused(
+            "--wrap cannot lose or add workers, since torch.distributed cannot: use --restarts "
+            "instead of --fault-tolerant or --door"
+        )
+    elif options.ports is not None:
+        raise Misused(
+            "--wrap cannot keep to --ports, since torch.distributed uses random ones: open all "
+            "ports between the hosts, or use a VPN"
+        )
+    elif has_unknown_hosts:
+        raise Misused(
+            "--wrap must know the host of rank 0: pass --hosts, or start the job as you do "
+            "without localsgd, as in: localsgd wrap srun python train.py"
+        )
 
 
 def _checked(

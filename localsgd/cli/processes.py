@@ -82,14 +82,14 @@ def dying_with_parent(
     return prepare
 
 
-def descendants() -> list[int]:
-    """All processes below this one, without zombies."""
+def descendants(top: int | None = None) -> list[int]:
+    """All processes below this one, or below process ``top``, without zombies."""
     children = defaultdict(list)
     for pid in _processes():
         state, parent = _state_and_parent(pid)
         if state != "Z":
             children[parent].append(pid)
-    found = list(children[os.getpid()])
+    found = list(children[top or os.getpid()])
     for pid in found:
         found.extend(children[pid])
     return found

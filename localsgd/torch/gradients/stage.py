@@ -66,6 +66,8 @@ class GradientStage:
         holder: repeats the averaging if a worker is lost; None: errors are raised.
         mirror: copies buffers whenever all workers average gradients; None leaves them.
         belongs_to_step: whether a backward pass averages its gradients; None: all do.
+        skipped_is_zero: whether a worker that skips a step counts as zero in the mean, as in DDP's
+            ``join()``; otherwise it is left out.
         has_passed: whether such a pass has run outside of ``no_sync``, since ``forget_passes``.
         is_averaged: whether gradients were averaged since then, and no pass has added to them.
     """
@@ -74,7 +76,7 @@ class GradientStage:
     holder: Holder | None = None
     mirror: Mirror | None = None
     belongs_to_step: Callable[[], bool] | None = None
-    has_passed = is_averaged = False
+    skipped_is_zero = has_passed = is_averaged = False
     # If the last pass did not belong to the step: one of its gradients, and that one's version.
     _postponed: tuple[Tensor, int] | None = None
 
@@ -244,7 +246,7 @@ class GradientStage:
             skip = is_left_out(self._averager, has_finite_gradients(params))
         if skip:
             self._averager.take_back_samples()
-            self._weight = 0.0
+            self._weight = self._weight if self.skipped_is_zero else 0.0
         if group is None:
             return not skip
         self._used[:] = [0 if skip or it.grad is None else 1 + it.grad.is_sparse for it in params]

@@ -1,0 +1,135 @@
+"""``localsgd wrap`` and ``run --wrap``: their options, and the variables that pass them on."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import shutil
+import signal
+import socket
+import uuid
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+import click
+
+from localsgd.checks import checked_count, checked_number
+from localsgd.cli.as_rank import TORCHRUN
+from localsgd.cli.host_watch import is_here
+from localsgd.cli.hosts import Placement
+from localsgd.cli.messages import LaunchError, Misused
+from localsgd.cli.unwrapped import watch_for_unwrapped
+from localsgd.tuning import Setting
+
+# The variable with the arguments of ``AutoSGD``, as JSON.
+WRAP = "LOCALSGD_WRAP"
+_SITECUSTOMIZE = Path(__file__).resolve().parents[1] / "wrap" / "startup" / "sitecustomize.py"
+_EXAMPLE = "'{0: dict(period=8, bits=2)}'"
+
+
+def settings_in(text: str) -> dict[int, dict[str, Any]]:
+    """The settings that a text such as ``{8: dict(period=10)}`` stands for; nothing is evaluated.
+
+    Raises:
+        TypeError, ValueError: if it is anything else, or a setting is invalid.
+    """
+    try:
+        given = _literal(ast.parse(text.strip(), mode="eval").body)
+    except (SyntaxError, TypeError, ValueError, RecursionError, MemoryError):
+        given = None
+    if not isinstance(given, dict):
+        raise ValueError(f"it must be a dict of settings by step, as {_EXAMPLE}, got {text[:80]!r}")
+    settings = {}
+    for key, options in given.items():
+        step = int(key) if isinstance(key, str) and key.isdecimal() else key
+        settings[checked_count("every step", step, at_least=0)] = Setting.of(options).options()
+    return settings
+
+
+def _literal(node: ast.expr | None) -> Any:
+    """As ``ast.literal_eval``, but a dict may also be written ``dict(name=value)``."""
+    match node:
+        case ast.Call(func=ast.Name(id="dict"), args=[], keywords=keywords):
+            return {keyword.arg: _literal(keyword.value) for keyword in keywords}
+        case ast.Dict(keys=keys, values=values):
+            return dict(zip(map(_literal, keys), map(_literal, values), strict=True))
+        case None:
+            raise ValueError("a dict must not unpack another")
+    return ast.literal_eval(node)
+
+
+def _checked(context: click.Context, option: click.Parameter, value: Any) -> Any:
+    try:
+        if value is not None and option.name == "settings":
+            return settings_in(value)
+        return None if value is None else checked_number("it", value, above=0, below=1)
+    except (TypeError, ValueError) as error:
+        raise click.BadParameter(str(error)) from None
+
+
+OPTIONS = [
+    click.Option(
+        ["--settings"],
+        callback=_checked,
+        help="AutoSGD's settings, as a run logs them; {} is synchronous. Default: measured.",
+    ),
+    click.Option(
+        ["--waiting"],
+        type=float,
+        callback=_checked,
+        help="Share of the time that workers may wait for the network. Default: 0.1.",
+    ),
+]
+
+
+def wrap_variables(
+    settings: Mapping[int, Any] | None, waiting: float | None, python_path: str | None
+) -> dict[str, str]:
+    """The variables with which every Python replaces DDP, given the ``PYTHONPATH`` so far."""
+    options = {"settings": settings, "waiting": waiting}
+    return {
+        WRAP: json.dumps({name: value for name, value in options.items() if value is not None}),
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(_SITECUSTOMIZE.parent), python_path])),
+    }
+
+
+def torchrun_variable(placement: Placement, addresses: Mapping[str, str]) -> dict[str, str]:
+    """The variable from which each rank makes those of torchrun; ``addresses`` are by host."""
+    address = "127.0.0.1"
+    if not all(map(is_here, placement.names)):
+        first = placement.names[0]
+        name = socket.gethostname() if is_here(first) else first.rpartition("@")[2]
+        address = addresses.get(first, name)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    slots = [Placement(0, (host,)).room for host in placement.hosts] or [placement.ranks]
+    return {TORCHRUN: json.dumps([address, port, uuid.uuid4().hex, slots])}
+
+
+def wrapped(
+    command: Sequence[str], settings: Mapping[int, Any] | None, waiting: float | None
+) -> NoReturn:
+    """Replaces this process by a command, in which every Python replaces DDP.
+
+    Raises:
+        LaunchError: if it cannot be started.
+    """
+    if not command:
+        raise Misused("say what to run, as in: localsgd wrap torchrun --nproc-per-node 2 train.py")
+    name, program = command[0], shutil.which(command[0])
+    if program is None:
+        remedy = "give the whole command that starts your job, with torchrun or python"
+        if "=" in name:
+            remedy = f"set variables first, as in: {name} localsgd wrap …"
+        raise LaunchError(f"{name}: no such program; {remedy}")
+    variables = wrap_variables(settings, waiting, os.environ.get("PYTHONPATH"))
+    watch_for_unwrapped(_SITECUSTOMIZE)
+    # Python ignores these signals, and the command would inherit that.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execve(program, [*command], {**os.environ, **variables})
+    except OSError as error:
+        raise LaunchError(f"{name} cannot be executed: {error.strerror}") from None

@@ -1,0 +1,29 @@
+"""Messages for users of the command, who never see the ``AutoSGD`` that it makes."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+
+import torch.distributed as dist
+
+from localsgd.comm.log import log
+
+_LINE = re.compile(r"AutoSGD\(optimizer, model=model, settings=(\{.*\})\)")
+_SAID: set[str] = set()
+
+
+def say_once(message: str, level: int = logging.WARNING) -> None:
+    """Logs a message on rank 0, unless it has been logged before."""
+    is_first = dist.get_rank() == 0 if dist.is_initialized() else os.getenv("RANK", "0") == "0"
+    if is_first and message not in _SAID:
+        log.log(level, message)
+    _SAID.add(message)
+
+
+def show_line_as_flag(record: logging.LogRecord) -> bool:
+    """A filter for the logger: turns the Python line that repeats a run into the command's flag."""
+    if isinstance(record.msg, str):
+        record.msg = _LINE.sub(r"--settings '\1'", record.msg)
+    return True

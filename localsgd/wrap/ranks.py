@@ -1,0 +1,68 @@
+"""What ranks find out about each other when a wrapper is made."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from localsgd.checks import digest_of
+from localsgd.comm.errors import name_ranks
+from localsgd.torch.arrays.buffers import array_of
+from localsgd.torch.comm import communicator
+
+# type: torch does not say what it exports
+_DIST: Any = dist
+# How long another rank may take to make its wrapper, if torch has not waited for it.
+_DEADLINE_S, _PAUSE_S = 60.0, 0.05
+
+
+def own_store() -> Any:
+    """The store of the job, with keys that only ``localsgd wrap`` uses."""
+    return _DIST.PrefixStore("localsgd/wrap", _DIST.distributed_c10d._get_default_store())
+
+
+def announce() -> None:
+    """Tells the others that this rank is wrapped."""
+    # Unlike set, add returns only when the key is there.
+    own_store().add(f"rank/{dist.get_rank()}", 1)
+
+
+def require_all(*, have_met: bool) -> None:
+    """Raises RuntimeError unless all ranks have called ``announce``.
+
+    Args:
+        have_met: whether all have been in a collective since they would have done so.
+    """
+    store, missing = own_store(), [*range(dist.get_world_size())]
+    end_s = time.monotonic() + (0.0 if have_met else _DEADLINE_S)
+    while missing := [rank for rank in missing if not store.check([f"rank/{rank}"])]:
+        if time.monotonic() >= end_s:
+            raise RuntimeError(
+                f"all ranks must be wrapped, got {name_ranks(missing)} with torch's own DDP: put "
+                "`localsgd wrap` before the command on every machine, and look for its messages "
+                "there"
+            )
+        time.sleep(_PAUSE_S)
+
+
+def equal_tensors(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> set[str]:
+    """The names of tensors that DDP need not send, since all ranks have them. Collective.
+
+    A pretrained model would take minutes on a slow link.
+    """
+    if not 1 < group.size() == dist.get_world_size():
+        return set()
+    require_all(have_met=True)
+    own = {
+        name: digest_of(array_of(tensor.data))
+        for name, tensor in tensors.items()
+        if type(tensor.data) is Tensor and tensor.layout is torch.strided
+        if not (tensor.is_meta or tensor.is_quantized)
+    }
+    found = communicator(group).collect(own, label="the weights of a new wrapper")
+    return {name for name in own if all(each.get(name) == own[name] for each in found)}

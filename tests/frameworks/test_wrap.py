@@ -1,0 +1,74 @@
+"""Trainers and TRL's command under ``localsgd wrap``, against the same with DDP."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+from safetensors.torch import load_file
+
+from tools.small_models import write_language_model, write_texts
+from watchdog import run_program
+from wrapped_jobs import (
+    PROGRAMS,
+    SLOW_LINK,
+    SYNCHRONOUS,
+    WRAP,
+    Job,
+    assert_like_ddp,
+    environment,
+    free_port,
+    run_forked,
+)
+
+MODES = {"ddp": {}, "synchronous": SYNCHRONOUS, "local": SLOW_LINK}
+
+
+def test_trainers_give_the_weights_of_ddp_and_learn_in_local_steps(tmp_path):
+    programs = ["trainer.py", "lightning_by_hand.py", "lightning_starts_itself.py"]
+    jobs = {
+        mode: [Job([it], tmp_path / f"{mode}-{it}", variables) for it in programs]
+        for mode, variables in MODES.items()
+    }
+    imports = ["transformers.trainer", "lightning"]
+    run_forked(jobs["ddp"], wrapped=False, imports=imports)
+    *forked, last = *jobs["synchronous"], *jobs["local"]
+    run_forked(forked, wrapped=True, imports=imports)
+    # Without the variables of torchrun, Lightning starts the other rank.
+    last.folder.mkdir()
+    command = [*WRAP, sys.executable, PROGRAMS / programs[-1]]
+    ended = run_program(command, cwd=last.folder, env=environment(**SLOW_LINK))
+    last.codes, last.errors = [ended.returncode] * 2, [ended.stderr]
+    for of_program in zip(*jobs.values(), strict=True):
+        assert_like_ddp(*(job.result() for job in of_program))
+
+
+def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(tmp_path):
+    """It starts torchrun itself. The checkpoint of step 8 has only seen synchronous steps."""
+    write_language_model(tmp_path / "model", width=16)
+    write_texts(tmp_path / "data" / "train.jsonl")
+
+    def train(name, *prefix):
+        options = (
+            f"--nproc_per_node 2 --master_addr 127.0.0.1 --master_port {free_port()} "
+            f"--model_name_or_path model --dataset_name data --output_dir {name} --use_cpu "
+            "--bf16 false --max_steps 24 --save_steps 8 --logging_steps 8 --learning_rate 0.01 "
+            "--per_device_train_batch_size 4 --max_length 32 --report_to none"
+        )
+        command = [*prefix, Path(sys.executable).with_name("trl"), "sft", *options.split()]
+        offline = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "cache")}
+        ended = run_program(command, cwd=tmp_path, env=environment(**offline))
+        assert ended.returncode == 0, ended.stderr
+        folders = [tmp_path / name / f"checkpoint-{step}" for step in (8, 24)]
+        log = json.loads((folders[1] / "trainer_state.json").read_text())["log_history"]
+        return [load_file(it / "model.safetensors") for it in folders], [it["loss"] for it in log]
+
+    of_ddp, ddp_losses = train("ddp")
+    own, losses = train("wrapped", *WRAP, "--settings", "{8: dict(period=4, bits=8)}")
+    early, late = (
+        max((one[name] - other[name]).abs().max() for name in one)
+        for one, other in zip(own, of_ddp, strict=True)
+    )
+    assert early < 1e-5 and late > 1e-3
+    assert losses[0] - losses[-1] > 0.75 * (ddp_losses[0] - ddp_losses[-1]) > 0

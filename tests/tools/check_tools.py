@@ -1,0 +1,242 @@
+"""Runs training tools from PyPI, unchanged, with DDP and under ``localsgd wrap``: make test-tools.
+
+    check_tools.py [TOOL…]
+
+Each tool gets an environment of its own, without MPI, and trains a small model on two hosts of the
+testbed, which needs root. Models, logs and checkpoints are in ``out/tools``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT))
+
+from testbed import Hosts  # noqa: E402
+from testbed.network import address  # noqa: E402
+
+STEPS, LIMIT_S = 96, 1800
+# What the tools print before their first step.
+BEGINNING = rf" 0/{STEPS} |Start epoch 0"
+# 10 Mbit/s, and a ping of 20 ms.
+SLOW = {"rate_gbit": 0.01, "delay_s": 0.005, "burst_bytes": 16_384}
+TORCH = ("torch==2.14.1", "torchvision==0.29.1")
+QUIET = {
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "WANDB_MODE": "disabled",
+    "GRADIO_ANALYTICS_ENABLED": "False",
+    "OMP_NUM_THREADS": "1",
+    "GLOO_SOCKET_IFNAME": "eth0",
+}
+OF_TRAINER = {
+    "use_cpu": "true",
+    "ddp_backend": "gloo",
+    "bf16": "false",
+    "report_to": "none",
+    "max_steps": STEPS,
+    "logging_steps": 8,
+    "per_device_train_batch_size": 4,
+    "gradient_accumulation_steps": 1,
+    "learning_rate": 0.001,
+    "lr_scheduler_type": "linear",
+}
+
+
+def flags(options):
+    return [word for name, value in options.items() for word in (f"--{name}", str(value))]
+
+
+def nodes(host):
+    return flags({"nnodes": 2, "node_rank": host, "nproc_per_node": 1, "master_addr": address(0)})
+
+
+def llamafactory(folder, host, out):
+    """LoRA with an 8-bit optimizer; it resumes by itself from a checkpoint in ``out``."""
+    (folder / "data/dataset_info.json").write_text(
+        json.dumps({"boxes": {"file_name": "train.jsonl", "columns": {"prompt": "text"}}})
+    )
+    options = {
+        **OF_TRAINER,
+        "stage": "pt",
+        "do_train": "true",
+        "model_name_or_path": "model",
+        "cutoff_len": 48,
+        "dataset": "boxes",
+        "dataset_dir": "data",
+        "output_dir": out,
+        "save_steps": 32,
+        "finetuning_type": "lora",
+        "lora_rank": 64,
+        "optim": "adamw_8bit",
+    }
+    (folder / f"{out}.yaml").write_text("".join(f"{k}: {it}\n" for k, it in options.items()))
+    variables = {"FORCE_TORCHRUN": "1", "NNODES": "2", "NPROC_PER_NODE": "1"}
+    variables |= {"NODE_RANK": str(host), "MASTER_ADDR": address(0), "MASTER_PORT": "29500"}
+    return ["llamafactory-cli", "train", f"{out}.yaml"], variables
+
+
+def trl(folder, host, out):
+    options = {"model_name_or_path": "model", "dataset_name": "data", "output_dir": out}
+    return ["trl", "sft", *nodes(host), *flags({**OF_TRAINER, **options})], {}
+
+
+def open_clip(folder, host, out):
+    options = {
+        "model": "local-dir:model",
+        "train-data": "train.csv",
+        "dataset-type": "csv",
+        "device": "cpu",
+        "precision": "fp32",
+        "dist-backend": "gloo",
+        "workers": 0,
+        "batch-size": 16,
+        "epochs": STEPS // 32,
+        "warmup": 8,
+        "lr": 0.001,
+        "logs": ".",
+        "name": out,
+        "log-every-n-steps": 1,
+    }
+    return ["torchrun", *nodes(host), "-m", "open_clip_train.main", "--", *flags(options)], {}
+
+
+def losses_of_trainer(out):
+    state = json.loads((out / f"checkpoint-{STEPS}/trainer_state.json").read_text())
+    return [entry["loss"] for entry in state["log_history"]]
+
+
+def losses_of_open_clip(out):
+    found = [*map(float, re.findall(r" Loss: (\S+)", (out / "out.log").read_text()))]
+    return [fmean(found[start : start + 8]) for start in range(0, STEPS, 8)]
+
+
+@dataclass
+class Tool:
+    """``command`` gives words and variables for a host; ``losses`` the means of every 8 steps."""
+
+    packages: tuple[str, ...]
+    data: str
+    command: Callable
+    losses: Callable
+    resumes: bool = False
+
+
+TOOLS = {
+    "llamafactory": Tool(
+        ("llamafactory==0.9.5", "bitsandbytes", *TORCH),
+        "language",
+        llamafactory,
+        losses_of_trainer,
+        resumes=True,
+    ),
+    "trl": Tool(("trl==1.20.0", "torch==2.13.0"), "language", trl, losses_of_trainer),
+    "open_clip": Tool(
+        ("open_clip_torch==3.3.0", "braceexpand", "pandas", "webdataset", *TORCH),
+        "pictures",
+        open_clip,
+        losses_of_open_clip,
+    ),
+}
+
+
+def install(name):
+    """Returns the folder of the programs; localsgd must change none of the tool's packages."""
+    environment = ROOT / f".venv-of-{name}"
+    pip = [environment / "bin/python", "-m", "pip", "--quiet"]
+
+    def packages():
+        return {*subprocess.check_output([*pip[:-1], "freeze"], text=True).splitlines()}
+
+    if not (environment / "ready").exists():
+        subprocess.run([sys.executable, "-m", "venv", environment], check=True)
+        subprocess.run([*pip, "install", "--no-compile", *TOOLS[name].packages], check=True)
+        before = packages()
+        subprocess.run([*pip, "install", "--no-compile", "--editable", ROOT], check=True)
+        assert not (changed := before - packages()), f"localsgd has changed {changed}"
+        assert not (environment / "bin/mpirun").exists()
+        (environment / "ready").touch()
+    return environment / "bin"
+
+
+class Check:
+    """The runs of one tool."""
+
+    def __init__(self, name):
+        self.name, self.tool, self.programs = name, TOOLS[name], install(name)
+        self.folder = ROOT / "out/tools" / name
+        shutil.rmtree(self.folder, ignore_errors=True)
+        make = [self.programs / "python", Path(__file__).with_name("small_models.py")]
+        subprocess.run([*make, self.tool.data, self.folder], check=True)
+
+    def run(self, out, prefix, link, *, kill_at=None):
+        """Returns the seconds from the first step on; both hosts die after step ``kill_at``."""
+        with Hosts([1, 1], **link) as hosts, ExitStack() as stack:
+            commands = [self.tool.command(self.folder, host, out) for host in range(2)]
+            begin_s, first_step_s, jobs = time.monotonic(), None, []
+            for host, (words, variables) in enumerate(commands):
+                log = stack.enter_context((self.folder / f"{out}-{host}.log").open("a"))
+                own = {"PATH": f"{self.programs}:{os.environ['PATH']}", "HF_HOME": "cache"}
+                command = hosts.command_on(host, [*prefix, *words])
+                options = {"cwd": self.folder, "env": {**os.environ, **QUIET, **own, **variables}}
+                jobs.append(subprocess.Popen(command, stdout=log, stderr=log, **options))
+            while None in (codes := [job.poll() for job in jobs]) and not any(codes):
+                assert time.monotonic() - begin_s < LIMIT_S, f"{self.name} {out} has not ended"
+                if first_step_s is None and re.search(BEGINNING, self.log(out)):
+                    first_step_s = time.monotonic()
+                if kill_at is not None and f"{kill_at}/{STEPS}" in self.log(out):
+                    hosts.kill(1), hosts.kill(0)
+                time.sleep(0.05)
+            assert any(codes) == bool(kill_at), f"{codes}, see {self.folder}/{out}-*.log"
+            return time.monotonic() - first_step_s
+
+    def log(self, out):
+        return (self.folder / f"{out}-0.log").read_text(errors="replace")
+
+    def losses(self, out):
+        return self.tool.losses(self.folder / out)
+
+    def share(self, out):
+        """The fall of the loss in a run, relative to that with DDP."""
+        ddp = self.losses("ddp")
+        return (ddp[0] - self.losses(out)[-1]) / (ddp[0] - ddp[-1])
+
+    def say(self, text):
+        print(f"{self.name}: {text}", flush=True)
+
+    def all(self):
+        wrap = ["localsgd", "wrap"]
+        self.run("synchronous", [*wrap, "--settings", "{}"], {})
+        own_s, ddp_s = self.run("wrapped", wrap, SLOW), self.run("ddp", [], SLOW)
+        pairs = zip(self.losses("synchronous"), self.losses("ddp"), strict=True)
+        off = max(abs(own - of_ddp) for own, of_ddp in pairs)
+        self.say(f"synchronous losses are within {off:.1g} of DDP's")
+        self.say(f"{own_s:.0f} s instead of {ddp_s:.0f} s, from the first step to the end")
+        self.say(f"{self.share('wrapped'):.0%} of DDP's fall in the loss")
+        self.say(re.findall("AutoSGD took .*", self.log("wrapped"))[-1])
+        # Tools log four or five digits.
+        assert off < 2e-4 and 3 * own_s < ddp_s and self.share("wrapped") > 0.75
+        if self.tool.resumes:
+            self.run("killed", wrap, SLOW, kill_at=40)
+            assert not (self.folder / f"killed/checkpoint-{STEPS}").exists()
+            self.run("killed", wrap, SLOW)
+            steps = re.findall(r"AutoSGD took (\d+)", self.log("killed"))
+            self.say(f"killed, then {steps[-1]} more steps: {self.share('killed'):.0%} of the fall")
+            assert int(steps[-1]) < STEPS and self.share("killed") > 0.75
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or TOOLS:
+        Check(name).all()
