@@ -159,7 +159,7 @@ class Damping:
         # A rate that is a tensor may be shared by groups with different momenta.
         if limit is not None and limit < momentum < 1 and isinstance(group["lr"], Real):
             self._replace_decay_rate(optim, group, "momentum", limit)
-            self._replace(group, "lr", group["lr"] * (1 - limit) / (1 - momentum))
+            self._replace(group, "lr", float(group["lr"]) * (1 - limit) / (1 - momentum))
         if setting.beta1 is not None and (first := _decay_rate(optim, group, "beta1")) is not None:
             # ``0 * first`` keeps the type: torch refuses a float beside a tensor.
             self._replace_decay_rate(optim, group, "beta1", min(first, setting.beta1 + 0 * first))

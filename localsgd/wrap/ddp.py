@@ -229,7 +229,7 @@ def around(original: Callable[..., Any], replacement: Callable[..., Any]) -> Cal
 
     ``torch.compile`` leaves it as it is, since it may communicate.
     """
-    uncompiled = torch.compiler.disable(replacement)
+    uncompiled = torch.compiler.disable(replacement)  # type: ignore[no-untyped-call]
 
     @wraps(original)
     def call(*arguments: Any, **named: Any) -> Any:

@@ -160,7 +160,7 @@ class Job:
     def _start(self, wrappers: list[DistributedDataParallel], optimizers: list[Optimizer]) -> None:
         """Gives these a new training, which replaces any that they have. Collective."""
         named = {wrapper: self._wrappers[wrapper] for wrapper in wrappers}
-        params = {param for each in named.values() for param in each.values()}
+        params: set[Tensor] = {param for each in named.values() for param in each.values()}
         reasons = [*map(ddp.obstacle, wrappers), self._obstacle(params)]
         if reason := next(filter(None, reasons), ""):
             for wrapper in wrappers:

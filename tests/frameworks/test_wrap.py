@@ -72,3 +72,16 @@ def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(
     )
     assert early < 1e-5 and late > 1e-3
     assert losses[0] - losses[-1] > 0.75 * (ddp_losses[0] - ddp_losses[-1]) > 0
+
+
+def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path):
+    words = ["fine_tunings.py", "QLoRA, paged AdamW", "whole, paged AdamW of 8 bits"]
+    ddp, *wrapped = (Job(words, tmp_path / mode, variables) for mode, variables in MODES.items())
+    imports = ["peft", "bitsandbytes", "torchao.optim", "transformers.models.llama.modeling_llama"]
+    run_forked([ddp], wrapped=False, imports=imports)
+    run_forked(wrapped, wrapped=True, imports=imports)
+    for name, (first, last) in ddp.result().items():
+        synchronous, local = (job.result()[name][1] for job in wrapped)
+        # bfloat16 has 8 bits.
+        assert abs(synchronous - last) < 2**-8 and local != synchronous
+        assert first - local > 0.9 * (first - last) > 0

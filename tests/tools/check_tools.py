@@ -19,7 +19,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import fmean
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT))
@@ -29,11 +28,11 @@ from testbed.network import address  # noqa: E402
 
 STEPS, LIMIT_S = 96, 1800
 # What the tools print before their first step.
-BEGINNING = rf" 0/{STEPS} |Start epoch 0"
+BEGINNING = f" 0/{STEPS} "
 # 10 Mbit/s, and a ping of 20 ms.
 SLOW = {"rate_gbit": 0.01, "delay_s": 0.005, "burst_bytes": 16_384}
 TORCH = ("torch==2.14.1", "torchvision==0.29.1")
-QUIET = {
+VARIABLES = {
     "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "WANDB_MODE": "disabled",
@@ -41,6 +40,8 @@ QUIET = {
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "eth0",
 }
+# Otherwise a Trainer on several CPUs cannot load its optimizer, also with DDP.
+VARIABLES["ACCELERATE_TORCH_DEVICE"] = "cpu"
 OF_TRAINER = {
     "use_cpu": "true",
     "ddp_backend": "gloo",
@@ -63,6 +64,12 @@ def nodes(host):
     return flags({"nnodes": 2, "node_rank": host, "nproc_per_node": 1, "master_addr": address(0)})
 
 
+def of_nodes(host):
+    """The same for tools that start torchrun themselves."""
+    variables = {"NNODES": "2", "NPROC_PER_NODE": "1", "NODE_RANK": str(host)}
+    return {**variables, "MASTER_ADDR": address(0), "MASTER_PORT": "29500"}
+
+
 def llamafactory(folder, host, out):
     """LoRA with an 8-bit optimizer; it resumes by itself from a checkpoint in ``out``."""
     (folder / "data/dataset_info.json").write_text(
@@ -83,72 +90,45 @@ def llamafactory(folder, host, out):
         "optim": "adamw_8bit",
     }
     (folder / f"{out}.yaml").write_text("".join(f"{k}: {it}\n" for k, it in options.items()))
-    variables = {"FORCE_TORCHRUN": "1", "NNODES": "2", "NPROC_PER_NODE": "1"}
-    variables |= {"NODE_RANK": str(host), "MASTER_ADDR": address(0), "MASTER_PORT": "29500"}
-    return ["llamafactory-cli", "train", f"{out}.yaml"], variables
+    return ["llamafactory-cli", "train", f"{out}.yaml"], {"FORCE_TORCHRUN": "1", **of_nodes(host)}
 
 
 def trl(folder, host, out):
     options = {"model_name_or_path": "model", "dataset_name": "data", "output_dir": out}
-    return ["trl", "sft", *nodes(host), *flags({**OF_TRAINER, **options})], {}
+    # Its launcher parses them, too, and fails for this one.
+    options |= {name: it for name, it in OF_TRAINER.items() if name != "ddp_backend"}
+    return ["trl", "sft", *nodes(host), *flags(options)], {}
 
 
-def open_clip(folder, host, out):
+def swift(folder, host, out):
+    """LoRA for weights in bfloat16."""
     options = {
-        "model": "local-dir:model",
-        "train-data": "train.csv",
-        "dataset-type": "csv",
-        "device": "cpu",
-        "precision": "fp32",
-        "dist-backend": "gloo",
-        "workers": 0,
-        "batch-size": 16,
-        "epochs": STEPS // 32,
-        "warmup": 8,
-        "lr": 0.001,
-        "logs": ".",
-        "name": out,
-        "log-every-n-steps": 1,
-    }
-    return ["torchrun", *nodes(host), "-m", "open_clip_train.main", "--", *flags(options)], {}
-
-
-def losses_of_trainer(out):
-    state = json.loads((out / f"checkpoint-{STEPS}/trainer_state.json").read_text())
-    return [entry["loss"] for entry in state["log_history"]]
-
-
-def losses_of_open_clip(out):
-    found = [*map(float, re.findall(r" Loss: (\S+)", (out / "out.log").read_text()))]
-    return [fmean(found[start : start + 8]) for start in range(0, STEPS, 8)]
+        **OF_TRAINER,
+        "model": "model", "model_type": "llama", "template": "default", "max_length": 48,
+        "dataset": "data/train.jsonl", "output_dir": out, "add_version": "false",
+        "torch_dtype": "bfloat16", "lora_rank": 64, "check_model": "false",
+    }  # fmt: skip
+    return ["swift", "pt", *flags(options)], of_nodes(host)
 
 
 @dataclass
 class Tool:
-    """``command`` gives words and variables for a host; ``losses`` the means of every 8 steps."""
+    """``command`` gives words and variables for a host.
+
+    ``tolerance`` is for synchronous losses, of which tools log four or five digits.
+    """
 
     packages: tuple[str, ...]
-    data: str
     command: Callable
-    losses: Callable
     resumes: bool = False
+    tolerance: float = 2e-4
 
 
 TOOLS = {
-    "llamafactory": Tool(
-        ("llamafactory==0.9.5", "bitsandbytes", *TORCH),
-        "language",
-        llamafactory,
-        losses_of_trainer,
-        resumes=True,
-    ),
-    "trl": Tool(("trl==1.20.0", "torch==2.13.0"), "language", trl, losses_of_trainer),
-    "open_clip": Tool(
-        ("open_clip_torch==3.3.0", "braceexpand", "pandas", "webdataset", *TORCH),
-        "pictures",
-        open_clip,
-        losses_of_open_clip,
-    ),
+    "llamafactory": Tool(("llamafactory==0.9.5", "bitsandbytes", *TORCH), llamafactory, True),
+    "trl": Tool(("trl==1.20.0", "torch==2.13.0"), trl),
+    # Its activations have 8 bits, and the last bit of an adapter can change their rounding.
+    "swift": Tool(("ms-swift==4.6.0", "torch==2.13.0"), swift, tolerance=2**-8),
 }
 
 
@@ -179,7 +159,7 @@ class Check:
         self.folder = ROOT / "out/tools" / name
         shutil.rmtree(self.folder, ignore_errors=True)
         make = [self.programs / "python", Path(__file__).with_name("small_models.py")]
-        subprocess.run([*make, self.tool.data, self.folder], check=True)
+        subprocess.run([*make, self.folder], check=True)
 
     def run(self, out, prefix, link, *, kill_at=None):
         """Returns the seconds from the first step on; both hosts die after step ``kill_at``."""
@@ -190,11 +170,14 @@ class Check:
                 log = stack.enter_context((self.folder / f"{out}-{host}.log").open("a"))
                 own = {"PATH": f"{self.programs}:{os.environ['PATH']}", "HF_HOME": "cache"}
                 command = hosts.command_on(host, [*prefix, *words])
-                options = {"cwd": self.folder, "env": {**os.environ, **QUIET, **own, **variables}}
+                options = {
+                    "cwd": self.folder,
+                    "env": {**os.environ, **VARIABLES, **own, **variables},
+                }
                 jobs.append(subprocess.Popen(command, stdout=log, stderr=log, **options))
             while None in (codes := [job.poll() for job in jobs]) and not any(codes):
                 assert time.monotonic() - begin_s < LIMIT_S, f"{self.name} {out} has not ended"
-                if first_step_s is None and re.search(BEGINNING, self.log(out)):
+                if first_step_s is None and BEGINNING in self.log(out):
                     first_step_s = time.monotonic()
                 if kill_at is not None and f"{kill_at}/{STEPS}" in self.log(out):
                     hosts.kill(1), hosts.kill(0)
@@ -206,7 +189,9 @@ class Check:
         return (self.folder / f"{out}-0.log").read_text(errors="replace")
 
     def losses(self, out):
-        return self.tool.losses(self.folder / out)
+        state = self.folder / out / f"checkpoint-{STEPS}/trainer_state.json"
+        log = json.loads(state.read_text())["log_history"]
+        return [entry["loss"] for entry in log if "loss" in entry and entry["step"] % 8 == 0]
 
     def share(self, out):
         """The fall of the loss in a run, relative to that with DDP."""
@@ -226,8 +211,7 @@ class Check:
         self.say(f"{own_s:.0f} s instead of {ddp_s:.0f} s, from the first step to the end")
         self.say(f"{self.share('wrapped'):.0%} of DDP's fall in the loss")
         self.say(re.findall("AutoSGD took .*", self.log("wrapped"))[-1])
-        # Tools log four or five digits.
-        assert off < 2e-4 and 3 * own_s < ddp_s and self.share("wrapped") > 0.75
+        assert off < self.tool.tolerance and 3 * own_s < ddp_s and self.share("wrapped") > 0.75
         if self.tool.resumes:
             self.run("killed", wrap, SLOW, kill_at=40)
             assert not (self.folder / f"killed/checkpoint-{STEPS}").exists()
