@@ -1,10 +1,9 @@
 """Compiles loops with numba, if it is installed (the extra ``compiled``).
 
 Without it, numpy computes the same bits, since neither reorders or fuses operations. Loading and
-compiling takes a second or two, so it is done only for large buffers. Where numpy is fast enough
-meanwhile, it happens in the background, so that training does not wait for a compiler after ranks
-were lost. ``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements. Each
-process compiles again, because numba would store the loops as pickles.
+compiling take some seconds, so it is done only for much work, and in the background while numpy
+continues. ``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements. Each process
+compiles again, because numba would store the loops as pickles.
 """
 
 from __future__ import annotations
@@ -19,6 +18,8 @@ from functools import cache
 from importlib.util import find_spec
 from typing import Any, Generic, TypeVar
 
+import numpy as np
+
 from .log import log
 
 LARGE_BYTES = 1 << 20
@@ -26,8 +27,8 @@ LARGE_BYTES = 1 << 20
 _WANTED_S = 5.0
 # Fewer values than this are always left to numpy.
 _LONG = 4096
-# For this many values numpy takes about as long as loading numba and compiling a codec.
-_WORTH_COMPILING = 200_000_000
+# For this many values numpy loses about as much time as compiling takes.
+_WORTH_COMPILING = 1_500_000_000
 # The name of the threads that compile.
 _THREAD = "localsgd-compile"
 
@@ -89,22 +90,35 @@ class Compiler:
     begun = ended = 0
 
 
-def pays_off(count: int, use: Hashable, worth: int = _WORTH_COMPILING) -> bool:
-    """Whether to compile now: this use has had ``worth`` values, with these ``count``.
+def is_ready(use: Hashable, count: int, rehearse: Callable[[], object]) -> bool:
+    """Whether the loops of a use are compiled; never without numba.
 
-    So a short training never waits for the compiler, and a large model in its first rounds. False
-    without numba.
+    Once the use has had enough values, with these ``count``, ``rehearse`` runs in the background.
+    It must call the loops with arguments of the later types, and change no state.
     """
     if count < _LONG or not _has_numba():
         return False
     _VALUES[use] += count
-    is_worth_it = _VALUES[use] >= worth or os.environ.get("LOCALSGD_COMPILE") == "first"
-    return is_worth_it and _numba() is not None
+    if use not in _REHEARSALS:
+        if _VALUES[use] < _WORTH_COMPILING and os.environ.get("LOCALSGD_COMPILE") != "first":
+            return False
+        _REHEARSALS.setdefault(use, Later(lambda: rehearse if _numba() else None)).begin()
+    return _REHEARSALS[use].loop() is not None
 
 
-def loop_for(count: int, function: Loop, *, any_order: bool = False) -> Loop | None:
-    """The function as by ``compiled``, for ``count`` values; None until that ``pays_off``."""
-    return compiled_once(function, any_order) if pays_off(count, function) else None
+def loop_for(function: Loop, *arguments: Any, any_order: bool = False) -> Loop | None:
+    """The function as by ``compiled``; None until it ``is_ready``.
+
+    Args:
+        arguments: those of the call. The function must also accept empty arrays.
+    """
+    count = max(it.size for it in arguments if isinstance(it, np.ndarray))
+    example = [it[:0].copy() if isinstance(it, np.ndarray) else it for it in arguments]
+
+    def rehearse() -> None:
+        compiled_once(function, any_order)(*example)
+
+    return compiled_once(function, any_order) if is_ready(function, count, rehearse) else None
 
 
 def compiled_once(function: Loop, any_order: bool = False) -> Loop:
@@ -187,6 +201,7 @@ _LOADING = threading.Lock()
 # The number of values so far, by their use.
 _VALUES: Counter[Hashable] = Counter()
 _COMPILED: dict[Hashable, Any] = {}
+_REHEARSALS: dict[Hashable, Later[Any]] = {}
 # Loops that are not being compiled yet.
 _WANTED: set[Later[Any]] = set()
 # ``logging`` holds its lock during a fork, and the compiler needs that lock. Fork hooks run in

@@ -48,25 +48,23 @@ class Cast:
         return count * self._dtype.itemsize
 
     def encode(self, values: NDArray[Any], message: NDArray[np.uint8]) -> None:
-        codes, loop = message.view(self._dtype), self._loop(_encode, values)
-        if loop is not None:
-            loop(values.view(np.uint32), codes.view(np.uint16))
-            return
-        with np.errstate(all="ignore"):
-            codes[...] = values
+        if not (self._has_loops(values) and _ran(_encode, values.view("u4"), message.view("u2"))):
+            with np.errstate(all="ignore"):
+                message.view(self._dtype)[...] = values
 
     def decode(self, message: NDArray[np.uint8], values: NDArray[Any]) -> None:
-        codes, loop = message.view(self._dtype), self._loop(_decode, values)
-        if loop is not None:
-            loop(codes.view(np.uint16), values.view(np.uint32))
-        else:
-            values[...] = codes
+        if not (self._has_loops(values) and _ran(_decode, message.view("u2"), values.view("u4"))):
+            values[...] = message.view(self._dtype)
 
-    def _loop(
-        self, function: Callable[..., None], values: NDArray[Any]
-    ) -> Callable[..., None] | None:
-        suits = self.name == "float16" and values.dtype == np.float32
-        return loop_for(values.size, function) if suits else None
+    def _has_loops(self, values: NDArray[Any]) -> bool:
+        return bool(self.name == "float16" and values.dtype == np.float32)
+
+
+def _ran(function: Callable[..., None], source: NDArray[Any], target: NDArray[Any]) -> bool:
+    """Calls a function if it is compiled; returns whether it was."""
+    if (loop := loop_for(function, source, target)) is not None:
+        loop(source, target)
+    return loop is not None
 
 
 def _encode(values: NDArray[np.uint32], codes: NDArray[np.uint16]) -> None:

@@ -82,16 +82,16 @@ class Scaled(ABC):
 
     def encode(self, values: Array, message: Message) -> None:
         own = self.loops
-        loop = own and loop_for(values.size, own.encode, any_order=own.any_order)
         for part, scales, codes in self._runs(values, message):
-            given = as_float32(part)
-            if loop is None or loop(given, scales, codes, self.block):
-                self._encode(given, scales, codes)
+            arrays = as_float32(part), scales, codes
+            loop = own and loop_for(own.encode, *arrays, self.block, any_order=own.any_order)
+            if loop is None or loop(*arrays, self.block):
+                self._encode(*arrays)
 
     def decode(self, message: Message, values: Array) -> None:
-        loop = self.loops and loop_for(values.size, self.loops.decode)
         for part, scales, codes in self._runs(values, message):
             wide = part if part.dtype == np.float32 else np.empty(part.size, np.float32)
+            loop = self.loops and loop_for(self.loops.decode, scales, codes, wide, self.block)
             if loop is None:
                 self._decode(scales, codes, wide)
             else:
@@ -131,10 +131,6 @@ class Scaled(ABC):
         filled[: values.size] = values
         return filled.reshape(blocks, self.block)
 
-    def _spread(self, scales: Array, count: int) -> Array:
-        """The scale of each value, shape ``(count,)``."""
-        return np.repeat(scales, self.block)[:count]
-
     def _lengths(self, count: int) -> Array:
         """The length of each block, shape ``(blocks,)``, float64."""
         lengths = np.full(-(-count // self.block), float(self.block))
@@ -151,11 +147,22 @@ class Scaled(ABC):
 
     def _decode_by_table(self, table: Array, scales: Array, codes: Message, values: Array) -> None:
         """Multiplies the scales by the factors that ``table`` has in the row of each byte."""
-        factors = table.take(codes, axis=0).reshape(-1)[: values.size]
+        _look_up(table, codes, values)
+        self._scale(values, scales)
+
+    def _scale(self, values: Array, scales: Array) -> None:
         with np.errstate(all="ignore"):
-            for rows, scale in self._pieces(factors, scales):
+            for rows, scale in self._pieces(values, scales):
                 rows *= scale
-        values[...] = factors
+
+    def _ratios(self, values: Array, scales: Array) -> Array:
+        """Sets each scale to its block's largest magnitude; returns the bits of all over theirs."""
+        ratios = np.abs(self._blocks(values))
+        with np.errstate(all="ignore"):
+            scales[...] = ratios.max(axis=1)
+            ratios /= scales[:, None]
+        ratios[scales == 0], ratios[~np.isfinite(scales)] = 0, 1
+        return ratios.reshape(-1)[: values.size].view(np.int32)
 
     @abstractmethod
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
@@ -195,24 +202,23 @@ class Int8(Scaled):
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """``scale = max |x| / 127``, ``code = round(x / scale)``; 1 if the scale is not finite."""
-        steps = codes.view(np.int8)
+        blocks = self._blocks(values)
         with np.errstate(all="ignore"):
-            scales[...] = np.abs(self._blocks(values)).max(axis=1) / np.float32(127)
+            rows = np.abs(blocks)
+            scales[...] = rows.max(axis=1) / np.float32(127)
             # Subnormal scales are too coarse.
             scales[scales < LEAST] = 0
-            spread = self._spread(scales, values.size)
-            exact = values / spread
+            exact = np.divide(blocks, scales[:, None], out=rows).reshape(-1)[: values.size]
             if self._stochastic:
                 random = np.random.Generator(np.random.Philox(key=[self._seed, self._key]))
-                exact = np.floor(exact + random.random(values.size, np.float32))
-            exact[spread == 0] = 0
-            exact[~np.isfinite(spread)] = 1
-            steps[...] = np.clip(np.rint(exact), -127, 127)
+                exact += random.random(values.size, np.float32)
+                np.clip(np.floor(exact), -127, 127, out=exact)
+            rows[scales == 0], rows[~np.isfinite(scales)] = 0, 1
+            codes.view(np.int8)[...] = np.rint(exact, out=exact)
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        steps = codes.view(np.int8)
-        with np.errstate(all="ignore"):
-            np.multiply(steps, self._spread(scales, values.size), out=values, dtype=np.float32)
+        values[...] = codes.view(np.int8)
+        self._scale(values, scales)
 
 
 class E5M2(Scaled):
@@ -227,14 +233,11 @@ class E5M2(Scaled):
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """``scale = max |x|``; the code is 128 · sign + k, where k = 127 is 1 and k = 0 is 0."""
-        with np.errstate(all="ignore"):
-            ratios = np.abs(self._blocks(values))
-            scales[...] = ratios.max(axis=1)
-            ratios /= scales[:, None]
-        ratios[scales == 0], ratios[~np.isfinite(scales)] = 0, 1
-        bits = ratios.reshape(-1)[: values.size].view(np.int32)
-        codes[...] = np.maximum((bits + (1 << 20) >> 21) - E5M2_BIAS, 0)
-        codes |= np.signbit(values).view(np.uint8) << 7
+        bits = self._ratios(values, scales)
+        bits += (1 << 20) - (E5M2_BIAS << 21)
+        bits >>= 21
+        codes[...] = np.clip(bits, 0, 127, out=bits)
+        codes |= np.signbit(values).view(np.uint8) * np.uint8(128)
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
         self._decode_by_table(E5M2_VALUES, scales, codes, values)
@@ -255,16 +258,14 @@ class E3M0(Scaled):
         Each byte has two codes, the first in its lower half.
         """
         wide = np.zeros(values.size + values.size % 2, np.uint8)
-        with np.errstate(all="ignore"):
-            scales[...] = np.abs(self._blocks(values)).max(axis=1)
-            spread = self._spread(scales, values.size)
-            bits = (np.abs(values) / spread).view(np.int32)
+        bits, powers = self._ratios(values, scales), wide[: values.size]
+        is_zero = bits < SMALLEST
         # The exponent, and the first mantissa bit, which tells whether it is above 1.5.
-        power = 127 - (bits >> 23) - (bits >> 22 & 1)
-        power = np.where(bits >= SMALLEST, np.minimum(power, 6), 7)
-        power[spread == 0] = 7
-        power[~np.isfinite(spread)] = 0
-        wide[: values.size] = power | np.signbit(values) << 3
+        bits += 1 << 22
+        bits >>= 23
+        powers[...] = np.clip(np.subtract(127, bits, out=bits), 0, 6, out=bits)
+        powers += is_zero.view(np.uint8)
+        powers |= np.signbit(values).view(np.uint8) * np.uint8(8)
         pairs = wide.view("<u2")
         codes[...] = pairs | pairs >> 4
 
@@ -311,11 +312,11 @@ class TwoBit(Scaled):
         codes[...] = wide.view("<u4") * PACK >> 24
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
-        bits = _MASKS.take(codes, axis=0).reshape(-1)[: values.size]
+        bits = values.view(np.uint32)
+        _look_up(_MASKS, codes, bits)
         for rows, levels in self._pieces(bits, scales.view(np.uint32)):
             rows &= levels[:, :1] ^ levels[:, 1:] | _SIGN
             rows ^= levels[:, :1]
-        values[...] = bits.view(np.float32)
 
 
 class Sign(Scaled):
@@ -332,3 +333,12 @@ class Sign(Scaled):
 
     def _decode(self, scales: Array, codes: Message, values: Array) -> None:
         self._decode_by_table(_SIGNS, scales, codes, values)
+
+
+def _look_up(table: Array, codes: Message, values: Array) -> None:
+    """Fills the values with the row of the table for each byte."""
+    if values.size == codes.size * table[0].size and values.flags.c_contiguous:
+        # Only the default mode needs a buffer.
+        table.take(codes, axis=0, out=values.reshape(-1, *table.shape[1:]), mode="wrap")
+    else:
+        values[...] = table.take(codes, axis=0).reshape(-1)[: values.size]

@@ -128,7 +128,7 @@ def largest(blocks: Array, k: int) -> Array:
     """
     keys = blocks.view(np.int32)
     places = np.empty((blocks.shape[0], k), np.uint16)
-    loop = loop_for(blocks.size, _largest)
+    loop = loop_for(_largest, keys, places)
     if loop is not None:
         loop(keys, places)
         return places

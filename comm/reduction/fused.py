@@ -2,20 +2,20 @@
 
 It serves float32 with the codecs of ``scaled.py``: gradients, and changes of parameters with or
 without error feedback. Its messages and results have the bits that these codecs give in numpy, so
-each rank decides for itself whether compiling pays off.
+each rank decides for itself when to compile them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
 from ..codecs import Changes, Scaled, Way, is_direct
-from ..compiled import pays_off
+from ..compiled import is_ready
 from ..contract import Array, HasRule, ScalarRule
 from ..cores import LEAST_VALUES, in_threads
 from ..dtypes import is_power_of_two
@@ -25,9 +25,6 @@ from .transfers import Batch, offsets_of
 
 # Shorter tiles take more calls, and longer ones leave the cache.
 _TILE = 4096
-# Numpy takes as long for this many values as compiling the passes. All codecs count together, so
-# that a probe of ``AutoSGD`` takes the same way as its rounds.
-_WORTH_COMPILING = 500_000_000
 _NONE, _NO_MESSAGE = np.empty(0, np.float32), np.empty(0, np.uint8)
 
 
@@ -40,13 +37,35 @@ def scaled_codec(job: Job, dtype: np.dtype[Any]) -> Scaled | None:
 
 
 def apply_update(update: Callable[[slice, Array], object], part: slice, mean: Array) -> None:
-    """As ``update(part, mean)``, with the loop of the second pass once that pays off."""
+    """As ``update(part, mean)``, with the loop of the second pass once that is compiled."""
     rule = update.rule if isinstance(update, HasRule) and mean.dtype == np.float32 else None
-    if rule is None or len(rule.kept) > 2 or not pays_off(mean.size, loops.stepping):
-        update(part, mean)
-        return
+    if rule is not None and len(rule.kept) <= 2:
+        rehearse = partial(_step, _without_arrays(rule), part, _NONE)
+        if is_ready((_step, rule.step), mean.size, rehearse):
+            _step(rule, part, mean)
+            return
+    update(part, mean)
+
+
+def _step(rule: ScalarRule, part: slice, mean: Array) -> None:
     kept, numbers = [it[part] for it in rule.kept], tuple(map(np.float32, rule.numbers))
     loops.stepping(rule.step, len(kept))(mean, *[*kept, _NONE][:2], numbers, False)
+
+
+def _without_arrays(rule: ScalarRule) -> ScalarRule:
+    """The rule with a single number of its own in each array."""
+    return ScalarRule(rule.step, [np.zeros(1, np.float32) for _ in rule.kept], rule.numbers)
+
+
+def _rehearse(codec: Scaled, rule: ScalarRule | None) -> None:
+    """Takes all passes for a single number."""
+    fused, batch = Fused(Job("mean", [1.0], codec=codec), codec, rule), Batch(slice(0, 1), (1,))
+    values = np.zeros(1, np.float32)
+    message = fused.encoded(values, batch, "values")
+    fused.combine(
+        batch, [message], [1], home=0, own=values, kept_start=0, out=values, in_place=True
+    )
+    fused.apply(batch, None, "values", message, values)
 
 
 class Fused:
@@ -63,13 +82,15 @@ class Fused:
 
     @classmethod
     def of(cls, job: Job, codec: Scaled | None, count: int) -> Fused | None:
-        """None if the update has no formula, or numpy is still cheaper than the compiler."""
-        if codec is None or count < LEAST_VALUES or not pays_off(count, __name__, _WORTH_COMPILING):
+        """None if the update has no formula, and until the passes are compiled."""
+        if codec is None or count < LEAST_VALUES:
             return None
         rule = job.update.rule if isinstance(job.update, HasRule) else None
         if job.update is not None and (rule is None or len(rule.kept) > 2):
             return None
-        return cls(job, codec, rule)
+        rehearse = partial(_rehearse, codec, rule and _without_arrays(rule))
+        use = codec.loops, rule and rule.step
+        return cls(job, codec, rule) if is_ready(use, count, rehearse) else None
 
     def encoded(self, values: Array, batch: Batch, way: Way) -> Array:
         """The message for these values. It changes no state: ranks may not have agreed yet."""

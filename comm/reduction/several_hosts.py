@@ -14,8 +14,8 @@ ranks still compare their calls.
 Two hosts *swap* their values of a plain reduction, and both combine all chunks. That moves the same
 number of bytes in one step instead of two. With a direct codec, any number of hosts swap.
 
-Compressed chunks are small, so a batch of them takes each of these stages together, in compiled
-passes if that pays off (``fused.py``).
+A message costs more than a chunk's arithmetic, so a batch of chunks takes each of these stages
+together. Compressed ones use compiled passes if that pays off (``fused.py``).
 
 Where nothing has to be converted, a rank sends from the memory of the buffers and receives into it.
 """
@@ -46,6 +46,10 @@ _UNDER_WAY_BYTES = 32 << 20
 _DIRECT_BYTES = 1 << 20
 # The most values in the batches of all atoms, and the fewest batches, so that sending overlaps.
 _BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, 8
+# So many are offered before a rank looks for arrivals, since with gloo that look waits for them.
+_BATCHES_AHEAD = 4
+# Exact values need more memory in transit, and should stay in the cache.
+_EXACT_BATCH_BYTES = 2 << 20
 
 
 class PassBetweenHosts(Pass):
@@ -69,7 +73,7 @@ class PassBetweenHosts(Pass):
         # Suits the network. Each chunk in transit needs a buffer per other host.
         nbytes = _DIRECT_BYTES if self._is_direct else BLOCK_BYTES
         self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
-        is_plain = job.op is not None and job.codec is None and job.update is None
+        self._is_plain = is_plain = job.op is not None and job.codec is None and job.update is None
         self._swaps = self._is_direct or (len(topology.hosts) == 2 and is_plain and job.spread)
         self._owned = [(i, a) for i, a in self._held if self._swaps or a.home == self._home]
         self._lent = [(i, a) for i, a in self._held if not self._swaps and a.home != self._home]
@@ -151,12 +155,13 @@ class PassBetweenHosts(Pass):
     def _cut(self, length: int) -> None:
         super()._cut(length)
         self._end, nbytes = self.chunks, length * self._dtype.itemsize
-        if self._scaled is not None:
-            most = _BATCH_VALUES // max(1, length * len(self._atoms))
+        if self._scaled is not None or self._is_plain:
+            values = _EXACT_BATCH_BYTES // self._dtype.itemsize if self._is_plain else _BATCH_VALUES
+            most = values // max(1, length * len(self._atoms))
             self._batch = max(1, min(most, self.chunks // _FEWEST_BATCHES))
-            if self._fused is not None and len(self._weights) == 1:
-                # Nothing but messages is kept meanwhile.
-                nbytes = self._scaled.encoded_bytes(length)
+        if self._scaled is not None and len(self._weights) == 1:
+            # Nothing but messages is kept meanwhile.
+            nbytes = self._scaled.encoded_bytes(length)
         nbytes *= len(self._held) * len(self._topology.hosts)
         self._most_under_way = max(2 * self._batch, _UNDER_WAY_BYTES // max(nbytes, 1))
 
@@ -165,13 +170,17 @@ class PassBetweenHosts(Pass):
         done, end, self._end = self._transfers.done, chunks.stop, chunks.stop
         offered = combined = accepted = chunks.start
         while accepted < end:
-            if accepted < combined and done(RESULT, accepted):
+            most = min(end, combined + self._most_under_way)
+            if offered < min(most, combined + _BATCHES_AHEAD * self._batch):
+                self._offer(local, where, offered)
+                offered += self._batch
+            elif accepted < combined and done(RESULT, accepted):
                 self._accept(local, where, accepted)
                 accepted += self._batch
             elif combined < offered and done(MEAN, combined):
                 self._combine(local, where, combined)
                 combined += self._batch
-            elif offered < min(end, combined + self._most_under_way):
+            elif offered < most:
                 self._offer(local, where, offered)
                 offered += self._batch
             else:
@@ -247,10 +256,12 @@ class PassBetweenHosts(Pass):
             batch = self._batch_of(atom, index)
             parts = self._parts(local, where(i, index), batch)
             own, messages = self._of_hosts(parts, batch, i, atom, index)
-            if self._fused is None:
-                message = self._combine_in_numpy(parts, batch, own, messages)
-            else:
+            if self._fused is not None:
                 message = self._combine_fused(self._fused, parts, batch, own, messages, i)
+            elif job.codec is not None and len(batch.lengths) > 1:
+                message = self._combine_by_chunk(parts, batch, own, messages)
+            else:
+                message = self._combine_in_numpy(parts, batch, own, messages)
             for host, holder in enumerate(atom.holders):
                 if host != self._home and job.spread and not self._swaps:
                     transfers.send(message, holder, RESULT, index)
@@ -274,6 +285,26 @@ class PassBetweenHosts(Pass):
                     messages[host] = self._encoded(own, batch, "values")
         return own, messages
 
+    def _combine_by_chunk(
+        self,
+        parts: Sequence[Array],
+        batch: Batch,
+        own: Array | None,
+        messages: dict[int, Array | None],
+    ) -> Array:
+        """``_combine_in_numpy`` for one compressed chunk after the other, which fits the cache."""
+        whole = self._transfers.empty_message(batch)
+        for chunk, elements, place in self._transfers.chunks(batch):
+            message = self._combine_in_numpy(
+                [part[elements] for part in parts],
+                chunk,
+                None if own is None else own[elements],
+                {host: None if it is None else it[place] for host, it in messages.items()},
+            )
+            if not self._swaps:
+                whole[place] = message
+        return whole
+
     def _combine_in_numpy(
         self,
         parts: Sequence[Array],
@@ -290,7 +321,9 @@ class PassBetweenHosts(Pass):
             }
             lost = own - means[self._home] if own is not None and self._is_direct else None
             # Not in scratch memory, since the result may be sent from here.
-            if self._apart or self._wide != self._dtype:
+            if self._is_direct:
+                result = next(iter(means.values()))
+            elif self._apart or self._wide != self._dtype:
                 result = np.empty(result.size, self._wide)
             self._scratch.combine(job.op, [*means.values()], self._counted, result)
             for update, here, values in self._updates(batch.part, result):
@@ -341,10 +374,18 @@ class PassBetweenHosts(Pass):
             parts = self._parts(local, where(i, index), batch)
             message = self._transfers.take(RESULT, index, i, atom.owner)
             if self._fused is None:
-                self._write(self._transfers.decoded(message, batch, "result"), parts)
+                self._accept_in_numpy(parts, batch, message)
             else:
                 sent = self._sums.pop((i, index), None)
                 self._apply(self._fused, parts, batch, sent, "values", message)
+
+    def _accept_in_numpy(self, parts: Sequence[Array], batch: Batch, message: Array) -> None:
+        if self._job.codec is None:
+            self._write(message, parts)
+            return
+        for chunk, elements, place in self._transfers.chunks(batch):
+            result = self._transfers.decoded(message[place], chunk, "result")
+            self._write(result, [part[elements] for part in parts])
 
     def _apply(
         self,

@@ -62,13 +62,17 @@ class Transfers:
         self._under_way: dict[Stage, deque[tuple[int, Sequence[Pending]]]] = defaultdict(deque)
         self._received: dict[tuple[Stage, int, int], Array] = {}
 
+    def empty_message(self, batch: Batch) -> Array:
+        assert self._codec is not None
+        return np.zeros(offsets_of(self._codec, batch.lengths)[-1], np.uint8)
+
     def encoded(self, values: Array, batch: Batch, way: Way) -> Array:
         """Encodes the values of a batch; returns them unchanged without a codec."""
         if self._codec is None:
             return values
-        message = np.zeros(offsets_of(self._codec, batch.lengths)[-1], np.uint8)
-        for codec, elements, place in self._chunks(batch, way):
-            codec.encode(values[elements], message[place])
+        message = self.empty_message(batch)
+        for chunk, elements, place in self.chunks(batch):
+            at(self._codec, chunk.part, way).encode(values[elements], message[place])
         return message
 
     def decoded(self, message: Array, batch: Batch, way: Way) -> Array:
@@ -76,18 +80,18 @@ class Transfers:
         if self._codec is None:
             return message
         values = np.empty(batch.part.stop - batch.part.start, self._dtypes[way])
-        for codec, elements, place in self._chunks(batch, way):
-            codec.decode(message[place], values[elements])
+        for chunk, elements, place in self.chunks(batch):
+            at(self._codec, chunk.part, way).decode(message[place], values[elements])
         return values
 
-    def _chunks(self, batch: Batch, way: Way) -> Iterator[tuple[Codec, slice, slice]]:
-        """For each chunk its codec, its elements in the batch, and its bytes in the message."""
-        codec, start, offset = self._codec, 0, 0
-        assert codec is not None
+    def chunks(self, batch: Batch) -> Iterator[tuple[Batch, slice, slice]]:
+        """Each chunk as a batch, with its elements in this one, and its bytes in the message."""
+        assert self._codec is not None
+        start, offset = 0, 0
         for count in batch.lengths:
-            begin, nbytes = batch.part.start + start, codec.encoded_bytes(count)
-            own = at(codec, slice(begin, begin + count), way)
-            yield own, slice(start, start + count), slice(offset, offset + nbytes)
+            begin, nbytes = batch.part.start + start, self._codec.encoded_bytes(count)
+            chunk = Batch(slice(begin, begin + count), (count,))
+            yield chunk, slice(start, start + count), slice(offset, offset + nbytes)
             start, offset = start + count, offset + -(-nbytes // 4) * 4
 
     def send(self, data: Array, dest: int, tag: int, index: int) -> None:

@@ -21,8 +21,11 @@ from localsgd import (
 from localsgd.auto.stopwatch import Stopwatch
 from localsgd.comm import compiled, cores, solo
 from localsgd.comm.codecs import Scaled
+from localsgd.comm.compiled import Compiler
+from localsgd.comm.contract import ScalarRule
 from localsgd.comm.reduction import fused, several_hosts
 from localsgd.comm.waiting import Background
+from localsgd.outer.outer_optimizer import nesterov_step
 from marked import long
 
 # Large enough for compiled loops and several chunks, none of which has whole blocks.
@@ -44,7 +47,7 @@ def assert_same_in_all_ways(monkeypatch, hosts, work):
     monkeypatch.setenv("LOCALSGD_THREADS", "3")
     found = on(hosts, work)
     assert not calls
-    monkeypatch.setattr(fused, "pays_off", lambda *_: False)
+    monkeypatch.setattr(fused, "is_ready", lambda *_: False)
     assert on(hosts, work) == found and calls
     monkeypatch.setattr(several_hosts, "_BATCH_VALUES", 0)
     assert on(hosts, work) == found
@@ -89,6 +92,22 @@ def test_gradients_in_private_memory_get_the_bits_of_numpy(monkeypatch, hosts):
         return values.tobytes()
 
     assert_same_in_all_ways(monkeypatch, hosts, work)
+
+
+@pytest.mark.parametrize("direct", [True, False])
+def test_the_rehearsal_compiles_all_that_rounds_need(monkeypatch, direct):
+    fused._rehearse(codecs.TwoBit(), ScalarRule(nesterov_step, [*np.zeros((2, 1), "f4")], [0] * 3))
+    monkeypatch.setattr(fused, "is_ready", lambda *_: True)
+    before = Compiler.begun
+
+    def work(comm):
+        params = model(comm)
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**SETTING, "direct": direct}})
+        monkeypatch.setattr(training.optim, "step", lambda: None)
+        train(training, params, range(2))
+
+    on("1+1", work)
+    assert Compiler.begun == before
 
 
 def test_scales_that_depend_on_the_order_of_a_sum_are_those_of_numpy(monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from itertools import product
 from typing import Any
 
@@ -24,8 +25,9 @@ from localsgd.comm.codecs import (
     check,
     keyed,
 )
-from localsgd.comm.compiled import loop_for
+from localsgd.comm.compiled import is_ready, settle
 from oracle import same_bits
+from watchdog import WAIT_S
 
 
 def chosen_of(count: int) -> int:
@@ -291,14 +293,22 @@ def test_compiled_loops_have_the_bits_of_numpy(name: str, monkeypatch: pytest.Mo
     assert messages[0] == messages[1]
 
 
-def test_a_loop_is_compiled_only_once_that_pays_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loops_are_compiled_once_that_pays_off_and_no_caller_waits(monkeypatch):
     pytest.importorskip("numba")
     monkeypatch.delenv("LOCALSGD_COMPILE")
+    has_begun, may_end = threading.Event(), threading.Event()
 
-    def loop() -> None: ...
+    def rehearse():
+        has_begun.set()
+        assert may_end.wait(WAIT_S)
 
-    found = [loop_for(80_000_000, loop) is not None for _ in range(4)]
-    assert found == [False, False, True, True]
+    assert not any(is_ready(rehearse, 600_000_000, rehearse) for _ in range(2))
+    settle()
+    assert not has_begun.is_set()
+    assert not is_ready(rehearse, 600_000_000, rehearse) and has_begun.wait(WAIT_S)
+    may_end.set()
+    settle()
+    assert is_ready(rehearse, 600_000_000, rehearse)
 
 
 @pytest.mark.parametrize(
