@@ -20,6 +20,7 @@ LISTEN, PORTS = "LOCALSGD_LISTEN", "LOCALSGD_PORTS"
 _LOOPBACK = "127.0.0.1"
 # Linux's request for the IPv4 address of an interface.
 _SIOCGIFADDR = 0x8915
+_SIOCGIFFLAGS, _IFF_POINTOPOINT = 0x8913, 0x10
 
 
 def own_addresses() -> list[str]:
@@ -137,3 +138,13 @@ def own_interfaces() -> dict[str, str]:
                 answer = fcntl.ioctl(asked, _SIOCGIFADDR, request)
                 found[name] = socket.inet_ntoa(answer[20:24])
     return found
+
+
+def is_tunnel(interface: str) -> bool:
+    """Whether an interface is that of a VPN, such as WireGuard, Tailscale, OpenVPN or ZeroTier."""
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
+        answer = fcntl.ioctl(asked, _SIOCGIFFLAGS, struct.pack("256s", interface.encode()[:15]))
+        if struct.unpack_from("H", answer, 16)[0] & _IFF_POINTOPOINT:
+            return True
+    # These imitate Ethernet.
+    return interface.startswith(("tap", "zt"))

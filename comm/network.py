@@ -16,10 +16,12 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from .addresses import LISTEN, chosen_address, own_interfaces, route_to
+from .addresses import LISTEN, chosen_address, is_tunnel, own_interfaces, route_to
 from .probe import Fault, Route, Server, fault_of, measure
 
 GLOO_INTERFACE, _NCCL_INTERFACE = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
+# With any of these, the user has chosen NCCL's network.
+_NCCL_CHOICES = (_NCCL_INTERFACE, "NCCL_NET", "NCCL_NET_PLUGIN", "NCCL_IB_HCA", "NCCL_IB_DISABLE")
 # For each of the two attempts. With a search for the MTU, they take at most 21 s together.
 ATTEMPT_S = 7.0
 # In a larger job, each host tries only the first host and so many others.
@@ -62,24 +64,30 @@ class Network(NamedTuple):
     Attributes:
         addresses, interfaces: those of each host; empty on one machine, and without IPv4.
         measured: the receiving host, the sending one, and the results of ``probe.measure``.
+        is_vpn: whether the interface of any host is a tunnel.
     """
 
     addresses: Sequence[str] = ()
     interfaces: Sequence[str] = ()
     measured: Sequence[tuple[int, int, float, float, int]] = ()
+    is_vpn: bool = False
 
 
-def variables_for(address: str, interface: str) -> dict[str, str]:
+def variables_for(address: str, interface: str, *, is_vpn: bool) -> dict[str, str]:
     """The variables that make gloo, NCCL and localsgd's own sockets use an interface."""
-    found = {LISTEN: address, GLOO_INTERFACE: interface}
+    found, in_files = {LISTEN: address, GLOO_INTERFACE: interface}, set[str]()
     # A variable would override the user's setting in one of these files.
     for file in (os.environ.get("NCCL_CONF_FILE", "~/.nccl.conf"), "/etc/nccl.conf"):
         with suppress(OSError, ValueError):
             lines = Path(os.path.expanduser(file)).read_text().splitlines()
-            if any(line.startswith(_NCCL_INTERFACE) for line in lines):
-                return found
-    # Without the sign, NCCL takes all interfaces whose names begin so.
-    return {**found, _NCCL_INTERFACE: f"={interface}"}
+            in_files.update(line.partition("=")[0].strip() for line in lines)
+    if _NCCL_INTERFACE not in in_files:
+        # Without the sign, NCCL takes all interfaces whose names begin so.
+        found[_NCCL_INTERFACE] = f"={interface}"
+    if is_vpn and {*in_files, *os.environ}.isdisjoint(_NCCL_CHOICES):
+        # Otherwise it prefers plugins, InfiniBand and RoCE, which bypass the tunnel.
+        found["NCCL_NET"] = "Socket"
+    return found
 
 
 def find_network(
@@ -122,7 +130,8 @@ def find_network(
             raise Unreachable(_explained(hosts, first, *faults[0]))
         plan = working[0]
         interfaces = [host.interface_with(plan[number]) for number, host in enumerate(hosts)]
-        return Network(plan, interfaces, _measure(collect, hosts, index, plan) if measured else ())
+        links = _measure(collect, hosts, index, plan) if measured else ()
+        return Network(plan, interfaces, links, any(collect(is_tunnel(interfaces[index]))))
 
 
 def machine() -> str:

@@ -81,7 +81,7 @@ def remote_of(checked: Checked, mpirun: Mpirun) -> Remote:
         return Remote(own=own)
     variables, options = dict[str, str](), list[str]()
     # Each rank fills these in for its host.
-    of_ranks = variables_for("{address}", "{interface}")
+    of_ranks = variables_for("{address}", "{interface}", is_vpn=network.is_vpn)
     if mpirun.library == "MPICH":
         # With these, it would not use InfiniBand.
         if not any(facts["has_rdma"] for facts in checked.facts):
@@ -110,7 +110,7 @@ def _common_name(checked: Checked) -> str:
 
     Open MPI's daemons all get the same setting, and crash at random if it is a list.
     """
-    addresses, interfaces, _ = checked.network
+    addresses, interfaces, *_ = checked.network
     if len(set(interfaces)) == 1:
         return interfaces[0]
     subnet = IPv4Network(addresses[0])

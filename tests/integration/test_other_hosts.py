@@ -42,6 +42,8 @@ def test_a_host_keeps_its_login_and_gets_the_network_unless_the_user_has_chosen(
 ):
     monkeypatch.delenv("LOCALSGD_LISTEN", raising=False)
     names = ["USER", "HOME", "LOCALSGD_LISTEN", of_mpi, "NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME"]
+    # Outside of a VPN, NCCL may use InfiniBand.
+    names.append("NCCL_NET")
     (tmp_path / "show.py").write_text(SHOW.format(names))
     with hosts_up([1, 1]) as hosts:
         ended = launch(
@@ -55,8 +57,8 @@ def test_a_host_keeps_its_login_and_gets_the_network_unless_the_user_has_chosen(
             GLOO_SOCKET_IFNAME="mine",
         )
     assert sorted(ended.stdout.splitlines()) == [
-        f"h0 first {tmp_path} 10.77.0.1 eth0 =eth0 mine",
-        "h1 second /dev/shm 10.77.0.2 eth0 =eth0 mine",
+        f"h0 first {tmp_path} 10.77.0.1 eth0 =eth0 mine None",
+        "h1 second /dev/shm 10.77.0.2 eth0 =eth0 mine None",
     ], ended.stderr
 
 

@@ -20,12 +20,15 @@ def of_kubeflow(rank):
     variables.update(WORLD_SIZE=nodes, PET_NNODES=nodes, RANK=str(rank), PET_NODE_RANK=str(rank))
     variables["PET_NPROC_PER_NODE"] = KUBEFLOW["spec"]["nprocPerNode"]
     (container,) = replicas["Worker" if rank else "Master"]["template"]["spec"]["containers"]
+    assert (
+        str(container["resources"]["limits"]["nvidia.com/gpu"]) == variables["PET_NPROC_PER_NODE"]
+    )
     return " ".join(container["command"]), variables
 
 
 def of_skypilot(rank):
     variables = {"NUM_NODES": "2", "NODE_RANK": str(rank), "NODE_IPS": "10.77.0.1\n10.77.0.2"}
-    variables["NUM_GPUS_PER_NODE"] = "1"
+    variables["NUM_GPUS_PER_NODE"] = SKYPILOT["resources"]["accelerators"].partition(":")[2]
     return SKYPILOT["run"], {f"SKYPILOT_{name}": value for name, value in variables.items()}
 
 

@@ -82,6 +82,12 @@ def test_both_commands_train_and_survive_20_seconds_without_the_tunnel(machines,
         assert (ended.returncode, ended.stdout.strip()) == (0, LEARNED), ended.stderr
 
 
+@pytest.mark.parametrize(("given", "found"), [({}, "Socket"), ({"NCCL_IB_HCA": "mine"}, "None")])
+def test_nccl_keeps_to_the_tunnel_unless_the_user_has_chosen(machines, folder, given, found):
+    (folder / "train.py").write_text("import os\nprint(os.getenv('NCCL_NET'))")
+    assert typed(machines, DESKTOP, RUN, **given).stdout.split() == [found] * 2
+
+
 def test_mpich_finds_the_tunnel_from_a_name_of_ssh_and_one_that_means_loopback(machines):
     ended = typed(
         machines, DESKTOP, "localsgd run --hosts h0,bob@rented train.py", interpreter("mpich")

@@ -21,6 +21,7 @@ from localsgd.comm import Communicator
 from localsgd.comm.addresses import (
     LISTEN,
     interface_with,
+    is_tunnel,
     listening_address,
     own_addresses,
     own_interfaces,
@@ -42,7 +43,8 @@ _POLL_S = 0.02
 def use_interface(interface: str | None) -> None:
     """Makes the groups of torch that are made from now on use it, unless the user has chosen."""
     if interface:
-        for name, value in variables_for(own_interfaces()[interface], interface).items():
+        address = own_interfaces()[interface]
+        for name, value in variables_for(address, interface, is_vpn=is_tunnel(interface)).items():
             os.environ.setdefault(name, value)
 
 
