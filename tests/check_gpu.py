@@ -1,4 +1,4 @@
-"""Runs the tests of ``devices/`` on this machine's accelerators, then times steps and rounds.
+"""Runs the tests of ``devices/`` on this machine's accelerators, times steps, and tries ``wrap``.
 
     python tests/check_gpu.py [--device cuda] [-- OPTIONS OF PYTEST]
 
@@ -11,20 +11,26 @@ from __future__ import annotations
 
 import argparse
 import os
+import platform
+import runpy
 import subprocess
 import sys
+import traceback
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from time import perf_counter
 
 import torch
 from torch import nn
 
+import localsgd
 import localsgd.torch as ours
 import simulated_device
 from localsgd.torch.device import link_for
+from wrapped_jobs import PROGRAMS, SLOW_LINK, WRAP, assert_like_ddp, environment
 
 NO_GPU = 77
 HERE = Path(__file__).resolve().parent
@@ -95,6 +101,26 @@ def time_methods(width):
         print(*lines, sep="\n")
 
 
+def wrap_is_like_ddp(kind):
+    """Runs a script with DDP, and under ``wrap`` with synchronous and with local steps."""
+    script = [HERE / "check_gpu.py", "--device", kind, "--as-script"]
+
+    def result(*prefix, **variables):
+        variables = environment(**variables)
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
+        torchrun += ["--master-addr", "127.0.0.1", "--master-port", variables["MASTER_PORT"]]
+        with TemporaryDirectory() as folder:
+            subprocess.run([*prefix, *torchrun, *script], cwd=folder, env=variables, check=True)
+            return torch.load(Path(folder, "result.pt"))
+
+    try:
+        assert_like_ddp(result(), result(*WRAP, "--settings", "{}"), result(*WRAP, **SLOW_LINK))
+    except (AssertionError, subprocess.CalledProcessError):
+        traceback.print_exc()
+        return False
+    return True
+
+
 def description(kind):
     if kind == simulated_device.NAME:
         return "the simulated device, not real hardware: its times mean nothing"
@@ -106,6 +132,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--device", help="the type of the devices; by default torch's accelerator")
     parser.add_argument("--as-rank", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--as-script", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("options", nargs="*", help="options of pytest, after --")
     asked = parser.parse_args()
     is_simulated = asked.device == simulated_device.NAME
@@ -118,15 +145,25 @@ def main():
     if asked.as_rank:
         time_methods(32 if is_simulated else 4096)
         return 0
+    if asked.as_script:
+        sys.path.insert(0, str(PROGRAMS))
+        runpy.run_path(str(PROGRAMS / "on_devices.py"))
+        return 0
     kind = accelerator.type
     run = partial(subprocess.run, cwd=HERE.parent, env={**os.environ, "LOCALSGD_TEST_DEVICE": kind})
     tests = run([sys.executable, "-m", "pytest", "-q", "tests/devices", *asked.options])
-    print(f"\ntorch {torch.__version__} on {description(kind)}", flush=True)
+    wrap_works = wrap_is_like_ddp(kind)
+    print("\nFor a report, paste the lines from here on.")
+    print(
+        "localsgd", localsgd.__version__, "Python", platform.python_version(), platform.platform()
+    )
+    print(f"torch {torch.__version__} on {description(kind)}", flush=True)
     launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", "2", "--", sys.executable]
     job = run([*launch, str(HERE / "check_gpu.py"), "--device", kind, "--as-rank"])
-    for name, ended in (("tests", tests), ("timed job", job)):
-        print(f"{name}: {'FAILED' if ended.returncode else 'passed'}")
-    return int(bool(tests.returncode or job.returncode))
+    passed = {"tests": not tests.returncode, "timed job": not job.returncode, "wrap": wrap_works}
+    for name, has_passed in passed.items():
+        print(f"{name}: {'passed' if has_passed else 'FAILED'}")
+    return int(not all(passed.values()))
 
 
 if __name__ == "__main__":

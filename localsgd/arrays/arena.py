@@ -203,6 +203,10 @@ class Arena(FlatArrays):
         trainers: the optimizer that trains each parameter, for ``localsgd.optim``.
     """
 
+    def free_device_bytes(self) -> float | None:
+        """The memory that training leaves on the parameters' accelerator; None without one."""
+        return None
+
     def __init__(
         self,
         params: Mapping[str, NDArray[Any]],

@@ -9,7 +9,6 @@ from typing import Any
 from localsgd.arrays import Arena, Arenas
 from localsgd.auto.chooser import Chooser, rehearsal
 from localsgd.auto.policy import AutoPolicy
-from localsgd.auto.probes import Size
 from localsgd.auto.resources import lack_of_memory
 from localsgd.auto.rule import Trainee
 from localsgd.auto.schedule import AutoSchedule, checked_settings
@@ -103,7 +102,7 @@ class AutoAverager(ModelAverager):
         plan, arenas = self.plan, self.engine.trained.of(params)
         later = [setting for step, setting in (plan.given or {}).items() if step > self.step]
         settings = [] if self.comm.joining else [plan.setting, *later]
-        if lack := lack_of_memory(self.comm, settings, Size.of(arenas), Setting()):
+        if lack := lack_of_memory(self.comm, settings, arenas, Setting()):
             raise MemoryError(lack)
         if is_incomplete := self.engine.state.is_incomplete():
             self._arrange(self.step)

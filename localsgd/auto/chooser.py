@@ -34,7 +34,7 @@ SLOW_LINK = "LOCALSGD_SLOW_LINK"
 
 # A review times this many steps, or fewer long ones. The first step of a job is never timed.
 _MOST_STEPS, _ENOUGH_STEPS, _TIMED_S = 32, 8, 4.0
-# Waiting this long, and longer than a step takes, is no noise.
+# Waiting this long is no noise.
 _CLEAR_S = 1.0
 # Exact gradients are not even tried if they take this long, and this many times as long as the
 # step so far. That may be only its forward pass, a third of it.
@@ -225,7 +225,7 @@ class Chooser:
         """Whether all hosts have the memory to switch; warns once if not. Collective."""
         if chosen == current:
             return True
-        lack = lack_of_memory(self._comm, [chosen], Size.of(arenas), current)
+        lack = lack_of_memory(self._comm, [chosen], arenas, current)
         if lack is not None and not self._has_named_lack:
             self._has_named_lack = True
             self._warn(f"workers continue with {current.in_words}, since {lack}")
@@ -284,13 +284,16 @@ class Chooser:
         clock, wait_s = self._clock, laps.wait_s
         # The timed steps may lie between the pauses of a data loader.
         has_more = self.has_chosen and clock.steps > 2 * laps.count
-        step_s = max(laps.step_s, clock.total_s / clock.steps if has_more else 0)
+        usual_s = clock.total_s / clock.steps if has_more else 0
+        # Between devices only timed steps show a wait; in others the program waits later.
+        is_hidden = has_more and current == Setting() and self.prober.is_on_devices()
+        step_s = max(laps.step_s, usual_s - is_hidden * wait_s)
         if self.is_provisional and self.costs is not None:
             return replace(self.costs, step_s=step_s)
         # Few steps give noisy times, so they and the probe must both show that the link is slow.
         is_long = laps.count >= _ENOUGH_STEPS and laps.count * (step_s + wait_s) >= _CLEAR_S
         is_early = not self.has_chosen and not is_long and laps.count < _MOST_STEPS
-        if is_early and laps.count * wait_s < max(step_s, _CLEAR_S):
+        if is_early and laps.count * wait_s < _CLEAR_S:
             return None
         is_exact = current == Setting()
         if is_exact and wait_s <= self._waiting * step_s:

@@ -33,6 +33,9 @@ Task = Callable[[int], Callable[[], None]]
 class Devices(Protocol):
     """The devices on which a model is."""
 
+    def are_used(self) -> bool:
+        """Whether any rank has parameters on an accelerator. Collective."""
+
     def tasks(self) -> tuple[Task | None, Task | None]:
         """Copying to the host and back, and a mean over the devices' own link. Collective.
 
@@ -69,6 +72,10 @@ class Prober:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
+
+    def is_on_devices(self) -> bool:
+        """Collective."""
+        return self.devices is not None and self.devices.are_used()
 
     def exact(self, size: Size) -> Costs:
         """The costs of all that is sent exactly; that of a step is 0. Collective."""

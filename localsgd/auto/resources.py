@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
+from localsgd.arrays import Arena
 from localsgd.auto.probes import Size
 from localsgd.auto.setting import Setting
 from localsgd.comm.contract import Communicator
@@ -32,41 +34,58 @@ def host_bytes(setting: Setting, size: Size, hosts: int, ranks: int = 1) -> int:
     kept = outer if setting.direct else outer / hosts
     if is_compressed and not setting.direct:
         kept += model + wide + wide / hosts
+    copies = 2 if setting.delay and not is_compressed else 1
+    return int(kept + ranks * copies * _buffer_bytes(setting, size))
+
+
+def _buffer_bytes(setting: Setting, size: Size) -> int:
+    """Those of the fragments whose rounds run at the same time; none if rounds work in place."""
+    if setting.period is None or (setting.fragments == 1 and not setting.delay):
+        return 0
     fragment = max(1 / setting.fragments, size.largest / size.values)
-    buffers = fragment if setting.fragments * setting.delay <= setting.period else 1.0
-    if setting.fragments == 1 and not setting.delay:
-        buffers = 0.0
-    elif setting.delay and not is_compressed:
-        buffers *= 2
-    return int(kept + ranks * buffers * model)
+    is_serial = setting.fragments * setting.delay <= setting.period
+    return int(size.nbytes * (fragment if is_serial else 1))
+
+
+def _pinned_bytes(setting: Setting, size: Size) -> int:
+    """For a rank on a device: a buffer each way, which torch rounds up to a power of two."""
+    nbytes = _buffer_bytes(setting, size)
+    return nbytes and 2 << (nbytes - 1).bit_length()
 
 
 def lack_of_memory(
-    comm: Communicator, settings: Iterable[Setting], size: Size, current: Setting
+    comm: Communicator, settings: Iterable[Setting], arenas: Sequence[Arena], current: Setting
 ) -> str | None:
-    """Why a host cannot switch from the current setting to one of these; None if all can.
+    """Why a host or device cannot switch from the current setting to one of these; None if all can.
 
     Collective, unless the model is small.
     """
-    settings, topology = [it for it in settings if it.period], comm.topology
+    settings, topology, size = [it for it in settings if it.period], comm.topology, Size.of(arenas)
     if not settings:
         return None
 
-    def needed(setting: Setting, ranks: int) -> int:
-        new, old = (host_bytes(it, size, len(topology.hosts), ranks) for it in (setting, current))
-        return new - old
+    def more(needs: Callable[[Setting, Size], int]) -> int:
+        return max(needs(setting, size) for setting in settings) - needs(current, size)
+
+    def on_host(ranks: int, *, is_pinned: bool) -> int:
+        own = partial(host_bytes, hosts=len(topology.hosts), ranks=ranks)
+        return more(lambda *given: own(*given) + is_pinned * ranks * _pinned_bytes(*given))
 
     # The parts of a sharded model may differ in size.
     parts = len(comm.ranks_of(comm.rank))
-    if parts == 1 and all(needed(it, topology.most_neighbours) < _SMALL_BYTES for it in settings):
+    if parts == 1 and on_host(topology.most_neighbours, is_pinned=True) < _SMALL_BYTES:
         return None
-    own = max(needed(it, len(topology.neighbours(comm.rank))) for it in settings) * parts
-    found = comm.collect_ranks([own, available_bytes()], label="the memory of the hosts")
-    for rank, (wanted, free) in enumerate(found):
-        if wanted > free:
-            return (
-                f"the rounds of AutoSGD need {size_in_words(wanted)} more memory on the host of "
-                f"rank {rank}, which has {size_in_words(free)} free: give the job more memory, or "
-                "pass settings={} to train synchronously"
-            )
+    on_devices = [free for arena in arenas if (free := arena.free_device_bytes()) is not None]
+    wanted = parts * on_host(len(topology.neighbours(comm.rank)), is_pinned=bool(on_devices))
+    own = [["host", wanted, available_bytes()]]
+    if on_devices:
+        own.append(["device", more(_buffer_bytes), min(on_devices)])
+    for rank, places in enumerate(comm.collect_ranks(own, label="the memory of the hosts")):
+        for place, wanted, free in places:
+            if wanted > free:
+                return (
+                    f"the rounds of AutoSGD need {size_in_words(wanted)} more memory on the "
+                    f"{place} of rank {rank}, which has {size_in_words(free)} free: give the job "
+                    "more memory, or pass settings={} to train synchronously"
+                )
     return None

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import fmean, median
 from weakref import WeakKeyDictionary
 
+import numpy as np
+
 from localsgd.comm.compiled import Compiler
-from localsgd.comm.contract import Communicator
+from localsgd.comm.contract import Array, Communicator
 
 
 @dataclass
@@ -40,18 +44,23 @@ class Stopwatch:
         # When the current step began, or None while the stopwatch is off; and all waits until then.
         self._since_s: float | None = None
         self._waited_s, self.is_idle, self._compiled = 0.0, False, 0
+        # ``_contention`` at the beginning of the step, moved by what it has shown in waits.
+        self._contention_s = np.zeros(3)
 
     def start(self, *, is_on: bool) -> None:
         """Begins a step."""
         self._compiled = Compiler.ended
         self._since_s, self._waited_s = self._now() if is_on else None, self._totals.waited_s
+        self._contention_s = self._contention()
 
     def stop(self, step: int) -> None:
         """Records the step that has ended, if it was timed and no loop was compiled meanwhile."""
         is_usual = Compiler.begun == self._compiled or self._comm.simulated
         if self._since_s is not None and is_usual:
             seconds = self._now() - self._since_s
-            waited_s = seconds if self.is_idle else self._totals.waited_s - self._waited_s
+            displaced_s = max(0.0, float((self._contention() - self._contention_s).min()))
+            waited_s = self._totals.waited_s - self._waited_s + displaced_s
+            waited_s = seconds if self.is_idle else min(seconds, waited_s)
             self.laps[step] = _rounded(seconds - waited_s), _rounded(waited_s)
         self._since_s, self.is_idle = None, False
 
@@ -64,8 +73,22 @@ class Stopwatch:
         """Counts a block as communication; blocks may be nested."""
         totals = self._totals
         before_s = totals.waited_s - self._now(is_exact=self._since_s is not None)
+        contention_s = self._contention_s - self._contention()
         yield
         totals.waited_s = before_s + self._now(is_exact=self._since_s is not None)
+        self._contention_s = contention_s + self._contention()
+
+    def _contention(self) -> Array:
+        """Three clocks that all run while communication takes the core from a timed step.
+
+        They count while this thread waits for a core, others compute, and collectives run.
+        """
+        if self._since_s is not None and not self._comm.simulated:
+            with suppress(OSError, IndexError):
+                queued_s = 1e-9 * int(Path("/proc/thread-self/schedstat").read_text().split()[1])
+                others_s = time.process_time() - time.thread_time()
+                return np.array([queued_s, others_s, self._comm.traffic.seconds])
+        return np.zeros(3)
 
     @contextmanager
     def paused(self) -> Iterator[None]:

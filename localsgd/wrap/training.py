@@ -20,6 +20,7 @@ from localsgd.frameworks.trainings import Trainings
 from localsgd.store import weakly
 from localsgd.torch import AutoSGD, GradientStage, average_parameters
 from localsgd.torch.comm import communicator
+from localsgd.torch.device import is_capturing
 from localsgd.wrap import ddp
 from localsgd.wrap.buffers import local_buffers
 from localsgd.wrap.messages import say_once
@@ -114,7 +115,9 @@ class Training:
         # A loss that caches its gradients runs its forward passes during the backward pass.
         ends_s = {it: it.last_gradient_s for it in reducers if it.expects_pass}
         reached = {reducer: end_s for reducer, end_s in ends_s.items() if end_s is not None}
-        if not reached:
+        if not reached or (
+            stage.was_captured and any(is_capturing(it.device) for it in self.params)
+        ):
             return
         if stage.group is not None and not stage.is_averaged:
             stage.average()
@@ -139,6 +142,8 @@ class Training:
             is_scaled: whether a ``GradScaler`` is the caller.
         """
         auto, follows = self._auto, self._last_steps.get(optimizer) != self._auto.steps
+        # The replay of a graph shows only in the next step of the same optimizer.
+        self.is_step_due |= self._stage.was_captured and not follows
         if not self.is_step_due and closure is None:
             self._last_steps[optimizer] = auto.steps
             with self._inner.taking(step):

@@ -147,7 +147,7 @@ def test_sharded_workers_average_each_shard_on_its_devices(kind):
 @simulated
 @pytest.mark.parametrize("kind", [ours.LocalSGD, ON_DEVICE], ids=["mean", "DiLoCo"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("hosts", ["2", "1+1"])
+@pytest.mark.parametrize("hosts", ["2", "1+1", "2+1"])
 def test_a_mean_takes_at_most_256_mib_of_the_device(kind, dtype, hosts):
     """At a scale of 1 to 1024, for a model of 1 GiB in one tensor."""
 
@@ -161,7 +161,7 @@ def test_a_mean_takes_at_most_256_mib_of_the_device(kind, dtype, hosts):
                 optimizer.step()
         return used["peak"]
 
-    for peak in on_connected_devices(2, body, hosts):
+    for peak in on_connected_devices(sum(map(int, hosts.split("+"))), body, hosts):
         assert 48 << 10 <= peak <= 256 << 10
 
 

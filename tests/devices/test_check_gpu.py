@@ -26,7 +26,8 @@ def test_without_the_device_one_line_says_so():
 def test_it_times_each_method_and_fails_if_the_tests_do():
     """The timed job also shows that means stay on the devices under ``localsgd run``."""
     ended = checked("--device", "sim", "--", "--no-such-option")
-    lines = ended.stdout.splitlines()
-    assert ended.returncode == 1 and lines[-2:] == ["tests: FAILED", "timed job: passed"], ended
+    lines = ended.stdout.partition("from here on.\n")[2].splitlines()
+    assert lines[-3:] == ["tests: FAILED", "timed job: passed", "wrap: passed"], ended
     assert "not real hardware" in lines[1] and lines[2].endswith("means go between the devices")
-    assert [len(line[26:].split()) for line in lines[4:-2]] == [2, 3, 3, 3, 3]
+    assert [len(line[26:].split()) for line in lines[4:-3]] == [2, 3, 3, 3, 3]
+    assert ended.returncode == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from accelerator import on_connected_devices
 from localsgd import MismatchError, NotFiniteError
 from localsgd.comm import FLOAT16, NoWeight
 from localsgd.torch.device import link_for, mean
+from localsgd.torch.versions import method_of
 
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 LAYOUTS = ["1", "2", "1+1", "3", "2+1", "1+2", "4", "2+2", "0,3/1,2", "1+2+1"]
@@ -301,6 +303,30 @@ def test_pieces_make_the_same_mean_for_the_bytes_of_a_ring(size, elements, piece
         return bits(flat) == bits(own), counted.group.sent, counted.group.calls
 
     assert on_connected_devices(size, body) == [(True, 2 * (size - 1) * 84 * 4, 2 * pieces)] * size
+
+
+@pytest.mark.parametrize("hosts", ["2+2", "0,3/1,2", "1+3", "1+2+1"])
+def test_hosts_reduce_their_values_before_they_send_them(hosts):
+    """Each of H hosts sends 2 (H - 1) / H of the buffer, which is less than a ring of all ranks."""
+
+    def body(comm, device):
+        own, sent = values(comm.rank, torch.float32, 840), []
+        link, near = link_for(comm, [flat := own.to(device)]), comm.topology.neighbours(comm.rank)
+
+        def exchange(output, given, to_receive, to_send):
+            sent.extend(nbytes for rank, nbytes in enumerate(to_send) if rank not in near)
+            return method_of(link.group, "all_to_all_single")(output, given, to_receive, to_send)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(mean, "PIECE_BYTES", 1000)
+            counted = replace(link, group=SimpleNamespace(all_to_all_single=exchange))
+            counted.average(flat.tensor_split([3, 3, 90, 91]), [1.0] * 4)
+        comm.allreduce(own.numpy(), "mean")
+        count, of_ranks = len(comm.topology.hosts), comm.collect(sum(sent))
+        assert sum(of_ranks[rank] for rank in near) == 2 * (count - 1) * 840 * 4 / count
+        assert bits(flat) == bits(own)
+
+    on_connected_devices(4, body, hosts)
 
 
 @pytest.mark.parametrize("method", [ours.LocalSGD, partial(ours.DiLoCo, outer_on_device=True)])

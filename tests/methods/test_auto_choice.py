@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from localsgd import Arena, AutoSGD, Buffers, optim, run_threads
-from localsgd.auto import Costs, Setting, Trainee, choose
+from localsgd.auto import Costs, Setting, Trainee, choose, stopwatch
+from localsgd.comm import Traffic
 from localsgd.simulate import simulate
 
 VALUES = 20_000
@@ -216,3 +218,32 @@ def test_a_short_flush_takes_the_extrapolation_back_once_and_the_next_step_resto
     (_, wanted), _ = run_threads(2, work, 0, hosts="1+1")
     for seen, last in run_threads(2, work, 2, hosts="1+1"):
         assert seen == pytest.approx([1, 1], abs=0.01) and last == pytest.approx(wanted, abs=0.05)
+
+
+def test_time_that_collectives_take_from_the_core_counts_as_waiting(monkeypatch):
+    """In a step of 10 s, the thread is queued for 5 s, others compute for 3, collectives take 4."""
+    clocks = {"now": 0.0, "queued": 0, "others": 0.0}
+    comm = Mock(simulated=False, traffic=Traffic(), computed=lambda: clocks["now"])
+    monkeypatch.setattr(stopwatch.Path, "read_text", lambda _: f"0 {clocks['queued']} 0")
+    clock = Mock(process_time=lambda: clocks["others"], thread_time=float)
+    monkeypatch.setattr(stopwatch, "time", clock)
+    watch = stopwatch.Stopwatch(comm)
+    watch.start(is_on=True)
+    clocks.update(now=10.0, queued=5 * 10**9, others=3.0)
+    comm.traffic = Traffic(seconds=4.0)
+    with watch.waiting():
+        clocks.update(now=12.0, queued=6 * 10**9, others=4.0)
+        comm.traffic = Traffic(seconds=6.0)
+    watch.stop(1)
+    assert watch.laps == {1: (7.0, 5.0)}
+
+
+def test_one_long_step_that_waits_for_half_as_long_is_enough_for_a_choice():
+    def work(comm):
+        training = AutoSGD(optim.SGD(Arena({"w": np.zeros(100_000, np.float32)}, comm), 0.1))
+        for _ in range(2):
+            training.step()
+        return training.setting
+
+    found = simulate(work, workers=2, step_time_s=4.0, network="wan=1.6Mbit/s,1ms").results
+    assert found == [Setting(bits=8)] * 2

@@ -13,7 +13,7 @@ from localsgd.torch.device.gradients import LinkedPass, mean_of_bucket
 from localsgd.torch.device.linked_arena import LinkedArena
 from localsgd.torch.device.mean import Link, agreed_weights, all_finite
 from localsgd.torch.device.pinning import pin
-from localsgd.torch.device.side_stream import wait_for_devices
+from localsgd.torch.device.side_stream import is_capturing, wait_for_devices
 from localsgd.torch.device.transfers import Download, to_device, to_host, upload
 
 __all__ = [
@@ -29,6 +29,7 @@ __all__ = [
     "fetch",
     "hand_back",
     "host_access",
+    "is_capturing",
     "link_for",
     "local_device",
     "local_rank",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
@@ -58,6 +59,10 @@ class TensorArena(Arena):
     def __contains__(self, name: object) -> bool:
         return name in self._slots
 
+    def free_device_bytes(self) -> float | None:
+        devices = {slot.tensor.device for slot in self._slots.values() if not slot.tensor.is_cpu}
+        return min(map(_free_bytes, devices), default=None)
+
     def section(self, names: Sequence[str]) -> Arena:
         slots = {name: self._slots[name] for name in names if name in self._slots}
         return TensorArena(self._arena.section(names), slots, self._model)
@@ -97,6 +102,16 @@ class TensorArena(Arena):
 
     def _slots_of(self, part: FlatArrays) -> list[Slot]:
         return [self._slots[name] for name, it in part.layout.parts.items() if it.stop > it.start]
+
+
+def _free_bytes(device: torch.device) -> float:
+    """Infinity if the vendor does not say."""
+    module = torch.get_device_module(device)
+    if not hasattr(module, "mem_get_info"):
+        return math.inf
+    # Between steps, torch's cache also has the memory that activations will need again.
+    unused = module.memory_reserved(device) - module.max_memory_allocated(device)
+    return float(module.mem_get_info(device)[0] + max(0, unused))
 
 
 def _device_of(slots: Sequence[Slot]) -> torch.device | None:

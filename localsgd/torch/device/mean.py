@@ -2,27 +2,30 @@
 
     all-to-all of the ranks' shards -> shifted mean of this rank's -> all-gather of the means
 
-Each rank sends as much as in a ring all-reduce, 2 (N - 1) / N of the values. The mean has the same
-bits as that of ``localsgd.comm``, since torch rounds after each operation and does not fuse them.
-Shards are those of the host, so an outer step finds its state where it is needed.
+Each rank sends as much as in a ring all-reduce, 2 (N - 1) / N of the values. If hosts have several
+ranks, these first reduce their values, so that H hosts each send 2 (H - 1) / H. The mean has the
+same bits as that of ``localsgd.comm``, since torch rounds after each operation and does not fuse
+them. Shards are those of the host, so an outer step finds its state where it is needed.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate
 from typing import Any, TypeAlias
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from localsgd.comm.contract import Communicator
 from localsgd.comm.reduction import scaled_weights
-from localsgd.comm.topology import Topology
+from localsgd.comm.topology import Topology, atoms
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.transfers import Pair
 from localsgd.torch.versions import method_of
@@ -101,6 +104,8 @@ class Link:
         buffer, size = _Buffer(flats), self.topology.size
         if not buffer.count:
             return True
+        if 1 < len(self.topology.hosts) < size:
+            return self._average_by_hosts(buffer, weights, finite, step)
         shards = [self.topology.shard(buffer.count, rank) for rank in range(size)]
         most, flags = max(1, PIECE_BYTES // (size * flats[0].itemsize)), []
         for begin in range(0, max(shard.stop - shard.start for shard in shards), most):
@@ -110,12 +115,92 @@ class Link:
             for row, columns, own in places:
                 rows[row, columns].copy_(own)
             self._reduce(rows, weights, slice(begin, begin + len(spans[self.rank])), step)
-            if finite:
-                flags.append(_write_finite(rows, places))
-            else:
-                for row, columns, own in places:
-                    own.copy_(rows[row, columns])
+            flags += _write(((rows[row, columns], own) for row, columns, own in places), finite)
         return not flags or bool(torch.stack(flags).all())
+
+    def _average_by_hosts(
+        self, buffer: _Buffer, weights: Sequence[float], finite: bool, step: Step | None
+    ) -> bool:
+        """``average`` by way of the holders of each atom (``topology.py``), as on the host."""
+        topology, like, flags = self.topology, buffer.like, []
+        home, shard = topology.host_of[self.rank], topology.shard(buffer.count, self.rank)
+        wide = like.dtype if step is None else torch.promote_types(like.dtype, torch.float32)
+        totals = [sum(weights[rank] for rank in host) for host in topology.hosts]
+        of_neighbors = [weights[rank] for rank in topology.hosts[home]]
+        parts, pieces = (
+            atoms(buffer.count, topology),
+            -(-buffer.count * like.itemsize // PIECE_BYTES),
+        )
+        # Triples of an atom's number, a source and a destination.
+        to_holders = [
+            (number, rank, atom.holders[home])
+            for number, atom in enumerate(parts)
+            for rank in topology.hosts[home]
+        ]
+        to_owners = [(n, rank, atom.owner) for n, atom in enumerate(parts) for rank in atom.holders]
+        for piece in range(pieces):
+            spans = [range(buffer.count)[atom.chunk(piece, pieces)] for atom in parts]
+            send = partial(self._exchange, [*map(len, spans)], like.device)
+            found = send(to_holders, {n: buffer.copy(it) for n, it in enumerate(spans)}, like.dtype)
+            means = {n: _mean_of_counted(it, of_neighbors) for n, it in found.items()}
+            found = send(to_owners, means, wide)
+            means = {n: _mean_of_counted(it, totals) for n, it in found.items()}
+            for n, mean in means.items():
+                part = slice(spans[n].start - shard.start, spans[n].stop - shard.start)
+                means[n] = mean if step is None else step(part, mean)
+            for routes in (to_owners, to_holders):
+                found = send([(n, dest, source) for n, source, dest in routes], means, like.dtype)
+                means = {n: values for n, (values,) in found.items()}
+            places = ((n, *it) for n, span in enumerate(spans) for it in buffer.parts(span))
+            flags += _write(((means[n][columns], own) for n, columns, own in places), finite)
+        return not flags or bool(torch.stack(flags).all())
+
+    def _exchange(
+        self,
+        lengths: Sequence[int],
+        device: torch.device,
+        routes: Sequence[tuple[int, int, int]],
+        values: Mapping[int, Tensor],
+        dtype: torch.dtype,
+    ) -> dict[int, list[Tensor]]:
+        """Sends ``values`` along routes; returns what has come, by number, in their order."""
+        sent = sorted((dest, n) for n, source, dest in routes if source == self.rank)
+        wanted = sorted((source, n) for n, source, dest in routes if dest == self.rank)
+        sizes = [[0] * self.topology.size for _ in range(2)]
+        for by_rank, messages in zip(sizes, (wanted, sent), strict=True):
+            for rank, n in messages:
+                by_rank[rank] += lengths[n] * dtype.itemsize
+        nothing = torch.empty(0, dtype=dtype, device=device)
+        outgoing = torch.cat([nothing, *(values[n].to(dtype) for _, n in sent)])
+        incoming = nothing.new_empty(sum(sizes[0]) // dtype.itemsize)
+        method_of(self.group, "all_to_all_single")(
+            _bytes(incoming), _bytes(outgoing), *sizes
+        ).wait()
+        arrived = dict(
+            zip(wanted, torch.split(incoming, [lengths[n] for _, n in wanted]), strict=True)
+        )
+        found: dict[int, list[Tensor]] = {}
+        for n, source, dest in routes:
+            if dest == self.rank:
+                found.setdefault(n, []).append(arrived[source, n])
+        return found
+
+    def copy_from_first(self, tensors: Sequence[Tensor], *, gives: bool) -> None:
+        """Gives all workers the values of one, without a wait. Collective.
+
+        That is the first of those that ``give`` with the most finite tensors.
+        """
+        size, largest = self.topology.size, dist.AllreduceOptions()
+        largest.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
+        merit = torch.stack([it.isfinite().all() for it in tensors]).sum().view(1)
+        vote = (merit + gives * (len(tensors) + 1)) * size + (size - 1 - self.rank)
+        self.group.allreduce([best := vote.clone()], largest).wait()
+        parts = [_bytes(tensor.contiguous()) for tensor in tensors]
+        # Only the device knows the root, so all others send zeros.
+        message = torch.cat(parts).mul_(vote == best)
+        self.group.allreduce([message], largest).wait()
+        for tensor, part in zip(tensors, torch.split(message, [*map(len, parts)]), strict=True):
+            tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))
 
     def _reduce(
         self, rows: Tensor, weights: Sequence[float], part: slice, step: Step | None
@@ -124,7 +209,7 @@ class Link:
         received = torch.empty_like(rows)
         # As bytes, since a backend may not know every dtype.
         method_of(self.group, "all_to_all_single")(_bytes(received), _bytes(rows), [], []).wait()
-        mean = mean_of_hosts(received.unbind(), weights, self.topology, wide=step is not None)
+        mean = _mean_of_counted(received.unbind(), weights)
         if step is not None:
             own = mean[: part.stop - part.start]
             own.copy_(step(part, own))
@@ -137,7 +222,10 @@ class _Buffer:
 
     def __init__(self, flats: Sequence[Tensor]) -> None:
         self._flats, self._starts = flats, [0, *accumulate(map(len, flats))]
-        self.count = self._starts[-1]
+        self.count, self.like = self._starts[-1], flats[0]
+
+    def copy(self, span: range) -> Tensor:
+        return torch.cat([self.like[:0], *(view for _, view in self.parts(span))])
 
     def parts(self, span: range) -> Iterator[tuple[slice, Tensor]]:
         """The views with these elements, each with its place among them."""
@@ -149,42 +237,26 @@ class _Buffer:
             at += len(view)
 
 
-def _write_finite(rows: Tensor, places: Iterable[tuple[int, slice, Tensor]]) -> Tensor:
-    """Copies the finite elements to their tensors; returns whether all are finite."""
-    is_finite = rows.isfinite()
-    for row, columns, own in places:
-        torch.where(is_finite[row, columns], rows[row, columns], own, out=own)
-    return is_finite.all()
+def _write(pairs: Iterable[Pair], finite: bool) -> list[Tensor]:
+    """Copies results to their tensors; with ``finite`` only such elements, and says if all were."""
+    flags = []
+    for result, own in pairs:
+        if finite:
+            torch.where(is_finite := result.isfinite(), result, own, out=own)
+            flags.append(is_finite.all())
+        else:
+            own.copy_(result)
+    return flags
 
 
 def _bytes(tensor: Tensor) -> Tensor:
     return tensor.view(-1).view(torch.uint8)
 
 
-def mean_of_hosts(
-    parts: Sequence[Tensor], weights: Sequence[float], topology: Topology, *, wide: bool
-) -> Tensor:
-    """The shifted mean in two steps: of the ranks of every host, then of the hosts.
-
-    Args:
-        parts: the values of every rank, shape ``(n,)``.
-        weights: the weight of every rank.
-        wide: whether the means of hosts are not rounded either, as before an outer step.
-
-    Returns:
-        The mean before it is rounded to the dtype of the parts.
-    """
-    means, totals = [], []
-    for host in topology.hosts:
-        counted = [rank for rank in host if weights[rank] > 0]
-        if counted:
-            of_ranks = [weights[rank] for rank in counted]
-            mean = _shifted_mean([parts[rank] for rank in counted], of_ranks)
-            if len(topology.hosts) == 1:
-                return mean
-            means.append(mean if wide else mean.to(parts[0].dtype))
-            totals.append(sum(of_ranks))
-    return _shifted_mean(means, totals)
+def _mean_of_counted(parts: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    """The shifted mean of the parts with a weight; the first part if there is none."""
+    counted = [index for index, weight in enumerate(weights) if weight > 0] or [0]
+    return _shifted_mean([parts[it] for it in counted], [weights[it] for it in counted])
 
 
 def _shifted_mean(parts: Sequence[Tensor], weights: Sequence[float]) -> Tensor:

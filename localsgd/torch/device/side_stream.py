@@ -104,3 +104,10 @@ def wait_for_devices(optim: torch.optim.Optimizer) -> None:
     for device in {param.device for group in optim.param_groups for param in group["params"]}:
         if device.type != "cpu":
             torch.accelerator.current_stream(device).synchronize()
+
+
+def is_capturing(device: torch.device) -> bool:
+    """Whether the current stream records a graph, in which nothing may wait or use the host."""
+    if device.type in ("cpu", "meta"):
+        return False
+    return bool(getattr(torch.get_device_module(device), "is_current_stream_capturing", bool)())

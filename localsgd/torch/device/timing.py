@@ -20,11 +20,19 @@ class DeviceTasks:
     def __init__(self, comm: Communicator, optim: Any, *, has_gradients: bool) -> None:
         self._comm, self._optim, self._has_gradients = comm, optim, has_gradients
 
+    @property
+    def _params(self) -> list[torch.Tensor]:
+        return [param for group in self._optim.param_groups for param in group["params"]]
+
+    def are_used(self) -> bool:
+        own = not all(param.is_cpu for param in self._params)
+        return any(self._comm.collect_ranks(own, label="devices of the model"))
+
     def tasks(self) -> tuple[Task | None, Task | None]:
-        params = [param for group in self._optim.param_groups for param in group["params"]]
-        device = next((it.device for it in params if not it.is_cpu), torch.device("cpu"))
-        if not any(self._comm.collect_ranks(device.type != "cpu", label="devices of the model")):
+        if not self.are_used():
             return None, None
+        params = self._params
+        device = next((it.device for it in params if not it.is_cpu), torch.device("cpu"))
         link = link_for(self._comm, params) if self._has_gradients else None
 
         def waited_for(work: Callable[[], object]) -> Callable[[], None]:

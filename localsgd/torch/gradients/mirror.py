@@ -9,24 +9,35 @@ from torch import Tensor
 from localsgd.comm.contract import Communicator
 from localsgd.torch.arrays import ModuleBuffers
 from localsgd.torch.arrays.forms import without_repeats
-from localsgd.torch.device import to_host, upload
+from localsgd.torch.device import link_for, to_host, upload
 
 _LABEL = "buffers of a synchronous step"
 
 
 class Mirror:
-    """Copies the buffers that have changed on any worker; constant ones are sent only once."""
+    """Copies the buffers that have changed on any worker; constant ones are sent only once.
+
+    Between linked devices it copies all, as DDP does, since finding the changes needs a wait.
+    """
 
     def __init__(self, buffers: ModuleBuffers) -> None:
         self._buffers, self._agreed = buffers, dict[str, Tensor]()
 
-    def copy_from_first(self, group: Communicator, *, gives: bool) -> None:
-        """Collective. The first worker is one that ``gives``, if possible with finite buffers."""
+    def copy_from_first(self, group: Communicator, *, gives: bool, is_linked: bool) -> None:
+        """Collective. The first worker is one that ``gives``, if possible with finite buffers.
+
+        Args:
+            is_linked: whether the gradients were averaged between the devices.
+        """
         found = self._buffers.affecting_steps()
         if not found:
             return
         # ``data`` leaves the version, which graphs that are still needed have recorded.
         tensors = [without_repeats(tensor.data) for tensor in found.values()]
+        if is_linked and (link := link_for(group, tensors)) is not None:
+            self._agreed.clear()
+            link.copy_from_first(tensors, gives=gives)
+            return
         values = dict(zip(found, to_host(tensors), strict=True))
         changed = [not _same(it, self._agreed.get(name)) for name, it in values.items()]
         news = (it for it, is_new in zip(values.values(), changed, strict=True) if is_new)

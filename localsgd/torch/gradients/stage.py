@@ -12,6 +12,7 @@ If a backend connects the workers' devices, blocks are reduced there, always dur
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -35,7 +36,15 @@ from localsgd.gradients import is_left_out, measured
 from localsgd.torch.arrays import adopt, is_sharded, pipelines_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import of_host, outside_modes
-from localsgd.torch.device import Download, LinkedPass, link_for, may_link, pin, upload
+from localsgd.torch.device import (
+    Download,
+    LinkedPass,
+    is_capturing,
+    link_for,
+    may_link,
+    pin,
+    upload,
+)
 from localsgd.torch.gradients.blocks import Block, blocks_of
 from localsgd.torch.gradients.mirror import Mirror
 from localsgd.torch.gradients.sparse import as_sparse, check_sparse, rows_of_any
@@ -70,13 +79,14 @@ class GradientStage:
             ``join()``; otherwise it is left out.
         has_passed: whether such a pass has run outside of ``no_sync``, since ``forget_passes``.
         is_averaged: whether gradients were averaged since then, and no pass has added to them.
+        was_captured: whether a pass was captured in a graph, whose replays this stage cannot see.
     """
 
     on_begin: Callable[[], None] | None = None
     holder: Holder | None = None
     mirror: Mirror | None = None
     belongs_to_step: Callable[[], bool] | None = None
-    skipped_is_zero = has_passed = is_averaged = False
+    skipped_is_zero = has_passed = is_averaged = was_captured = False
     # If the last pass did not belong to the step: one of its gradients, and that one's version.
     _postponed: tuple[Tensor, int] | None = None
 
@@ -161,11 +171,14 @@ class GradientStage:
             hook.remove()
         # Weak references, since the garbage collector cannot follow torch's hooks.
         myself = ref(self)
+        # Autograd has a thread for each device.
+        in_turn = threading.Lock()
 
         def completed(param: Tensor) -> None:
             stage = myself()
             if stage is not None:
-                stage._completed(param)
+                with in_turn:
+                    stage._completed(param)
 
         # type: torch does not annotate it
         self._hooks = [param.register_post_accumulate_grad_hook(completed) for param, _ in params]  # type: ignore[no-untyped-call]
@@ -235,6 +248,8 @@ class GradientStage:
                 did not when the stage was made.
             MismatchError, RankFailure: from the reductions.
         """
+        if self.was_captured and self._is_capturing():
+            return True
         group, self._averaged, self.is_averaged, self._postponed = self.group, True, True, None
         if group is not None and self._pass is None:
             group = self._open_pass()
@@ -257,7 +272,8 @@ class GradientStage:
                 else:
                     self._average_on_devices(params, self._linked)
                 if self.mirror is not None and group is self._comm:
-                    self._hold(partial(self.mirror.copy_from_first, group, gives=self._weight > 0))
+                    options = {"gives": self._weight > 0, "is_linked": self._linked is not None}
+                    self._hold(partial(self.mirror.copy_from_first, group, **options))
         except NoWeight:
             return False
         except MismatchError as error:
@@ -265,6 +281,9 @@ class GradientStage:
         if group is self._comm:
             self._averager.forget_samples()
         return True
+
+    def _is_capturing(self) -> bool:
+        return any(is_capturing(block.params[0].device) for block in self._blocks)
 
     def _include_unfrozen(self, group: Communicator) -> None:
         """Begins the pass again if there are new parameters; a mean that is taken twice stays."""
@@ -334,6 +353,8 @@ class GradientStage:
     def check_step(self) -> None:
         """Call it before a step: raises if gradients were computed that the stage cannot average.
 
+        It averages those of a graph's replay, and is then collective.
+
         Raises:
             ValueError: if a parameter requires a gradient that did not when the stage was made.
         """
@@ -344,6 +365,8 @@ class GradientStage:
             )
         if self.group is not None and not self._averaged:
             self._check_trainable()
+            if self.was_captured:
+                self.average()
         self._averaged = False
 
     def _open_pass(self) -> Communicator | None:
@@ -376,6 +399,9 @@ class GradientStage:
     def _completed(self, param: Tensor) -> None:
         """Records a complete gradient, and starts reducing complete blocks, in order."""
         self.is_averaged = False
+        if is_capturing(param.device):
+            self.was_captured = True
+            return
         if not self._synchronizing:
             return
         if self.belongs_to_step and not self.belongs_to_step():

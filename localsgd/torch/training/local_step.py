@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from localsgd.comm import Workers
 from localsgd.engine import ModelAverager
+from localsgd.torch.device import is_capturing
 
 
 def local_step(
@@ -71,9 +72,7 @@ def _skips_on_device(optim: Optimizer, core: ModelAverager | None, found_inf: Te
 
 def check_not_captured(optim: Optimizer) -> None:
     first = next((param for group in optim.param_groups for param in group["params"]), None)
-    if first is None or first.is_cpu or first.is_meta:
-        return
-    if getattr(torch.get_device_module(first.device), "is_current_stream_capturing", bool)():
+    if first is not None and is_capturing(first.device):
         raise RuntimeError(
             "step() must not be captured in a graph, whose replays would neither count steps nor "
             "average: capture the forward and backward pass, and call step() after each replay"

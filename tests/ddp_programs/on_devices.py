@@ -1,0 +1,27 @@
+"""A script for DDP on any accelerator, with a collective of its own in every step."""
+
+import os
+
+import torch
+import torch.distributed as dist
+from task import NET, batches, save
+
+rank, count = int(os.environ["LOCAL_RANK"]), torch.accelerator.device_count()
+device = torch.device(torch.accelerator.current_accelerator().type, rank % count)
+torch.accelerator.set_device_index(device.index)
+dist.init_process_group(
+    dist.Backend.default_device_backend_map[device.type] if count > 1 else "gloo"
+)
+model = torch.nn.parallel.DistributedDataParallel(NET.to(device))
+optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
+for x, y in batches(range(2)):
+    optimizer.zero_grad()
+    loss = torch.nn.functional.cross_entropy(model(x.to(device)), y.to(device))
+    loss.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    dist.all_reduce(loss.detach())
+save(rank, NET.cpu())
+# torch's reducer can deadlock if it is the last to hold a gloo group.
+del model
+dist.destroy_process_group()
