@@ -21,7 +21,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet test-tools bench-tasks check-gpu $(CONFORMANCE) test-faults test-faults-quick test-faults-share test-trainers test-libraries test-versions-quick soak chaos check bench bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet test-tools bench-tasks check-gpu $(CONFORMANCE) test-faults test-faults-quick test-faults-share test-trainers test-libraries test-versions-quick soak chaos check bench bench-two bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
 
 help: ## List the targets
 	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -91,7 +91,7 @@ test-internet: .venv-frameworks/ray .venv-mpich/ready ## Two hosts over a real W
 	.venv-frameworks/bin/python -m testbed.packages wireguard
 	LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1800 .venv-frameworks/bin/pytest -q tests/internet
 
-test-tools: .venv/ready ## LLaMA-Factory, TRL and OpenCLIP from PyPI under localsgd wrap, against DDP (root); TOOLS=trl
+test-tools: .venv/ready ## LLaMA-Factory, TRL and ms-swift from PyPI under localsgd wrap, against DDP (root); TOOLS=trl
 	.venv/bin/python tests/tools/check_tools.py $(TOOLS)
 
 test-versions: .venv/ready .venv-mpich/ready ## The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick
@@ -135,6 +135,10 @@ bench: .venv-bench/ready .venv-bench-mpich/ready ## Measure speed, against the p
 # It continues from the results in out/race. AGAIN=PowerSGD measures the runs with that name again.
 bench-race: .venv-frameworks/race ## Time and bytes to the same loss, against DDP and torchft (needs root; an hour)
 	.venv-frameworks/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
+
+# It continues from the results in out/two; delete that folder after a change to the library.
+bench-two: .venv-frameworks/race ## Fine-tune a real model on one machine and on two: DDP, its peers and localsgd wrap (needs root; 40 minutes)
+	.venv-frameworks/bin/python -m benchmarks.two
 
 # It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.
 bench-tuning: .venv-frameworks/ready ## Tune all methods of the race by one search, on simulated trainings

@@ -35,7 +35,6 @@ _TITLES = {
     "overlap": "Overlap with computation",
     "race": "Time to the same loss",
     "race_entries": "All entries",
-    "race_fine_tuning": "Fine-tuning",
     "race_large_batches": "Where the network is no limit",
     "race_trials": "Tuning",
     "recovery": "Continuing without a worker",
@@ -47,6 +46,8 @@ _TITLES = {
     "telemetry_cost": "Telemetry",
     "torch_step": "Training step with post-local SGD",
     "torch_sync": "Training step with averaged gradients",
+    "two": "Whole trainings",
+    "two_steps": "Single steps",
 }
 
 
