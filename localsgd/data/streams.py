@@ -84,7 +84,8 @@ class RandomStreams:
         if self._comm.rank >= saved.before.size:
             number = streams + self._comm.rank - saved.before.size
             own["own"] = stream(self._seed, "own", number).bit_generator.state
-            own["rank"] = self._comm.rank
+        # If the files of some ranks are lost, the others have new numbers.
+        own["rank"] = self._comm.rank
         own[_STREAMS] = streams + max(added, 0)
         return own
 
