@@ -43,6 +43,8 @@ class SavedStates:
         read: returns the whole state of one saved rank.
         path: the keys and indices that lead to this part of the state.
         left_out: the saved ranks that no mean includes, and whose state no rank takes over.
+        is_partial: whether the files of some ranks are lost. ``before`` then has only the others,
+            with new numbers, and arrays of which every rank had a part cannot be assembled.
     """
 
     comm: Communicator
@@ -50,10 +52,17 @@ class SavedStates:
     read: Callable[[int], Any]
     path: tuple[Any, ...] = ()
     left_out: frozenset[int] = frozenset()
+    is_partial: bool = False
 
     def at(self, *keys: Any) -> SavedStates:
         """The part of the states under these keys and indices."""
         return replace(self, path=(*self.path, *keys))
+
+    def converted(self, convert: Callable[[Any], Any]) -> SavedStates:
+        """The states of all saved ranks, after ``convert``."""
+        return replace(
+            self, read=lambda rank: convert(self.of(rank)), path=(), left_out=frozenset()
+        )
 
     def finite(self, keys: Iterable[Any] | None = None) -> SavedStates:
         """Leaves out the ranks that have NaN or infinity here, unless all have. Collective.
@@ -86,7 +95,7 @@ class SavedStates:
     @property
     def same_size(self) -> bool:
         """Whether the number of ranks is unchanged; they may be on other hosts."""
-        return self.comm.size == self.before.size
+        return self.comm.size == self.before.size and not self.is_partial
 
     @property
     def own_number(self) -> int:

@@ -57,6 +57,7 @@ class AsynchronousSaver:
             (part, averager) for part in parts.values() if (averager := averager_of(part, comm))
         ]
         self.averager = self._trainings[0][1]
+        self._names = [name for name, part in parts.items() if averager_of(part, comm)]
         self._samplers = {name: it for name, it in parts.items() if isinstance(it, ShardSampler)}
         self._number, self._count, self._is_closed = self.averager.pauses.add(self), 0, False
         self.resume(self.averager.step, -1)
@@ -65,6 +66,17 @@ class AsynchronousSaver:
         """Continues after the checkpoint of ``step``, in which this worker was at ``own_step``."""
         self.saved_step, self._is_uneven = step, is_uneven
         self._note(own_step)
+
+    def without_fragments(self, name: str, state: Any) -> Any:
+        """A part's state if some files are lost, so that fragments start again from the model."""
+        if name not in self._names:
+            return state
+        if "averager" not in state:
+            raise ValueError(
+                f"{name} needs the files of all ranks, since each has some fragments: leave it out "
+                "with load(parts=...), and training continues from the model"
+            )
+        return {key: value for key, value in state.items() if key != "averager"}
 
     def after(self, step: int) -> bool:
         """As ``Checkpoints.after``."""

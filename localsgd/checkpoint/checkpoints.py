@@ -2,7 +2,8 @@
 
 Each rank copies its state between two steps and writes it to its own file in the background. When
 all files are on the disk, rank 0 writes the manifest and gives the checkpoint its name. So after a
-job was killed, only complete checkpoints are found.
+job was killed, only complete checkpoints are found. On a host with a separate disk, its first rank
+does the same.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
+from localsgd.checkpoint.disks import disks_of
 from localsgd.checkpoint.files import Manifest, as_json, in_words
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
 from localsgd.checkpoint.newest import Found, newest
@@ -28,6 +30,7 @@ from localsgd.checkpoint.savable import Part, part_of
 from localsgd.checks import agreed, as_plain, caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
+from localsgd.comm.errors import name_ranks
 from localsgd.comm.log import log
 from localsgd.schedules import Schedule, is_fixed
 from localsgd.store.tree import Arrays, flattened
@@ -69,8 +72,9 @@ class Checkpoints:
         """Collective.
 
         Args:
-            folder: a folder that all ranks can access. Only one job at a time can write to it, from
-                its first ``after`` or ``save`` until ``close``; others can load from it meanwhile.
+            folder: a folder that hosts share, or one on each host's own disk. Only one job at a
+                time can write to it, from its first ``after`` or ``save`` until ``close``; others
+                can load from it meanwhile.
             parts: what to save, by name: objects with ``state_dict`` and ``load_state_dict``,
                 arenas, dicts of arrays, random generators of numpy or Python, and dicts of numbers
                 and strings. They are loaded in this order.
@@ -142,7 +146,8 @@ class Checkpoints:
 
         If a file of the newest checkpoint is missing or damaged, the previous checkpoint is loaded,
         and rank 0 warns. It also warns if the checkpoint was saved by another number of ranks or
-        with another layout of hosts; ``docs/checkpoints.md`` describes what happens then.
+        with another layout of hosts, or if the disk of a host is gone; ``docs/checkpoints.md``
+        describes what happens then.
 
         Nothing is written, so this also works while another job saves to the folder.
 
@@ -274,7 +279,8 @@ class Checkpoints:
         step, differing = max(steps), tuple(steps) if len(set(steps)) > 1 else ()
         workers = str(self._workers.parts) if self._workers else ""
         hosts, parts = str(self._comm.topology), tuple(self._parts)
-        manifest = Manifest(step, hosts, parts, self._configuration, (), workers, differing)
+        disks = self._disks if any(self._disks) else ()
+        manifest = Manifest(step, hosts, parts, self._configuration, (), workers, differing, disks)
 
         def write(comm: Communicator) -> None:
             try:
@@ -317,6 +323,7 @@ class Checkpoints:
         with suppress(RankFailure, CheckpointError):
             self._wait_for_writers()
         self._writers.close()
+        self._disks = disks_of(self._folder.path, self._comm)
         self._writers, self._members = self._comm.split(0), tuple(self._comm.started_as)
 
     def close(self) -> None:
@@ -349,8 +356,10 @@ class Checkpoints:
 
     def _prepare_folder(self) -> bool:
         """Makes the folder; returns whether it is certain that no other job has it. Collective."""
+        self._disks = disks_of(self._folder.path, self._comm)
         # A worker that joins a running job finds the folder locked by that job.
-        first, path = self._comm.rank == 0 and not self._comm.joining, str(self._folder.path)
+        first = self._comm.rank in self._disks and not self._comm.joining
+        path = str(self._folder.path)
         found = on_all(
             self._comm, self._unusable, lambda: [path, self._folder.prepare() if first else True]
         )
@@ -361,16 +370,16 @@ class Checkpoints:
                     f"{self._unusable}: it must be the same on every rank, got "
                     f"{found[neighbour][0]} on rank {neighbour} and {theirs} on rank {rank}"
                 )
-        return bool(found[0][1])
+        return all(is_free for _, is_free in found)
 
     def _claim(self) -> None:
         """Locks the folder for this job, before its first checkpoint.
 
-        Collective if another job had locked it at the start. Otherwise, only rank 0 raises an error
-        if another job has locked it since.
+        Collective if another job had locked it at the start. Otherwise, only the first rank of the
+        disk raises an error if another job has locked it since.
         """
         if not self._is_claimed:
-            work = self._folder.claim if self._comm.rank == 0 else lambda: None
+            work = self._folder.claim if self._comm.rank in self._disks else lambda: None
             on_all(solo() if self._is_free else self._comm, self._unusable, work)
             self._is_claimed = True
 
@@ -404,6 +413,8 @@ class Checkpoints:
                 make = partial(part.resized, saved.at(name))
                 with saved.comm.as_one():
                     states[name] = agreed(saved.comm, f"the saved {name}", make, lambda _: [])
+            if found.lost and self._asynchronous is not None:
+                states[name] = self._asynchronous.without_fragments(name, states[name])
         try:
             for name, part in parts.items():
                 before.append((part, deepcopy(part.state())))
@@ -431,7 +442,15 @@ class Checkpoints:
                 f"the checkpoint was saved with configuration {manifest.configuration}; this "
                 f"training continues with {self._configuration}"
             )
-        if found.saved is not None:
+        if found.lost:
+            yield (
+                f"no host has the file of {name_ranks(found.lost)} of step {manifest.step}, so all "
+                "workers continue with the model and optimizer of the remaining ones. Outer "
+                "momentum and what compression had not sent start again, and the run does not "
+                f"continue bit for bit. To start from scratch, remove {self._folder.path} on all "
+                "hosts"
+            )
+        elif found.saved is not None:
             yield (
                 f"the checkpoint was saved by {len(manifest.files)} ranks on hosts "
                 f"{manifest.hosts}; {self._comm.size} continue with it on hosts "

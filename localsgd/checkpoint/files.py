@@ -8,10 +8,11 @@ reader allocate too much memory.
 from __future__ import annotations
 
 import errno
+import io
 import json
 import os
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 from hashlib import sha256
@@ -21,7 +22,7 @@ from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save_file
+from safetensors.numpy import load, save, save_file
 
 from localsgd.checks import MOST_LEVELS
 from localsgd.comm.contract import Json
@@ -68,24 +69,58 @@ def write(path: Path, value: Any, arrays: Arrays) -> RankFile:
         return RankFile(os.fstat(file.fileno()).st_size, _digest(file))
 
 
-def read(path: Path, expected: RankFile, parts: Collection[str]) -> dict[str, Any]:
-    """Reads the states of some parts from a file, by name."""
+def check_file(path: Path, expected: RankFile) -> None:
+    """Raises Broken if a file has another length or digest."""
     with path.open("rb") as file:
-        nbytes = os.fstat(file.fileno()).st_size
-        if nbytes != expected.nbytes:
-            raise Broken(f"{path} is damaged: it must have {expected.nbytes} bytes, got {nbytes}")
-        found = _digest(file)
-    if found != expected.digest:
+        _check(file, os.fstat(file.fileno()).st_size, path, expected)
+
+
+def _check(file: Any, nbytes: int, path: Path, expected: RankFile) -> None:
+    if nbytes != expected.nbytes:
+        raise Broken(f"{path} is damaged: it must have {expected.nbytes} bytes, got {nbytes}")
+    if (found := _digest(file)) != expected.digest:
         raise Broken(
             f"{path} is damaged: its digest must be {expected.digest[:16]}…, got {found[:16]}…"
         )
+
+
+def read(path: Path, expected: RankFile, parts: Collection[str]) -> dict[str, Any]:
+    """Reads the states of some parts from a file, by name."""
+    check_file(path, expected)
     paths = tuple(f"state/{part}" for part in parts)
-    try:
+    with _parsing(path):
         with safe_open(path, "np") as saved:
             values = json.loads((saved.metadata() or {})[_STATE])
             names = [name for name in saved.keys() if name.startswith(paths)]  # noqa: SIM118
             arrays = {name: saved.get_tensor(name) for name in names}
         return {part: restored(values[part], arrays) for part in parts}
+
+
+def read_bytes(
+    data: bytes, path: Path, expected: RankFile, parts: Collection[str]
+) -> dict[str, Any]:
+    """As ``read``, for the content of a file that is on another host."""
+    _check(io.BytesIO(data), len(data), path, expected)
+    with _parsing(path):
+        values, arrays = unpacked(data)
+        return {part: restored(values[part], arrays) for part in parts}
+
+
+def packed(value: Any, arrays: Arrays) -> bytes:
+    """The content of a file with a ``flattened`` state."""
+    return save(arrays, metadata={_STATE: json.dumps(value, allow_nan=False)})
+
+
+def unpacked(data: bytes) -> tuple[Any, Arrays]:
+    """The ``flattened`` state in the content of a file."""
+    header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
+    return json.loads(header["__metadata__"][_STATE]), load(data)
+
+
+@contextmanager
+def _parsing(path: Path) -> Iterator[None]:
+    try:
+        yield
     except (SafetensorError, KeyError, TypeError, ValueError, RecursionError) as error:
         raise Broken(f"{path} does not have the state of a rank: {error!r}") from None
 
@@ -127,6 +162,7 @@ class Manifest:
         workers: the ranks of each worker, in the order of their parts, as ``0,1/2,3``; empty if
             every rank is a worker.
         steps: the step of each worker, if they differ; ``step`` is then the largest.
+        disks: for each rank, the lowest rank that wrote to the same disk; empty if all did.
     """
 
     step: int
@@ -136,6 +172,7 @@ class Manifest:
     files: tuple[RankFile, ...]
     workers: str = ""
     steps: tuple[int, ...] = ()
+    disks: tuple[int, ...] = ()
 
     def text(self) -> str:
         """The manifest as JSON."""
@@ -149,6 +186,7 @@ class Manifest:
             "release": _release(),
             **({"workers": self.workers} if self.workers else {}),
             **({"steps": list(self.steps)} if self.steps else {}),
+            **({"disks": list(self.disks)} if self.disks else {}),
         }
         return json.dumps({**content, "sha256": digest_of(content)}, indent=1)
 
@@ -167,7 +205,11 @@ class Manifest:
             if nbytes > _LONGEST_BYTES:
                 raise Broken(f"{path} must have at most {_LONGEST_BYTES} bytes, got {nbytes}")
             # Limited, since reading allocates memory for the whole file.
-            data = file.read(nbytes)
+            return cls.parse(file.read(nbytes), path)
+
+    @classmethod
+    def parse(cls, data: bytes, path: Path) -> Manifest:
+        """As ``read``, for the content of the file ``path``."""
         try:
             content = json.loads(data)
             claimed = content.pop("sha256")
@@ -186,6 +228,7 @@ class Manifest:
                 tuple(RankFile(file["bytes"], file["sha256"]) for file in content["files"]),
                 content.get("workers", ""),
                 tuple(content.get("steps", ())),
+                tuple(content.get("disks", ())),
             )
         except Broken:
             raise

@@ -9,6 +9,8 @@ none, renames the later ones to ``.set-aside`` when it first saves.
 
 A checkpoint is written to a hidden folder, which is then renamed. If a job is killed, the next one
 that saves here removes its hidden folders.
+
+If hosts do not share the folder, each has the manifest and the files of its own ranks.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class CheckpointError(RuntimeError):
 
 
 class CheckpointFolder:
-    """A folder of checkpoints; every rank can read it, and only rank 0 writes to it.
+    """A folder of checkpoints; of the ranks that share it, the first makes and removes them.
 
     Args:
         path: resolved now, so later changes of the working folder or of links have no effect.
@@ -125,14 +127,15 @@ class CheckpointFolder:
         """Writes the ``flattened`` states of all ranks, and removes old checkpoints. Collective.
 
         Args:
-            manifest: describes the checkpoint, still without files.
+            manifest: describes the checkpoint and its disks, still without files.
             reached: the step that this run has last saved or loaded; None before.
             keep: the number of complete checkpoints to keep.
 
         Raises:
             CheckpointError: on every rank, if it cannot be written; earlier ones are unaffected.
         """
-        step, first = manifest.step, comm.rank == 0
+        step, disk = manifest.step, manifest.disks[comm.rank] if manifest.disks else 0
+        first = comm.rank == disk
         what = f"the checkpoint of step {step} could not be written (earlier ones are unaffected)"
 
         def begun() -> str:
@@ -142,7 +145,7 @@ class CheckpointFolder:
             return hidden
 
         hidden = f"{_UNFINISHED}{_name_of(step)}-{uuid4().hex[:8]}"
-        unfinished = self.path / on_all(comm, what, begun)[0]
+        unfinished = self.path / on_all(comm, what, begun)[disk]
 
         def written() -> Json:
             # NFS may have cached that the folder does not exist, until it is asked to make it.
@@ -152,23 +155,30 @@ class CheckpointFolder:
 
         def committed() -> None:
             if first:
-                self._commit(unfinished, replace(manifest, files=files), reached)
-                for old in self.steps()[keep:]:
-                    if not is_of_later_release(self.at(old)):
-                        # The next job removes what cannot be removed now.
-                        with suppress(OSError):
-                            self._discard(self.at(old))
+                self._commit(unfinished, replace(manifest, files=files), reached, disk)
+            if not manifest.disks:
+                pruned()
+
+        def pruned() -> None:
+            for old in self.steps()[keep:] if first else ():
+                if not is_of_later_release(self.at(old)):
+                    # The next job removes what cannot be removed now.
+                    with suppress(OSError):
+                        self._discard(self.at(old))
 
         try:
             files = tuple(RankFile(*entry) for entry in on_all(comm, what, written))
             on_all(comm, what, committed)
+            if manifest.disks:
+                # Until all disks have this checkpoint, the previous one is the last complete one.
+                on_all(comm, what, pruned)
         except BaseException as error:
             # If a rank was lost, rank 0 may not know yet, and be completing the checkpoint.
             if first or isinstance(error, CheckpointError):
                 _remove(unfinished)
             raise
 
-    def _commit(self, unfinished: Path, manifest: Manifest, reached: int | None) -> None:
+    def _commit(self, unfinished: Path, manifest: Manifest, reached: int | None, disk: int) -> None:
         """Writes the manifest, and renames the complete checkpoint to its final name.
 
         Later checkpoints, which this run does not continue, are set aside.
@@ -176,10 +186,9 @@ class CheckpointFolder:
         self.claim()
         for rank, file in enumerate(manifest.files):
             found = unfinished / name_of(rank)
-            if not found.exists() or found.stat().st_size != file.nbytes:
-                raise OSError(
-                    f"rank 0 cannot find {found} of rank {rank}: is the folder shared by all hosts?"
-                )
+            is_here = not manifest.disks or manifest.disks[rank] == disk
+            if is_here and (not found.exists() or found.stat().st_size != file.nbytes):
+                raise OSError(f"cannot find {found}, which rank {rank} has written")
         with (unfinished / MANIFEST).open("w") as out:
             out.write(manifest.text())
             out.flush()
@@ -202,7 +211,7 @@ class CheckpointFolder:
         unfinished.rename(path)
         sync_folder(self.path)
         self._discard(replaced)
-        if "LOCALSGD_RESTART" in os.environ:
+        if "LOCALSGD_RESTART" in os.environ and disk == 0:
             # Tells the launcher, which may be on another host.
             log.info(f"saved step {step}")
         if abandoned:

@@ -1,19 +1,38 @@
-"""Finds and reads the newest checkpoint that is complete for all ranks."""
+"""Finds and reads the newest checkpoint that is complete for all ranks.
+
+If hosts have separate disks, a checkpoint is complete if each file is on one of them, and ranks get
+the files that they lack over the network. If a disk is gone, the remaining files are used.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
-from functools import lru_cache
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from localsgd.checkpoint.files import LaterFormat, Manifest, name_of, read
+from localsgd.checkpoint.disks import read_piece, send_bytes
+from localsgd.checkpoint.files import (
+    LaterFormat,
+    Manifest,
+    check_file,
+    digest_of,
+    name_of,
+    read,
+    read_bytes,
+)
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder
 from localsgd.comm import Topology, Workers
 from localsgd.comm.contract import Communicator
+from localsgd.comm.errors import name_ranks
+from localsgd.comm.log import log
 from localsgd.comm.parts import Parts
 from localsgd.resizing import SavedStates
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -25,17 +44,39 @@ class Found:
         states: the state of each part, by name, from this rank's file. If another number of ranks
             saved it, from the file of the rank whose state this one continues.
         saved: the states of all ranks that saved it; None if number and topology are the same.
+        lost: the saved ranks whose files no host has.
         problems: why newer checkpoints were skipped.
     """
 
     manifest: Manifest
     states: Mapping[str, Any]
     saved: SavedStates | None
+    lost: Sequence[int] = ()
     problems: Sequence[str] = ()
 
 
 class OtherWorkers(ValueError):
     """A checkpoint of workers that held the model in other parts."""
+
+
+class _Unusable(Exception):
+    """Raised on every rank for a checkpoint that must be skipped."""
+
+
+@dataclass(frozen=True)
+class _Located:
+    """Where the files of a checkpoint are.
+
+    Attributes:
+        holders: for each file, a rank of every host that has it; None if all hosts have all.
+    """
+
+    manifest: Manifest
+    holders: Sequence[Sequence[int]] | None = None
+
+    @property
+    def lost(self) -> list[int]:
+        return [rank for rank, ranks in enumerate(self.holders or ()) if not ranks]
 
 
 def newest(
@@ -46,6 +87,9 @@ def newest(
     workers: Workers | None = None,
 ) -> Found | None:
     """Reads the newest checkpoint that is complete on every rank. Collective.
+
+    One that lacks the files of some disks is used unless the one before it is complete: a job that
+    is killed while it saves leaves at most one such checkpoint.
 
     Args:
         wanted: the step of the checkpoint; None for any.
@@ -60,9 +104,11 @@ def newest(
             needs a later release or other permissions, or if there is none of the wanted step.
     """
     problems: dict[int, str] = {}
+    in_part: list[_Located] = []
     while True:
         # List them again each time, since a job that saves here may have removed some meanwhile.
-        steps: list[int] = comm.collect(folder.steps() if comm.rank == 0 else None)[0]
+        listed = comm.collect(folder.steps() if comm.local_rank == 0 else [])
+        steps: list[int] = sorted({*chain(*listed)}, reverse=True)
         if wanted is not None:
             if wanted not in steps:
                 raise CheckpointError(
@@ -72,54 +118,179 @@ def newest(
             steps = [wanted]
         problems = {step: text for step, text in problems.items() if step in steps}
         step = next((step for step in steps if step not in problems), None)
-        if step is None:
-            break
-        found, problem, is_final = None, "", False
         try:
-            found = _read(folder.at(step), step, comm, parts, workers)
-        except (OSError, ValueError) as error:
-            # It is probably complete, so the user must decide whether to use an earlier one.
-            is_final = isinstance(error, LaterFormat | PermissionError | OtherWorkers)
-            problem = f"step {step}, rank {comm.rank}: {error}"
-        told = [one for one in comm.collect([is_final, problem]) if one[1]]
-        if found is not None and not told:
-            return Found(found.manifest, found.states, found.saved, list(problems.values()))
-        is_final, problems[step] = max(told, key=lambda one: bool(one[0]))
-        if is_final:
-            raise CheckpointError(f"the checkpoint cannot be read here: {problems[step]}")
+            if in_part and (step is None or len(in_part) > 1):
+                located = in_part.pop(0)
+                step = located.manifest.step
+            elif step is None:
+                break
+            elif (located := _locate(folder.at(step), step, comm)).lost:
+                in_part.append(located)
+                raise _Unusable(f"step {step}: no host has the file of {name_ranks(located.lost)}")
+            found = _read(folder.at(step), located, comm, parts, workers)
+        except _Unusable as error:
+            assert step is not None
+            problems[step] = str(error)
+        else:
+            return replace(found, problems=[text for at, text in problems.items() if at > step])
     if problems:
         raise CheckpointError(f"no checkpoint is complete: {'; '.join(problems.values())}")
     return None
 
 
+def _attempt(comm: Communicator, step: int, work: Callable[[], T]) -> T:
+    """Returns what ``work`` returns, unless it fails on any rank. Collective."""
+    found, problem, is_final = list[T](), "", False
+    try:
+        found.append(work())
+    except (OSError, ValueError) as error:
+        # It is probably complete, so the user must decide whether to use an earlier one.
+        is_final = isinstance(error, LaterFormat | PermissionError | OtherWorkers)
+        problem = f"step {step}, rank {comm.rank}: {error}"
+    if told := [one for one in comm.collect([is_final, problem]) if one[1]]:
+        is_final, problem = max(told, key=lambda one: bool(one[0]))
+        if is_final:
+            raise CheckpointError(f"the checkpoint cannot be read here: {problem}")
+        raise _Unusable(problem)
+    return found[0]
+
+
+def _locate(path: Path, step: int, comm: Communicator) -> _Located:
+    """Finds the manifest of a checkpoint, and the hosts that have its files. Collective."""
+    errors: list[Exception] = []
+
+    def manifest_here() -> Manifest | None:
+        try:
+            manifest = Manifest.read(path)
+            if manifest.step != step:
+                raise ValueError(f"{path} must have step {step}, got {manifest.step}")
+        except (LaterFormat, PermissionError):
+            raise
+        except (OSError, ValueError) as error:
+            errors.append(error)
+            return None
+        return manifest
+
+    own = _attempt(comm, step, manifest_here)
+    versions = comm.collect(own and digest_of(own.text()))
+    if not any(versions):
+        raise _Unusable(comm.collect(f"step {step}, rank {comm.rank}: {errors[0]}")[0])
+    if own is not None and not own.disks and len(set(versions)) == 1:
+        return _Located(own)
+    # Disks that were in different jobs may have different checkpoints of the same step.
+    found = []
+    for version in dict.fromkeys(filter(None, versions)):
+        first = versions.index(version)
+        text = comm.collect(own.text() if own and comm.rank == first else None)[first]
+        manifest = Manifest.parse(text.encode(), path)
+        found.append(_Located(manifest, _holders(path, manifest, comm)))
+    best = min(found, key=lambda located: bool(located.lost))
+    if best.lost and not (best.manifest.disks and _survivors(best)):
+        raise _Unusable(f"step {step}: the file of {name_ranks(best.lost)} is missing or damaged")
+    return best
+
+
+def _holders(path: Path, manifest: Manifest, comm: Communicator) -> list[list[int]]:
+    """For each file, a rank of every host on which it is undamaged. Collective."""
+
+    def undamaged() -> list[int]:
+        here = [rank for rank in range(len(manifest.files)) if (path / name_of(rank)).exists()]
+        found = []
+        for rank in here[comm.local_rank :: len(comm.topology.neighbours(comm.rank))]:
+            with suppress(ValueError):
+                check_file(path / name_of(rank), manifest.files[rank])
+                found.append(rank)
+        return found
+
+    holders: list[list[int]] = [[] for _ in manifest.files]
+    for rank, files in enumerate(comm.collect(_attempt(comm, manifest.step, undamaged))):
+        for file in files:
+            holders[file].append(rank)
+    return holders
+
+
+def _workers_of(manifest: Manifest) -> Parts:
+    return Parts.parse(manifest.workers or "/".join(map(str, range(len(manifest.files)))))
+
+
+def _survivors(located: _Located) -> list[int]:
+    """The saved workers that have all their files; as many as possible keep their number."""
+    lost, members = set(located.lost), _workers_of(located.manifest).members
+    left = [worker for worker, ranks in enumerate(members) if lost.isdisjoint(ranks)]
+    moved = (worker for worker in left if worker >= len(left))
+    return [place if lost.isdisjoint(members[place]) else next(moved) for place in range(len(left))]
+
+
 def _read(
-    path: Path, step: int, comm: Communicator, parts: Collection[str], workers: Workers | None
+    path: Path,
+    located: _Located,
+    comm: Communicator,
+    parts: Collection[str],
+    workers: Workers | None,
 ) -> Found:
-    """Reads what this rank needs from a checkpoint."""
-    manifest = Manifest.read(path)
-    if manifest.step != step:
-        raise ValueError(f"{path} must have step {step}, got {manifest.step}")
+    """Reads what this rank needs from a checkpoint. Collective."""
+    manifest, lost = located.manifest, located.lost
     parts = [name for name in manifest.parts if name in parts]
+    group: Communicator = comm if workers is None else workers
+    here = "" if workers is None else str(workers.parts)
+    is_same = manifest.hosts == str(comm.topology) and manifest.workers == here and not lost
+
+    def files_of_workers() -> list[int]:
+        members = _workers_of(manifest).members
+        if len(members[0]) != len(group.ranks_of(0)):
+            raise OtherWorkers(
+                f"{path} must be loaded by workers of {len(members[0])} ranks each, as it was "
+                f"saved, got {len(group.ranks_of(0))}"
+            )
+        return [members[worker][group.part] for worker in _survivors(located)]
+
+    files = [comm.rank] if is_same else _attempt(comm, manifest.step, files_of_workers)
+    needed = {files[0], files[group.rank % len(files)], *files[group.rank :: group.size]}
+    received = _fetch(path, located, comm, needed)
 
     # Room for two files: that of the rank whose state this one continues, and one for lookups.
     @lru_cache(maxsize=2)
     def of(rank: int) -> Any:
+        if rank in received:
+            return read_bytes(received[rank], path / name_of(rank), manifest.files[rank], parts)
         return read(path / name_of(rank), manifest.files[rank], parts)
 
-    here = "" if workers is None else str(workers.parts)
-    if manifest.hosts == str(comm.topology) and manifest.workers == here:
-        return Found(manifest, of(comm.rank), None)
-    group: Communicator = comm if workers is None else workers
-    before = Topology.parse(manifest.hosts, len(manifest.files))
-    held = Parts.parse(manifest.workers or "/".join(map(str, range(before.size))))
-    if len(held.members[0]) != len(group.ranks_of(0)):
-        raise OtherWorkers(
-            f"{path} must be loaded by workers of {len(held.members[0])} ranks each, as it was "
-            f"saved, got {len(group.ranks_of(0))}"
+    def found() -> Found:
+        if is_same:
+            return Found(manifest, of(comm.rank), None)
+        left, steps = _survivors(located), manifest.steps
+        hosts = _workers_of(manifest).topology(Topology.parse(manifest.hosts, len(manifest.files)))
+        saved = SavedStates(
+            group, hosts.restrict(left), lambda worker: of(files[worker]), is_partial=bool(lost)
         )
-    saved = SavedStates(
-        group, held.topology(before), lambda worker: of(held.members[worker][group.part])
-    )
-    for _ in saved.mine():
-        pass
-    return Found(manifest, saved.own, saved)
+        for _ in saved.mine():
+            pass
+        steps = steps and tuple(steps[worker] for worker in left)
+        return Found(replace(manifest, steps=steps), saved.own, saved, lost)
+
+    return _attempt(comm, manifest.step, found)
+
+
+def _fetch(
+    path: Path, located: _Located, comm: Communicator, needed: Collection[int]
+) -> dict[int, bytes]:
+    """The needed files that this host does not have, from other hosts. Collective."""
+    if located.holders is None:
+        return {}
+    needs, host_of, received = comm.collect(sorted(needed)), comm.topology.host_of, {}
+    for file, holders in enumerate(located.holders):
+        having = {host_of[rank] for rank in holders}
+        ranks = [r for r in range(comm.size) if file in needs[r] and host_of[r] not in having]
+        if not ranks:
+            continue
+        nbytes, pieces = located.manifest.files[file].nbytes, list[bytes]()
+        source, name = holders[0], path / name_of(file)
+        if comm.rank == source:
+            log.info(f"sending {name} ({nbytes / 1e6:,.1f} MB) to {name_ranks(ranks)}")
+        try:
+            send_bytes(comm, source, ranks, nbytes, partial(read_piece, name), pieces.append)
+        except OSError as error:
+            raise _Unusable(f"step {located.manifest.step}, {error}") from None
+        if pieces:
+            received[file] = b"".join(pieces)
+    return received

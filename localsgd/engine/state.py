@@ -30,6 +30,8 @@ from localsgd.store import (
 
 # The entry of a state that names the rank that has saved it, since each rank saves only its part.
 SAVED_BY = "saved by"
+# Marks a state that was resized without the parts of some ranks, so that its arrays start again.
+_PARTIAL = "partial"
 # To compare the shards of two layouts, cut a buffer of this length.
 _LENGTH = 1 << 30
 
@@ -49,6 +51,8 @@ class State:
     after_loading: Callable[[], None] | None = None
     # Whether the last ``load`` got the state of another rank, and has left out its arrays.
     _lacks_arrays = False
+    # Whether it got a state that says so itself.
+    _was_partial = False
 
     def __init__(self, counting: Counting, arrays: KeptArrays, trained: TrainedParameters) -> None:
         self._counting, self._arrays, self._trained = counting, arrays, trained
@@ -115,6 +119,9 @@ class State:
                 self.put_back(before)
             raise
         trained.frozen, self._lacks_arrays = frozen, is_foreign
+        self._was_partial = _PARTIAL in state_dict
+        if self._was_partial:
+            trained.reset()
         if self.after_loading is not None:
             self.after_loading()
 
@@ -133,7 +140,8 @@ class State:
                 "starts again, and the run does not continue bit for bit. For that, let each rank "
                 "save its own state, as Checkpoints does"
             )
-        return is_incomplete
+        was_partial, self._was_partial = self._was_partial, False
+        return is_incomplete or was_partial
 
     def resized(self, saved: SavedStates) -> dict[str, Any]:
         """As ``ModelAverager.resized_state``."""
@@ -149,10 +157,10 @@ class State:
 
     def _resized(self, saved: SavedStates) -> dict[str, Any]:
         entries = self._entries("saved")
-        current = SavedStates(
-            saved.comm, saved.before, lambda rank: current_state(saved.of(rank), entries)
-        )
+        current = saved.converted(lambda state: current_state(state, entries))
         own = {key: value for key, value in current.own.items() if key != SAVED_BY}
+        if saved.is_partial and SAVED_BY in current.own:
+            own[_PARTIAL] = True
         return {**own, **resized_state(entries, current), **self._saved_by()}
 
     def snapshot(self) -> dict[str, Any]:

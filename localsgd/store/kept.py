@@ -367,12 +367,14 @@ class Kept:
         """The state for this rank, from one of a group with another size or layout. Collective.
 
         Arrays that are stored in parts are divided again, with the same values. For others, the
-        mean is used.
+        mean is used. If parts are lost, the arrays start again.
         """
         if saved.own is None or isinstance(saved.own, str):
             return saved.own
         keeps, form = self._keeps(), self._form
-        read = SavedStates(saved.comm, saved.before, lambda rank: form.read(saved.of(rank)))
+        if saved.is_partial and any(keep.place is not None for keep in keeps.values()):
+            return None
+        read = saved.converted(form.read)
 
         def found(index: int, name: str, own: Array) -> Array:
             keep, of = keeps.get(name, Keep()), read.at(1, index)

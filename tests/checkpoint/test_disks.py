@@ -1,0 +1,250 @@
+"""Checkpoints of hosts that have no folder in common, and of which some lose their disk."""
+
+from __future__ import annotations
+
+import shutil
+import warnings
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from averager_kinds import KINDS, arenas, train
+from checkpoint.saving import Saving, names, saved
+from localsgd import (
+    SCAFFOLD,
+    Arena,
+    AutoSGD,
+    CheckpointError,
+    Checkpoints,
+    Communicator,
+    DecoupledDiLoCo,
+    DiLoCo,
+    ShardSampler,
+    every,
+    folder_lock,
+    optim,
+    run_threads,
+)
+from localsgd.checkpoint import disks
+from localsgd.checkpoint.folder import CheckpointFolder
+from localsgd.data import RandomStreams
+
+METHODS: dict[str, Callable[..., Any]] = {
+    "auto": partial(AutoSGD, settings={0: {"period": 4, "bits": 4, "fragments": 2, "delay": 1}}),
+    "auto, synchronous": partial(AutoSGD, settings={0: {"bits": 8}}),
+    "diloco": partial(DiLoCo, period=4),
+    "scaffold": partial(SCAFFOLD, period=4),
+}
+
+
+class Job:
+    """Runs jobs on machines that are named by letters, such as ``"aab"`` for three ranks."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.said = root, list[str]()
+
+    def run(self, machines: str, work: Callable[[Path, Communicator], Any]) -> list[Any]:
+        """Machines with the same letter in another case share a disk."""
+        hosts = [[r for r, it in enumerate(machines) if it == name] for name in set(machines)]
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            found = run_threads(
+                len(machines),
+                lambda comm: work(self.root / machines[comm.rank].lower(), comm),
+                hosts=hosts,
+            )
+        self.said = [str(it.message) for it in caught]
+        return found
+
+    def save(self, machines: str, *steps: int, keep: int = 2) -> None:
+        """Resumes and saves; the value of a rank is the step, and a hundredth of its number."""
+
+        def work(folder: Path, comm: Communicator) -> None:
+            saving = Saving(folder, comm, keep=keep)
+            saving.load()
+            saving.save(*steps, run=comm.rank)
+            saving.saves.close()
+
+        self.run(machines, work)
+
+    def load(self, machines: str) -> list[float | None]:
+        return self.run(machines, lambda folder, comm: Saving(folder, comm).load())
+
+    def files(self, machine: str, step: int) -> list[str]:
+        return sorted(it.stem for it in (self.root / machine / f"step-{step:09d}").iterdir())
+
+
+@pytest.fixture
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Job:
+    monkeypatch.setattr(disks, "_PIECE_BYTES", 100)
+    return Job(tmp_path)
+
+
+def trained(method: str, steps: int, folder: Path, comm: Communicator) -> dict[str, Any]:
+    """Workers learn the mean of their targets, and save after every 9th step."""
+    params = Arena({"w": np.zeros(64), "b": np.zeros(32)}, comm)
+    training = METHODS[method](optim.SGD(params, lr=0.1))
+    sampler, streams = ShardSampler(1_000, 2, seed=0, comm=comm), RandomStreams(0, comm=comm)
+    parts = {"params": params, "training": training, "sampler": sampler, "streams": streams}
+    with Checkpoints(folder, parts, comm, when=every(9)) as saves:
+        step, saved = saves.load(), None
+        loaded, batches = params.flat.copy(), iter(sampler)
+        while training.steps < steps:
+            next(batches)
+            params.grad.flat[...] = params.flat - streams.own.normal(5, 0.01, params.flat.size)
+            training.step()
+            if saves.after(training.steps):
+                saved = params.flat.copy()
+    training.close()
+    found = {"step": step, "loaded": loaded, "saved": saved, "end": params.flat.copy()}
+    return {**found, "number": streams.own.random()}
+
+
+@pytest.mark.parametrize("machines", ["ab", "aabb"])
+@pytest.mark.parametrize("method", ["auto", "diloco"])
+def test_hosts_with_own_disks_resume_bit_for_bit(job: Job, method: str, machines: str) -> None:
+    whole = job.run(machines.replace("a", "x").replace("b", "X"), partial(trained, method, 30))
+    job.run(machines, partial(trained, method, 20))
+    resumed = job.run(machines, partial(trained, method, 30))
+    assert [it["step"] for it in resumed] == [18] * len(machines) and not job.said
+    assert [it["end"].tobytes() for it in resumed] == [it["end"].tobytes() for it in whole]
+
+
+def test_each_disk_has_the_files_of_its_ranks_and_nothing_else(job: Job) -> None:
+    job.save("abAb", 1, 2, 3)
+    assert names(job.root / "a") == names(job.root / "b") == ["2", "3"]
+    assert job.files("a", 3) == ["manifest", "rank-00000", "rank-00002"]
+    assert job.files("b", 3) == ["manifest", "rank-00001", "rank-00003"]
+
+
+def test_ranks_get_their_own_state_also_on_another_machine(job: Job) -> None:
+    job.save("aabb", 1)
+    assert job.load("bbaa") == [1.0, 1.01, 1.02, 1.03] and not job.said
+
+
+def test_more_ranks_start_from_the_mean_of_all_disks(job: Job) -> None:
+    job.save("ab", 1)
+    assert job.load("cbad") == pytest.approx([1.005] * 4)
+
+
+def test_a_job_that_is_killed_between_two_disks_keeps_the_previous_checkpoint(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job.save("ab", 1, keep=1)
+    commit = CheckpointFolder._commit
+
+    def only_first(folder: CheckpointFolder, *arguments: Any) -> None:
+        if folder.path.name == "b":
+            raise OSError("switched off")
+        commit(folder, *arguments)
+
+    monkeypatch.setattr(CheckpointFolder, "_commit", only_first)
+    with pytest.raises(CheckpointError, match="switched off"):
+        job.save("ab", 2, keep=1)
+    assert job.load("ab") == [1.0, 1.01]
+    assert job.said == ["skipped a checkpoint:  step 2: no host has the file of rank 1"]
+
+
+def test_a_damaged_file_on_one_disk_leads_to_the_previous_checkpoint(job: Job) -> None:
+    job.save("ab", 1, 2)
+    (job.root / "b/step-000000002/rank-00001.safetensors").write_bytes(b"")
+    assert job.load("ab") == [1.0, 1.01]
+
+
+def test_a_machine_that_returns_does_not_set_the_job_back(job: Job) -> None:
+    job.save("ab", 1, 2, keep=9)
+    job.save("ac", 3, 4, keep=9)
+    assert job.load("ab") == [4.0, 4.0]
+    job.save("a", 5, keep=9)
+    assert job.load("ba") == [5.0, 5.0]
+
+
+def test_checkpoints_of_one_step_from_two_jobs_are_not_mixed(job: Job) -> None:
+    job.save("ab", 1)
+    shutil.rmtree(job.root / "a")
+    saved(job.root / "a", 1, run=50)
+    assert job.load("ab") == job.load("ba") == [1.5, 1.5]
+
+
+def test_a_shared_checkpoint_without_a_file_is_still_refused(job: Job) -> None:
+    job.save("aA", 1)
+    (job.root / "a/step-000000001/rank-00001.safetensors").unlink()
+    for machines in ("aA", "ab"):
+        with pytest.raises(CheckpointError, match="no checkpoint is complete"):
+            job.load(machines)
+
+
+def test_a_second_job_on_one_of_the_disks_is_refused_on_all_ranks(job: Job) -> None:
+    other = Saving(job.root / "b")
+    other.save(1)
+    # As if it were another process.
+    folder_lock._HELD.clear()
+
+    def work(folder: Path, comm: Communicator) -> None:
+        with pytest.raises(CheckpointError, match="rank 1: .*another job writes to"):
+            Saving(folder, comm).save(2)
+
+    job.run("ab", work)
+    other.saves.close()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "left"),
+    [("ab", "ac", [0]), ("ab", "cb", [1]), ("ab", "b", [1]), ("aabb", "ccb", [2, 3])],
+)
+@pytest.mark.parametrize("method", METHODS)
+def test_one_disk_is_enough(
+    job: Job, method: str, before: str, after: str, left: Sequence[int]
+) -> None:
+    first = job.run(before, partial(trained, method, 9))
+    second = job.run(after, partial(trained, method, 120))
+    assert len(job.said) == 1 and "Outer momentum and what compression" in job.said[0]
+    for found in second:
+        assert found["step"] == 9
+        assert found["loaded"] == pytest.approx(np.mean([first[it]["saved"] for it in left], 0))
+        assert found["end"] == pytest.approx(5, abs=0.1)
+    assert len({it["number"] for it in second}) == len(after)
+
+
+@pytest.mark.parametrize("after", ["ac", "cb", "b"])
+def test_asynchronous_training_continues_from_one_disk(job: Job, after: str) -> None:
+    def work(lr: float, folder: Path, comm: Communicator) -> Any:
+        params = Arena({"w": np.zeros(64), "b": np.zeros(32)}, comm)
+        training = DecoupledDiLoCo(optim.SGD(params, lr=0.1), period=4)
+        with Checkpoints(folder, {"p": params, "t": training}, comm, when=every(99)) as saves:
+            saves.load()
+            for _ in range(9):
+                params.grad.flat[...] = lr * (params.flat - 5)
+                training.step()
+            saves.save(training.steps)
+        training.close()
+        return training.steps, params.flat.copy()
+
+    (_, first), _ = job.run("ab", partial(work, 1.0))
+    # Without gradients, only outer momentum or a wrong anchor could move the model.
+    for steps, values in job.run(after, partial(work, 0.0)):
+        assert steps == 18 and first.all() and values == pytest.approx(first)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", KINDS)
+def test_every_averager_continues_from_one_disk(job: Job, name: str) -> None:
+    kind = KINDS[name]
+
+    def work(steps: range, folder: Path, comm: Communicator) -> Any:
+        params, averager = arenas(comm), kind.make(comm)
+        with Checkpoints(folder, {"p": params, "a": averager}, comm, when=every(1)) as saves:
+            assert (saves.load() or 0) == steps.start == averager.step
+            averager.begin(params)
+            train(kind, averager, params, steps)
+            saves.save(steps.stop)
+        averager.flush(params)
+        return params[0].flat.copy()
+
+    job.run("aabb", partial(work, range(9)))
+    found = job.run("ccbb", partial(work, range(9, 20)))
+    assert np.isfinite(found).all() and all((it == found[0]).all() for it in found)
