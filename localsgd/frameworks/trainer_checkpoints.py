@@ -3,21 +3,39 @@
 ``Trainer`` writes its usual checkpoint, and each rank adds a file, as in
 ``checkpoint-10/localsgd_rank_1.pt``. In the earlier layout, each rank but 0 had a whole checkpoint,
 as ``rank-1/checkpoint-10``.
+
+If a host with its own disk lacks the checkpoint, all ranks continue from the state of rank 0. That
+host gets the model's files in ``checkpoint-10/from-rank-0``, and never a pickle.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
+import torch
+
+from localsgd.checkpoint.disks import read_piece, send_bytes
+from localsgd.checkpoint.files import packed, unpacked
+from localsgd.checkpoint.folder import on_all
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
+from localsgd.comm.errors import name_ranks
+from localsgd.comm.log import log
+from localsgd.engine.state import SAVED_BY
+from localsgd.store.tree import flattened, restored
+from localsgd.torch.arrays import with_arrays, with_tensors
 
 # "common" is a checkpoint without the ranks' own states, as from DDP or with ``save_only_model``.
 Layout = Literal["files", "folders", "common"]
 
 _STATE = "trainer_state.json"
+_RECEIVED = "from-rank-0"
 
 
 class NoCheckpoint(FileNotFoundError, ValueError):
@@ -26,10 +44,27 @@ class NoCheckpoint(FileNotFoundError, ValueError):
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The folder from which this rank resumes, and its layout."""
+    """The folder from which this rank resumes, and its layout.
+
+    Attributes:
+        received: the state of rank 0 if all ranks continue from that, until it is taken.
+    """
 
     folder: Path
     layout: Layout
+    received: list[Any] = field(default_factory=list)
+
+    def peek(self, rank: int) -> Any:
+        """This rank's state, whose tensors may stay in the file."""
+        return self.received[0] if self.received else _load(self.folder, rank, mmap=True)
+
+    def take(self, rank: int) -> Any:
+        """This rank's state."""
+        return self.received.pop() if self.received else _load(self.folder, rank, mmap=False)
+
+
+def _load(folder: Path, rank: int, *, mmap: bool) -> Any:
+    return torch.load(rank_file(folder, rank), map_location="cpu", weights_only=True, mmap=mmap)
 
 
 def rank_file(folder: Path, rank: int) -> Path:
@@ -37,8 +72,13 @@ def rank_file(folder: Path, rank: int) -> Path:
     return folder / f"localsgd_rank_{rank}.pt"
 
 
-def find_checkpoint(comm: Communicator, given: object, output_dir: str) -> Checkpoint | None:
+def find_checkpoint(
+    comm: Communicator, given: object, output_dir: str, *, is_sharded: bool = False
+) -> Checkpoint | None:
     """The checkpoint for ``resume_from_checkpoint``; True means the last complete one. Collective.
+
+    Args:
+        is_sharded: whether ranks have different parts of the model, so that each needs its file.
 
     Raises:
         NoCheckpoint: if this rank has no such checkpoint.
@@ -50,7 +90,12 @@ def find_checkpoint(comm: Communicator, given: object, output_dir: str) -> Check
     )
     if not given:
         return None
-    folder = _latest(comm, Path(output_dir)) if given is True else Path(str(given)).expanduser()
+    if given is True:
+        folder = _latest(comm, Path(output_dir), is_sharded=is_sharded)
+    else:
+        folder = Path(str(given)).expanduser()
+    if not is_sharded and (lacking := _new_ranks(comm, folder)):
+        return _from_first(comm, folder, lacking, f"{folder} is missing for {name_ranks(lacking)}")
 
     def find() -> Checkpoint:
         found = _of_rank(folder, comm.rank)
@@ -72,21 +117,152 @@ def find_checkpoint(comm: Communicator, given: object, output_dir: str) -> Check
     layouts = comm.collect(found.layout)
     layout: Layout = "folders" if layouts[0] == "common" and "folders" in layouts else layouts[0]
     comm.agree(found.layout if comm.rank else layout, f"the layout of {folder.name}")
+    if layout == "files" and not is_sharded:
+        savers = comm.collect(_savers(found.peek(comm.rank)))
+        if other := {*savers} - {0, comm.size}:
+            return _from_first(comm, folder, [], f"{folder} was saved by {max(other)} ranks")
     return Checkpoint(found.folder, layout)
 
 
-def _latest(comm: Communicator, parent: Path) -> Path:
+def _latest(comm: Communicator, parent: Path, *, is_sharded: bool) -> Path:
     places = (parent, parent / f"rank-{comm.rank}")
     names = {it.name for place in places for it in place.glob("checkpoint-*")}
     numbered = [name for name in names if name.partition("-")[2].isdigit()]
     complete = comm.collect([name for name in numbered if _of_rank(parent / name, comm.rank)])
     common = set.intersection(*map(set, complete))
+    of_first = sorted(complete[0], key=lambda name: int(name.partition("-")[2]))
+    # A job that is killed while it saves leaves at most one checkpoint that only some disks have.
+    is_ahead = bool(of_first) and common.isdisjoint(of_first[-2:])
+    if is_ahead and not is_sharded and _new_ranks(comm, parent / of_first[-1]):
+        return parent / str(of_first[-1])
     if not common:
         raise NoCheckpoint(
             f"resume_from_checkpoint=True needs a checkpoint with the state of all {comm.size} "
             f"ranks, got none in {parent}"
         )
     return parent / str(max(common, key=lambda name: int(name.partition("-")[2])))
+
+
+def _new_ranks(comm: Communicator, folder: Path) -> list[int]:
+    """The ranks on other disks that lack a checkpoint of which rank 0 has its state. Collective."""
+    own = _of_rank(folder, comm.rank)
+    found = comm.collect([own and own.layout, rank_file(folder, 0).is_file()])
+    lacking = [
+        rank for rank, (layout, sees_first) in enumerate(found) if not (layout or sees_first)
+    ]
+    return lacking if found[0][0] == "files" else []
+
+
+def _savers(state: Any) -> int:
+    """The number of ranks that have saved parts of the outer state; 0 if it is not in parts."""
+    averager = state["optimizers"][0].get("averager", {})
+    return int((averager.get(SAVED_BY) or {}).get("size", 0))
+
+
+def _from_first(comm: Communicator, folder: Path, lacking: Sequence[int], why: str) -> Checkpoint:
+    """Gives all ranks the state of rank 0, and the lacking ones its model. Collective."""
+    comm.agree(folder.name, "checkpoints")
+    if comm.rank == 0:
+        log.warning(
+            f"{why}, so all workers continue with the model and optimizer of rank 0. Outer "
+            "momentum and what compression had not sent start again, and the run does not "
+            "continue bit for bit"
+        )
+    own = folder / _RECEIVED if comm.rank in lacking else folder
+    if lacking:
+        _send_model(comm, folder, own, lacking, with_state=True)
+        # ``load_best_model_at_end`` loads it on every rank.
+        best = comm.collect(_best(folder) if comm.rank == 0 else None)[0]
+        if best and (without := _without_model(comm, folder.with_name(best))):
+            _send_model(comm, folder.with_name(best), folder.with_name(best), without)
+    state, data, pieces = None, b"", list[bytes]()
+
+    def pack() -> int:
+        nonlocal state, data
+        if comm.rank == 0:
+            state = _for_all(_load(folder, 0, mmap=False))
+            data = packed(*flattened(with_arrays(state))) if comm.size > 1 else b""
+        return len(data)
+
+    nbytes = on_all(comm, f"{folder} cannot be sent", pack)[0]
+    others = range(1, comm.size)
+    send_bytes(comm, 0, others, nbytes, lambda at, count: data[at : at + count], pieces.append)
+    if comm.rank:
+        state = with_tensors(restored(*unpacked(b"".join(pieces))))
+    return Checkpoint(own, "files", [state])
+
+
+def _for_all(state: Any) -> Any:
+    """Rank 0's state without its part of the outer state; ``AutoSGD`` leaves that out itself."""
+    optimizer = state["optimizers"][0]
+    if _savers(state) and "settings" not in optimizer["averager"]:
+        del optimizer["averager"]
+        # SCAFFOLD's state is its control variates, which must add up to zero.
+        if optimizer["param_groups"][0].pop("sum_of_rates", None) is not None:
+            optimizer["state"] = {}
+    return state
+
+
+def _best(folder: Path) -> str:
+    """The name of the best checkpoint so far; empty if there is none."""
+    with suppress(OSError, ValueError):
+        name = Path(
+            json.loads((folder / _STATE).read_text()).get("best_model_checkpoint") or ""
+        ).name
+        if name and folder.with_name(name).is_dir():
+            return name
+    return ""
+
+
+def _without_model(comm: Communicator, folder: Path) -> list[int]:
+    """The ranks that have no complete checkpoint in this folder. Collective."""
+    found = comm.collect((folder / _STATE).is_file())
+    return [rank for rank, has in enumerate(found) if rank and not has]
+
+
+def _send_model(
+    comm: Communicator,
+    source: Path,
+    target: Path,
+    ranks: Sequence[int],
+    *,
+    with_state: bool = False,
+) -> None:
+    """Copies rank 0's model files from ``source`` to ``target`` of some ranks. Collective."""
+
+    def listed() -> list[tuple[str, int]]:
+        if comm.rank:
+            return []
+        weights = [*source.rglob("*.safetensors")]
+        if not weights:
+            raise ValueError("its model is not in safetensors: copy the folder to the other hosts")
+        others = [it for it in source.rglob("*.json") if with_state or it.name != _STATE]
+        files = [it for it in sorted([*weights, *others]) if _RECEIVED not in it.parts[-3:]]
+        return [(str(it.relative_to(source)), it.stat().st_size) for it in files]
+
+    what = f"{source} cannot be sent"
+    hosts = ([rank for rank in host if rank in ranks] for host in comm.topology.hosts)
+    writers = [host[0] for host in hosts if host]
+    for name, nbytes in on_all(comm, what, listed)[0]:
+        # New hosts may share a disk.
+        path = target / name
+        unfinished = path.with_name(f"{path.name}.part-{comm.rank}")
+        on_all(comm, what, partial(_create, unfinished) if comm.rank in writers else lambda: None)
+        read = partial(read_piece, source / name)
+        send_bytes(comm, 0, writers, nbytes, read, partial(_append, unfinished))
+        if comm.rank in writers:
+            unfinished.replace(path)
+    comm.barrier()
+
+
+def _create(path: Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(b"")
+
+
+def _append(path: Path, data: bytes) -> None:
+    with path.open("ab") as file:
+        file.write(data)
 
 
 def _of_rank(folder: Path, rank: int) -> Checkpoint | None:
