@@ -181,11 +181,12 @@ class TrainerHooks(Trainer):
             FileNotFoundError: if this rank has no such checkpoint.
             MismatchError: on every rank, if models, checkpoints or arguments differ.
         """
-        found = find_checkpoint(self.comm, resume_from_checkpoint, self.args.output_dir)
+        given, is_sharded = resume_from_checkpoint, self.accelerator.is_fsdp2
+        found = find_checkpoint(self.comm, given, self.args.output_dir, is_sharded=is_sharded)
         self._resumed, self._flushed_step = found, None
         interleaves = self._interleaves
         if found is not None and found.layout == "files":
-            interleaves = self._saved_state(found)["interleaves"]
+            interleaves = found.peek(self.comm.rank)["interleaves"]
         elif found is not None and found.layout == "folders":
             interleaves = True
         self._last_model, module = None, sys.modules[Trainer.__module__]
@@ -397,10 +398,6 @@ class TrainerHooks(Trainer):
         torch.save(state, unfinished)
         unfinished.replace(path)
 
-    def _saved_state(self, checkpoint: Checkpoint) -> Any:
-        path = rank_file(checkpoint.folder, self.comm.rank)
-        return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
-
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         if not self.accelerator.is_fsdp2:
             super()._save_optimizer_and_scheduler(output_dir)
@@ -427,7 +424,7 @@ class TrainerHooks(Trainer):
                 self._load_from_checkpoint(checkpoint)
             super()._load_optimizer_and_scheduler(checkpoint)
             return
-        state = torch.load(rank_file(found.folder, self.comm.rank), "cpu", weights_only=True)
+        state = found.take(self.comm.rank)
         load_rank_state(state, [self.model], [self.optimizer])
         self.lr_scheduler.load_state_dict(state["scheduler"])
         if state["scaler"] is not None and self.accelerator.scaler is not None:
