@@ -58,7 +58,7 @@ def restore_layout(
     """
     tensors = _with_removed(params, arrangement)
     is_same = _layout_of([*dict.fromkeys([*tensors, *named.values()])]) == [*saved]
-    if all(comm.collect_ranks(is_same)):
+    if all(comm.collect_ranks(is_same, label="an optimizer's state that was loaded")):
         return
     tied = {t: same for same in tied_tensors(named).values() for t in same}
     moved = set[Tensor]()
