@@ -20,6 +20,7 @@ from localsgd.comm.contract import Communicator
 from localsgd.comm.waiting import ADVICE
 from localsgd.engine import RAISING, Companion, Guard, InPhases, ModelAverager, Streams, Supports
 from localsgd.engine.hooks import is_buffers
+from localsgd.engine.replicas import ReplicaCheck, is_compared
 from localsgd.store import Value, weakly
 
 ADVICE["round of fragment"] = "a worker that skips a step must call skip_step() instead of step()"
@@ -74,6 +75,7 @@ class AutoAverager(ModelAverager):
         plan.meets_anyway, plan.verify, plan.moments = may_grow, self.guard.verify, moments
         engine, state = self.engine, self.engine.state
         assert isinstance(engine.arrays, Streams)
+        self._replicas = ReplicaCheck(comm)
         self._rule = InPhases(self, engine.arrays, plan.companions_due)
         self._policy = AutoPolicy(engine, plan, self.stopwatch, weakly(self._switch_now))
         state.declare("settings", Value(plan, "saved"))
@@ -95,10 +97,13 @@ class AutoAverager(ModelAverager):
         """As ``ModelAverager.begin``; if a rank lacks its part of a state, all start without.
 
         Raises:
+            MismatchError: on every rank, if the workers are at different steps.
             MemoryError: on every rank, if a host has too little for this or a given later setting.
         """
         if self.comm is NON_MEMBER:
             return
+        with self.stopwatch.paused():
+            self._replicas.require_same_step(self.step)
         plan, arenas = self.plan, self.engine.trained.of(params)
         later = [setting for step, setting in (plan.given or {}).items() if step > self.step]
         settings = [] if self.comm.joining else [plan.setting, *later]
@@ -109,6 +114,9 @@ class AutoAverager(ModelAverager):
         # Two kinds of GPU round a synchronous step differently.
         if is_incomplete or self._switched_after == self.step > 0:
             self._rule.equalize(arenas)
+        elif plan.keeps_equal or not self.step:
+            with self.stopwatch.paused():
+                self._replicas.compare(arenas, self.step)
         # Another optimizer may be timing its step.
         with self.stopwatch.paused():
             super().begin(params)
@@ -122,6 +130,9 @@ class AutoAverager(ModelAverager):
     ) -> bool:
         """Reviews the setting if that is due; then runs the rounds of this step, or switches."""
         wanted = self.plan.wanted_after(step, arenas)
+        if self.plan.keeps_equal and is_compared(step):
+            with self.stopwatch.paused():
+                self._replicas.compare(arenas, step)
         if wanted is None or wanted == self.plan.setting:
             with self.stopwatch.waiting():
                 self._rule.synchronize(arenas, "round", step, group, along)

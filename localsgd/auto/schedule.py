@@ -12,6 +12,7 @@ from localsgd.auto.setting import Setting
 from localsgd.checks import checked_count
 from localsgd.engine import Companion, is_buffers
 from localsgd.engine.hooks import has_come_due
+from localsgd.engine.replicas import is_compared
 from localsgd.schedules import Schedule, Streaming, every
 
 _NEVER = sys.maxsize
@@ -136,6 +137,7 @@ class AutoSchedule:
             or self.is_reviewed(step)
             or self.given_after(step) not in (None, self.setting)
             or self.meets_in_synchronous_step(step)
+            or (self.keeps_equal and is_compared(step))
             or (self.verify is not None and self.keeps_equal and self.verify.due(step))
         )
 

@@ -20,6 +20,7 @@ from localsgd.checks.introspection import (
     is_called_by,
     loader_prefetch,
 )
+from localsgd.checks.program import compare_program
 from localsgd.checks.values import (
     check_turns,
     checked_count,
@@ -46,6 +47,7 @@ __all__ = [
     "checked_count",
     "checked_flag",
     "checked_number",
+    "compare_program",
     "difference",
     "difference_of",
     "digest_of",

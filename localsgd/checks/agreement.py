@@ -43,6 +43,7 @@ class _Claims:
     def __init__(self, comm: Communicator) -> None:
         self.comm, self.what = comm, "arguments"
         self.made: list[tuple[str, Sequence[str], bool]] = []
+        self.afterwards: list[Callable[[], None]] = []
 
 
 _CLAIMS: ContextVar[_Claims | None] = ContextVar("_CLAIMS", default=None)
@@ -70,6 +71,16 @@ def agreed_at_once(comm: Communicator) -> Iterator[None]:
     finally:
         _CLAIMS.reset(token)
     _compare(comm, claims.made, ())
+    for work in claims.afterwards:
+        work()
+
+
+def after_agreement(work: Callable[[], None]) -> None:
+    """Runs a collective now, or within ``agreed_at_once`` when all ranks have agreed."""
+    if (claims := _CLAIMS.get()) is None:
+        work()
+    else:
+        claims.afterwards.append(work)
 
 
 def agreed(

@@ -13,7 +13,14 @@ from contextlib import AbstractContextManager
 from typing import Any, ClassVar, TypedDict, TypeVar
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
-from localsgd.checks import agreed_among, agreed_at_once, checked_count, words_of, workers_of
+from localsgd.checks import (
+    agreed_among,
+    agreed_at_once,
+    checked_count,
+    compare_program,
+    words_of,
+    workers_of,
+)
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Array, Communicator, Traffic, Update
@@ -143,6 +150,7 @@ class ModelAverager:
             method = agreed_among(
                 comm, "merges", lambda: checked_merge(merge, comm, compress, name), lines
             )
+        compare_program(comm)
         counting = Counting(comm, schedule, chosen)
         rounds = Rounds(counting, watch, equal=supports.verify and not self.mix)
         arrays = self._arrays_type(comm, rounds, outer, compressed, steps_in_mean=has_mean)

@@ -1,0 +1,77 @@
+"""``ReplicaCheck``: notices workers that differ where a program must have kept them equal."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from localsgd.arrays import Arena
+from localsgd.checks import digest_of
+from localsgd.comm import MismatchError
+from localsgd.comm.contract import Communicator
+from localsgd.comm.errors import name_ranks
+from localsgd.comm.log import log
+
+# The values that are compared in each parameter.
+_SAMPLES = 16
+# Two kinds of GPU round differently. These are relative to a parameter's largest value.
+_TOLERANCE, _TOLERANCE_16_BITS = 1e-3, 5e-2
+_EARLY_STEPS, _PERIOD = (8, 64), 512
+
+
+def is_compared(step: int) -> bool:
+    """Whether synchronous workers compare their parameters after this step."""
+    return step in _EARLY_STEPS or step % _PERIOD == 0
+
+
+class ReplicaCheck:
+    """Compares the steps of workers, and a sample of their parameters; it changes nothing."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm, self._has_warned = comm, False
+
+    def require_same_step(self, step: int) -> None:
+        """Raises MismatchError on every rank unless all have taken as many steps. Collective."""
+        ranks_at: dict[int, list[int]] = {}
+        for rank, theirs in enumerate(self._comm.collect_ranks(step, label="the optimizer's step")):
+            ranks_at.setdefault(theirs, []).append(rank)
+        if len(ranks_at) > 1:
+            found = "; ".join(f"step {it} on {name_ranks(ranks)}" for it, ranks in ranks_at.items())
+            raise MismatchError(
+                f"optimizers must be at the same step on every rank, got {found}: if the program "
+                "loads a file, every host needs it. Copy it, or use Checkpoints, which does that"
+            )
+
+    def compare(self, arenas: Sequence[Arena], step: int) -> None:
+        """Warns once if the workers' parameters differ by more than rounding. Collective."""
+        comm, names, samples, tolerances = self._comm, list[str](), [], []
+        if comm.size == 1 or len(comm.ranks_of(0)) > 1:
+            return
+        for arena in arenas:
+            values = arena.read()
+            for name in arena.names:
+                if (whole := values[arena.slice_of(name)]).size:
+                    names.append(name)
+                    samples.append(whole[np.linspace(0, whole.size - 1, _SAMPLES).astype(int)])
+                    tolerances.append(_TOLERANCE if whole.itemsize > 2 else _TOLERANCE_16_BITS)
+        if not names:
+            return
+        # Other checks report NaN and infinity.
+        with np.errstate(all="ignore"):
+            own = np.array([np.real(it).astype(np.float32) for it in samples])
+            label = f"comparing workers after step {step}"
+            if len(set(comm.collect(digest_of(own)[:8], label=label))) == 1:
+                return
+            ends = np.stack([own, -own])
+            comm.allreduce(ends.reshape(-1), "max", label=label)
+            apart = ends.sum(axis=0).max(axis=1) > np.abs(ends).max(axis=(0, 2)) * tolerances
+        if apart.any() and not self._has_warned and comm.rank == 0:
+            self._has_warned = True
+            log.warning(
+                f"the workers' parameters differ {f'after step {step}' if step else 'at the start'}"
+                f", where they must be equal: {names[int(apart.argmax())]!r} and "
+                f"{int(apart.sum()) - 1} others. So each worker trains another model. If the "
+                "program loads weights or an optimizer's state, every host needs the file; or use "
+                "Checkpoints, which sends it"
+            )
