@@ -286,7 +286,9 @@ class PeerMonitor(Monitor):
         # If ranks wait for each other, all of them are late.
         late = sorted(ranks or missing)
         words = [self._words(rank, waiting.get(rank, ()), told.get(rank, "")) for rank in late]
-        return Late(late, words, self._board.sighting(self.rank).name, self._names(late))
+        heard = {self._host_of[rank] for rank in (self.rank, *self.messages.answers)}
+        is_silent = heard.isdisjoint(self._host_of[rank] for rank in late)
+        return Late(late, words, self._board.sighting(self.rank).name, self._names(late), is_silent)
 
     def should_report(self, missing: Sequence[int], since: float) -> bool:
         late = set(self.late(missing).ranks)

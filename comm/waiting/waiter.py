@@ -50,6 +50,8 @@ AWAITED: ContextVar[Event | None] = ContextVar("AWAITED", default=None)
 
 # What usually causes a long wait in a collective, by a part of its label.
 ADVICE: dict[str, str] = {}
+# Ranks that skip a collective would wait in a later one, and answer from there.
+_SILENT = "that host does not answer: the link or the host is down, or all its ranks are busy"
 
 
 def is_in_background() -> bool:
@@ -66,18 +68,22 @@ class Late(NamedTuple):
         words: where each of them was last seen.
         where: the operation in which this rank waits; may be empty.
         known_as: how users know the late ranks; empty for the ranks themselves.
+        is_silent: whether they are all on other hosts, from which no rank has answered.
     """
 
     ranks: list[int]
     words: list[str]
     where: str = ""
     known_as: str = ""
+    is_silent: bool = False
 
     @property
     def lines(self) -> list[str]:
         """The words, unless they are too many, and advice if there is any."""
         left_out = len(self.words) - _MOST_LINES
         advice = [text for label, text in ADVICE.items() if label in self.where]
+        if advice and self.is_silent:
+            advice = [_SILENT]
         return [*self.words[:_MOST_LINES], *[f"and {left_out} more"] * (left_out > 0), *advice]
 
     def __str__(self) -> str:

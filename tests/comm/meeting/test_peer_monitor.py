@@ -18,6 +18,7 @@ from localsgd.comm.meeting import (
     Progress,
 )
 from localsgd.comm.transports import SoloTransport
+from localsgd.comm.waiting import ADVICE
 
 LABEL = "round after step 8, SGD(lr=1.0)"
 
@@ -238,6 +239,16 @@ def test_a_rank_that_does_not_answer_is_named_with_when_it_was_last_heard_of() -
         "rank 1, on another host, last responded 31 s ago, in collective 3: it is computing, or "
         "was lost"
     )
+
+
+def test_a_silent_host_gets_no_advice_about_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ADVICE, "", "call skip_step()")
+    ranks = rounds("2+2", 3)
+    ranks.at[0].ask([2])
+    assert ranks.at[0].late([2]).lines[-1].startswith("that host does not answer")
+    ranks.at[2].check([3])
+    ranks.at[0].check([2])
+    assert ranks.at[0].late([2]).lines[-1] == ranks.at[2].late([3]).lines[-1] == "call skip_step()"
 
 
 def test_a_host_that_is_lost_is_one_thing_to_say() -> None:
