@@ -93,6 +93,7 @@ class JobOptions:
     waiting: float | None = None
     ports: str | None = None
     no_check: bool = False
+    min_hosts: int | None = None
 
 
 @dataclass(frozen=True)
@@ -304,7 +305,10 @@ class Attempt:
 
     def _clear_hosts(self, for_good: bool) -> list[str]:
         """Ends remaining processes on other hosts; returns the hosts that do not answer."""
+        return self._watch.clean_up(self.clearing(), _CLEARING_S if for_good else math.inf)
+
+    def clearing(self) -> list[str]:
+        """The command that ends what is left of this attempt on a host."""
         age_s = time.monotonic() - self._begin_s + _REACHING_S
         daemon = f"prterun-{socket.gethostname()}-{self._process.pid}"
-        command = [sys.executable, _PROCESSES, self._mark, daemon, f"{age_s:.1f}"]
-        return self._watch.clean_up(command, _CLEARING_S if for_good else math.inf)
+        return [sys.executable, _PROCESSES, self._mark, daemon, f"{age_s:.1f}"]

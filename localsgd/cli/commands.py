@@ -88,6 +88,11 @@ def wrap(command: tuple[str, ...], settings: dict[int, Any] | None, waiting: flo
     help="Restart a failed job up to this many times.",
 )
 @click.option(
+    "--min-hosts",
+    type=click.IntRange(1),
+    help="Restart on the hosts that answer, also ones lost earlier, if there are this many.",
+)
+@click.option(
     "--host-deadline-s",
     type=click.FloatRange(1),
     default=30.0,

@@ -235,6 +235,13 @@ class HostWatch:
         """Stops watching these hosts."""
         self._hosts = [host for host in self._hosts if host.name not in names]
 
+    def recall(self, names: Sequence[str], command: Sequence[str]) -> list[str]:
+        """Watches forgotten hosts again if a command succeeds on them; returns these."""
+        hosts = [_Host(name, ConditionTimer(self._deadline_s, time.monotonic)) for name in names]
+        back = self._wait_for(hosts, command, min(self._deadline_s, _CLEANING_S))
+        self._hosts += back
+        return [host.name for host in back]
+
     def _wait_for(
         self, hosts: Sequence[_Host], command: Sequence[str], patience_s: float
     ) -> list[_Host]:

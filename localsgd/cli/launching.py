@@ -58,6 +58,7 @@ def launched(options: JobOptions) -> int:
             raise LaunchError(f"--layout: {error}") from None
     if options.respawn and not options.fault_tolerant:
         raise LaunchError("--respawn must come with --fault-tolerant")
+    _check_min_hosts(options, placement)
     _check_wrap(options, has_unknown_hosts=not hosts and mpirun.finds_hosts)
 
     is_python = AS_RANK in words[1:2]
@@ -113,6 +114,15 @@ def launched(options: JobOptions) -> int:
             return run_job(Plan(options, job, placement, watch, is_python, notes, segments))
         finally:
             remove_folders(notes, segments)
+
+
+def _check_min_hosts(options: JobOptions, placement: Placement) -> None:
+    if options.min_hosts is None:
+        return
+    if not options.restarts or not placement.hosts:
+        raise Misused("--min-hosts must come with --restarts, and with --hosts or --hostfile")
+    if options.min_hosts > (count := len(placement.names)):
+        raise Misused(f"--min-hosts must be at most the {count} hosts, got {options.min_hosts}")
 
 
 def _check_wrap(options: JobOptions, *, has_unknown_hosts: bool) -> None:

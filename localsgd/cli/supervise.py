@@ -66,8 +66,20 @@ def _guarded(plan: Plan) -> int:
     adopt_orphans()
     options, placement = plan.options, plan.placement
     end_s = math.inf if options.timeout_s is None else time.monotonic() + options.timeout_s
-    restarts = Restarts(options.restarts)
+    restarts = Restarts(options.restarts, options.min_hosts)
     attempts: list[Attempt] = []
+    # For each host that is left out, the attempt in which it was lost.
+    lost_in: dict[str, Attempt] = {}
+
+    def with_returned() -> Placement:
+        for attempt in dict.fromkeys(lost_in.values()):
+            names = [name for name, it in lost_in.items() if it is attempt]
+            # After an outage of the link, ranks of that attempt may still run there.
+            for name in plan.watch.recall(names, attempt.clearing()):
+                say(f"{name} answers again")
+                del lost_in[name]
+        return plan.placement.without(lost_in)
+
     with _passing_on(lambda number: attempts[-1].send(number) if attempts else None) as received:
         while True:
             try:
@@ -76,6 +88,8 @@ def _guarded(plan: Plan) -> int:
                 error.show()
                 return error.exit_code
             ended = attempts[-1].wait(received, end_s)
+            if options.min_hosts and not received and restarts.may_follow(ended):
+                placement = with_returned()
             left = None if received else restarts.after(ended, placement)
             if left is None:
                 forget_ended()
@@ -84,6 +98,7 @@ def _guarded(plan: Plan) -> int:
                 return _as_shells_do(ended.code)
             placement = left
             plan.watch.forget(ended.lost)
+            lost_in.update(dict.fromkeys(ended.lost, attempts[-1]))
 
 
 def _stop_all(guard: int) -> None:
@@ -130,13 +145,20 @@ def _passing_on(send: Callable[[int], None]) -> Iterator[list[int]]:
 class Restarts:
     """Decides whether and where a job is started again, at most ``most`` times.
 
+    It needs ``min_hosts`` hosts for that; None means one.
+
     Attributes:
         count: the number of restarts so far.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most, self.count = most, 0
+    def __init__(self, most: int, min_hosts: int | None = None) -> None:
+        self._most, self._min_hosts, self.count = most, min_hosts or 0, 0
         self._saved, self._fruitless = -1, 0
+
+    def may_follow(self, ended: Ended) -> bool:
+        """Whether a restart is possible after this end, given enough hosts and progress."""
+        is_final = ended.code == 0 or ended.for_good or ended.code in _WANTED
+        return not is_final and self.count < self._most
 
     def after(self, ended: Ended, placement: Placement) -> Placement | None:
         """Where the job is started again, given where it ran; None if it is not.
@@ -170,6 +192,8 @@ class Restarts:
             return _WANTED[ended.code]
         if ended.lost and not left.hosts:
             return "no host is left"
+        if len(left.names) < self._min_hosts:
+            return f"--min-hosts is {self._min_hosts}, and only {', '.join(left.names)} can be used"
         if self.count == self._most:
             return f"all {self._most} restarts are used"
         if self._fruitless == _MOST_FRUITLESS:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cli.jobs import invoke
 from localsgd.cli.attempt import Ended
 from localsgd.cli.hosts import Placement
 from localsgd.cli.supervise import Restarts
@@ -60,3 +61,24 @@ def test_a_lost_host_is_left_out_and_does_not_count_as_a_failure() -> None:
         assert found is not None and str(found) == left
         placement = found
     assert restarts.after(Ended(1, lost=["c"], saved=3), placement) is None
+
+
+def test_a_job_is_not_restarted_on_fewer_than_min_hosts(capsys: pytest.CaptureFixture[str]) -> None:
+    restarts = Restarts(9, min_hosts=2)
+    left = restarts.after(Ended(1, lost=["b"]), Placement(3, ("a", "b", "c")))
+    assert left == Placement(2, ("a", "c"))
+    assert restarts.after(Ended(1, lost=["c"]), left) is None
+    assert said(capsys).endswith("not started again: --min-hosts is 2, and only a can be used\n")
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        (["-n", "2", "--restarts", "1"], "must come with --restarts, and with --hosts"),
+        (["--hosts", "localhost:2"], "must come with --restarts"),
+        (["--hosts", "localhost:2", "--restarts", "1"], "must be at most the 1 hosts, got 2"),
+    ],
+)
+def test_min_hosts_is_refused_where_it_cannot_hold(options: list[str], why: str) -> None:
+    code, output = invoke("run", "--min-hosts", "2", *options, "true")
+    assert code == 2 and why in output
