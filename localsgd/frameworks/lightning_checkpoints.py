@@ -5,6 +5,7 @@ Names may contain a metric, which differs between workers, so all follow the cho
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,10 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from localsgd.comm import Communicator
+from localsgd.comm.errors import name_ranks
+from localsgd.frameworks.first_state import state_of_first
+
+_ARGUMENTS = ("hyper_parameters", "hparams_type")
 
 
 class RankFiles:
@@ -45,6 +50,22 @@ class RankFiles:
         removed, self._removed = self._removed, []
         for path in self._comm.collect(removed, label=label)[0]:
             io.remove_checkpoint(self.own(path))
+
+    def from_first(self, given: Any, load: Callable[[str], Any]) -> dict[str, Any] | None:
+        """Rank 0's checkpoint if other hosts have no file of it; otherwise None. Collective."""
+        path = _resolved(given, follows_links=True)
+        first = self._comm.collect(path)[0]
+        files = [path, first, self.own(first), self.own(path), f"{path}.rank-{self._comm.rank}"]
+        have = self._comm.collect(any(map(_exists, files)))
+        if all(have) or not have[0]:
+            return None
+
+        def common() -> dict[str, Any]:
+            # They may be any objects, and a program that resumes has its own.
+            return {k: it for k, it in for_all(load(path)).items() if not k.endswith(_ARGUMENTS)}
+
+        lacking = name_ranks([rank for rank, has in enumerate(have) if not has])
+        return dict(state_of_first(self._comm, common, f"{given} is missing for {lacking}"))
 
     def find(self, given: Any) -> tuple[str, str | None]:
         """A checkpoint, and this rank's file of it if there is one. Collective.

@@ -21,15 +21,12 @@ from typing import Any, Literal
 import torch
 
 from localsgd.checkpoint.disks import read_piece, send_bytes
-from localsgd.checkpoint.files import packed, unpacked
 from localsgd.checkpoint.folder import on_all
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
 from localsgd.comm.errors import name_ranks
-from localsgd.comm.log import log
 from localsgd.engine.state import SAVED_BY
-from localsgd.store.tree import flattened, restored
-from localsgd.torch.arrays import with_arrays, with_tensors
+from localsgd.frameworks.first_state import state_of_first
 
 # "common" is a checkpoint without the ranks' own states, as from DDP or with ``save_only_model``.
 Layout = Literal["files", "folders", "common"]
@@ -162,12 +159,7 @@ def _savers(state: Any) -> int:
 def _from_first(comm: Communicator, folder: Path, lacking: Sequence[int], why: str) -> Checkpoint:
     """Gives all ranks the state of rank 0, and the lacking ones its model. Collective."""
     comm.agree(folder.name, "checkpoints")
-    if comm.rank == 0:
-        log.warning(
-            f"{why}, so all workers continue with the model and optimizer of rank 0. Outer "
-            "momentum and what compression had not sent start again, and the run does not "
-            "continue bit for bit"
-        )
+    state = state_of_first(comm, lambda: _for_all(_load(folder, 0, mmap=False)), why)
     own = folder / _RECEIVED if comm.rank in lacking else folder
     if lacking:
         _send_model(comm, folder, own, lacking, with_state=True)
@@ -175,20 +167,6 @@ def _from_first(comm: Communicator, folder: Path, lacking: Sequence[int], why: s
         best = comm.collect(_best(folder) if comm.rank == 0 else None)[0]
         if best and (without := _without_model(comm, folder.with_name(best))):
             _send_model(comm, folder.with_name(best), folder.with_name(best), without)
-    state, data, pieces = None, b"", list[bytes]()
-
-    def pack() -> int:
-        nonlocal state, data
-        if comm.rank == 0:
-            state = _for_all(_load(folder, 0, mmap=False))
-            data = packed(*flattened(with_arrays(state))) if comm.size > 1 else b""
-        return len(data)
-
-    nbytes = on_all(comm, f"{folder} cannot be sent", pack)[0]
-    others = range(1, comm.size)
-    send_bytes(comm, 0, others, nbytes, lambda at, count: data[at : at + count], pieces.append)
-    if comm.rank:
-        state = with_tensors(restored(*unpacked(b"".join(pieces))))
     return Checkpoint(own, "files", [state])
 
 
