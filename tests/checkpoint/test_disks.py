@@ -80,7 +80,7 @@ class Job:
 
 @pytest.fixture
 def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Job:
-    monkeypatch.setattr(disks, "_PIECE_BYTES", 100)
+    monkeypatch.setattr(disks, "_PIECE_BYTES", 1_000)
     return Job(tmp_path)
 
 
@@ -208,6 +208,23 @@ def test_one_disk_is_enough(
         assert found["loaded"] == pytest.approx(np.mean([first[it]["saved"] for it in left], 0))
         assert found["end"] == pytest.approx(5, abs=0.1)
     assert len({it["number"] for it in second}) == len(after)
+
+
+def test_a_round_in_the_background_is_dropped_with_the_lost_anchor(job: Job) -> None:
+    def work(gradient: float, folder: Path, comm: Communicator) -> Any:
+        params = Arena({"w": np.zeros(64), "b": np.zeros(32)}, comm)
+        training = METHODS["auto"](optim.SGD(params, lr=0.1))
+        with Checkpoints(folder, {"p": params, "t": training}, comm, when=every(8)) as saves:
+            saves.load()
+            for _ in range(8):
+                params.grad.flat[...] = gradient * comm.rank
+                training.step()
+                saves.after(training.steps)
+        return params.flat.copy()
+
+    _, saved_values = job.run("ab", partial(work, 1.0))
+    for values in job.run("cb", partial(work, 0.0)):
+        assert saved_values.all() and values == pytest.approx(saved_values)
 
 
 @pytest.mark.parametrize("after", ["ac", "cb", "b"])
