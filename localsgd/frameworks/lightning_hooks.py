@@ -377,6 +377,9 @@ class WholeHooks(_Hooks):
         Raises:
             MismatchError: on every rank, if only some of the other ranks have one.
         """
+        load = partial(super().load_checkpoint, weights_only=weights_only)
+        if (sent := self._files.from_first(checkpoint_path, load)) is not None:
+            return sent
         path, own = self._files.find(checkpoint_path)
         module = self.lightning_module
         # For validation, ``setup`` gives all ranks the model of rank 0.

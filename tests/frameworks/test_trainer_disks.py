@@ -1,4 +1,4 @@
-"""transformers' checkpoints on hosts with their own disks; this file is also the ranks' program."""
+"""Trainers' checkpoints on hosts with their own disks; this file is also the ranks' program."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ def test_the_disk_of_rank_0_is_enough(tmp_path: Path) -> None:
 
     said = job("1+1", "replaced")
     assert said.count("checkpoint-20 is missing for rank 1, so all workers continue with") == 2
+    assert said.count("last.ckpt is missing for rank 1, so all workers continue with") == 1
     assert not [*tmp_path.glob("1/*/checkpoint-20/**/*.[pb][ti]*")], "pickles were sent"
     assert job("1", "alone").count("checkpoint-30 was saved by 2 ranks, so all workers") == 2
 
@@ -73,6 +74,50 @@ def main(root: str, situation: str) -> None:
         last = train(name, method, step + 10, True)
         assert len(seen) == 10 and seen[0] == saved(name, step), (name, seen)
         assert last == saved(name, 10), name
+    if situation == "replaced":
+        with_lightning(comm, methods["diloco"])
+
+
+def with_lightning(comm, method) -> None:
+    import lightning
+    import torch
+
+    import localsgd.frameworks
+    from localsgd.frameworks import lightning_checkpoints
+
+    # Ranks also look under the absolute path that rank 0 has.
+    lightning_checkpoints._exists = lambda it: it.startswith(os.getcwd()) and Path(it).exists()
+    seen = []
+
+    class Module(lightning.LightningModule):
+        def __init__(self, folder=Path("data")):
+            super().__init__()
+            self.save_hyperparameters()
+            self.layer = torch.nn.Linear(2, 1)
+
+        def training_step(self, batch, index):
+            seen.append(self.layer.weight.tolist())
+            return (self.layer(batch) - 9).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), lr=0.1)
+
+    def fit(epochs, resume):
+        seen.clear()
+        quiet = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+        trainer = lightning.Trainer(max_epochs=epochs, accelerator="cpu", **quiet)
+        localsgd.frameworks.attach(trainer, method)
+        loader = torch.utils.data.DataLoader(torch.ones(20, 2), batch_size=2)
+        trainer.fit(Module(), loader, ckpt_path=resume, weights_only=False)
+        return trainer
+
+    trainer = fit(1, None)
+    trainer.save_checkpoint("saved/last.ckpt")
+    weight = trainer.lightning_module.layer.weight.tolist()
+    if comm.rank:
+        shutil.rmtree("saved")
+    assert fit(2, "saved/last.ckpt").global_step == 10
+    assert len(seen) == 5 and seen[0] == weight
 
 
 if __name__ == "__main__":
