@@ -77,7 +77,8 @@ def cases(*, quick: bool) -> dict[str, Case]:
     found = [Case(OLDEST, OLDEST, NEEDED, suites, ("numpy",))]
     # The others have the MPI packages of ``make test``.
     found += [Case(it, it, (), suites[:1] if quick else suites, ("numpy",)) for it in CLAIMED[1:]]
-    adapter = (("tests/with_torch",),)
+    # wrap depends on private attributes of DDP.
+    adapter = (("tests/with_torch",), ("-m", "long", "tests/with_torch/wrap"))
     found.append(Case("torch", OLDEST, OF_FRAMEWORKS[:1], adapter, ("torch", "numpy")))
     frameworks = (("2", "-x", *ON_RANKS), ("-m", "not faults", "tests/frameworks/test_jax.py"))
     here = f"{sys.version_info.major}.{sys.version_info.minor}"

@@ -7,7 +7,8 @@ object that the forward pass tells to average the gradients of the next backward
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 from weakref import finalize, ref
@@ -15,6 +16,7 @@ from weakref import finalize, ref
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel, distributed
 
@@ -109,6 +111,16 @@ def averaged_params(wrapper: Any) -> dict[str, nn.Parameter]:
     named = wrapper.module.named_parameters()
     ignored = wrapper.parameters_to_ignore
     return {name: param for name, param in named if param.requires_grad and name not in ignored}
+
+
+@contextmanager
+def keeping_versions(wrappers: Iterable[nn.Module]) -> Iterator[None]:
+    """A block between a forward and a backward pass, whose copies autograd must not notice."""
+    with ExitStack() as stack:
+        for tensor in {it for each in wrappers for it in (*each.parameters(), *each.buffers())}:
+            if not tensor.is_inference():
+                stack.enter_context(_unsafe_preserve_version_counter(tensor))
+        yield
 
 
 def copied_buffers(wrapper: Any) -> list[Tensor]:

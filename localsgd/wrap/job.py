@@ -101,7 +101,9 @@ class Job:
                 # What the program has dropped may have been freed on some ranks only.
                 gc.collect()
                 if self._needs_training(wrapper):
-                    self._start(*self._connected(wrapper))
+                    wrappers, optimizers = self._connected(wrapper)
+                    with ddp.keeping_versions(wrappers):
+                        self._start(wrappers, optimizers)
             if ddp.reducer_of(wrapper) is not None:
                 self._settled.add(wrapper)
         reducer = ddp.reducer_of(wrapper)
