@@ -203,6 +203,11 @@ class Arena(FlatArrays):
         trainers: the optimizer that trains each parameter, for ``localsgd.optim``.
     """
 
+    def sampled(self, count: int) -> dict[str, Array]:
+        """Evenly spaced values of each parameter that has any; at most ``count`` of each."""
+        wholes = {name: self.read()[self.slice_of(name)] for name in self.names}
+        return {name: it[:: -(-it.size // count)] for name, it in wholes.items() if it.size}
+
     def free_device_bytes(self) -> float | None:
         """The memory that training leaves on the parameters' accelerator; None without one."""
         return None

@@ -130,7 +130,7 @@ class AutoAverager(ModelAverager):
     ) -> bool:
         """Reviews the setting if that is due; then runs the rounds of this step, or switches."""
         wanted = self.plan.wanted_after(step, arenas)
-        if self.plan.keeps_equal and is_compared(step):
+        if self.plan.keeps_equal and is_compared(step) and not self.uneven:
             with self.stopwatch.paused():
                 self._replicas.compare(arenas, step)
         if wanted is None or wanted == self.plan.setting:

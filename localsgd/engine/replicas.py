@@ -49,12 +49,10 @@ class ReplicaCheck:
         if comm.size == 1 or len(comm.ranks_of(0)) > 1:
             return
         for arena in arenas:
-            values = arena.read()
-            for name in arena.names:
-                if (whole := values[arena.slice_of(name)]).size:
-                    names.append(name)
-                    samples.append(whole[np.linspace(0, whole.size - 1, _SAMPLES).astype(int)])
-                    tolerances.append(_TOLERANCE if whole.itemsize > 2 else _TOLERANCE_16_BITS)
+            for name, values in arena.sampled(_SAMPLES).items():
+                names.append(name)
+                samples.append(np.resize(values, _SAMPLES))
+                tolerances.append(_TOLERANCE if values.itemsize > 2 else _TOLERANCE_16_BITS)
         if not names:
             return
         # Other checks report NaN and infinity.

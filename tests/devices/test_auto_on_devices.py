@@ -14,6 +14,7 @@ from torch import nn
 from accelerator import KIND, SIM, on_connected_devices, simulated
 from localsgd.auto import resources
 from localsgd.auto.stopwatch import Laps
+from localsgd.engine import replicas
 from localsgd.torch import AutoSGD, LocalSGD
 from localsgd.tuning import Setting
 
@@ -117,6 +118,23 @@ def test_a_mask_adds_no_copy_to_the_host_and_no_wait_to_a_synchronous_step():
         return used["to_host"], used["syncs"]
 
     assert on_connected_devices(2, body, "1+1") == [(0, 0)] * 2
+
+
+@simulated
+def test_workers_are_compared_by_a_few_values_of_their_devices():
+    def body(comm, device):
+        model = nn.ParameterList([torch.zeros(4096, device=device, dtype=torch.bfloat16)])
+        optimizer = started(model, comm, settings={})
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(replicas.log, "warning", (said := []).append)
+            for step in range(1, 9):
+                model[0].data[256] += comm.rank * (step == 4)
+                with SIM.counting() as used:
+                    model[0].sum().backward()
+                    optimizer.step(), optimizer.zero_grad()
+        return used["to_host"], ["differ after step 8" in it for it in said]
+
+    assert on_connected_devices(2, body, "1+1") == [(32, [True]), (32, [])]
 
 
 def test_the_wait_of_a_device_is_not_taken_for_computation():

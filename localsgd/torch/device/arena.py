@@ -14,8 +14,11 @@ from torch import Tensor
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.comm.contract import Array
 from localsgd.comm.cores import elementwise
+from localsgd.torch.comm import outside_modes
 from localsgd.torch.device.access import Slot, claim_for_device, fetch, is_fetched
+from localsgd.torch.device.flat import flat_of
 from localsgd.torch.device.side_stream import Incoming, Outgoing
+from localsgd.torch.device.transfers import to_host
 
 
 class TensorArena(Arena):
@@ -58,6 +61,16 @@ class TensorArena(Arena):
 
     def __contains__(self, name: object) -> bool:
         return name in self._slots
+
+    def sampled(self, count: int) -> dict[str, Array]:
+        slots = {name: self._slots[name] for name in self.names if self._slots[name].host.numel()}
+        if _device_of([*slots.values()]) is None or is_fetched(slots.values()):
+            return super().sampled(count)
+        with outside_modes():
+            flats = (flat_of(slot.memory, slot.host) for slot in slots.values())
+            found = to_host([flat[:: -(-len(flat) // count)].contiguous() for flat in flats])
+        values = (it.view(torch.uint8).numpy().view(self.dtype) for it in found)
+        return dict(zip(slots, values, strict=True))
 
     def free_device_bytes(self) -> float | None:
         devices = {slot.tensor.device for slot in self._slots.values() if not slot.tensor.is_cpu}

@@ -55,7 +55,8 @@ After = Literal["host", "none"]
 _SPARSE = 2
 _REMEDY = ADVICE["gradients of step"] = (
     "if only some workers run a backward pass, put it into `with optimizer.no_sync():`, and if "
-    "they skip a step, call optimizer.skip_step()"
+    "they skip a step, call optimizer.skip_step(); after a restart, every rank must load the "
+    "optimizer's state"
 )
 
 _STAGES: WeakKeyDictionary[nn.Module, GradientStage] = WeakKeyDictionary()
