@@ -81,6 +81,7 @@ class GradientStage:
         has_passed: whether such a pass has run outside of ``no_sync``, since ``forget_passes``.
         is_averaged: whether gradients were averaged since then, and no pass has added to them.
         was_captured: whether a pass was captured in a graph, whose replays this stage cannot see.
+        is_scaled: whether a ``GradScaler`` takes this worker's steps; None before the first one.
     """
 
     on_begin: Callable[[], None] | None = None
@@ -88,6 +89,7 @@ class GradientStage:
     mirror: Mirror | None = None
     belongs_to_step: Callable[[], bool] | None = None
     skipped_is_zero = has_passed = is_averaged = was_captured = False
+    is_scaled: bool | None = None
     # If the last pass did not belong to the step: one of its gradients, and that one's version.
     _postponed: tuple[Tensor, int] | None = None
 
@@ -346,10 +348,22 @@ class GradientStage:
         return self._used_by_any()
 
     def _used_by_any(self) -> list[int]:
-        group, used = self.group, self._used.copy()
+        group, scaling = self.group, [self.is_scaled is True, self.is_scaled is False]
         assert group is not None
+        used = np.append(self._used, scaling)
         group.allreduce(used, "max", label="gradients that are used")
-        return [*used.tolist()]
+        if used[-2:].all():
+            raise ValueError(
+                "all workers or none must use a GradScaler, since their gradients are averaged, "
+                f"got {'one' if self.is_scaled else 'none'} on rank {self._comm.rank} unlike on "
+                "others: enable it on all of them, which also works with bfloat16 and float32"
+            )
+        return [*used[:-2].tolist()]
+
+    def has_missed_samples(self) -> bool:
+        """Whether the program has recorded samples after the pass that needed them as weight."""
+        recorded = self._averager.engine.counting.ledger.of_step
+        return self.is_averaged and self.group is not None and recorded not in (None, self._weight)
 
     def check_step(self) -> None:
         """Call it before a step: raises if gradients were computed that the stage cannot average.
