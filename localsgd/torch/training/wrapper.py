@@ -32,6 +32,11 @@ from localsgd.torch.training.state import companions, is_schedule_free
 from localsgd.torch.training.synchronizer import TensorSynchronizer
 from localsgd.training import Averager, Shared, State, load_together, optimizers_in
 
+_RECORDED_TOO_LATE = (
+    "record_samples() came after backward(), which has already averaged the gradients of this "
+    "step without that weight: call it before backward()"
+)
+
 
 class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     """Steps an optimizer, then lets an averager count the step and average when due.
@@ -174,6 +179,10 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         def prepared() -> Any:
             """Follows the closure, which may initialize, freeze or unfreeze parameters."""
             loss = None if closure is None else closure()
+            if counts and (stage := self.gradients) is not None:
+                stage.is_scaled = stage.is_scaled or "found_inf" in vars(self)
+                if stage.has_missed_samples():
+                    self._sync.say_once(_RECORDED_TOO_LATE)
             loss = self._with_gradients(loss) if counts else loss
             if counts:
                 self._sync.begin()

@@ -1,0 +1,57 @@
+"""Workers that differ in their batch sizes or their precision."""
+
+from __future__ import annotations
+
+import warnings
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+
+from localsgd import run_threads, solo
+from localsgd.torch import AutoSGD, LocalSGD
+from workers import outcomes
+
+SYNCHRONOUS = [partial(AutoSGD, settings={}), partial(LocalSGD, period=4, warmup_steps=100)]
+
+
+def start(comm, method, lr=1.0):
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    return model, method(torch.optim.SGD(model.parameters(), lr), model=model, comm=comm)
+
+
+@pytest.mark.parametrize("method", SYNCHRONOUS)
+def test_samples_that_are_recorded_after_their_gradients_were_averaged_give_a_warning(method):
+    model, optimizer = start(solo(), method)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        optimizer.record_samples(8)
+        model(torch.ones(8, 1)).mean().backward()
+        optimizer.step()
+    model(torch.ones(8, 1)).mean().backward()
+    optimizer.record_samples(8)
+    with pytest.warns(UserWarning, match=r"record_samples\(\) came after backward\(\)"):
+        optimizer.step()
+
+
+def scaled_steps(comm, method, is_enabled):
+    model, optimizer = start(comm, method)
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, enabled=is_enabled(comm.rank))
+    for _ in range(2):
+        optimizer.zero_grad()
+        with torch.autocast("cpu", dtype=torch.float16 if comm.rank else torch.bfloat16):
+            output = model(torch.full((4, 1), 1.0 + comm.rank))
+        scaler.scale(output.float().mean()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    return model.weight.item()
+
+
+@pytest.mark.parametrize("method", SYNCHRONOUS)
+def test_a_scaler_on_one_worker_is_an_error_on_all_and_the_remedy_works(method):
+    for outcome in outcomes(2, lambda comm: scaled_steps(comm, method, bool)):
+        with pytest.raises(ValueError, match="all workers or none must use a GradScaler"):
+            raise outcome
+    assert run_threads(2, lambda comm: scaled_steps(comm, method, lambda rank: True)) == [-3, -3]
