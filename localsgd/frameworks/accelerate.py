@@ -19,6 +19,7 @@ from torch import nn
 from localsgd import ShardSampler
 from localsgd.checks import agreed
 from localsgd.frameworks.accelerate_states import load_state, save_state
+from localsgd.frameworks.batch_sizes import BatchSizes
 from localsgd.frameworks.job import JOB, private_world, show
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.statistics import repeated
@@ -79,6 +80,7 @@ class AcceleratorHooks(Accelerator):
         trainings: the prepared models and the wrapped optimizers.
         stays_local: whether a call of ``gather`` should repeat this rank's tensor.
         is_divided: whether a loader already has only this worker's samples.
+        batch_sizes: compares those of the loaders; None if a trainer does that.
     """
 
     _is_preparing = False
@@ -87,6 +89,7 @@ class AcceleratorHooks(Accelerator):
         self.comm, self.trainings = trainings.comm, trainings
         self.stays_local: Callable[[], bool] = lambda: False
         self.is_divided: Callable[[Any], bool] = lambda loader: False
+        self.batch_sizes: BatchSizes | None = BatchSizes(self.comm)
 
     def prepare(self, *objects: Any, **by_name: Any) -> Any:
         """Prepares as accelerate does; optimizers are wrapped after the models. Collective."""
@@ -130,7 +133,10 @@ class AcceleratorHooks(Accelerator):
         has_shards = isinstance(getattr(data_loader, "batch_sampler", None), ShardSampler)
         is_prepared = getattr(data_loader, "_is_accelerate_prepared", False)
         if is_prepared or not (has_shards or self.is_divided(data_loader)):
-            return count_samples(super().prepare_data_loader(data_loader, *others, **by_name))
+            prepared = super().prepare_data_loader(data_loader, *others, **by_name)
+            if not is_prepared and self.batch_sizes is not None:
+                self.batch_sizes.add(prepared)
+            return count_samples(prepared)
         config = self.dataloader_config
         prepared = prepare_data_loader(
             data_loader,
@@ -206,6 +212,8 @@ class AcceleratorHooks(Accelerator):
         load_state(self, input_dir, lambda folder: load(folder, *others, **by_name))
 
     def _wrap(self, prepared: Any) -> None:
+        if self.batch_sizes is not None:
+            self.batch_sizes.compare()
         training = self.trainings.wrap(prepared.optimizer)
         if training is prepared.optimizer:
             return

@@ -138,6 +138,7 @@ class TrainerHooks(Trainer):
                 callback.jit_manager._enable_checkpoint = self._request_checkpoint
 
     def _hook_accelerator(self) -> None:
+        self.accelerator.batch_sizes = None
         self.accelerator.stays_local = lambda: self._is_local() and self._statistics.stays_local()
         # Also for a loader that a subclass makes itself.
         self.accelerator.is_divided = lambda loader: self._takes_steps and self._is_divided(loader)

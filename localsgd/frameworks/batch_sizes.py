@@ -1,0 +1,47 @@
+"""Refuses loaders with unequal batch sizes, of which accelerate would give overlapping parts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from localsgd.comm import Communicator, MismatchError
+from localsgd.comm.unanimous import is_unanimous
+
+USE_SAMPLER = (
+    "for batches that differ between workers, use DataLoader(data, "
+    "batch_sampler=localsgd.torch.ShardSampler(len(data), batch_size))"
+)
+# How long a rank waits for the others to prepare a loader, too.
+_TIMEOUT_S = 10.0
+
+
+class BatchSizes:
+    """The batch sizes of the loaders that one ``Accelerator`` has divided among the workers."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm, self._sizes = comm, list[int]()
+
+    def add(self, prepared: Any) -> None:
+        """Compares a prepared loader if all ranks prepare one now; one rank may do that alone."""
+        for shard in (
+            getattr(prepared, it, None) for it in ("batch_sampler", "sampler", "dataset")
+        ):
+            if hasattr(shard, "num_processes") and getattr(shard, "batch_size", None):
+                self._sizes.append(int(shard.batch_size))  # type: ignore[union-attr]
+                if is_unanimous(self._comm, 0, label="loader", timeout_s=_TIMEOUT_S):
+                    self.compare()
+                return
+
+    def compare(self) -> None:
+        """Raises MismatchError if loaders since the last call differ. Collective."""
+        own, self._sizes = self._sizes, []
+        # A worker that joins prepares its objects while the others train.
+        if self._comm.growable or self._comm.joining:
+            return
+        found = self._comm.collect(own, label="the batch sizes of loaders")
+        for sizes in zip(*found, strict=True) if len({*map(len, found)}) == 1 else ():
+            if len({*sizes}) > 1:
+                raise MismatchError(
+                    "batch_size must be equal on every rank in a loader that accelerate divides, "
+                    f"got {[*sizes]}: {USE_SAMPLER}"
+                )
