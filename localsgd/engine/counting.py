@@ -8,6 +8,8 @@ continue. With this, the result is the mean over all samples:
     x_h = Σ_i s_i x_i / S_h,  S_h = Σ_i s_i      a round of host h, samples s_i of its workers
     Σ_h Σ_i s_i x_h / S = Σ_h S_h x_h / S = Σ_h Σ_i s_i x_i / S      the round of all after it
 
+If the program records none for a step, and the workers' batch sizes differ, its batch counts.
+
 If workers may run out of data and do not record samples, a worker has weight 1 if it has taken a
 step since the level's last round, and 0 otherwise.
 """
@@ -20,6 +22,7 @@ from typing import Any
 from localsgd.checks import checked_flag
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
+from localsgd.data.feed import FeedReader
 from localsgd.engine.participation import Participation
 from localsgd.schedules import Schedule
 from localsgd.store import Entries, Value, count
@@ -148,6 +151,45 @@ class Counting:
         )
         self.levels: Sequence[Communicator] = [comm]
         self.ledger = Ledger(1)
+        self._batches, self._skipped_step = FeedReader(), -1
+        self._program_records = False
+
+    @property
+    def samples_of_step(self) -> int | None:
+        """The samples recorded since the last step, or else those of an unequal batch."""
+        if self.ledger.of_step is not None or self.ledger.is_out_of_data:
+            return self.ledger.of_step
+        return self._batches.samples
+
+    def record(self, samples: int) -> None:
+        """Adds samples that the program has counted itself."""
+        self._program_records = True
+        self.ledger.record(samples)
+
+    def count_batch(self) -> None:
+        """Call it once for each step, before its round."""
+        self._record_batch()
+        self._batches.count_step(is_weighted=self._program_records)
+
+    def take_back(self, skipped: Any = True) -> None:
+        """Removes the samples of a step that is skipped; a flag on a device is read later."""
+        self._record_batch()
+        self._skipped_step = self.step
+        if skipped is True:
+            self.ledger.take_back()
+        else:
+            self.ledger.take_back_if(skipped)
+
+    def _record_batch(self) -> None:
+        if (samples := self._unrecorded()) is not None:
+            self.ledger.record(samples)
+
+    def _unrecorded(self) -> int | None:
+        """The samples of the current batch, if they are still missing in the next round."""
+        is_averaged = self.ledger.settled[0] == self.step + 1
+        if self.ledger.of_step is not None or is_averaged or self._skipped_step == self.step:
+            return None
+        return self.samples_of_step
 
     def level_of(self, group: Communicator) -> int:
         return next((i for i, level in enumerate(self.levels) if level is group), 0)
@@ -158,7 +200,8 @@ class Counting:
 
     def has_samples(self, group: Communicator) -> bool:
         """Whether samples were recorded since the last round of this group, or of a larger one."""
-        return self.ledger.samples[self.level_of(group)] is not None
+        is_recorded = self.ledger.samples[self.level_of(group)] is not None
+        return is_recorded or self._unrecorded() is not None
 
     def gives_after(self, step: int) -> bool:
         """Whether this worker contributes to a round of all after that step."""
