@@ -380,7 +380,8 @@ class DecoupledAverager(ModelAverager):
             self.engine.rounds.announce(now.arenas, self.comm, "round", now.step)
             if self.outer is not None:
                 self.outer.count_step()
-            own = self.samples_of_step
+            self.engine.counting.count_batch()
+            own = self._ledger.of_step
             samples = self.comm.weight_of(own)
             if samples != own:
                 # Those of this worker's other ranks count as well.

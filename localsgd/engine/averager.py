@@ -196,6 +196,7 @@ class ModelAverager:
             self.outer.count_step()
         # Ranks that wait for this one print it.
         self.comm.progress[0] = step - counting.jumped
+        counting.count_batch()
         self._policy.end_step(step)
         if group is not None:
             held = self._synchronize(arenas, step, group, along)
@@ -418,15 +419,15 @@ class ModelAverager:
         to a worker that has skipped all its steps; if all have, there is no round. In a hierarchy,
         a level's weights are the samples since the last round of that level or a larger one.
         """
-        self.engine.counting.ledger.record(checked_count("count", count, at_least=0))
+        self.engine.counting.record(checked_count("count", count, at_least=0))
 
     def take_back_samples(self) -> None:
         """Removes the samples recorded since the last step, for a step that this worker skips."""
-        self.engine.counting.ledger.take_back()
+        self.engine.counting.take_back()
 
     def take_back_samples_if(self, skipped: Any) -> None:
         """``take_back_samples`` if a boolean on a device is true, without waiting for it now."""
-        self.engine.counting.ledger.take_back_if(skipped)
+        self.engine.counting.take_back(skipped)
 
     def forget_samples(self) -> None:
         """Resets all counts, as after a round of all workers at the end of the current step."""
@@ -444,8 +445,8 @@ class ModelAverager:
 
     @property
     def samples_of_step(self) -> int | None:
-        """The samples recorded since the last step; None if none were."""
-        return self.engine.counting.ledger.of_step
+        """The samples recorded since the last step, or those of an unequal batch; else None."""
+        return self.engine.counting.samples_of_step
 
     def allow_uneven(self, allowed: bool) -> None:
         """Sets ``uneven``; from now on, this worker takes steps again."""
