@@ -16,10 +16,19 @@ from weakref import ref
 import numpy as np
 from numpy.typing import NDArray
 
-from localsgd.checks import agreed, checked_count, checked_flag, loader_prefetch, workers_of
+from localsgd.checks import (
+    agreed,
+    agreed_beside,
+    checked_count,
+    checked_flag,
+    loader_prefetch,
+    workers_of,
+)
 from localsgd.comm import solo
 from localsgd.comm.contract import Communicator
 from localsgd.data.asynchronous import catch_up, is_asynchronous
+from localsgd.data.feed import own_feed
+from localsgd.data.shares import scaled_to
 from localsgd.data.streams import Seed, checked_seed, require_keys, stream
 from localsgd.dependents import ACTIVITY, register
 from localsgd.resizing import SavedStates
@@ -56,6 +65,10 @@ class ShardSampler:
     worker with its own data, pass ``rank`` and ``size``: ``ShardSampler(len(mine), batch_size,
     seed=(7, comm.rank), rank=0, size=1)``.
 
+    ``batch_size`` may differ between workers. A group then has the sum of these sizes, and each
+    worker gets a stretch of it. Trainings weight each worker by the size of its current batch,
+    unless the program calls ``record_samples``.
+
     The position moves when the program gets a batch. This also works with torch's
     ``DataLoader(data, batch_sampler=sampler, num_workers=4)``, which reads batches ahead. With
     other readers that read ahead, save a ``state_dict()`` with each batch. Every rank keeps the
@@ -63,7 +76,7 @@ class ShardSampler:
 
     Attributes:
         samples: the number of samples.
-        batch_size: the samples that a worker gets per step.
+        batch_size: the samples that this worker gets per step.
         rank, size: the number of this shard, and of all shards.
         epoch: the number of the current epoch, from 0.
         position: how many samples of the epoch all workers together have received.
@@ -76,6 +89,10 @@ class ShardSampler:
     # After the first batch since then or of an epoch: its position, and ``_progress`` after it.
     _first: tuple[int, tuple[int, ...]] = (0, ())
     _looks = 0
+    # If batch sizes differ: that of each worker, by the rank with which it started.
+    _sizes: dict[int, int] | None = None
+    # The sizes of the last two batches that the program has received.
+    _received = (0, 0)
 
     def __init__(
         self,
@@ -89,11 +106,11 @@ class ShardSampler:
         shuffle: bool = True,
         remainder: Literal["keep", "drop"] = "keep",
     ) -> None:
-        """Collective, unless ``rank`` and ``size`` are given: all arguments must be equal.
+        """Collective, unless ``rank`` and ``size`` are given: only ``batch_size`` may differ.
 
         Args:
             samples: the number of samples for all workers together.
-            batch_size: the samples that a worker gets per step, at least 1.
+            batch_size: the samples that this worker gets per step, at least 1.
             seed: one or more integers of at least 0.
             comm: the workers; None means ``localsgd.world()``.
             rank, size: chooses a shard directly; given together, and instead of ``comm``.
@@ -121,7 +138,8 @@ class ShardSampler:
             if remainder not in ("keep", "drop"):
                 raise ValueError(f"remainder must be 'keep' or 'drop', got {remainder!r}")
             self._drops = remainder == "drop"
-            self._require_samples()
+            if not self._drops:
+                self._require_samples()
             self.epoch = self.position = 0
             self._is_chosen = is_chosen
             self._loop: Callable[[], _Loop | None] = lambda: None
@@ -132,7 +150,13 @@ class ShardSampler:
             self._checksum = self._checksum_of(0)
             return self
 
-        agreed(self._comm, "samplers", prepare, ShardSampler._lines)
+        _, is_equal = agreed_beside(
+            self._comm, "samplers", prepare, ShardSampler._lines, lambda it: [str(it.batch_size)]
+        )
+        self._feed = own_feed()
+        if not is_equal:
+            self._collect_sizes()
+        self._require_samples()
         if not self._is_chosen:
             register(self._comm, self)
             catch_up(self._comm, self)
@@ -140,8 +164,9 @@ class ShardSampler:
     @property
     def steps_per_epoch(self) -> int:
         """The number of batches per worker in a whole epoch."""
-        full, rest = divmod(self.samples, self.batch_size * self.size)
-        return full + (rest > 0 and self.batch_size > 1 and not self._drops)
+        full, rest = divmod(self.samples, self._global_batch)
+        is_enough = rest >= self.size or self._global_batch + rest >= 2 * self.size
+        return full + (rest > 0 and is_enough and not self._drops)
 
     def __len__(self) -> int:
         """The number of batches per worker in a whole epoch."""
@@ -179,6 +204,8 @@ class ShardSampler:
         """
         if not self._is_chosen:
             self.rank, self.size = self._comm.rank, self._comm.size
+            if self._sizes is not None:
+                self._workers = [*self._comm.started_as]
             self._require_samples()
 
     def take_over(self, state_dict: Mapping[str, Any]) -> None:
@@ -205,7 +232,7 @@ class ShardSampler:
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """Seed, epoch and position, as JSON values; equal on ranks that took equally many steps."""
+        """Seed, epoch and position, as JSON values; a rank can load that of any other."""
         loop = self._loop()
         ahead = [] if loop is None else loop.read_ahead
         return {
@@ -259,6 +286,39 @@ class ShardSampler:
             f"{self.rank} of {self.size}, epoch {self.epoch} from sample {self.position})"
         )
 
+    def _collect_sizes(self) -> None:
+        comm = self._comm
+        if comm.growable:
+            raise ValueError(
+                "batch_size must be equal on every rank in a job that replaces lost workers, got "
+                f"{comm.collect(self.batch_size)}"
+            )
+        self._sizes = dict(zip(comm.started_as, comm.collect(self.batch_size), strict=True))
+        self._workers = [*comm.started_as]
+
+    @property
+    def _given_shares(self) -> list[int]:
+        """The batch sizes of all workers."""
+        if self._sizes is None:
+            return [self.batch_size] * self.size
+        return [self._sizes[worker] for worker in self._workers]
+
+    @property
+    def _global_batch(self) -> int:
+        return self.batch_size * self.size if self._sizes is None else sum(self._given_shares)
+
+    def _hand_over(self, samples: int) -> None:
+        """Tells the trainings the size of a batch that the program has received."""
+        self._received = self._received[1], samples
+        if not self._is_chosen:
+            self._feed.give(None if self._sizes is None else samples)
+
+    def _hand_over_late(self, *, is_last: bool) -> None:
+        """Tells them again, for a loader that holds one batch back, as those of accelerate do."""
+        if self._sizes is not None:
+            self._feed.give(self._received[is_last])
+            self._feed.is_open, self._feed.is_trained_on = not is_last, True
+
     def _progress(self) -> tuple[int, ...]:
         return self.epoch, self.position, ACTIVITY.steps
 
@@ -272,7 +332,7 @@ class ShardSampler:
 
     def _has_group_from(self, position: int) -> bool:
         """Whether another group of batches starts at this position."""
-        least = self.batch_size * self.size if self._drops else 1
+        least = self._global_batch if self._drops else 1
         return self.samples - position >= least
 
     def _end_of_group(self, position: int) -> int:
@@ -280,11 +340,11 @@ class ShardSampler:
 
         If the last group would have fewer samples than workers, the last two groups share the rest.
         """
-        end = position + self.batch_size * self.size
+        end = position + self._global_batch
         left = self.samples - end
         if self._drops or left >= self.size:
             return end
-        if left <= 0 or self.batch_size == 1:
+        if left <= 0 or self.samples - position < 2 * self.size:
             return self.samples
         return (position + self.samples + 1) // 2
 
@@ -294,13 +354,17 @@ class ShardSampler:
         group = order[position:end]
         if self._offset:
             group = order.take(np.arange(len(group)) + position + self._offset, mode="wrap")
+        if self._sizes is not None and len(group) >= self.size:
+            shares = scaled_to(len(group), self._given_shares)
+            return group[sum(shares[: self.rank]) :][: shares[self.rank]].copy()
         # If others have joined, and fewer samples than workers are left, some get the same
         # sample.
         return group[self.rank % len(group) :: self.size].copy()
 
     def _require_samples(self) -> None:
-        if self.samples < (self.batch_size if self._drops else 1) * self.size:
-            each = f"a batch of {self.batch_size}" if self._drops else "one"
+        if self.samples < (self._global_batch if self._drops else self.size):
+            sizes = self.batch_size if self._sizes is None else self._given_shares
+            each = f"a batch of {sizes}" if self._drops else "one"
             raise ValueError(
                 f"samples must be at least {each} for each of {self.size} workers, "
                 f"got {self.samples}"
@@ -326,7 +390,6 @@ class ShardSampler:
     def _lines(self) -> list[str]:
         return [
             f"samples={self.samples}",
-            f"batch_size={self.batch_size}",
             f"seed={self._seed}",
             f"shuffle={self._shuffle}",
             f"remainder={'drop' if self._drops else 'keep'!r}",
@@ -381,6 +444,8 @@ class _Loop(Iterator[Indices]):
         self._sampler, self._ahead = sampler, ahead
         # The sampler's position after each batch that the program has not received yet.
         self._coming = deque[int]()
+        # The sizes of these batches.
+        self._sizes = deque[int]()
         self._begin()
 
     @property
@@ -400,8 +465,13 @@ class _Loop(Iterator[Indices]):
             self._begin()
         batch = self._read()
         self._asked += 1
+        if batch is not None:
+            self._sizes.append(len(batch))
         if self._coming and self._asked > self._ahead:
             sampler._advance(self._coming.popleft())
+            sampler._hand_over(self._sizes.popleft())
+        elif not self._coming and not sampler._is_chosen:
+            sampler._feed.close()
         if batch is None and not self._coming:
             self._begin_epoch()
         self._at = sampler.epoch, sampler.position
@@ -428,6 +498,7 @@ class _Loop(Iterator[Indices]):
         self._epoch, self._asked = sampler.epoch, 0
         self._at = sampler.epoch, sampler.position
         self._coming.clear()
+        self._sizes.clear()
         self._dealt = sampler._dealt
 
     def _is_current(self) -> bool:

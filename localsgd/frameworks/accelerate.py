@@ -155,6 +155,9 @@ class AcceleratorHooks(Accelerator):
 
     def backward(self, loss: Any, **by_name: Any) -> None:
         """Computes the gradients, and in the warm-up averages them."""
+        loader = self.gradient_state.active_dataloader
+        if isinstance(sampler := getattr(loader, "batch_sampler", None), ShardSampler):
+            sampler._hand_over_late(is_last=loader.end_of_dataloader)
         with self.trainings.backward():
             super().backward(loss, **by_name)
 

@@ -330,11 +330,6 @@ INVALID: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"samples": 0}, ValueError, "samples must be at least 1, got 0"),
     ({"samples": 2.0}, TypeError, "samples must be an integer, got 2.0"),
     ({"samples": 2}, ValueError, "samples must be at least one for each of 3 workers, got 2"),
-    (
-        {"samples": 11, "remainder": "drop"},
-        ValueError,
-        "samples must be at least a batch of 4 for each of 3 workers, got 11",
-    ),
     ({"batch_size": 0}, ValueError, "batch_size must be at least 1, got 0"),
     ({"batch_size": True}, TypeError, "batch_size must be an integer, got True"),
     ({"seed": -1}, ValueError, "seed must be at least 0, got -1"),
@@ -358,6 +353,14 @@ def test_invalid_input_of_one_rank_raises_there_and_names_that_rank_elsewhere(
     assert_named_by_all(outcomes(3, work), error, message, "samplers")
 
 
+def test_too_few_samples_for_full_batches_is_an_error_on_every_rank() -> None:
+    for outcome in outcomes(
+        3, lambda comm: ShardSampler(11, 4, seed=0, comm=comm, remainder="drop")
+    ):
+        assert type(outcome) is ValueError
+        assert "samples must be at least a batch of 4 for each of 3 workers, got 11" in str(outcome)
+
+
 def test_more_ranks_than_samples_is_an_error_on_every_rank() -> None:
     for outcome in outcomes(4, lambda comm: ShardSampler(3, 1, seed=0, comm=comm)):
         assert type(outcome) is ValueError
@@ -368,7 +371,6 @@ def test_more_ranks_than_samples_is_an_error_on_every_rank() -> None:
     ("name", "value", "difference"),
     [
         ("samples", 21, "samples=20 on ranks 0, 2; samples=21 on rank 1"),
-        ("batch_size", 5, "batch_size=4 on ranks 0, 2; batch_size=5 on rank 1"),
         ("seed", 1, r"seed=\[0\] on ranks 0, 2; seed=\[1\] on rank 1"),
         ("shuffle", False, "shuffle=True on ranks 0, 2; shuffle=False on rank 1"),
         ("remainder", "drop", "remainder='keep' on ranks 0, 2; remainder='drop' on rank 1"),

@@ -8,9 +8,10 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 from localsgd import run_threads, solo
-from localsgd.torch import AutoSGD, LocalSGD
+from localsgd.torch import AutoSGD, LocalSGD, ShardSampler
 from workers import outcomes
 
 SYNCHRONOUS = [partial(AutoSGD, settings={}), partial(LocalSGD, period=4, warmup_steps=100)]
@@ -55,3 +56,24 @@ def test_a_scaler_on_one_worker_is_an_error_on_all_and_the_remedy_works(method):
         with pytest.raises(ValueError, match="all workers or none must use a GradScaler"):
             raise outcome
     assert run_threads(2, lambda comm: scaled_steps(comm, method, lambda rank: True)) == [-3, -3]
+
+
+def fit(comm, method, batch_size, **of_loader):
+    """Two epochs of 45 samples, with an evaluation after every step."""
+    model, optimizer = start(comm, method, lr=0.1)
+    data = torch.linspace(0, 2, 45)[:, None]
+    sampler = ShardSampler(45, batch_size, comm=comm)
+    held_out = ShardSampler(9, 1 + comm.rank, comm=comm)
+    for _ in range(2):
+        for batch in DataLoader(data, batch_sampler=sampler, **of_loader):
+            optimizer.zero_grad()
+            (model(batch) - batch**2).square().mean().backward()
+            optimizer.step()
+            list(held_out)
+    return model.weight.item()
+
+
+@pytest.mark.parametrize("method", [*SYNCHRONOUS, partial(LocalSGD, period=1)])
+def test_unequal_batches_take_the_steps_of_one_process_with_the_global_batch(method):
+    found = run_threads(3, lambda comm: fit(comm, method, (7, 1, 2)[comm.rank]))
+    assert found == [pytest.approx(fit(solo(), method, 10), abs=1e-6)] * 3
