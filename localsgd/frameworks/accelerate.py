@@ -19,7 +19,7 @@ from torch import nn
 from localsgd import ShardSampler
 from localsgd.checks import agreed
 from localsgd.frameworks.accelerate_states import load_state, save_state
-from localsgd.frameworks.batch_sizes import BatchSizes
+from localsgd.frameworks.batch_sizes import USE_SAMPLER, BatchSizes, advising
 from localsgd.frameworks.job import JOB, private_world, show
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.statistics import repeated
@@ -49,7 +49,9 @@ def attach_accelerator(
     """
     if JOB.is_private and show().size != accelerator.num_processes:
         look_again()
+    names = ["split_batches", "dispatch_batches"]
     if has_started is None:
+        names.insert(0, "gradient_accumulation_steps")
         has_started = any(
             it.requires_grad for model in accelerator._models for it in model.parameters()
         )
@@ -65,9 +67,12 @@ def attach_accelerator(
             )
         check_job(accelerator)
 
-    names = ("gradient_accumulation_steps", "mixed_precision", "split_batches", "dispatch_batches")
     lines = [f"{name}={getattr(accelerator, name)}" for name in names]
-    agreed(world(), "arguments of accelerate", check, lambda _: lines)
+    # The scaled gradients of float16 cannot be averaged with others.
+    precision = accelerator.mixed_precision
+    lines.append(f"mixed_precision={'no or bf16' if precision in ('no', 'bf16') else precision}")
+    with advising("gradient_accumulation_steps", USE_SAMPLER):
+        agreed(world(), "arguments of accelerate", check, lambda _: lines)
     extend(accelerator, AcceleratorHooks)
     accelerator._attach(Trainings(averaging, world()))
 

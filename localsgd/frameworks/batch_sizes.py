@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from localsgd.comm import Communicator, MismatchError
@@ -13,6 +15,17 @@ USE_SAMPLER = (
 )
 # How long a rank waits for the others to prepare a loader, too.
 _TIMEOUT_S = 10.0
+
+
+@contextmanager
+def advising(name: str, remedy: str) -> Iterator[None]:
+    """Adds a remedy to the error that ranks differ in a value whose name ends like this."""
+    try:
+        yield
+    except MismatchError as error:
+        if f"{name}=" not in str(error):
+            raise
+        raise MismatchError(f"{error}; {remedy}") from None
 
 
 class BatchSizes:

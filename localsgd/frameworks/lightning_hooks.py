@@ -14,6 +14,7 @@ from torch.distributed import ReduceOp
 
 from localsgd.checks import agreed
 from localsgd.comm.log import log
+from localsgd.frameworks.batch_sizes import USE_SAMPLER, advising
 from localsgd.frameworks.job import connect
 from localsgd.frameworks.lightning_checkpoints import RankFiles, copied, for_all
 from localsgd.frameworks.lightning_job import JobHooks, check_launched, connected_environment
@@ -188,7 +189,8 @@ class _Hooks(JobHooks):
             "val_check_batch": trainer.val_check_batch,
         }
         lines = [f"{name}={value}" for name, value in numbers.items()]
-        agreed(self.comm, "arguments of training", lambda: lines, list)
+        with advising("batches", f"{USE_SAMPLER} and Trainer(use_distributed_sampler=False)"):
+            agreed(self.comm, "arguments of training", lambda: lines, list)
 
     def on_validation_start(self) -> None:
         trainer = self.lightning_module.trainer

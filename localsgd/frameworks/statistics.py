@@ -36,14 +36,16 @@ class Statistics:
     def __init__(self, gather: Gather) -> None:
         if gather not in get_args(Gather):
             raise ValueError(f"gather must be one of {get_args(Gather)}, got {gather!r}")
-        self._gather, self._is_own = gather, False
+        self.gather, self._is_own = gather, False
 
-    def stays_local(self) -> bool:
+    def stays_local(self, *, counts_locally: bool = True) -> bool:
         """Whether the function that calls ``gather`` in a local step needs no other worker."""
         frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
         callers = ((it.f_globals.get("__name__", ""), it.f_code.co_name) for it in frames)
         caller = next(it for it in callers if not it[0].startswith(("localsgd.", "accelerate.")))
-        stays = self._gather == "own" or (self._gather == "auto" and caller in _LOGGING)
+        if caller == _COUNTING and not counts_locally:
+            return False
+        stays = self.gather == "own" or (self.gather == "auto" and caller in _LOGGING)
         self._is_own |= stays
         return stays or caller == _COUNTING
 

@@ -33,6 +33,7 @@ from localsgd.frameworks.statistics import Gather, Statistics
 from localsgd.frameworks.stopping import Stopping
 from localsgd.frameworks.streams import dividing_by_batch
 from localsgd.frameworks.trainer_checkpoints import Checkpoint, find_checkpoint, rank_file
+from localsgd.frameworks.trainer_shares import MAY_DIFFER, Shares, shares_of
 from localsgd.frameworks.trainings import Averaging, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
 from localsgd.torch.versions import keeping_epoch, require_members, require_version
@@ -46,7 +47,7 @@ _SCHEDULE = (
 _TRAINING = (
     *("per_device_train_batch_size", "per_device_eval_batch_size", "learning_rate", "optim"),
     *("weight_decay", "adam_beta1", "adam_beta2", "max_grad_norm", "lr_scheduler_type"),
-    *("warmup_steps", "dataloader_drop_last", "average_tokens_across_devices", "bf16", "fp16"),
+    *("warmup_steps", "dataloader_drop_last", "average_tokens_across_devices", "fp16"),
 )
 
 
@@ -120,6 +121,9 @@ class TrainerHooks(Trainer):
     _flushed_step: int | None = None
     # The loader for training, as it was before accelerate divided it.
     _unprepared: Any = None
+    # Only while a training runs whose workers have unequal shares, and in its ``training_step``.
+    _shares: Shares | None = None
+    _is_in_batch = False
     # Only while a training with ``enable_jit_checkpoint`` runs.
     _stopping: Stopping | None = None
     _is_preempted = _was_signaled = False
@@ -139,9 +143,24 @@ class TrainerHooks(Trainer):
 
     def _hook_accelerator(self) -> None:
         self.accelerator.batch_sizes = None
-        self.accelerator.stays_local = lambda: self._is_local() and self._statistics.stays_local()
+        self.accelerator.stays_local = self._gathers_locally
         # Also for a loader that a subclass makes itself.
         self.accelerator.is_divided = lambda loader: self._takes_steps and self._is_divided(loader)
+
+    def _gathers_locally(self) -> bool:
+        if self._is_local():
+            stays = self._statistics.stays_local()
+        elif self._shares is not None and self._takes_steps:
+            # Workers differ in the number and shape of their batches.
+            stays = self._statistics.stays_local(counts_locally=False)
+        else:
+            return False
+        if not stays and self._shares is not None and self._is_in_batch:
+            raise self._shares.refuse(
+                "if the trainer gathers tensors in each batch (for statistics only, pass "
+                'gather="own" to attach)'
+            )
+        return stays
 
     def create_accelerator_and_postprocess(self) -> None:
         """Gives the hooks to the new accelerator of each trial of ``hyperparameter_search``."""
@@ -198,6 +217,7 @@ class TrainerHooks(Trainer):
                 patched(self, _takes_steps=True, _compares_samplers=True, _interleaves=interleaves),
                 patched(module, skip_first_batches=keeping_epoch(module.skip_first_batches)),
                 self._preemptible(),
+                self._sharing(),
             ):
                 return super().train(found and str(found.folder), *others, **by_name)
         except pruned:
@@ -222,13 +242,56 @@ class TrainerHooks(Trainer):
             self._unprepared = loader
             return self._is_divided(loader)
 
+        if (shares := self._shares) is not None:
+            return self._loader_of(shares)
         with patched(self.accelerator, is_divided=is_divided), dividing_by_batch(self.accelerator):
             return super().get_train_dataloader()
 
-    def get_batch_samples(self, *others: Any, **by_name: Any) -> Any:
+    def _loader_of(self, shares: Shares) -> Any:
+        if not self._deals or self.accelerator.is_fsdp2 or self.accelerator.split_batches:
+            raise shares.refuse("with deal=False, split_batches or FSDP2")
+        if self._statistics.gather == "all":
+            raise shares.refuse('with gather="all"')
+        prepare = self.accelerator.prepare_data_loader
+
+        def prepare_shares(loader: Any, *others: Any, **by_name: Any) -> Any:
+            own = shares.loader_like(loader, self.args)
+            # accelerate would replace the sampler by one with the seed of this process.
+            with patched(shares, sampler=shares.sampler):
+                return prepare(own, *others, **by_name)
+
+        with patched(
+            self.accelerator, prepare_data_loader=prepare_shares, is_divided=lambda _: True
+        ):
+            prepared = super().get_train_dataloader()
+        if getattr(prepared, "batch_sampler", None) is not shares:
+            raise shares.refuse("if the trainer divides the samples itself")
+        return prepared
+
+    def training_step(self, *others: Any, **by_name: Any) -> Any:
+        """Computes a batch's gradients; in unequal shares, all samples have the same weight."""
+        if (shares := self._shares) is None:
+            return super().training_step(*others, **by_name)
+        divisor = shares.next_divisor()
+        with patched(self, current_gradient_accumulation_steps=divisor, _is_in_batch=True):
+            # The log has the plain mean of the workers' results.
+            return super().training_step(*others, **by_name) * shares.factor
+
+    def get_total_train_batch_size(self, args: Any) -> Any:
+        """The samples of all workers in a step."""
+        shares = self._shares
+        return super().get_total_train_batch_size(args) if shares is None else shares.total
+
+    def get_batch_samples(self, epoch_iterator: Any, *others: Any, **by_name: Any) -> Any:
         """The batches of a step and their number of tokens; a sharded worker counts together."""
-        batches, tokens = super().get_batch_samples(*others, **by_name)
+        if (shares := self._shares) is not None:
+            skipped = 0 if self.args.ignore_data_skip else self.state.global_step
+            shares.begin_step(epoch_iterator, skipped)
+        batches, tokens = super().get_batch_samples(epoch_iterator, *others, **by_name)
         counts = self.args.average_tokens_across_devices and torch.is_tensor(tokens)
+        if counts and shares is not None and not self._is_local():
+            # The trainer prepares its loss for a plain mean of gradients, but ours is weighted.
+            tokens = tokens * shares.factor
         if counts and self.accelerator.is_fsdp2:
             mesh = self.accelerator.torch_device_mesh["dp_shard"]
             dist.all_reduce(tokens, group=mesh.get_group())
@@ -256,6 +319,16 @@ class TrainerHooks(Trainer):
         if self._compares_samplers:
             self._has_shares = yields_own_share(sampler, dataset, comm)
         return self._has_shares
+
+    def _find_shares(self) -> Shares | None:
+        return shares_of(self.args, self.comm)
+
+    @contextmanager
+    def _sharing(self) -> Iterator[None]:
+        """A training whose workers may have unequal shares of each step. Collective."""
+        shares = self._find_shares()
+        with patched(self, _shares=shares), nullcontext() if shares is None else closing(shares):
+            yield
 
     def _request_checkpoint(self) -> None:
         self._was_signaled = True
@@ -453,6 +526,10 @@ class _Ends(TrainerCallback):
             require_version("transformers", "5.6", "SharedDiLoCo in a Trainer")
             require_members(Trainer, ["_run_epoch"])
         values = {**self._trainer._agreed_arguments(), **self._trainer._training_arguments()}
+        if (shares := self._trainer._shares) is not None:
+            if isinstance(self._trainer.averaged, SharedDiLoCo):
+                raise shares.refuse("with SharedDiLoCo")
+            values = {name: it for name, it in values.items() if name not in MAY_DIFFER}
         lines = [f"{name}={getattr(value, 'value', value)}" for name, value in values.items()]
         agreed(self._trainer.comm, "arguments of training", lambda: lines, list)
 

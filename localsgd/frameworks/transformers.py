@@ -157,6 +157,9 @@ class LocalSGDTrainer(TrainerHooks):
     def _agreed_arguments(self) -> dict[str, Any]:
         return {k: it for k, it in super()._agreed_arguments().items() if k not in _LOGGING}
 
+    def _find_shares(self) -> None:
+        return None
+
     def _training_arguments(self) -> dict[str, Any]:
         return {}
 
