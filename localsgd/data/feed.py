@@ -1,9 +1,14 @@
-"""Tells a worker's trainings the size of their batch, if that differs between workers."""
+"""Connects a worker's samplers and trainings, if batches differ between workers.
+
+Trainings learn the size of their batch, and samplers how long steps take.
+"""
 
 from __future__ import annotations
 
 import threading
 import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from localsgd.checks import caller_level
@@ -20,11 +25,18 @@ class Feed:
         number: counts the batches.
         is_open: whether the program is still in the loop that gave it.
         is_trained_on: whether the program has taken a step in that loop, unlike in an evaluation.
+        steps: counts the steps of all trainings.
+        is_uneven: whether the last of them was one that other workers need not take.
+        clock: returns the clock of the sampler that times steps, or None if there is none.
+        synchronize: waits until a device has done its work.
     """
 
     def __init__(self) -> None:
         self.samples: int | None = None
         self.number, self.is_open, self.is_trained_on = 0, False, False
+        self.steps, self.is_uneven, self._waited_s = 0, False, 0.0
+        self.clock: Callable[[], Callable[[], float] | None] = lambda: None
+        self.synchronize: Callable[[], None] = lambda: None
 
     def give(self, samples: int | None) -> None:
         """Notes that the program has received a batch."""
@@ -34,6 +46,21 @@ class Feed:
     def close(self) -> None:
         """Notes that the loop has no more batches."""
         self.is_open = False
+
+    def busy_s(self) -> float:
+        """A clock that stands still while this worker waits for others."""
+        if (clock := self.clock()) is None:
+            return 0.0
+        self.synchronize()
+        return clock() - self._waited_s
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """A block in which this worker waits for others; blocks may be nested."""
+        before_s = self.busy_s()
+        yield
+        if (clock := self.clock()) is not None:
+            self._waited_s = clock() - before_s
 
     def __reduce__(self) -> tuple[Any, ...]:
         return own_feed, ()
@@ -68,7 +95,7 @@ class FeedReader:
         is_pending = feed.is_trained_on and feed.number != self._last
         return feed.samples if feed.number != self._first and (feed.is_open or is_pending) else None
 
-    def count_step(self, *, is_weighted: bool) -> None:
+    def count_step(self, *, is_weighted: bool, is_uneven: bool) -> None:
         """Notes a step, and warns if it may lack its weight."""
         feed = self.feed
         if feed.samples is not None and not (feed.is_open or feed.is_trained_on or is_weighted):
@@ -80,7 +107,7 @@ class FeedReader:
                 stacklevel=caller_level(),
             )
         feed.is_trained_on |= feed.is_open
-        self._last = feed.number
+        self._last, feed.steps, feed.is_uneven = feed.number, feed.steps + 1, is_uneven
 
     def __reduce__(self) -> tuple[Any, ...]:
         return FeedReader, ()

@@ -17,6 +17,7 @@ step since the level's last round, and 0 otherwise.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 from localsgd.checks import checked_flag
@@ -139,6 +140,7 @@ class Counting:
         initial_steps: the number of first steps, in which rounds use the mean.
         levels: this worker's group at every level, the largest first.
         participation: which workers contribute to a round of all; None: all of them.
+        steps_differ: whether the method lets workers take different numbers of steps.
     """
 
     def __init__(
@@ -152,7 +154,7 @@ class Counting:
         self.levels: Sequence[Communicator] = [comm]
         self.ledger = Ledger(1)
         self._batches, self._skipped_step = FeedReader(), -1
-        self._program_records = False
+        self.steps_differ = self._program_records = False
 
     @property
     def samples_of_step(self) -> int | None:
@@ -166,10 +168,15 @@ class Counting:
         self._program_records = True
         self.ledger.record(samples)
 
+    def waiting(self) -> AbstractContextManager[None]:
+        """A block that a sampler with ``by_speed`` must not take for computation."""
+        return self._batches.feed.waiting()
+
     def count_batch(self) -> None:
         """Call it once for each step, before its round."""
         self._record_batch()
-        self._batches.count_step(is_weighted=self._program_records)
+        is_uneven = self.steps_differ or self.ledger.uneven
+        self._batches.count_step(is_weighted=self._program_records, is_uneven=is_uneven)
 
     def take_back(self, skipped: Any = True) -> None:
         """Removes the samples of a step that is skipped; a flag on a device is read later."""
