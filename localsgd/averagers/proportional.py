@@ -66,6 +66,7 @@ class ProportionalAverager(ModelAverager):
         if clock is time.monotonic and comm is not NON_MEMBER:
             clock = comm.computed  # which may be simulated
         self.share = self.period
+        self.engine.counting.steps_differ = True
         self._rule = self._by_speed = BySpeed(self, clock)
         self.engine.state.declare("share", Value(self, "share", partial(checked_count, at_least=1)))
         self.engine.state.declare("taken", Value(self._by_speed, "steps_so_far", count))

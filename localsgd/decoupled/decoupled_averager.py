@@ -149,6 +149,7 @@ class DecoupledAverager(ModelAverager):
         self._plan = fragments
         # Numbers may be set to 0 during training, and back, so the state stays complete.
         self._keys = () if outer is None else outer.kept
+        self.engine.counting.steps_differ = True
         self.engine.counting.ledger = self._ledger = Ledger(
             self.settings.streaming.fragments, nested=False
         )

@@ -8,8 +8,8 @@ subclass. Such a rule gets the mean of this rank's shard in small blocks, before
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, ClassVar, TypedDict, TypeVar
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
@@ -199,7 +199,8 @@ class ModelAverager:
         counting.count_batch()
         self._policy.end_step(step)
         if group is not None:
-            held = self._synchronize(arenas, step, group, along)
+            with counting.waiting():
+                held = self._synchronize(arenas, step, group, along)
         counting.step, counting.ledger.of_step = step, None
         return held
 
@@ -317,7 +318,8 @@ class ModelAverager:
     # For trainings: the members of ``StepPolicy``
 
     def before_gradients(self, hold: Hold) -> None:
-        self._policy.before_gradients(hold)
+        with self.engine.counting.waiting():
+            self._policy.before_gradients(hold)
 
     @property
     def averages_gradients(self) -> bool:
@@ -331,8 +333,10 @@ class ModelAverager:
     def leaves_out_gradients(self) -> bool:
         return self._policy.leaves_out_gradients
 
-    def communicating(self) -> AbstractContextManager[None]:
-        return self._policy.communicating()
+    @contextmanager
+    def communicating(self) -> Iterator[None]:
+        with self.engine.counting.waiting(), self._policy.communicating():
+            yield
 
     def adjusting(self, optim: Any) -> AbstractContextManager[None]:
         return self._policy.adjusting(optim)
