@@ -27,6 +27,7 @@ from localsgd.checks import (
 from localsgd.comm import solo
 from localsgd.comm.contract import Communicator
 from localsgd.data.asynchronous import catch_up, is_asynchronous
+from localsgd.data.balancer import Balancer, check_speed_options, first_shares
 from localsgd.data.feed import own_feed
 from localsgd.data.shares import scaled_to
 from localsgd.data.streams import Seed, checked_seed, require_keys, stream
@@ -67,7 +68,8 @@ class ShardSampler:
 
     ``batch_size`` may differ between workers. A group then has the sum of these sizes, and each
     worker gets a stretch of it. Trainings weight each worker by the size of its current batch,
-    unless the program calls ``record_samples``.
+    unless the program calls ``record_samples``. With ``by_speed``, the groups stay the same, but
+    are divided so that steps take equally long on all workers.
 
     The position moves when the program gets a batch. This also works with torch's
     ``DataLoader(data, batch_sampler=sampler, num_workers=4)``, which reads batches ahead. With
@@ -93,6 +95,7 @@ class ShardSampler:
     _sizes: dict[int, int] | None = None
     # The sizes of the last two batches that the program has received.
     _received = (0, 0)
+    _balancer: Balancer | None = None
 
     def __init__(
         self,
@@ -105,8 +108,10 @@ class ShardSampler:
         size: int | None = None,
         shuffle: bool = True,
         remainder: Literal["keep", "drop"] = "keep",
+        by_speed: bool = False,
+        largest: int | None = None,
     ) -> None:
-        """Collective, unless ``rank`` and ``size`` are given: only ``batch_size`` may differ.
+        """Collective, unless ``rank`` and ``size`` are given: only the sizes of batches may differ.
 
         Args:
             samples: the number of samples for all workers together.
@@ -117,6 +122,9 @@ class ShardSampler:
             shuffle: whether every epoch has its own random order.
             remainder: what to do with the last samples of an epoch, if they are too few for a full
                 batch on every worker: "keep" uses them, "drop" leaves them out.
+            by_speed: whether faster workers get larger batches, and slower ones smaller. All
+                workers must then read the same number of batches.
+            largest: the most samples in a batch of this worker with ``by_speed``; None: no limit.
 
         Raises:
             TypeError, ValueError: for an invalid argument, or fewer samples than workers; with
@@ -137,7 +145,10 @@ class ShardSampler:
             self._shuffle = checked_flag("shuffle", shuffle)
             if remainder not in ("keep", "drop"):
                 raise ValueError(f"remainder must be 'keep' or 'drop', got {remainder!r}")
-            self._drops = remainder == "drop"
+            self._drops, self._by_speed = remainder == "drop", by_speed
+            check_speed_options(by_speed, largest)
+            if by_speed and is_chosen:
+                raise ValueError(f"by_speed=True needs comm, got {rank=} and {size=}")
             if not self._drops:
                 self._require_samples()
             self.epoch = self.position = 0
@@ -154,8 +165,8 @@ class ShardSampler:
             self._comm, "samplers", prepare, ShardSampler._lines, lambda it: [str(it.batch_size)]
         )
         self._feed = own_feed()
-        if not is_equal:
-            self._collect_sizes()
+        if not is_equal or (by_speed and self.size > 1):
+            self._collect_sizes(largest)
         self._require_samples()
         if not self._is_chosen:
             register(self._comm, self)
@@ -198,14 +209,15 @@ class ShardSampler:
             self.epoch, self.position = epoch, 0
 
     def regroup(self) -> None:
-        """Divides the rest of the epoch among the current workers; not collective.
+        """Divides the rest of the epoch among the current workers; collective with ``by_speed``.
 
         A shard that was chosen by ``rank`` and ``size`` does not change.
         """
         if not self._is_chosen:
             self.rank, self.size = self._comm.rank, self._comm.size
-            if self._sizes is not None:
+            if self._sizes is not None and self._workers != [*self._comm.started_as]:
                 self._workers = [*self._comm.started_as]
+                self._begin_balancing()
             self._require_samples()
 
     def take_over(self, state_dict: Mapping[str, Any]) -> None:
@@ -244,6 +256,7 @@ class ShardSampler:
             "position": self.position,
             _FIRST_ORDER: self._checksum,
             **({_READ_AHEAD: ahead} if ahead else {}),
+            **({} if self._balancer is None else {"shares": [*self._balancer.newest]}),
         }
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
@@ -279,6 +292,8 @@ class ShardSampler:
         )
         self.epoch, self.position = self._comm.collect(at)[0] if is_old else at
         self._loaded, self._first = (self.epoch, self.position), (0, ())
+        if self._balancer is not None:
+            self._balancer.resume(self._comm.collect(state_dict.get("shares"))[0])
 
     def __repr__(self) -> str:
         return (
@@ -286,19 +301,30 @@ class ShardSampler:
             f"{self.rank} of {self.size}, epoch {self.epoch} from sample {self.position})"
         )
 
-    def _collect_sizes(self) -> None:
+    def _collect_sizes(self, largest: int | None) -> None:
         comm = self._comm
+        sizes, limits = zip(*comm.collect([self.batch_size, largest and int(largest)]), strict=True)
         if comm.growable:
             raise ValueError(
-                "batch_size must be equal on every rank in a job that replaces lost workers, got "
-                f"{comm.collect(self.batch_size)}"
+                "batches must be equal on every rank in a job that replaces lost workers, got "
+                f"batch_size={[*sizes]} and by_speed={self._by_speed}"
             )
-        self._sizes = dict(zip(comm.started_as, comm.collect(self.batch_size), strict=True))
+        most = [limit or sum(sizes) for limit in limits]
         self._workers = [*comm.started_as]
+        self._sizes = dict(
+            zip(self._workers, first_shares(sizes, [1] * comm.size, most), strict=True)
+        )
+        self._most = dict(zip(self._workers, most, strict=True))
+        self._begin_balancing()
+
+    def _begin_balancing(self) -> None:
+        if self._by_speed:
+            most = [self._most[worker] for worker in self._workers]
+            self._balancer = Balancer(self._comm, self._given_shares, [1] * self.size, most)
 
     @property
     def _given_shares(self) -> list[int]:
-        """The batch sizes of all workers."""
+        """The batch sizes of all workers, before any were measured."""
         if self._sizes is None:
             return [self.batch_size] * self.size
         return [self._sizes[worker] for worker in self._workers]
@@ -322,13 +348,19 @@ class ShardSampler:
     def _progress(self) -> tuple[int, ...]:
         return self.epoch, self.position, ACTIVITY.steps
 
-    def _advance(self, end: int) -> None:
-        """Moves behind a batch that the program has received."""
-        start, self.position = self.position, end
+    def _advance(self, end: int, samples: int, ahead: int) -> None:
+        """Moves behind a batch that the program has received from a loader that reads ahead."""
+        start, self.position, balancer = self.position, end, self._balancer
+        self._hand_over(samples)
+        if balancer is not None:
+            balancer.time_batch(samples)
         if start == 0 or (self.epoch, start) == self._loaded:
             self._first = start, self._progress()
         else:
             self._looks = 0
+            # Only later batches count, since one rank alone may look at the first.
+            if balancer is not None:
+                balancer.count_batch(ahead, lambda n: (self.epoch, end + n * self._global_batch))
 
     def _has_group_from(self, position: int) -> bool:
         """Whether another group of batches starts at this position."""
@@ -355,7 +387,10 @@ class ShardSampler:
         if self._offset:
             group = order.take(np.arange(len(group)) + position + self._offset, mode="wrap")
         if self._sizes is not None and len(group) >= self.size:
-            shares = scaled_to(len(group), self._given_shares)
+            shares = self._given_shares
+            if self._balancer is not None:
+                shares = self._balancer.shares_at((self.epoch, position))
+            shares = scaled_to(len(group), shares)
             return group[sum(shares[: self.rank]) :][: shares[self.rank]].copy()
         # If others have joined, and fewer samples than workers are left, some get the same
         # sample.
@@ -393,6 +428,7 @@ class ShardSampler:
             f"seed={self._seed}",
             f"shuffle={self._shuffle}",
             f"remainder={'drop' if self._drops else 'keep'!r}",
+            f"by_speed={self._by_speed}",
             f"{_FIRST_ORDER} with checksum {self._checksum:08x}",
         ]
 
@@ -468,8 +504,7 @@ class _Loop(Iterator[Indices]):
         if batch is not None:
             self._sizes.append(len(batch))
         if self._coming and self._asked > self._ahead:
-            sampler._advance(self._coming.popleft())
-            sampler._hand_over(self._sizes.popleft())
+            sampler._advance(self._coming.popleft(), self._sizes.popleft(), self._ahead)
         elif not self._coming and not sampler._is_chosen:
             sampler._feed.close()
         if batch is None and not self._coming:

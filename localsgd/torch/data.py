@@ -21,9 +21,18 @@ class ShardSampler(data.ShardSampler):
         comm: ProcessGroup = None,
         shuffle: bool = True,
         remainder: Literal["keep", "drop"] = "keep",
+        by_speed: bool = False,
+        largest: int | None = None,
     ) -> None:
         """Collective. Arguments and errors are as in ``localsgd.ShardSampler``."""
         comm = communicator(comm)
         super().__init__(
-            samples, batch_size, seed=seed, comm=comm, shuffle=shuffle, remainder=remainder
+            samples,
+            batch_size,
+            seed=seed,
+            comm=comm,
+            shuffle=shuffle,
+            remainder=remainder,
+            by_speed=by_speed,
+            largest=largest,
         )

@@ -7,13 +7,15 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypeVar
+from weakref import ref
 
 from localsgd.checks import caller_level, later_uses
 from localsgd.comm import NON_MEMBER
+from localsgd.data.feed import own_feed
 from localsgd.engine import ModelAverager
 from localsgd.gradients import warmup_of
 from localsgd.torch.averagers import CoreAverager
-from localsgd.torch.device import host_access
+from localsgd.torch.device import host_access, wait_for_devices
 from localsgd.torch.training.replicas import Replicas
 from localsgd.torch.training.state import reset_state
 from localsgd.training import Synchronizer, optimizers_in
@@ -56,6 +58,7 @@ class TensorSynchronizer(Synchronizer):
                 f"each optimizer must have its own averager, got one for two of them: {core!r}"
             )
         averager.attach(self.optim)
+        own_feed().synchronize = partial(_wait_for_devices, ref(self))
 
         def begin() -> None:
             if core.comm is not NON_MEMBER:
@@ -145,3 +148,8 @@ class TensorSynchronizer(Synchronizer):
     def _reset_state(self) -> None:
         for optim in optimizers_in(self.optim):
             reset_state(optim)
+
+
+def _wait_for_devices(training: ref[TensorSynchronizer]) -> None:
+    if (alive := training()) is not None:
+        wait_for_devices(alive.optim)

@@ -77,3 +77,25 @@ def fit(comm, method, batch_size, **of_loader):
 def test_unequal_batches_take_the_steps_of_one_process_with_the_global_batch(method):
     found = run_threads(3, lambda comm: fit(comm, method, (7, 1, 2)[comm.rank]))
     assert found == [pytest.approx(fit(solo(), method, 10), abs=1e-6)] * 3
+
+
+@pytest.mark.parametrize("method", SYNCHRONOUS)
+def test_shares_by_speed_take_the_steps_of_one_process(method):
+    def work(comm, batch_size):
+        clock, sizes = [0.0], []
+        comm.computed = lambda: clock[0]
+        model, optimizer = start(comm, method, lr=0.01)
+        sampler = ShardSampler(205, batch_size, comm=comm, by_speed=True)
+        for batch in DataLoader(torch.linspace(0, 2, 205)[:, None], batch_sampler=sampler):
+            clock[0] += len(batch) * (1 + 3 * comm.rank)
+            sizes.append(len(batch))
+            optimizer.zero_grad()
+            (model(batch) - batch**2).square().mean().backward()
+            optimizer.step()
+        return pytest.approx(model.weight.item(), abs=1e-6), sizes[-2]
+
+    [(wanted, _)] = run_threads(1, partial(work, batch_size=10))
+    assert run_threads(2, partial(work, batch_size=5)) == [
+        (wanted.expected, 8),
+        (wanted.expected, 2),
+    ]
