@@ -14,7 +14,15 @@ from localsgd.frameworks.trainings import Averaging
 T = TypeVar("T")
 
 
-def attach(trainer: T, averaging: Averaging, *, deal: bool = True, gather: Gather = "auto") -> T:
+def attach(
+    trainer: T,
+    averaging: Averaging,
+    *,
+    deal: bool = True,
+    gather: Gather = "auto",
+    by_speed: bool = False,
+    largest: int | None = None,
+) -> T:
     """Makes a trainer use local SGD instead of DDP, and returns it. Collective.
 
         connect()                                     # before TrainingArguments or Accelerator
@@ -35,6 +43,9 @@ def attach(trainer: T, averaging: Averaging, *, deal: bool = True, gather: Gathe
         gather: when transformers' ``accelerator.gather`` repeats this worker's tensor in a local
             step, instead of waiting for the others: "auto" for the statistics of ``Trainer``,
             ``SFTTrainer`` and ``DPOTrainer``, "own" for every caller, "all" for no statistics.
+        by_speed: whether transformers gives larger batches to faster workers, and smaller ones to
+            slower workers. Each step keeps its samples, and each worker its accumulation.
+        largest: the most samples in a batch of this worker with ``by_speed``; None: no limit.
 
     Raises:
         TypeError: for another object, or an option that its framework does not have.
@@ -51,7 +62,14 @@ def attach(trainer: T, averaging: Averaging, *, deal: bool = True, gather: Gathe
     if _package_of(trainer, "Trainer", "transformers.trainer"):
         from localsgd.frameworks.trainer_hooks import attach_trainer
 
-        attach_trainer(trainer, averaging, deal=deal, gather=gather)
+        attach_trainer(
+            trainer, averaging, deal=deal, gather=gather, by_speed=by_speed, largest=largest
+        )
+    elif by_speed or largest is not None:
+        raise TypeError(
+            "by_speed and largest are options for transformers' Trainer, got a "
+            f"{type(trainer).__name__}: pass them to a ShardSampler, as the loader's batch_sampler"
+        )
     elif not deal or gather != "auto":
         raise TypeError(
             f"deal and gather are options for transformers' Trainer, got a {type(trainer).__name__}"

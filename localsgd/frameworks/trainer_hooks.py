@@ -22,6 +22,7 @@ from transformers.trainer_utils import has_length
 
 from localsgd.checkpoint import protect_children
 from localsgd.checks import agreed
+from localsgd.data.balancer import check_speed_options
 from localsgd.frameworks.accelerate import FSDP2, AcceleratorHooks, attach_accelerator, look_again
 from localsgd.frameworks.accelerate_states import alone
 from localsgd.frameworks.job import JOB, show
@@ -60,20 +61,32 @@ _PRIVATE = (
 )
 
 
-def attach_trainer(trainer: Any, averaging: Averaging, *, deal: bool, gather: Gather) -> None:
+def attach_trainer(
+    trainer: Any,
+    averaging: Averaging,
+    *,
+    deal: bool,
+    gather: Gather,
+    by_speed: bool,
+    largest: int | None,
+) -> None:
     """``attach`` for a ``Trainer``. Collective."""
 
     def check() -> Statistics:
         check_trainer(trainer)
+        check_speed_options(by_speed, largest)
         return Statistics(gather)
 
-    statistics = agreed(world(), "trainers", check, lambda _: [f"gather={gather}"])
+    statistics = agreed(
+        world(), "trainers", check, lambda _: [f"gather={gather}", f"by_speed={by_speed}"]
+    )
     if JOB.is_private:
         show_to(trainer)
     has_started = trainer.is_in_train or trainer.state.global_step > 0
     attach_accelerator(trainer.accelerator, averaging, has_started=has_started)
     extend(trainer, TrainerHooks)
     trainer._attach(statistics, deal=deal)
+    trainer._by_speed, trainer._largest = by_speed, largest and int(largest)
 
 
 def check_trainer(trainer: Any) -> None:
@@ -123,7 +136,8 @@ class TrainerHooks(Trainer):
     _unprepared: Any = None
     # Only while a training runs whose workers have unequal shares, and in its ``training_step``.
     _shares: Shares | None = None
-    _is_in_batch = False
+    _is_in_batch = _by_speed = False
+    _largest: int | None = None
     # Only while a training with ``enable_jit_checkpoint`` runs.
     _stopping: Stopping | None = None
     _is_preempted = _was_signaled = False
@@ -321,7 +335,7 @@ class TrainerHooks(Trainer):
         return self._has_shares
 
     def _find_shares(self) -> Shares | None:
-        return shares_of(self.args, self.comm)
+        return shares_of(self.args, self.comm, by_speed=self._by_speed, largest=self._largest)
 
     @contextmanager
     def _sharing(self) -> Iterator[None]:

@@ -14,6 +14,7 @@ from accelerate.data_loader import SeedableRandomSampler
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
 from localsgd.comm import Communicator
+from localsgd.data.balancer import Balancer, first_shares
 from localsgd.data.feed import own_feed
 from localsgd.data.shares import divide, scaled_to
 
@@ -25,10 +26,15 @@ _OF_LOADER = (
 )
 
 
-def shares_of(args: Any, comm: Communicator) -> Shares | None:
+def shares_of(
+    args: Any, comm: Communicator, *, by_speed: bool, largest: int | None
+) -> Shares | None:
     """The shares that the workers' arguments ask for; None if they are equal. Collective."""
-    found = comm.collect(_sizes_in(args), label="the batch sizes of training")
-    return None if all(it == found[0] for it in found) else Shares(comm, found)
+    found = comm.collect([_sizes_in(args), largest], label="the batch sizes of training")
+    sizes, limits = zip(*found, strict=True)
+    if by_speed and comm.size > 1:
+        return Shares(comm, sizes, limits)
+    return None if all(it == sizes[0] for it in sizes) else Shares(comm, sizes, None)
 
 
 def _sizes_in(args: Any) -> list[int]:
@@ -46,22 +52,48 @@ class Shares:
         factor: their ratio to the mean of all workers.
     """
 
-    def __init__(self, comm: Communicator, sizes: Sequence[Sequence[int]]) -> None:
-        """``sizes`` has the batch size and the accumulation of every worker."""
+    def __init__(
+        self,
+        comm: Communicator,
+        sizes: Sequence[Sequence[int]],
+        largest: Sequence[int | None] | None,
+    ) -> None:
+        """Collective.
+
+        Args:
+            sizes: the batch size and the accumulation of every worker.
+            largest: their limits for a batch, if shares follow their speeds; otherwise None.
+        """
         self._rank, self._sizes = comm.rank, sizes
         self.batch_size, self._accumulation = sizes[comm.rank]
         self._least = [accumulation for _, accumulation in sizes]
         self._given = [size * accumulation for size, accumulation in sizes]
         self.total, self._feed = sum(self._given), own_feed()
+        self._balancer: Balancer | None = None
+        if largest is not None:
+            if self.total == sum(self._least):
+                raise ValueError(
+                    "by_speed=True changes the size of batches, so per_device_train_batch_size "
+                    "must be above 1 on a worker: raise it, or give the slower workers fewer "
+                    "gradient_accumulation_steps instead"
+                )
+            pairs = zip(largest, self._least, strict=True)
+            most = [(limit or self.total) * accumulation for limit, accumulation in pairs]
+            self._given = first_shares(self._given, self._least, most)
+            self._balancer = Balancer(comm, self._given, self._least, most)
         self.sampler: Any = None
         self.samples, self.factor, self._drops = 0, 1.0, False
         # The current epoch's iterator, and its next step.
         self._epoch: object = None
         self._step = 0
+        # The epochs that have begun, and the steps that the loader reads ahead.
+        self._epochs = self._ahead = 0
         self._coming: Iterator[int] = iter(())
 
     def refuse(self, reason: str) -> ValueError:
         """The error for a trainer whose samples cannot be divided unequally."""
+        if self._balancer is not None:
+            return ValueError(f"by_speed=True does not work {reason}")
         return ValueError(
             f"{' and '.join(MAY_DIFFER)} must be equal on every rank {reason}, got "
             f"{[tuple(it) for it in self._sizes]}"
@@ -86,6 +118,9 @@ class Shares:
                 len(loader.sampler),
                 data_seed=seed,
             )
+        # accelerate holds one more batch back.
+        batches = loader.num_workers * (loader.prefetch_factor or 0) + 1
+        self._ahead = -(-batches // self._accumulation)
         options = {name: getattr(loader, name) for name in _OF_LOADER}
         return DataLoader(loader.dataset, batch_sampler=self, **options)
 
@@ -109,7 +144,7 @@ class Shares:
         """
         if epoch is not self._epoch:
             self._step = steps_before % max(1, self._steps) if self._epoch is None else 0
-            self._epoch = epoch
+            self._epoch, self._epochs = epoch, self._epochs + 1
         step, self._step = self._step, self._step + 1
         if step < self._steps:
             shares = self._shares(step)
@@ -117,6 +152,9 @@ class Shares:
             self.factor = self.samples * len(shares) / sum(shares)
             self._coming = iter(self._batch_sizes(step))
             self._feed.give(self.samples)
+            if self._balancer is not None:
+                self._balancer.time_batch(self.samples)
+                self._balancer.count_batch(self._ahead, lambda n: (self._epochs, step + n))
 
     def next_divisor(self) -> float:
         """The number that turns the next batch's mean loss into its part of the step's mean."""
@@ -135,6 +173,8 @@ class Shares:
     def _shares(self, step: int) -> list[int]:
         """The samples of every worker in a step of the epoch."""
         shares, later = self._given, self._steps - 1 - step
+        if self._balancer is not None:
+            shares = self._balancer.shares_at((self._epochs, step))
         rest = len(self.sampler) - (self._steps - 1) * self.total
         if later > 1 or rest >= self.total:
             return shares
@@ -142,6 +182,7 @@ class Shares:
         # first ones of the epoch come again, as under DDP.
         lacking = max(0, len(shares) - rest)
         if not later:
+            # By the first shares, since the length of the loader depends on them.
             return scaled_to(rest + lacking, self._given)
         if lacking and self.total - lacking >= sum(self._least):
             return divide(self.total - lacking, shares, self._least, shares)

@@ -131,7 +131,7 @@ class MeanLoss(nn.Module):
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.table = nn.Embedding(32, 1)
+        self.table = nn.Embedding(200, 1)
 
     def forward(self, input_ids, labels):
         return {"loss": (self.table(input_ids) - 1).square().mean()}
@@ -147,16 +147,22 @@ class MeanLoss(nn.Module):
     ],
 )
 def test_a_trainer_with_unequal_shares_is_one_process(comm, make, first, others, count):
-    data = sentences(count)
-    made = attach(unlike_trainer(comm, first, others, model=make(), data=data), SYNCHRONOUS)
+    made = unlike_trainer(comm, first, others, model=make(), data=sentences(count))
+    attach(made, SYNCHRONOUS)
     batches, steps = batches_by_step(made)
     made.train()
     assert max(len(it["labels"]) for it in batches) == (others if comm.rank else first)[0]
+    assert_is_one_process(comm, made, make(), steps)
+
+
+def assert_is_one_process(comm, made, model, steps):
+    """Two epochs have every sample once, and their steps give the same model and log."""
+    data, count = made.train_dataset, len(made.train_dataset)
     steps = [sum(parts, []) for parts in zip(*comm.collect(steps), strict=True)]  # noqa: RUF017
     seen = [index for step in steps for index in step]
     assert sorted(seen[:count]) == sorted(seen[count:]) == [*range(count)]
     assert seen[:count] != seen[count:]
-    model, losses = make(), []
+    losses = []
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for step in steps:
         optimizer.zero_grad()
@@ -206,3 +212,25 @@ def test_unequal_shares_are_refused_where_they_cannot_work(comm):
         with pytest.raises(ValueError, match=f"must be equal on every rank {reason}"):
             made.train()
     attach(unlike_trainer(comm, (4, 1), (1, 2), kind=Gathering), SYNCHRONOUS, gather="own").train()
+
+
+@pytest.mark.parametrize("processes", [0, 1])
+def test_a_trainer_by_speed_gives_the_faster_worker_its_largest_batches(
+    comm, monkeypatch, processes
+):
+    clock, model = [0.0], MeanLoss()
+
+    def compute(module, others, given):
+        clock[0] += len(given["labels"]) * (9 if comm.rank else 1)
+
+    monkeypatch.setattr(comm, "computed", lambda: clock[0])
+    model.register_forward_pre_hook(compute, with_kwargs=True)
+    data = [dict.fromkeys(["input_ids", "labels"], torch.tensor([it])) for it in range(149)]
+    made = unlike_trainer(
+        comm, (3, 2), (3, 2), model=model, data=data, dataloader_num_workers=processes * comm.rank
+    )
+    batches, steps = batches_by_step(attach(made, SYNCHRONOUS, by_speed=True, largest=4))
+    made.train()
+    assert max(len(it["labels"]) for it in batches) == (3 if comm.rank else 4)
+    assert comm.collect(len(steps[-3]))[0] == 8
+    assert_is_one_process(comm, made, MeanLoss(), steps)
