@@ -9,6 +9,7 @@ are equal.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from statistics import fmean
 from typing import Any, TypeAlias
 from weakref import WeakMethod
@@ -23,7 +24,7 @@ from localsgd.data.shares import divide
 Place: TypeAlias = tuple[int, int]
 
 # Reviews are frequent at first; later they are at least this many batches and seconds apart.
-_BATCHES_APART, _SECONDS_APART = 16, 2.0
+_FIRST_REVIEW, _BATCHES_APART, _SECONDS_APART = 2, 16, 2.0
 # New shares must save this part of a step, plus the noise divided by the number of timed steps.
 _LEAST_GAIN, _NOISE = 0.02, 0.2
 
@@ -59,7 +60,7 @@ class Balancer:
         self._least, self._most = least, most
         # The shares from each place on. Those of the first entry also apply before it.
         self._plan: list[tuple[Place, list[int]]] = [((0, 0), [*shares])]
-        self._batches, self._next_review, self._longest_gap = 0, 2, _BATCHES_APART
+        self._batches, self._next_review, self._longest_gap = 0, _FIRST_REVIEW, _BATCHES_APART
         self._report: tuple[Request, list[Any]] | None = None
         # Seconds per sample of the steps since the last review.
         self._laps: list[float] = []
@@ -114,13 +115,13 @@ class Balancer:
         self._batches += 1
         if self._batches < self._next_review:
             return
-        try:
-            with self._feed.waiting():
+        # The training notices a lost worker by itself.
+        with suppress(RankFailure), self._feed.waiting():
+            self._adopt_report(place_after)
+            self._send_report(ahead)
+            # Until the first figures arrive, a job is as slow as its slowest worker.
+            if self._batches == _FIRST_REVIEW:
                 self._adopt_report(place_after)
-                self._send_report(ahead)
-        except RankFailure:
-            # The training notices a lost worker by itself.
-            self._report = None
         self._next_review += min(max(2, self._batches // 4), self._longest_gap)
 
     def _now(self) -> float:
@@ -140,7 +141,7 @@ class Balancer:
     def _adopt_report(self, place_after: Callable[[int], Place]) -> None:
         if self._report is None:
             return
-        request, found = self._report
+        (request, found), self._report = self._report, None
         request.wait()
         sample_s, laps, ahead = zip(*found, strict=True)
         if min(sample_s) <= 0:

@@ -95,6 +95,7 @@ class ShardSampler:
     _sizes: dict[int, int] | None = None
     # The sizes of the last two batches that the program has received.
     _received = (0, 0)
+    _workers: list[int]
     _balancer: Balancer | None = None
 
     def __init__(
