@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sized
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from math import ceil
 from pathlib import Path
 from typing import Any
 
@@ -340,8 +341,17 @@ class TrainerHooks(Trainer):
     @contextmanager
     def _sharing(self) -> Iterator[None]:
         """A training whose workers may have unequal shares of each step. Collective."""
-        shares = self._find_shares()
-        with patched(self, _shares=shares), nullcontext() if shares is None else closing(shares):
+        if (shares := self._find_shares()) is None:
+            yield
+            return
+        handler, on_step_end = self.callback_handler, self.callback_handler.on_step_end
+
+        def end_step(args: Any, state: Any, *others: Any, **by_name: Any) -> Any:
+            # The trainer counts batches, in whose number workers differ.
+            state.epoch = ceil(state.epoch) - 1 + shares.part_of_epoch
+            return on_step_end(args, state, *others, **by_name)
+
+        with patched(self, _shares=shares), patched(handler, on_step_end=end_step), closing(shares):
             yield
 
     def _request_checkpoint(self) -> None:

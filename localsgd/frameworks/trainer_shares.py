@@ -156,6 +156,11 @@ class Shares:
                 self._balancer.time_batch(self.samples)
                 self._balancer.count_batch(self._ahead, lambda n: (self._epochs, step + n))
 
+    @property
+    def part_of_epoch(self) -> float:
+        """The part of the epoch's steps that have begun."""
+        return self._step / self._steps
+
     def next_divisor(self) -> float:
         """The number that turns the next batch's mean loss into its part of the step's mean."""
         return self.samples / next(self._coming, self.samples)

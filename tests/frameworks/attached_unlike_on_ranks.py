@@ -172,6 +172,8 @@ def assert_is_one_process(comm, made, model, steps):
         optimizer.step()
         losses.append(loss.item())
     assert_close(made.model, model)
+    epochs = [2 * (1 + index) / len(steps) for index in range(len(steps))]
+    assert [it["epoch"] for it in log_of(made)[:-1]] == pytest.approx(epochs)
     assert [it["loss"] for it in log_of(made)[:-1]] == pytest.approx(losses, abs=1e-4)
 
 
