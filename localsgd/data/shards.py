@@ -321,7 +321,9 @@ class ShardSampler:
     def _begin_balancing(self) -> None:
         if self._by_speed:
             most = [self._most[worker] for worker in self._workers]
-            self._balancer = Balancer(self._comm, self._given_shares, [1] * self.size, most)
+            # BatchNorm cannot train on a single sample.
+            least = [1 + (share > 2) for share in self._given_shares]
+            self._balancer = Balancer(self._comm, self._given_shares, least, most)
 
     @property
     def _given_shares(self) -> list[int]:

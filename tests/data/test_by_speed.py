@@ -103,6 +103,10 @@ def test_shares_even_out_steps_with_a_fixed_cost() -> None:
     assert sizes(run) == [52, 8]
 
 
+def test_a_very_slow_worker_keeps_two_samples() -> None:
+    assert sizes(train(slower(100))) == [58, 2]
+
+
 def test_shares_follow_a_change_of_speed_but_not_a_pause() -> None:
     def seconds(rank: int, step: int, samples: int) -> float:
         return slower(1 if step < 50 else 1 / 3)(rank, step, samples) + 9 * (
