@@ -11,6 +11,7 @@ from zlib import crc32
 
 import numpy as np
 import torch
+from torch.utils.data import Subset
 
 from localsgd.comm import Communicator
 
@@ -23,14 +24,20 @@ def has_length_of_share(sampler: Sized, samples: int, ranks: int) -> bool:
     return len(sampler) != samples and abs(len(sampler) - samples / ranks) < 1
 
 
-def yields_own_share(sampler: Any, dataset: Sized, comm: Communicator) -> bool:
+def yields_own_share(sampler: Any, source: object, dataset: Sized, comm: Communicator) -> bool:
     """Whether the ranks' samplers yield different indices, except for padding. Collective.
 
     The sampler and the random generators stay as they are.
+
+    Args:
+        source: the loader's data, to which the indices refer; maybe a ``Subset`` of ``dataset``.
     """
     one_in = 1 + len(dataset) // _COMPARED
     with _keeping_generators():
-        names = map(str, _copy_of(sampler, dataset))
+        drawn = _copy_of(sampler, dataset)
+        while isinstance(source, Subset) and source is not dataset:
+            drawn, source = [int(source.indices[it]) for it in drawn], source.dataset
+        names = map(str, drawn)
         own = sorted({it for it in names if crc32(it.encode()) % one_in == 0})
     found = comm.collect([len(sampler), own], label="the indices of the samplers")
     padding = max(0, sum(length for length, _ in found) - len(dataset))

@@ -332,7 +332,7 @@ class TrainerHooks(Trainer):
             return False
         # One rank may ask for a loader without the others, except for the one that is trained.
         if self._compares_samplers:
-            self._has_shares = yields_own_share(sampler, dataset, comm)
+            self._has_shares = yields_own_share(sampler, loader.dataset, dataset, comm)
         return self._has_shares
 
     def _find_shares(self) -> Shares | None:
