@@ -31,7 +31,8 @@ class Supports:
     )
     samples: bool = _feature(
         "`record_samples`",
-        "{name} takes all weights from its graph, got others from record_samples()",
+        "{name} takes all weights from its graph, got others from record_samples() or unequal "
+        "batch sizes",
     )
     uneven: bool = _feature(
         "`uneven()`",

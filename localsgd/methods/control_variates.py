@@ -119,7 +119,7 @@ class Controlled(ABC):
             group.collect(weight)
             raise ValueError(
                 f"workers must have equal weights with SCAFFOLD, got {weight}: do not call "
-                "record_samples(), and let all take equally many steps"
+                "record_samples(), and let all take equally many steps with equal batches"
             )
         self._before = [values.copy() for values in self.params()]
 
