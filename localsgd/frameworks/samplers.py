@@ -17,6 +17,7 @@ from localsgd.comm import Communicator
 
 # About this many indices of the dataset are compared.
 _COMPARED = 4096
+_FIRST_SAMPLES = 8
 
 
 def has_length_of_share(sampler: Sized, samples: int, ranks: int) -> bool:
@@ -24,7 +25,7 @@ def has_length_of_share(sampler: Sized, samples: int, ranks: int) -> bool:
     return len(sampler) != samples and abs(len(sampler) - samples / ranks) < 1
 
 
-def yields_own_share(sampler: Any, source: object, dataset: Sized, comm: Communicator) -> bool:
+def yields_own_share(sampler: Any, source: Any, dataset: Sized, comm: Communicator) -> bool:
     """Whether the ranks' samplers yield different indices, except for padding. Collective.
 
     The sampler and the random generators stay as they are.
@@ -37,6 +38,10 @@ def yields_own_share(sampler: Any, source: object, dataset: Sized, comm: Communi
         drawn = _copy_of(sampler, dataset)
         while isinstance(source, Subset) and source is not dataset:
             drawn, source = [int(source.indices[it]) for it in drawn], source.dataset
+        if len(source) == len(sampler):
+            # Indices into other data say nothing, so its first samples are compared instead.
+            first = repr([source[index] for index in range(min(_FIRST_SAMPLES, len(source)))])
+            return len(set(comm.collect(crc32(first.encode()), label="the first samples"))) > 1
         names = map(str, drawn)
         own = sorted({it for it in names if crc32(it.encode()) % one_in == 0})
     found = comm.collect([len(sampler), own], label="the indices of the samplers")
