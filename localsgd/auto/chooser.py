@@ -28,6 +28,7 @@ from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
 from localsgd.comm.units import seconds_in_words
+from localsgd.data.feed import own_feed
 from localsgd.store import Entries, Value, count
 
 SLOW_LINK = "LOCALSGD_SLOW_LINK"
@@ -50,8 +51,9 @@ _DOUBT_S = 10.0
 # By what factor it must be off. The first steps are slower than later ones, so a first choice is
 # checked soon, and with a smaller margin.
 _FIRST_MARGIN, _MARGIN = 1.3, 2.0
-# A worker is much slower than the others if its steps take this many times as long.
-_SLOW_WORKER = 2.0
+# A worker is named if its steps take this many times as long as the others': in two reviews in a
+# row, or in one.
+_SLOW_WORKER, _VERY_SLOW_WORKER = 1.3, 2.0
 _LABEL = "the times of the last steps"
 
 
@@ -107,6 +109,7 @@ class Chooser:
 
     _size: Size | None = None
     _has_cautioned = _has_named_lack = False
+    _slow_rank: int | None = None
     # How long a meeting may wait for a round of another optimizer.
     _stall_s = 0.0
 
@@ -337,16 +340,20 @@ class Chooser:
         return replace(trainee, inner=inner, value_bytes=value_bytes, largest=largest)
 
     def _name_slow_worker(self, laps: Laps) -> None:
-        """Warns once if all workers wait for one that is much slower."""
+        """Warns once if all workers wait for a slower one, unless a sampler balances them."""
         slowest_s, usual_s = max(laps.usual_s), median_low(laps.usual_s)
+        rank, is_slow = [*laps.usual_s].index(slowest_s), slowest_s >= _SLOW_WORKER * usual_s > 0
         is_clear = laps.count >= _ENOUGH_STEPS and laps.count * slowest_s >= _CLEAR_S
-        if is_clear and slowest_s > _SLOW_WORKER * usual_s > 0 and not self._has_named_slow_worker:
+        is_clear = (is_clear and slowest_s > _VERY_SLOW_WORKER * usual_s) or rank == self._slow_rank
+        is_late = self.has_chosen and not self.is_provisional
+        self._slow_rank = rank if is_slow and is_late else None
+        if is_slow and is_clear and not self._has_named_slow_worker and own_feed().clock() is None:
             self._has_named_slow_worker = True
             self._warn(
-                f"a step takes {seconds_in_words(slowest_s)} on rank "
-                f"{[*laps.usual_s].index(slowest_s)} and {seconds_in_words(usual_s)} on others, "
-                "which wait for it: give it smaller batches and call record_samples(), or use "
-                "DecoupledDiLoCo, in which no worker waits"
+                f"a step takes {seconds_in_words(slowest_s)} on rank {rank} and "
+                f"{seconds_in_words(usual_s)} on others, which wait for it. To give it smaller "
+                "batches, take them from ShardSampler(…, by_speed=True), or for a Trainer of "
+                "transformers call attach(trainer, AutoSGD, by_speed=True) without localsgd wrap"
             )
 
     def report(self, step: int, setting: Setting, line: str) -> None:

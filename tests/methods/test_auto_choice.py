@@ -157,15 +157,18 @@ def test_waiting_for_rare_rounds_does_not_count_as_computation():
     assert found == pytest.approx(0.1, rel=0.01)
 
 
-def test_a_much_slower_worker_is_named_once_with_the_method_for_it(caplog):
+@pytest.mark.parametrize(
+    ("speed", "steps", "seconds"), [(0.25, 30, "4"), (1 / 1.4, 120, "1.4"), (1 / 1.2, 120, None)]
+)
+def test_a_slower_worker_is_named_once_with_the_remedy(caplog, speed, steps, seconds):
     def work(comm):
         params, training = start(comm)
-        for _ in range(30):
+        for _ in range(steps):
             step(params, training)
 
-    simulate(work, workers=2, step_time_s=1.0, network=link(0.01), speeds=[1, 0.25])
-    (warning,) = [message for message in caplog.messages if "DecoupledDiLoCo" in message]
-    assert "takes 4 s on rank 1 and 1 s on others" in warning
+    simulate(work, workers=2, step_time_s=1.0, network=link(0.01), speeds=[1, speed])
+    warnings = [it.partition(", which")[0] for it in caplog.messages if "by_speed=True" in it]
+    assert warnings == [f"a step takes {seconds} s on rank 1 and 1 s on others"] * bool(seconds)
 
 
 def test_large_buffers_are_averaged_so_rarely_that_they_take_a_twentieth_of_the_time():
