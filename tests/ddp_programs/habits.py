@@ -71,7 +71,8 @@ def no_initial_copy():
     net = network()
     for param in net.parameters():
         dist.broadcast(param.data, 0)
-    return plain(net, init_sync=False)
+    # torch 2.6 always copies.
+    return plain(net, **({} if torch.__version__ < "2.7" else {"init_sync": False}))
 
 
 @habit

@@ -1,4 +1,4 @@
-"""Runs the named habits on the CPU and on the accelerator of the tests; rank 1 saves both states."""
+"""Runs the named habits on the CPU and on the tests' accelerator; rank 1 saves both states."""
 
 import sys
 from pathlib import Path
