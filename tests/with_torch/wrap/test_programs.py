@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from localsgd.cli.wrapping import settings_in
+from localsgd.torch.versions import SHARDING_TORCH, is_older
 from watchdog import run_program
 from wrapped_jobs import (
     PROGRAMS,
@@ -137,6 +138,8 @@ def test_a_wrapper_that_cannot_be_replaced_stays_torchs_with_a_reason(jobs, name
     ("name", "reason"), [("without_ddp", "trains without Distributed"), ("fsdp", "as with FSDP")]
 )
 def test_a_program_without_ddp_is_told_so(jobs, name, reason):
+    if name == "fsdp" and is_older(torch.__version__, SHARDING_TORCH):
+        pytest.skip("FSDP2 of this torch needs a GPU")
     assert jobs[name].codes == [0, 0]
     assert len(re.findall(f"nothing is wrapped, since .*{reason}", jobs[name].said)) == 1
 
