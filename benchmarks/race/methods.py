@@ -24,9 +24,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torchft.coordination import LighthouseServer
 
-import localsgd
 from benchmarks.race import entries
-from localsgd.torch import AutoSGD
+from localsgd.torch import AutoSGD, world
 
 
 @dataclass
@@ -98,7 +97,7 @@ def torchft_diloco(
     """Each worker is a replica group. Its servers listen within the host's network namespace."""
     # It warns of NCCL's flight recorder, also without NCCL.
     logging.getLogger("torchft").setLevel(logging.ERROR)
-    comm, own = localsgd.world(), socket.gethostbyname(socket.gethostname())
+    comm, own = world(), socket.gethostbyname(socket.gethostname())
     lighthouse = LighthouseServer(f"{own}:0", comm.size) if comm.rank == 0 else None
     store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
     manager = torchft.Manager(
@@ -137,13 +136,13 @@ def torchft_diloco(
 def by_hand(model: nn.Module, inner: list[Optimizer], **setting: Any) -> Iterator[Training]:
     """``setting`` has the attributes of ``localsgd.tuning.Setting``."""
     given = inner if inner[1:] else inner[0]
-    with AutoSGD(given, model=model, settings={0: setting}, comm=localsgd.world()) as optimizer:
+    with AutoSGD(given, model=model, settings={0: setting}, comm=world()) as optimizer:
         yield Training(model, [optimizer])
 
 
 @contextmanager
 def automatic(model: nn.Module, inner: list[Optimizer]) -> Iterator[Training]:
-    with AutoSGD(inner[0], model=model, comm=localsgd.world()) as optimizer:
+    with AutoSGD(inner[0], model=model, comm=world()) as optimizer:
         yield Training(model, [optimizer], lambda: optimizer.line)
 
 
