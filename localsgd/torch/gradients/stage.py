@@ -350,7 +350,7 @@ class GradientStage:
     def _used_by_any(self) -> list[int]:
         group, scaling = self.group, [self.is_scaled is True, self.is_scaled is False]
         assert group is not None
-        used = np.append(self._used, scaling)
+        used = np.array([*self._used.tolist(), *scaling], np.int32)
         group.allreduce(used, "max", label="gradients that are used")
         if used[-2:].all():
             raise ValueError(
