@@ -35,6 +35,7 @@ _TITLES = {
     "overlap": "Overlap with computation",
     "race": "Time to the same loss",
     "race_entries": "All entries",
+    "race_fine_tuning": "Fine-tuning",
     "race_large_batches": "Where the network is no limit",
     "race_trials": "Tuning",
     "recovery": "Continuing without a worker",
