@@ -30,7 +30,7 @@ from ..contract import Array
 from ..dtypes import address_of
 
 HUGE_BYTES = 2 << 20
-_MADV_REMOVE, _MADV_COLLAPSE = 9, 25
+_MADV_DONTNEED, _MADV_REMOVE, _MADV_COLLAPSE = 4, 9, 25
 _MAP_FIXED = 0x10
 _MAP_NORESERVE = 0x4000
 _PROT_NONE = 0
@@ -182,14 +182,12 @@ def _map(fd: int, length: int) -> int:
 
 
 def free_pages(array: Array) -> None:
-    """Frees the pages of an array in shared memory, which then contain zeros.
-
-    Does nothing for other memory.
-    """
+    """Frees the whole pages of an array from ``allocate``, which then contain zeros."""
     begin = _pages(address_of(array))
     end = (address_of(array) + array.nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
-    if begin < end:
-        _libc.madvise(begin, end - begin, _MADV_REMOVE)
+    # The first call fails for private memory.
+    if begin < end and _libc.madvise(begin, end - begin, _MADV_REMOVE):
+        _libc.madvise(begin, end - begin, _MADV_DONTNEED)
 
 
 def _pages(length: int) -> int:

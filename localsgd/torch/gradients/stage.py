@@ -31,6 +31,7 @@ from localsgd import averagers as core
 from localsgd.checks import agreed_among, checked_count, instances_of
 from localsgd.comm import NON_MEMBER, MismatchError, NoWeight, Traffic, Workers
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.memory import free_pages
 from localsgd.comm.waiting import ADVICE
 from localsgd.gradients import is_left_out, measured
 from localsgd.torch.arrays import adopt, is_sharded, pipelines_of
@@ -169,7 +170,7 @@ class GradientStage:
         self._homes = {id(param): place.gradient() for param, place in params}
         self._blocks = blocks_of(params, self._block_bytes)
         self._block_of = {id(param): block for block in self._blocks for param in block.params}
-        self._used = np.zeros(len(self._homes), np.int32)
+        self._used, self._has_memory = np.zeros(len(self._homes), np.int32), True
         for hook in self._hooks:
             hook.remove()
         # Weak references, since the garbage collector cannot follow torch's hooks.
@@ -398,6 +399,7 @@ class GradientStage:
     def _begin_pass(self, group: Communicator) -> None:
         samples = self._averager.samples_of_step
         self._begun, self._weight = 0, 1.0 if samples is None else float(samples)
+        self._has_memory = True
         self._label = f"gradients of step {self._averager.step + 1}"
         if samples is not None:
             self._label += ", weighted by samples"
@@ -425,6 +427,7 @@ class GradientStage:
             return
         group, self.has_passed, self._postponed = self.group, True, None
         if group is None:
+            self._free_memory()
             return
         number = torch._C._current_graph_task_id()
         if self._pass not in (None, number):
@@ -453,6 +456,16 @@ class GradientStage:
                 with outside_modes():
                     self._linked.start(block.params, self._weight)
             self._begun += 1
+
+    def _free_memory(self) -> None:
+        """Returns the memory of averaged gradients to the system, until they are averaged again."""
+        for block in self._blocks if self._has_memory else ():
+            grads = [(it.grad, self._homes[id(it)]) for it in block.params if it.grad is not None]
+            is_used = any(not grad.is_sparse and home.holds(grad) for grad, home in grads)
+            # Memory that is pinned for a device must keep its pages.
+            if not is_used and all(param.is_cpu for param in block.params):
+                free_pages(block.memory)
+        self._has_memory = False
 
     def _prepared(self, blocks: Sequence[Block]) -> list[Callable[[Communicator], None]]:
         """Moves the gradients of blocks to their memory; returns the reduction of each."""

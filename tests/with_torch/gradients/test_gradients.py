@@ -227,3 +227,22 @@ def test_a_step_that_all_leave_out_is_none() -> None:
 
     # Weights 1 and 3: (1 + 3 * 2) / 4.
     assert run_threads(2, body) == [([-1.75] * 3, 2)] * 2
+
+
+@pytest.mark.parametrize(("hosts", "set_to_none"), [("1+1", True), ("2", True), ("1+1", False)])
+def test_local_steps_free_the_memory_of_averaged_gradients_unless_they_use_it(hosts, set_to_none):
+    """Freed pages read as zeros. Rank r has the gradient r + 1; steps 1 and 3 are averaged."""
+
+    def body(comm):
+        model, averager = nn.Linear(1, 4096, bias=False), averager_of(comm, 1)
+        stage, found = ours.GradientStage(model, averager), []
+        for step in (0, 1, 0):
+            averager.step = step
+            model.zero_grad(set_to_none)
+            model(torch.tensor([1.0 + comm.rank])).sum().backward()
+            found.append((model.weight.grad.unique().tolist(), float(stage.memory[0][2048])))
+        return found
+
+    for rank, found in enumerate(run_threads(2, body, hosts=hosts)):
+        local = [1.0 + rank], 0.0 if set_to_none else 1.0 + rank
+        assert found == [([1.5], 1.5), local, ([1.5], 1.5)]
