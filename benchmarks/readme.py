@@ -35,7 +35,6 @@ _TITLES = {
     "overlap": "Overlap with computation",
     "race": "Time to the same loss",
     "race_entries": "All entries",
-    "race_fine_tuning": "Fine-tuning",
     "race_large_batches": "Where the network is no limit",
     "race_trials": "Tuning",
     "recovery": "Continuing without a worker",
@@ -49,6 +48,7 @@ _TITLES = {
     "torch_sync": "Training step with averaged gradients",
     "two": "Whole trainings",
     "two_steps": "Single steps",
+    "two_unlike": "A slower second machine",
 }
 
 

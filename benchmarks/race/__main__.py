@@ -14,7 +14,7 @@ from itertools import groupby
 from benchmarks import hosts_distant
 from benchmarks.jobs import ROOT
 from benchmarks.race import entries, picture, runs, tables
-from benchmarks.race.entries import FAST, GIGABIT, SEEDS
+from benchmarks.race.entries import FAST, SEEDS
 from benchmarks.race.runs import Curve, Run
 from benchmarks.race.standings import Standings, is_computed, pace
 from benchmarks.readme import rewrite
@@ -43,9 +43,6 @@ PARTS: dict[str, Callable[[Mapping[str, Curve]], list[Run]]] = {
     "large batches": lambda _: [
         Run("large batches", FAST, entry, seed) for seed in SEEDS for entry in entries.LARGE_BATCHES
     ],
-    "fine-tuning": lambda _: [
-        Run("fine-tuning", GIGABIT, entry, SEEDS[0]) for entry in entries.FINE_TUNING
-    ],
 }
 
 
@@ -56,25 +53,13 @@ def launch(wanted: Iterable[Run]) -> None:
         rate_gbit = entries.LINKS[link]
         burst_bytes = max(_LEAST_BURST_BYTES, int(_BURST_S * rate_gbit * 1e9 / 8))
         env = {"PYTHONPATH": str(ROOT / "examples"), "RUST_LOG": "error"}
-        env |= {"TORCH_CPP_LOG_LEVEL": "ERROR", "HF_HUB_OFFLINE": "1"}
-        env["HF_HUB_DISABLE_PROGRESS_BARS"] = "1"
-        if task == "fine-tuning":
-            env["HF_HUB_CACHE"] = _download()
+        env |= {"TORCH_CPP_LOG_LEVEL": "ERROR"}
         given = json.dumps([asdict(run) for run in those])
         command = [sys.executable, "-m", "benchmarks.race.worker", given]
         ranks = [1] * entries.WORKERS[task]
         with Hosts(ranks, rate_gbit=rate_gbit, burst_bytes=burst_bytes) as hosts:
             if hosts.run(command, timeout_s=_LIMIT_S, env=env, capture=False).returncode:
                 sys.exit("a run failed; start the race again to continue with it")
-
-
-def _download() -> str:
-    """Fetches the pretrained model, since the hosts reach only each other; returns the cache."""
-    from huggingface_hub import constants, snapshot_download
-
-    files = ["*config.json", "model.safetensors", "tokenizer.json", "vocab.json", "merges.txt"]
-    snapshot_download(entries.PRETRAINED, allow_patterns=files)
-    return str(constants.HF_HUB_CACHE)
 
 
 def main() -> None:
@@ -110,7 +95,7 @@ def main() -> None:
     curves, distant = runs.load(), Report.from_json(json.loads(DISTANT.read_text()))
     runs.save({key: curves[key] for key in used}, ROOT / "benchmarks/race/results.jsonl")
     race = Standings(curves)
-    reports = [tables.large_batches(curves), distant, tables.fine_tuning(curves)]
+    reports = [tables.large_batches(curves), distant]
     reports += [tables.times(race, curves), tables.goals(race, distant.goals), tables.summary(race)]
     rewrite(ROOT / "benchmarks/README.md", reports)
     picture.draw(race, ROOT / "docs/pictures/race.svg")

@@ -13,12 +13,11 @@ BY_HAND, AUTOMATIC = "localsgd by hand", "localsgd AutoSGD"
 SYNCHRONOUS = (DDP, FP16, POWER_SGD)
 PEERS = (*SYNCHRONOUS, POST_LOCAL, TORCHFT)
 
-PRETRAINED = "distilbert/distilgpt2"
-WORKERS = {"gpt": 4, "large batches": 4, "fine-tuning": 2}
-# In Gbit/s per host. On the first three, the bytes of a synchronous step of the GPT take about 0.1,
+WORKERS = {"gpt": 4, "large batches": 4}
+# In Gbit/s per host. The bytes of a synchronous step of the GPT take about 0.1,
 # 10 and 100 times as long as its computation.
-LINKS = {"fast": 2.4, "middle": 0.024, "slow": 0.0024, "1 Gbit/s": 1.0}
-FAST, MIDDLE, SLOW, GIGABIT = LINKS
+LINKS = {"fast": 2.4, "middle": 0.024, "slow": 0.0024}
+FAST, MIDDLE, SLOW = LINKS
 SEEDS = (1, 2, 3)
 # The loss to reach, relative to the last one of BASELINE.
 TARGET = 1.03
@@ -78,18 +77,3 @@ ON = {
 # A whole run that checks the times which are computed from short ones.
 CHECK = Run("gpt", MIDDLE, Entry(FP16), SEEDS[0])
 LARGE_BATCHES = [Entry(DDP, steps=200), Entry(AUTOMATIC, steps=200)]
-
-
-def _fine_tuning(method: str, **options: float) -> Entry:
-    return Entry(method, options, steps=16, lr=2e-4, beta=0.9)
-
-
-FINE_TUNING = [
-    _fine_tuning(DDP),
-    _fine_tuning(FP16),
-    _fine_tuning(POWER_SGD, rank=4),
-    _fine_tuning(POST_LOCAL, period=4),
-    _fine_tuning(TORCHFT, period=4, outer_lr=0.7, outer_momentum=0.6),
-    _fine_tuning(BY_HAND, period=4, bits=2),
-    _fine_tuning(AUTOMATIC),
-]

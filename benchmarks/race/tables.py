@@ -139,19 +139,3 @@ def large_batches(curves: Mapping[str, Curve]) -> Report:
         lines = Counter(curve.choice for curve in found if curve.choice)
         report.notes += [f"In {n} of {len(found)} runs: `{line}`" for line, n in lines.items()]
     return report
-
-
-def fine_tuning(curves: Mapping[str, Curve]) -> Report:
-    question = (
-        "How long does it take to fine-tune `distilbert/distilgpt2` (82 M parameters) on two hosts "
-        "with 1 Gbit/s? Whole runs of one seed, 64 tokens per worker and step; nothing was tuned."
-    )
-    report = Report("race_fine_tuning", question, command=COMMAND)
-    report.columns = ["method", "settings", "seconds", "a host sends", "bits per token"]
-    for entry in entries.FINE_TUNING:
-        curve = curves[Run("fine-tuning", entries.GIGABIT, entry, SEEDS[0]).key]
-        cells = [f"{curve.seconds[-1]:.0f}", size_in_words(curve.sent_bytes[-1])]
-        report.rows.append([entry.method, entry.settings, *cells, f"{curve.losses[-1]:.3f}"])
-        if curve.choice:
-            report.notes.append(f"The choice: `{curve.choice}`")
-    return report

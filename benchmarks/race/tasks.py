@@ -7,16 +7,14 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import torch
-from chars import ALPHABET, HELD_OUT, LEARNT, LIBRARY, read_modules
+from chars import ALPHABET, HELD_OUT, LEARNT, read_modules
 from gpt_model import GPT, Shape
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import AdamW, Optimizer
 
-from benchmarks.race.entries import PRETRAINED
 from benchmarks.race.runs import Entry
 
 CONTEXT = 32
@@ -47,35 +45,9 @@ def gpt(batch: int = 4) -> Task:
     return Task(model, learn, held_out[:1024], batch, 20)
 
 
-def fine_tuning() -> Task:
-    """A pretrained model of 82 M parameters, on the tokens of the same text."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer
-
-    tokenizer = AutoTokenizer.from_pretrained(PRETRAINED)
-
-    def windows(names: str) -> Tensor:
-        # Without indentation, since this tokenizer has a token for each blank.
-        texts = [(LIBRARY / f"{name}.py").read_text("utf-8") for name in names.split()]
-        text = "\n".join(line.strip() for text in texts for line in text.splitlines())
-        return _windows(torch.tensor(tokenizer(text, verbose=False)["input_ids"]))
-
-    class Scores(nn.Module):
-        def __init__(self) -> None:
-            super().__init__()
-            # In evaluation mode, which leaves out dropout.
-            self.pretrained = AutoModelForCausalLM.from_pretrained(PRETRAINED)
-
-        def forward(self, tokens: Tensor) -> Any:
-            return self.pretrained(tokens, use_cache=False).logits
-
-    held_out = windows(HELD_OUT)
-    return Task(Scores, windows(LEARNT), held_out[:: len(held_out) // 64][:64], 2, 1)
-
-
 TASKS: dict[str, Callable[[], Task]] = {
     "gpt": gpt,
     "large batches": partial(gpt, 128),
-    "fine-tuning": fine_tuning,
 }
 
 

@@ -14,7 +14,7 @@ from testbed import NotAvailable
 def main() -> None:
     begin_s = time.monotonic()
     runs.prepare()
-    reports = [tables.trainings(), tables.steps()]
+    reports = [tables.trainings(), tables.steps(), tables.unlike()]
     rewrite(ROOT / "benchmarks/README.md", reports)
     tables.draw(ROOT / "docs/pictures/two.svg")
     print(*(report.markdown() for report in reports), sep="\n")

@@ -90,20 +90,37 @@ class Run:
             command += [f"--{name}"] if value is True else [f"--{name}", text]
         if self.wrap is not None:
             command = [sys.executable, "-m", "localsgd.cli", "wrap", *self.wrap, *command]
-        rate_gbit, ping_s = LINKS[self.link] if self.link else (None, 0.0)
-        size, cores = 2 if self.link else 1, sorted(os.sched_getaffinity(0))
+        _launch(command, self.link, self._path)
 
-        def on_host(host: int) -> subprocess.CompletedProcess[str]:
-            pinned = ["taskset", "-c", str(cores[host]), "env", "-u", "LOCALSGD_LISTEN", *command]
-            return hosts.run_on(host, pinned, timeout_s=_LIMIT_S, env=_variables(host, size))
 
-        link = {"rate_gbit": rate_gbit, "delay_s": ping_s / 4}
-        with Hosts([1] * size, **link) as hosts, ThreadPoolExecutor() as pool:  # type: ignore[arg-type]
-            ended = [*pool.map(on_host, range(size))]
-        self._path.with_suffix(".log").write_text(ended[0].stderr)
-        if any(process.returncode for process in ended):
-            self._path.unlink(missing_ok=True)
-            sys.exit("".join(process.stderr for process in ended))
+def with_unlike_machines(link: str) -> dict[str, dict[str, Any]]:
+    """What ``unlike.py`` finds, by how many times slower the second machine is."""
+    path = FOLDER / "unlike.json"
+    if not path.exists():
+        _launch(
+            [sys.executable, "-m", "benchmarks.two.unlike", str(_TOKENS), str(path)], link, path
+        )
+    return dict(json.loads(path.read_text()))
+
+
+def _launch(command: list[str], link: str | None, result: Path) -> None:
+    """Runs a command on each host, and keeps the messages of rank 0 next to its result."""
+    rate_gbit, ping_s = LINKS[link] if link else (None, 0.0)
+    size, cores = 2 if link else 1, sorted(os.sched_getaffinity(0))
+
+    def on_host(host: int) -> subprocess.CompletedProcess[str]:
+        pinned = ["taskset", "-c", str(cores[host]), "env", "-u", "LOCALSGD_LISTEN", *command]
+        return hosts.run_on(host, pinned, timeout_s=_LIMIT_S, env=_variables(host, size))
+
+    with (
+        Hosts([1] * size, rate_gbit=rate_gbit, delay_s=ping_s / 4) as hosts,
+        ThreadPoolExecutor() as pool,
+    ):
+        ended = [*pool.map(on_host, range(size))]
+    result.with_suffix(".log").write_text(ended[0].stderr)
+    if any(process.returncode for process in ended):
+        result.unlink(missing_ok=True)
+        sys.exit("".join(process.stderr for process in ended))
 
 
 def _variables(rank: int, size: int) -> dict[str, str]:

@@ -12,7 +12,7 @@ from benchmarks.race.picture import COLORS
 from benchmarks.report import Goal, Report, shown
 from benchmarks.two import entries
 from benchmarks.two.entries import ALONE, GIGABIT, ONE, OURS, SLOW, Entry
-from benchmarks.two.runs import LINKS, MARKS
+from benchmarks.two.runs import LINKS, MARKS, with_unlike_machines
 
 COMMAND = "make bench-two"
 _ONE = Entry(ONE, ALONE, ALONE)
@@ -98,6 +98,33 @@ def steps() -> Report:
         f"A period takes {own_s / ported_s:.2f} times as long as in a script that calls `AutoSGD`."
     )
     report.goals.append(Goal("ported", "a period", own_s / ported_s, 1.02, False, "times"))
+    return report
+
+
+def unlike() -> Report:
+    question = (
+        "How much does a slower second machine add with `by_speed=True`? They train LoRA at "
+        f"{SLOW}, and busy processes take the second one's core. These are samples per second."
+    )
+    report, runs = Report("two_unlike", question, command=COMMAND), with_unlike_machines(SLOW)
+    report.columns = ["slower by", "first", "second", "both", "whole run", "batches", "loss"]
+    batch, equal_loss = 2 * runs["1"]["samples"][0], runs["1"]["loss"]
+    for slowdown, run in runs.items():
+        first, second = (batch / it for it in run["alone_s"])
+        seconds, own = run["seconds"], run["samples"][-1]
+        both, whole = (batch / np.mean(it) for it in (seconds[len(seconds) // 3 :], seconds))
+        rates = [f"{it:.1f} ({it / (first + second):.0%})" for it in (both, whole)]
+        cells = [f"{first:.1f}", f"{second:.1f}", *rates, f"{own} and {batch - own}"]
+        report.rows.append([slowdown, *cells, f"{run['loss']:.3f}"])
+        report.goals += [
+            Goal("sum", slowdown, both / (first + second), 0.9, True, "of both machines"),
+            Goal("faster", slowdown, both / first, 1, True, "times the first machine"),
+            Goal("unlike-loss", slowdown, run["loss"] / equal_loss, _TARGET, False, "times"),
+        ]
+    report.notes.append(
+        f"Runs have {len(seconds)} steps and begin with equal batches; *both* leaves out the "
+        "first third. Parentheses are relative to the sum of the machines, each with a whole batch."
+    )
     return report
 
 
