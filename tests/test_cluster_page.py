@@ -101,7 +101,8 @@ def test_the_page_lists_everything_that_the_launcher_sets() -> None:
     expected |= {"PYTHONPATH", links}
     assert set(re.findall(r"`([^`]+)`", " ".join(rows))) == expected
     starred = {f"{name}={value}" for name, value in launcher.OPEN_MPI.items()}
-    assert {row.split("`")[1] for row in rows if row.endswith("*")} == {*starred, links}
+    marked = " ".join(row for row in rows if row.endswith("*"))
+    assert set(re.findall(r"`([^`]+)`", marked)) == {*starred, links}
 
 
 def test_the_page_lists_every_variable_of_the_code_and_no_other() -> None:

@@ -97,8 +97,6 @@ def times(race: Standings, curves: Mapping[str, Curve]) -> Report:
             cells += [_with_range(each.last_seconds, ".1f"), _with_range(each.last_losses, ".3f")]
             cells.append(size_in_words(each.sent_bytes[-1]))
             report.rows.append([link_name(link), entry.method, entry.settings, *cells])
-        line = curves[Run("gpt", link, entries.UNTUNED, SEEDS[0]).key].choice
-        report.notes.append(f"The choice at {link_name(link)}, with the first seed: `{line}`")
     step_s = min(each.seconds[-1] / each.entry.steps for on in race.on.values() for each in on)
     waits = [
         f"{race.of(entries.BASELINE, link).seconds[-1] / entries.BASELINE.steps / step_s - 1:.3g}"

@@ -1,4 +1,16 @@
-"""The engine of all methods: ``ModelAverager`` counts steps, runs rounds and keeps their state."""
+"""The engine of all methods: ``ModelAverager`` counts steps, runs rounds and keeps their state.
+
+It is the public face of these objects; ``averager.engine`` has the first five:
+
+    Counting            step, schedule, and the samples since each round
+    Rounds              what every round does: weights, guard, buffers, observers
+    KeptArrays          anchor, outer momentum, what a codec has not sent; ``Streams`` in streaming
+    TrainedParameters   the parameters to which these belong, and which are frozen
+    State               saving, loading, undoing a round, handing over to a new worker
+    Mean                the rule that combines the parameters; other methods have their own
+    StepPolicy          how a training averages gradients and adjusts the inner optimizer
+    Supports            the options that the averager refuses, and the errors
+"""
 
 from localsgd.engine.averager import ModelAverager, agreed_schedule
 from localsgd.engine.counting import Ledger

@@ -1,4 +1,14 @@
-"""State that averagers keep between rounds, such as outer momentum: how it is saved and loaded."""
+"""State that averagers keep between rounds, such as outer momentum: how it is saved and loaded.
+
+An averager only declares its arrays and numbers, as ``Keep`` and ``Value``. This package allocates,
+saves, loads and checks them, restores them after a failed round or change of parameters, and adapts
+them if parameters or workers change. ``place=`` of a ``Keep`` lets each rank store only a part of
+an array; the end of ``places.py`` lists the choices.
+
+These arrays have the layout of the trained parameters. In numpy the program defines that layout and
+the state lists what is frozen; a state saved with another order is refused. In PyTorch it depends
+on what was frozen when, so ``torch/arrays/arrangement.py`` saves and restores it.
+"""
 
 from localsgd.store.arrays import Flat, Keep, Pool
 from localsgd.store.entries import (

@@ -2,6 +2,19 @@
 
 It uses only ``torch.accelerator``, ``torch.Stream`` and ``torch.Event``, so it names no vendor,
 except to pin existing memory. The tests run it on a simulated accelerator.
+
+Averagers need not know where a model is:
+
+- An arena of torch's parameters fetches them when its values are first used during a call of the
+  averager. At the end of the call, they are copied back if they may have changed. Between calls,
+  using the values raises an error.
+- ``arena.flat`` and ``arena[name]`` count as changes. Use ``arena.read()`` if you only read, and
+  ``arena.layout`` if you need no values. Do not keep a view for a later call.
+- ``link_for`` connects the workers' devices by their backend, after a trial. A ``LinkedArena`` then
+  averages there, in the host's shards. It may borrow the outer state, which returns when anything
+  reads it (``Lendable``).
+- A ``Fragment`` copies by ``start_read`` and ``start_write`` of its arenas. On a device these use a
+  side stream and bypass the arena's memory.
 """
 
 from localsgd.torch.device.access import Slot, fetch, hand_back, host_access
