@@ -21,6 +21,10 @@ _FEWEST_VALUES = 64
 _MOST_VALUES = 1 << 24
 # A probe grows until it takes this long, and several times as long as the smallest.
 _ENOUGH_S, _ENOUGH_LATENCIES = 0.02, 4
+# A pause of a busy machine counts as often as the model is larger than the probe. So a probe of
+# less than this share must take this long.
+_SMALL_SHARE, _ENOUGH_IF_SMALL_S = 1 / 16, 0.1
+_GROWTH = 4
 # If the smallest takes this long, noise matters little, and repeating probes costs much.
 _SLOW_S = 0.25
 # A link that needs this long for an exact value limits a compressed round more than any codec.
@@ -143,24 +147,34 @@ class Prober:
         is_slow = first_s > _SLOW_S
         if not is_slow:
             first_s = seconds = min(first_s, self._time_of(task(size), runs=2))
-        enough_s = 2 * first_s if is_slow else max(_ENOUGH_S, _ENOUGH_LATENCIES * first_s)
-        while size < min(count, _MOST_VALUES) and seconds < enough_s:
-            size = min(count, _MOST_VALUES, 4 * size)
-            seconds = self._time_of(task(size), runs=1 if is_slow else 3)
+        least_s = 2 * first_s if is_slow else max(_ENOUGH_S, _ENOUGH_LATENCIES * first_s)
+
+        def is_last(size: int, seconds: float) -> bool:
+            enough_s = max(least_s, _ENOUGH_IF_SMALL_S if size < _SMALL_SHARE * count else 0.0)
+            return size >= min(count, _MOST_VALUES) or seconds >= enough_s
+
+        while not is_last(size, seconds):
+            # Each size costs several latencies, so one that would be too small is left out.
+            skips = not is_last(_GROWTH * size, first_s + _GROWTH * (seconds - first_s))
+            size = min(count, _MOST_VALUES, size * _GROWTH ** (1 + (skips and not is_slow)))
+            work = task(size)
+            seconds = self._time_of(work, runs=1)
+            if not is_slow and is_last(size, seconds):
+                seconds = self._time_of(work, runs=1 if seconds > _SLOW_S else 2, is_warm=True)
         per_value_s = max(0.0, seconds - first_s) / max(1, size - smallest)
         latency_s = max(0.0, min(first_s, seconds) - per_value_s * smallest)
         return latency_s, seconds + per_value_s * (count - size)
 
-    def _time_of(self, work: Callable[[], None], *, runs: int) -> float:
+    def _time_of(self, work: Callable[[], None], *, runs: int, is_warm: bool = False) -> float:
         """The seconds on the slowest rank, as the shortest of some runs.
 
-        A first one does not count: it may load code, or pass in the burst that a limited link
-        allows after a pause.
+        Unless the work ``is_warm``, the first of several does not count: it may load code, or pass
+        in the burst that a limited link allows after a pause.
         """
         comm, found = self._comm, []
         for _ in range(runs):
             begin_s = comm.computed()
             work()
             found.append(float(f"{comm.now() - begin_s:.3g}"))
-        times = comm.collect_ranks(found[1:] or found, label=_LABEL)
+        times = comm.collect_ranks(found if is_warm else found[1:] or found, label=_LABEL)
         return float(np.max(times, axis=0).min())
