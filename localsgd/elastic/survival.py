@@ -51,7 +51,13 @@ class Survival:
 
     Create the samplers, random streams and schedulers of ``localsgd`` before it; they are included.
     Start the job with ``localsgd run --fault-tolerant``. Before every round, this copies the
-    parameters and everything else that is averaged.
+    parameters and everything else that is averaged. After a loss:
+
+    - Anchor, outer momentum and what compression has not sent are kept if another worker of that
+      host remains. Otherwise the lost part, 1/n of the model, starts again from the workers' mean.
+    - A round in the background is discarded, and sent again when it is next due. For this, anchor
+      and momentum take twice their memory.
+    - Gossip uses the graph for the remaining number; ``gossip.matrix`` has none, and raises.
 
     Attributes:
         lost: how many workers were lost so far.

@@ -1,6 +1,6 @@
 """``Telemetry``: writes every round and step of one rank as lines of JSON.
 
-It only observes training and does not change it. ``docs/monitoring.md`` describes the lines.
+It only observes training and does not change it. The package's docstring describes the lines.
 """
 
 from __future__ import annotations

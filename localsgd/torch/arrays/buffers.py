@@ -48,7 +48,20 @@ class _Member:
 
 
 class ModuleBuffers:
-    """The buffers of a module, which are averaged together with its parameters."""
+    """The buffers of a module, which are averaged together with its parameters.
+
+    Unless ``rules`` name others, a round gives these results:
+
+    - Means and variances of normalizations: those of all workers' data together.
+    - Vectors of ``spectral_norm``: computed from the averaged weight; unchanged if it is sharded.
+    - Quantization: the widest range, and the scale and zero point for it. Histograms do not change.
+    - Codebooks (``embed``, ``embed_avg``, ``cluster_size``): the mean, weighted by how often each
+      code was used.
+    - Pruning masks, other booleans, class weights of losses, and buffers that are not saved with
+      the model: compared; a difference raises an error.
+    - Integers: the largest. ``uint8`` and masks with infinities do not change.
+    - Other floats: the mean; a message lists them once.
+    """
 
     holds_buffers = True
     # The buffers that a round skips if workers have resized them differently.
