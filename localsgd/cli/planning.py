@@ -29,6 +29,7 @@ from localsgd.simulate import (
     plan,
     sweep,
 )
+from localsgd.simulate.planning import sweep_automatic
 from localsgd.simulate.worker import Lost
 
 MODELS = {
@@ -233,10 +234,16 @@ def _draw(made: Plan, target: float, path: Path) -> None:
     bandwidths = np.geomspace(here / 1e3, here * 1e3, POINTS)
     figure = Figure(figsize=(11, 5.2), layout="constrained")
     axes = figure.subplots()
+    # The picture stresses the row that the table marks.
+    marked = str(made.recommended.candidate)
+    if made.automatic is not None:
+        marked = "AutoSGD (its choice at each bandwidth)"
+        chosen = sweep_automatic(made.job, bandwidths, model=made.model, target=target)
+        axes.plot(bandwidths, chosen, color="#222222", linewidth=2.4, zorder=3, label=marked)
     seen: dict[str, int] = {}
     for candidate, found in sweep(made.job, bandwidths, model=made.model).items():
         number = seen[candidate.method] = seen.get(candidate.method, -1) + 1
-        taken = candidate == made.recommended.candidate
+        taken = str(candidate) == marked
         axes.plot(
             bandwidths,
             found,
@@ -265,8 +272,7 @@ def _draw(made: Plan, target: float, path: Path) -> None:
     axes.spines[["top", "right"]].set_visible(False)
     legend = figure.legend(loc="outside right center", fontsize=8, frameon=False)
     for text in legend.get_texts():
-        is_recommended = text.get_text() == str(made.recommended.candidate)
-        text.set_fontweight("bold" if is_recommended else "normal")
+        text.set_fontweight("bold" if text.get_text() == marked else "normal")
     figure.savefig(path, dpi=110)
 
 

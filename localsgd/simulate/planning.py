@@ -239,17 +239,31 @@ def sweep(job: Workload, bandwidth_bit_s: Floats, *, model: Model) -> dict[Candi
     Returns:
         An array of shape ``(n,)`` for every method.
     """
-    cluster = job.cluster
-    name = "between" if cluster.hosts > 1 else "host"
-    link = getattr(cluster, name)
-    if link is None:
-        clusters = [cluster] * len(bandwidth_bit_s)
-    else:
-        links = [replace(link, bandwidth_bit_s=float(one)) for one in bandwidth_bit_s]
-        clusters = [replace(cluster, **{name: one}) for one in links]
+    clusters = _with_bandwidths(job.cluster, bandwidth_bit_s)
     return {
         candidate: _utilization(candidate, job, clusters, model) for candidate in _catalogue(job)
     }
+
+
+def sweep_automatic(
+    job: Workload, bandwidth_bit_s: Floats, *, model: Model, target: float
+) -> Floats:
+    """As ``sweep``, for ``AutoSGD``'s choice at each bandwidth; NaN if it has too few rounds."""
+    found = np.full(len(bandwidth_bit_s), np.nan)
+    for index, cluster in enumerate(_with_bandwidths(job.cluster, bandwidth_bit_s)):
+        chosen, _ = _automatic(replace(job, cluster=cluster), target)
+        if _has_enough_rounds(chosen, job):
+            found[index] = _utilization(chosen, job, [cluster], model)[0]
+    return found
+
+
+def _with_bandwidths(cluster: Cluster, bandwidth_bit_s: Floats) -> list[Cluster]:
+    name = "between" if cluster.hosts > 1 else "host"
+    link = getattr(cluster, name)
+    if link is None:
+        return [cluster] * len(bandwidth_bit_s)
+    links = [replace(link, bandwidth_bit_s=float(one)) for one in bandwidth_bit_s]
+    return [replace(cluster, **{name: one}) for one in links]
 
 
 def _catalogue(job: Workload, *, decoupled: bool = False) -> Sequence[Candidate]:

@@ -85,10 +85,10 @@ def test_a_machine_that_was_measured_gives_the_network(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("model", ["wall-clock", pytest.param("per-layer", marks=pytest.mark.long)])
-def test_a_picture_is_drawn(tmp_path: Path, model: str) -> None:
-    path = tmp_path / "plan.png"
+def test_a_picture_is_drawn_with_autosgd(tmp_path: Path, model: str) -> None:
+    path = tmp_path / "plan.svg"
     said("--hosts", "4x8", *NETWORK, "--model", model, "--picture", str(path))
-    assert path.read_bytes().startswith(b"\x89PNG")
+    assert "AutoSGD (its choice at each bandwidth)" in path.read_text()
 
 
 def test_a_picture_leaves_out_asynchronous_training(tmp_path: Path) -> None:

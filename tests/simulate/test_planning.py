@@ -23,6 +23,7 @@ from localsgd.simulate import (
     simulate,
     sweep,
 )
+from localsgd.simulate.planning import sweep_automatic
 
 # 1,000 float32 numbers are 32,000 bits: a round takes 2 · 32,000 / 2 / 64,000 = 0.5 s within a
 # host, and 2 · 32,000 / 2 / 3,200 + 4 = 14 s between hosts.
@@ -215,11 +216,13 @@ def test_a_faster_link_never_asks_for_a_more_drastic_method(model: Model) -> Non
 def test_a_sweep_is_the_plan_of_every_bandwidth(model: Model) -> None:
     bandwidths = np.array([320.0, 3_200.0, 1e6])
     found = sweep(JOB, bandwidths, model=model)
+    automatic = sweep_automatic(JOB, bandwidths, model=model, target=0.8)
     for index, bandwidth in enumerate(bandwidths):
         cluster = Cluster(2, 2, HOST, Link("wan", float(bandwidth), 4.0))
         job = Workload(cluster, 1_000, 2.0, 10_000, layers=4)
         for planned in plan(job, model=model).rows:
             assert found[planned.candidate][index] == pytest.approx(planned.utilization, rel=1e-12)
+        assert automatic[index] == plan(job, model=model, target=0.8).automatic.utilization
 
 
 def test_on_one_host_its_memory_is_swept() -> None:
