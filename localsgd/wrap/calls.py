@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 
 from localsgd.comm.log import log
 from localsgd.torch import PostLocalSGDOptimizer
+from localsgd.torch.comm.interfaces import interface_to_first_host, use_interface
 from localsgd.torch.versions import is_older
 from localsgd.wrap import ddp, ranks
 from localsgd.wrap.job import Job
@@ -47,6 +48,12 @@ class _Calls:
 _JOB = Job(json.loads(os.environ["LOCALSGD_WRAP"]))
 _OUTCOME = Outcome(_JOB)
 _JOINS: WeakKeyDictionary[Join, ExitStack] = WeakKeyDictionary()
+
+
+def start_group(original: Original, /, *arguments: Any, **named: Any) -> Any:
+    # Not by a test with the other ranks, which may not be wrapped.
+    use_interface(interface_to_first_host())
+    return original(*arguments, **named)
 
 
 def make_wrapper(original: Original, wrapper: Any, /, *arguments: Any, **named: Any) -> None:

@@ -192,7 +192,9 @@ class Training:
         except (MismatchError, RankFailure) as error:
             if self.is_synchronous():
                 raise
-            raise RuntimeError(f"{error}. {OWN_DECISIONS}") from error
+            doubt = "Unless a rank was killed or cut off, this may be the reason. "
+            hint = doubt * isinstance(error, RankFailure) + OWN_DECISIONS
+            raise RuntimeError(f"{error}. {hint}") from error
 
     @contextmanager
     def join(self, *, divides_by_all: bool) -> Iterator[None]:

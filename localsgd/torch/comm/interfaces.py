@@ -48,6 +48,18 @@ def use_interface(interface: str | None) -> None:
             os.environ.setdefault(name, value)
 
 
+def interface_to_first_host() -> str | None:
+    """The interface that leads to ``MASTER_ADDR``; None on one host, or if the user has chosen."""
+    is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "1") == os.environ.get("WORLD_SIZE")
+    if is_one_host or GLOO_INTERFACE in os.environ or not os.environ.get("MASTER_ADDR"):
+        return None
+    first = resolved(os.environ["MASTER_ADDR"])
+    if not first or first.startswith("127."):
+        return None
+    own = listening_address((), anyone=False) if os.environ.get(LISTEN) else route_to(first)
+    return interface_with(own) or None
+
+
 def interface_by_routes(comm: Communicator) -> str | None:
     """The interface that leads to the other hosts; None if there is not exactly one. Collective."""
     hosts = {

@@ -64,6 +64,7 @@ def _redirect(torch: "Any") -> None:
     _send(optimizer, "__init__", "make_optimizer")
     _send(optimizer, "__setstate__", "make_optimizer")
     _send(torch.autograd, "backward", "backward")
+    _send(torch.distributed, "init_process_group", "start_group")
 
 
 def _problem(torch: "Any") -> str:
