@@ -68,9 +68,11 @@ nav:
   - Start:
       - Quick start: start.md
       - Wrap a DDP program: wrap.md
+      - Two machines: two-machines.md
+      - Training tools: tools.md
       - From DDP: pytorch.md
       - AutoSGD: autosgd.md
-      - Two machines: internet.md
+      - Over the internet: internet.md
       - Checkpoints: checkpoints.md
       - Trainers: frameworks.md
       - What local steps cost: loss.md

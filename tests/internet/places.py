@@ -10,9 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from integration.on_hosts import hosts_up, not_run
+from pages import ROOT, blocks
 from testbed import Hosts
 from testbed.enter import AGENT, TEMPORARY
-from testbed.internet import shell
+from testbed.internet import DESKTOP, PUBLIC, RENTED, name_hosts, separate, shell
 from testbed.packages import INSTALL_WIREGUARD, missing_for_wireguard
 from watchdog import JOB_S
 
@@ -51,6 +52,23 @@ def places(count: int, **link: float) -> Iterator[Hosts]:
         not_run(f"there is no {', '.join(missing)}: {INSTALL_WIREGUARD}")
     with hosts_up([1] * count, **link) as hosts:
         shell(hosts, 0, f"mkdir /dev/shm/bin; cp {AGENT} /dev/shm/bin/ssh")
+        yield hosts
+
+
+@contextmanager
+def joined_by_vpn() -> Iterator[Hosts]:
+    """The two machines of docs/internet.md, after its commands for WireGuard."""
+    page = ROOT / "docs/internet.md"
+    key, on_rented, on_desktop = (
+        f'sudo() {{ "$@"; }}\n{block}' for block in blocks(page, "bash") if "wg" in block
+    )
+    with places(3, rate_gbit=0.05, delay_s=0.01) as hosts:
+        separate(hosts)
+        keys = [shell(hosts, host, key).strip() for host in (DESKTOP, RENTED)]
+        known = {"DESKTOP_KEY": keys[0], "RENTED_KEY": keys[1], "RENTED_ADDRESS": PUBLIC}
+        shell(hosts, RENTED, on_rented, known)
+        shell(hosts, DESKTOP, on_desktop, known)
+        name_hosts(hosts, {"10.8.0.2": ("10.8.0.2", RENTED), "rented": ("10.8.0.2", RENTED)})
         yield hosts
 
 

@@ -9,15 +9,16 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from integration.on_hosts import interpreter
-from internet.places import LEARNED, TRAINING, on_both, places, typed
-from pages import ROOT, blocks, commands
-from testbed.internet import DESKTOP, PUBLIC, RENTED, interrupt, name_hosts, separate, shell
+from internet.places import LEARNED, TRAINING, joined_by_vpn, on_both, typed
+from pages import ROOT, commands
+from testbed.internet import DESKTOP, interrupt
 
 PAGE = ROOT / "docs/internet.md"
-INFO, RUN, TORCHRUN = (
+INFO, RUN = (
     next(line for line in commands(PAGE) if line.startswith(start))
-    for start in ("localsgd info", "localsgd run", "torchrun")
+    for start in ("localsgd info", "localsgd run")
 )
+TORCHRUN = "torchrun --nnodes 2 --node-rank $NODE --master-addr 10.8.0.1 train.py"
 NODES = [{"NODE": "0"}, {"NODE": "1"}]
 UNTIL_TOLD = """import os, time
     open(f"training-{os.getpid()}", "w").close()
@@ -29,17 +30,7 @@ UNTIL_TOLD = """import os, time
 
 @pytest.fixture(scope="module")
 def machines():
-    """The two machines after step 2."""
-    key, on_rented, on_desktop = (
-        f'sudo() {{ "$@"; }}\n{block}' for block in blocks(PAGE, "bash") if "wg" in block
-    )
-    with places(3, rate_gbit=0.05, delay_s=0.01) as hosts:
-        separate(hosts)
-        keys = [shell(hosts, host, key).strip() for host in (DESKTOP, RENTED)]
-        known = {"DESKTOP_KEY": keys[0], "RENTED_KEY": keys[1], "RENTED_ADDRESS": PUBLIC}
-        shell(hosts, RENTED, on_rented, known)
-        shell(hosts, DESKTOP, on_desktop, known)
-        name_hosts(hosts, {"10.8.0.2": ("10.8.0.2", RENTED), "rented": ("10.8.0.2", RENTED)})
+    with joined_by_vpn() as hosts:
         yield hosts
 
 
