@@ -16,6 +16,19 @@ from localsgd.checks import calling_object
 from localsgd.comm import Communicator
 
 
+def require_equal_scales(comm: Communicator) -> None:
+    """Raises ValueError if the scalers that are taking this step differ in scale. Collective."""
+    scaler = calling_object(GradScaler)
+    own = scaler.get_scale() if scaler is not None and scaler.is_enabled() else None
+    scales = [*filter(None, comm.collect_ranks(own, label="the scales of the first step"))]
+    if len({*scales}) > 1:
+        raise ValueError(
+            "GradScaler must have the same scale on all workers, since their gradients are "
+            f"averaged, got {min(scales):g} and {max(scales):g}: pass the same init_scale, and if "
+            "the program loads the scaler's state, do that on every host"
+        )
+
+
 class Scales:
     """Knows the scaler that takes the steps of one optimizer."""
 

@@ -37,9 +37,11 @@ def test_samples_that_are_recorded_after_their_gradients_were_averaged_give_a_wa
         optimizer.step()
 
 
-def scaled_steps(comm, method, is_enabled):
+def scaled_steps(comm, method, is_enabled, scales=(1024.0, 1024.0)):
     model, optimizer = start(comm, method)
-    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, enabled=is_enabled(comm.rank))
+    scaler = torch.amp.GradScaler(
+        "cpu", init_scale=scales[comm.rank], enabled=is_enabled(comm.rank)
+    )
     for _ in range(2):
         optimizer.zero_grad()
         with torch.autocast("cpu", dtype=torch.float16 if comm.rank else torch.bfloat16):
@@ -56,6 +58,13 @@ def test_a_scaler_on_one_worker_is_an_error_on_all_and_the_remedy_works(method):
         with pytest.raises(ValueError, match="all workers or none must use a GradScaler"):
             raise outcome
     assert run_threads(2, lambda comm: scaled_steps(comm, method, lambda rank: True)) == [-3, -3]
+
+
+@pytest.mark.parametrize("method", SYNCHRONOUS)
+def test_scalers_with_different_scales_are_an_error_on_all(method):
+    for outcome in outcomes(2, lambda comm: scaled_steps(comm, method, lambda _: True, (8.0, 2.0))):
+        with pytest.raises(ValueError, match="got 2 and 8: pass the same init_scale"):
+            raise outcome
 
 
 def fit(comm, method, batch_size, **of_loader):
