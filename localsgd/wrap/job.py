@@ -39,6 +39,8 @@ class Job:
         # All optimizers, with the number of times that each has stepped without being expected to.
         # Of those with the same parameters, the last is expected to.
         self._optimizers: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        # Those that have been in a training, in which ranks may have skipped different steps.
+        self._compared: WeakSet[Optimizer] = WeakSet()
         # The wrappers for which nothing has changed since their training was last chosen.
         self._settled: WeakSet[DistributedDataParallel] = WeakSet()
         # Those that have had a forward pass outside of ``no_sync`` since the last backward pass.
@@ -171,6 +173,9 @@ class Job:
         # torch has not checked a wrapper with init_sync=False, or one from a pickle.
         ranks.require_all(have_met=False)
         earlier = [it for it in self.trainings if not params.isdisjoint(it.params)]
+        new = [optimizer for optimizer in optimizers if optimizer not in self._compared]
+        ranks.compare_optimizers(new, params, wrappers[0].process_group)
+        self._compared.update(new)
         were_local = not all(training.is_synchronous() for training in earlier)
         for training in earlier:
             training.end()

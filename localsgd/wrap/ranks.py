@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
 
-from localsgd.checks import digest_of
-from localsgd.comm.errors import name_ranks
+from localsgd.checks import digest_of, instances_of
+from localsgd.comm.errors import MismatchError, name_ranks
 from localsgd.torch.arrays.buffers import array_of
 from localsgd.torch.comm import communicator
+from localsgd.wrap.messages import say_once
 
 # type: torch does not say what it exports
 _DIST: Any = dist
@@ -48,6 +51,36 @@ def require_all(*, have_met: bool) -> None:
                 "there"
             )
         time.sleep(_PAUSE_S)
+
+
+def compare_optimizers(
+    optimizers: Iterable[Optimizer], params: Collection[Tensor], group: dist.ProcessGroup
+) -> None:
+    """Checks that all ranks have loaded the same step into new optimizers, or none. Collective.
+
+    Raises:
+        MismatchError: on every rank, if not. It only warns if a ``GradScaler`` may be the cause,
+            which skips other local steps on each rank.
+    """
+    comm = communicator(group)
+    states = [it for each in optimizers for param, it in each.state.items() if param in params]
+    own = max((int(state.get("step", 1)) for state in states if state), default=0)
+    steps = comm.collect(own, label="the state of new optimizers")
+    first, last = min(steps), max(steps)
+    if first == last:
+        return
+    ahead, behind = steps.index(last), steps.index(first)
+    found = f"an optimizer at step {last} on rank {ahead}, but at step {first} on rank {behind}"
+    if not first:
+        found = f"an optimizer with a state on rank {ahead}, but a new one on rank {behind}"
+    message = (
+        f"all ranks must resume from the same checkpoint, got {found}: copy the checkpoint of rank "
+        f"{ahead} to every host. A Trainer of transformers saves on all with --save_on_each_node"
+    )
+    is_scaled = any(scaler.is_enabled() for scaler in instances_of(GradScaler))
+    if not (first and all(comm.collect(is_scaled))):
+        raise MismatchError(message)
+    say_once(f"{message}. Ignore this if the steps differ only by those that GradScaler skipped")
 
 
 def equal_tensors(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> set[str]:

@@ -79,6 +79,24 @@ def waits_in_every_step():
         dist.all_reduce(loss.detach())  # the line of the mean
 
 
+def resumes(steps):
+    """As if each rank had loaded the checkpoint of its own disk, with so many steps."""
+    optimizer = torch.optim.Adam((net := network()).parameters())
+    for _ in range(steps[RANK]):
+        for param in net.parameters():
+            param.grad = torch.zeros_like(param)
+        optimizer.step()
+    train(DistributedDataParallel(net), optimizer)
+
+
+def one_rank_resumes():
+    resumes([2, 0])
+
+
+def ranks_resume_at_different_steps():
+    resumes([1, 2])
+
+
 def pretrained():
     """All ranks have the same weights, except for one bias; prints how many values are sent."""
     torch.manual_seed(0)

@@ -36,7 +36,7 @@ LEFT_TO_TORCH = {
 }
 TROUBLES = (
     *("without_ddp", "fsdp", "one_rank_unwrapped", "stops_early", "waits_in_every_step"),
-    *("pretrained", *LEFT_TO_TORCH),
+    *("pretrained", "one_rank_resumes", "ranks_resume_at_different_steps", *LEFT_TO_TORCH),
 )
 
 
@@ -148,6 +148,18 @@ def test_a_rank_that_is_not_wrapped_is_named(jobs):
     job = jobs["one_rank_unwrapped"]
     assert job.codes[0] == 1
     assert "all ranks must be wrapped, got rank 1 with torch's own DDP" in job.errors[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "found"),
+    [
+        ("one_rank_resumes", "with a state on rank 0, but a new one on rank 1"),
+        ("ranks_resume_at_different_steps", "at step 2 on rank 1, but at step 1 on rank 0"),
+    ],
+)
+def test_ranks_that_have_loaded_different_checkpoints_are_refused(jobs, name, found):
+    assert jobs[name].codes == [1, 1]
+    assert all(f"got an optimizer {found}: copy the" in it for it in jobs[name].errors)
 
 
 def test_a_rank_that_stops_early_ends_the_job_with_the_cause(jobs):
