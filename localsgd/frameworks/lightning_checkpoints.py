@@ -13,8 +13,9 @@ from fsspec.core import url_to_fs  # type: ignore[import-untyped]
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from localsgd.comm import Communicator
+from localsgd.comm import Communicator, MismatchError
 from localsgd.comm.errors import name_ranks
+from localsgd.comm.log import log
 from localsgd.frameworks.first_state import state_of_first
 
 _ARGUMENTS = ("hyper_parameters", "hparams_type")
@@ -50,6 +51,36 @@ class RankFiles:
         removed, self._removed = self._removed, []
         for path in self._comm.collect(removed, label=label)[0]:
             io.remove_checkpoint(self.own(path))
+
+    def resumed(self, given: Any, last: str | None) -> Any:
+        """The checkpoint to resume from; only the disk of rank 0 has one by its name. Collective.
+
+        Args:
+            last: where a training that is about to start would save its last checkpoint.
+
+        Raises:
+            MismatchError: on every rank, if rank 0 has none, but others do.
+        """
+        paths = self._comm.collect(str(given or ""), label="ckpt_path")
+        if not paths[0] and (others := [rank for rank, path in enumerate(paths) if path]):
+            raise MismatchError(
+                f"ckpt_path must name a checkpoint on rank 0, too, got {paths[others[0]]} only on "
+                f"{name_ranks(others)}: copy it to the host of rank 0"
+            )
+        if not paths[0]:
+            self._warn_of_leftover(last)
+        return given or paths[0] or None
+
+    def _warn_of_leftover(self, last: str | None) -> None:
+        """Warns if only other ranks than 0 have a file of the last checkpoint. Collective."""
+        own = last and (self.own(last) if self._comm.rank else last)
+        first, *others = self._comm.collect(own if own and _exists(own) else None)
+        if last and not first and self._comm.rank == 0 and (left := next(filter(None, others), "")):
+            log.warning(
+                f"training starts from scratch, and will overwrite {left} of another rank. To "
+                f"resume from that file instead, stop now, and move it to {last} on the host of "
+                "rank 0"
+            )
 
     def from_first(self, given: Any, load: Callable[[str], Any]) -> dict[str, Any] | None:
         """Rank 0's checkpoint if other hosts have no file of it; otherwise None. Collective."""

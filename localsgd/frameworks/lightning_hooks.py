@@ -82,7 +82,10 @@ def attach_trainer(trainer: Any, averaging: Averaging, package: Any, whole: type
 
 
 def _check_version(trainer: Any) -> None:
-    require_members(trainer, ["_accelerator_connector", "_signal_connector"])
+    require_members(
+        trainer, ["_accelerator_connector", "_signal_connector", "_checkpoint_connector"]
+    )
+    require_members(trainer._checkpoint_connector, ["resume_start"])
     require_members(trainer.fit_loop, ["on_run_end", "_can_stop_early"])
     private = ["_broadcast_sigterm_tensor", "_num_ready_batches_reached"]
     require_members(trainer.fit_loop.epoch_loop, private)
@@ -297,6 +300,22 @@ class WholeHooks(_Hooks):
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         return {"num_replicas": self.comm.size, "rank": self.comm.rank}
+
+    def setup_environment(self) -> None:
+        """Also lets all ranks resume if rank 0 has found a checkpoint, as for ``"last"``."""
+        super().setup_environment()
+        connector = self.lightning_module.trainer._checkpoint_connector
+        connector.resume_start = partial(self._resume, connector)
+
+    def _resume(
+        self, connector: Any, checkpoint_path: Any = None, *rest: Any, **named: Any
+    ) -> None:
+        trainer, last = connector.trainer, None
+        for it in trainer.checkpoint_callbacks if trainer.state.fn == "fit" else ():
+            if getattr(it, "save_last", None) and it.dirpath:
+                last = f"{it.dirpath}/{it.CHECKPOINT_NAME_LAST}{it.FILE_EXTENSION}"
+        path = self._files.resumed(checkpoint_path, last)
+        type(connector).resume_start(connector, path, *rest, **named)
 
     def setup_distributed(self) -> None:
         """Connects nothing: that is done, or this is the only process."""
