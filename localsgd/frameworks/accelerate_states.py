@@ -2,12 +2,14 @@
 
 Rank 0 saves in the given folder, and every other rank saves as much in ``rank-1`` and so on below
 it. Sharded workers save the model together, as accelerate does, and each rank adds its own shards.
+If a host with its own disk lacks a state, all ranks continue from that of rank 0.
 """
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,8 @@ import torch
 from accelerate import DistributedType, PartialState
 
 from localsgd.checks import agreed
+from localsgd.comm.errors import name_ranks
+from localsgd.frameworks.first_state import state_of_first, without_own_part
 from localsgd.frameworks.patching import patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
 
@@ -36,9 +40,17 @@ def save_state(accelerator: Any, folder: Any, save: Callable[[Any], Any]) -> Any
     with alone(accelerator, index=0):
         if project.automatic_checkpoint_naming:
             # Rank 0 chooses the name and deletes old states.
-            folder = Path(comm.collect(str(save(folder)) if comm.rank == 0 else None)[0])
+            before = _numbered(accelerator) if comm.rank == 0 else []
+            name = str(save(folder)) if comm.rank == 0 else None
+            name, deleted = comm.collect([name, [str(it) for it in before if not it.exists()]])[0]
+            folder = Path(name)
             if comm.rank == 0:
                 return folder
+            for old in map(Path, deleted):
+                shutil.rmtree(_own_folder(old, comm.rank), ignore_errors=True)
+                # Other ranks on this disk may still have their states there.
+                with suppress(OSError):
+                    old.rmdir()
         with patched(project, automatic_checkpoint_naming=False):
             return save(str(_own_folder(folder, comm.rank)))
 
@@ -47,19 +59,31 @@ def load_state(accelerator: Any, folder: Any, load: Callable[[Any], None]) -> No
     """Loads this rank's state with ``load``, which is accelerate's ``load_state``. Collective."""
     comm, trainings = accelerator.comm, accelerator.trainings
 
-    def find() -> tuple[Path, Path]:
-        given = _latest(accelerator) if folder is None else Path(folder).expanduser()
+    given = _latest(accelerator) if folder is None else Path(folder).expanduser()
+    have = list[bool]()
+    if not accelerator.is_fsdp2:
+        sees_first = any(given.glob("*.bin")) or any(given.glob("*.safetensors"))
+        have = comm.collect(sees_first or (given / f"rank-{comm.rank}").is_dir())
+        if have[0] and (lacking := [rank for rank, has in enumerate(have) if not has]):
+            why = f"{given} is missing for {name_ranks(lacking)}"
+            _load_from_first(accelerator, given, load, why)
+            return
+
+    def find() -> Path:
         own = _shards(given, comm.rank) if accelerator.is_fsdp2 else _own_folder(given, comm.rank)
         is_common = (given / "random_states_1.pkl").is_file() and not any(given.glob("localsgd_*"))
         if not own.exists() and not is_common:
+            remedy = "Call save_state on all ranks, not only on the main process"
+            if comm.rank == 0 and any(have):
+                other = given / f"rank-{have.index(True)}"
+                remedy = f"If this host is new, move {other} from its host to this path"
             raise FileNotFoundError(
                 "input_dir must have the state of each rank, got one in which that of rank "
-                f"{comm.rank} is missing: {own}. Call save_state on all ranks, not only on the "
-                "main process"
+                f"{comm.rank} is missing: {own}. {remedy}"
             )
-        return given, given if is_common and not (given / "rank-1").is_dir() else own
+        return given if is_common and not (given / "rank-1").is_dir() else own
 
-    given, own = agreed(comm, "saved states", find, lambda _: [])
+    own = agreed(comm, "saved states", find, lambda _: [])
     if own.is_file():
         with patched(accelerator, _optimizers=[]):
             load(str(given))
@@ -70,6 +94,34 @@ def load_state(accelerator: Any, folder: Any, load: Callable[[Any], None]) -> No
     else:
         with alone(accelerator, index=0):
             load(str(own))
+
+
+def _load_from_first(accelerator: Any, folder: Path, load: Callable[[Any], None], why: str) -> None:
+    """Gives all ranks the state of rank 0, except for its random states. Collective."""
+    models, optimizers = accelerator._models, accelerator._optimizers
+    parts = [*accelerator._schedulers, *accelerator._custom_objects, accelerator.scaler]
+    parts = [part for part in parts if part is not None]
+
+    def loaded() -> Any:
+        if any(folder.glob("dl_state_dict*.bin")):
+            raise ValueError("with use_stateful_dataloader, each rank needs its own state")
+        # Optimizers must not get rank 0's part of the outer state, so they are loaded below.
+        with alone(accelerator, index=0), patched(accelerator, _optimizers=[]):
+            load(str(folder))
+        names = (f"optimizer_{n}.bin" if n else "optimizer.bin" for n in range(len(optimizers)))
+        state = {
+            **rank_state(models, []),
+            "optimizers": [torch.load(folder / it, "cpu", weights_only=True) for it in names],
+            "parts": [part.state_dict() for part in parts],
+            "step": accelerator.step,
+        }
+        return without_own_part(state)
+
+    state = state_of_first(accelerator.comm, loaded, why)
+    load_rank_state(state, models, optimizers)
+    for part, saved in zip(parts, state["parts"], strict=True):
+        part.load_state_dict(saved)
+    accelerator.step = state["step"]
 
 
 @contextmanager
@@ -98,9 +150,17 @@ def _shards(folder: Any, rank: int) -> Path:
     return Path(folder) / f"localsgd_rank_{rank}.pt"
 
 
+def _numbered(accelerator: Any) -> list[Path]:
+    """The states with automatic names on this disk; the oldest comes first."""
+    found = Path(accelerator.project_dir, "checkpoints").glob("checkpoint_*[0-9]")
+    return sorted(found, key=lambda it: int(it.name.rpartition("_")[2]))
+
+
 def _latest(accelerator: Any) -> Path:
+    """The last state of rank 0, or the one before it if only that is on all disks. Collective."""
     if not accelerator.project_configuration.automatic_checkpoint_naming:
         raise ValueError("input_dir must be a folder, unless automatic_checkpoint_naming is set")
-    parent = Path(accelerator.project_dir) / "checkpoints"
-    numbers = [int(it.name.rpartition("_")[2]) for it in parent.glob("checkpoint_*[0-9]")]
-    return parent / f"checkpoint_{max(numbers, default=0)}"
+    found = accelerator.comm.collect([it.name for it in _numbered(accelerator)])
+    newest = next(filter(None, found), ["checkpoint_0"])[-2:]
+    common = [name for name in newest if all(name in names for names in found)]
+    return Path(accelerator.project_dir, "checkpoints", (common or newest)[-1])

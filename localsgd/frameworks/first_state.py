@@ -10,6 +10,7 @@ from localsgd.checkpoint.files import packed, unpacked
 from localsgd.checkpoint.folder import on_all
 from localsgd.comm import Communicator
 from localsgd.comm.log import log
+from localsgd.engine.state import SAVED_BY
 from localsgd.store.tree import flattened, restored
 from localsgd.torch.arrays import with_arrays, with_tensors
 
@@ -41,3 +42,19 @@ def state_of_first(comm: Communicator, load: Callable[[], Any], why: str) -> Any
     others = range(1, comm.size)
     send_bytes(comm, 0, others, nbytes, lambda at, count: data[at : at + count], pieces.append)
     return with_tensors(restored(*unpacked(b"".join(pieces)))) if comm.rank else state
+
+
+def savers_of(optimizer: Any) -> int:
+    """How many ranks have parts of the outer state in a ``state_dict``; 0 if it is not in parts."""
+    return int((optimizer.get("averager", {}).get(SAVED_BY) or {}).get("size", 0))
+
+
+def without_own_part(state: Any) -> Any:
+    """A ``rank_state`` without its part of the outer state; ``AutoSGD`` leaves that out itself."""
+    for optimizer in state["optimizers"]:
+        if savers_of(optimizer) and "settings" not in optimizer["averager"]:
+            del optimizer["averager"]
+            # SCAFFOLD's state is its control variates, which must add up to zero.
+            if optimizer["param_groups"][0].pop("sum_of_rates", None) is not None:
+                optimizer["state"] = {}
+    return state

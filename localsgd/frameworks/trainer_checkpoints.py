@@ -25,8 +25,7 @@ from localsgd.checkpoint.folder import on_all
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
 from localsgd.comm.errors import name_ranks
-from localsgd.engine.state import SAVED_BY
-from localsgd.frameworks.first_state import state_of_first
+from localsgd.frameworks.first_state import savers_of, state_of_first, without_own_part
 
 # "common" is a checkpoint without the ranks' own states, as from DDP or with ``save_only_model``.
 Layout = Literal["files", "folders", "common"]
@@ -82,6 +81,8 @@ def find_checkpoint(
         ValueError: if it was saved by another number of ranks.
         MismatchError: on the other ranks in these cases, or if ranks name different checkpoints.
     """
+    if _are_last_of_each_disk(comm, given, Path(output_dir)):
+        given = True
     comm.agree(
         given if isinstance(given, bool) and given else bool(given), "resume_from_checkpoint"
     )
@@ -100,7 +101,8 @@ def find_checkpoint(
             raise NoCheckpoint(
                 "resume_from_checkpoint must name a checkpoint with the state of every rank, but "
                 f"that of rank {comm.rank} is missing in {folder}. With another number of ranks, "
-                "load the model with from_pretrained, and start a new training"
+                "load the model with from_pretrained, and start a new training. If DDP has saved "
+                "it, copy the folder of rank 0 to every host"
             )
         if rank_file(folder, comm.size).is_file():
             raise ValueError(
@@ -115,29 +117,54 @@ def find_checkpoint(
     layout: Layout = "folders" if layouts[0] == "common" and "folders" in layouts else layouts[0]
     comm.agree(found.layout if comm.rank else layout, f"the layout of {folder.name}")
     if layout == "files" and not is_sharded:
-        savers = comm.collect(_savers(found.peek(comm.rank)))
+        savers = comm.collect(savers_of(found.peek(comm.rank)["optimizers"][0]))
         if other := {*savers} - {0, comm.size}:
             return _from_first(comm, folder, [], f"{folder} was saved by {max(other)} ranks")
     return Checkpoint(found.folder, layout)
 
 
-def _latest(comm: Communicator, parent: Path, *, is_sharded: bool) -> Path:
-    places = (parent, parent / f"rank-{comm.rank}")
+def _step_of(name: str) -> int:
+    return int(name.partition("-")[2])
+
+
+def _names_in(*places: Path) -> list[str]:
+    """The names of the checkpoints in these folders, complete or not; the oldest comes first."""
     names = {it.name for place in places for it in place.glob("checkpoint-*")}
-    numbered = [name for name in names if name.partition("-")[2].isdigit()]
-    complete = comm.collect([name for name in numbered if _of_rank(parent / name, comm.rank)])
-    common = set.intersection(*map(set, complete))
-    of_first = sorted(complete[0], key=lambda name: int(name.partition("-")[2]))
+    return sorted((name for name in names if name.partition("-")[2].isdigit()), key=_step_of)
+
+
+def _are_last_of_each_disk(comm: Communicator, given: object, parent: Path) -> bool:
+    """Whether ranks differ only since each has called ``get_last_checkpoint``. Collective."""
+    last = "".join(_names_in(parent)[-1:])
+    if given and last:
+        is_last = Path(str(given)).expanduser().resolve() == (parent / last).resolve()
+    else:
+        is_last = not (given or last)
+    names = comm.collect(last if is_last else None, label="resume_from_checkpoint")
+    return None not in names and len({*names}) > 1
+
+
+def _latest(comm: Communicator, parent: Path, *, is_sharded: bool) -> Path:
+    names = _names_in(parent, parent / f"rank-{comm.rank}")
+    complete = comm.collect([name for name in names if _of_rank(parent / name, comm.rank)])
+    common, of_first = set.intersection(*map(set, complete)), complete[0]
     # A job that is killed while it saves leaves at most one checkpoint that only some disks have.
     is_ahead = bool(of_first) and common.isdisjoint(of_first[-2:])
     if is_ahead and not is_sharded and _new_ranks(comm, parent / of_first[-1]):
         return parent / str(of_first[-1])
+    if not of_first and (others := [rank for rank, own in enumerate(complete) if own]):
+        raise NoCheckpoint(
+            f"resume_from_checkpoint needs a checkpoint of rank 0, got none in {parent} on its "
+            f"host, but {complete[others[0]][-1]} on that of rank {others[0]}: move that folder to "
+            f"the host of rank 0, and rename its {rank_file(parent, others[0]).name} to "
+            f"{rank_file(parent, 0).name}"
+        )
     if not common:
         raise NoCheckpoint(
             f"resume_from_checkpoint=True needs a checkpoint with the state of all {comm.size} "
             f"ranks, got none in {parent}"
         )
-    return parent / str(max(common, key=lambda name: int(name.partition("-")[2])))
+    return parent / str(max(common, key=_step_of))
 
 
 def _new_ranks(comm: Communicator, folder: Path) -> list[int]:
@@ -150,16 +177,10 @@ def _new_ranks(comm: Communicator, folder: Path) -> list[int]:
     return lacking if found[0][0] == "files" else []
 
 
-def _savers(state: Any) -> int:
-    """The number of ranks that have saved parts of the outer state; 0 if it is not in parts."""
-    averager = state["optimizers"][0].get("averager", {})
-    return int((averager.get(SAVED_BY) or {}).get("size", 0))
-
-
 def _from_first(comm: Communicator, folder: Path, lacking: Sequence[int], why: str) -> Checkpoint:
     """Gives all ranks the state of rank 0, and the lacking ones its model. Collective."""
     comm.agree(folder.name, "checkpoints")
-    state = state_of_first(comm, lambda: _for_all(_load(folder, 0, mmap=False)), why)
+    state = state_of_first(comm, lambda: without_own_part(_load(folder, 0, mmap=False)), why)
     own = folder / _RECEIVED if comm.rank in lacking else folder
     if lacking:
         _send_model(comm, folder, own, lacking, with_state=True)
@@ -168,17 +189,6 @@ def _from_first(comm: Communicator, folder: Path, lacking: Sequence[int], why: s
         if best and (without := _without_model(comm, folder.with_name(best))):
             _send_model(comm, folder.with_name(best), folder.with_name(best), without)
     return Checkpoint(own, "files", [state])
-
-
-def _for_all(state: Any) -> Any:
-    """Rank 0's state without its part of the outer state; ``AutoSGD`` leaves that out itself."""
-    optimizer = state["optimizers"][0]
-    if _savers(state) and "settings" not in optimizer["averager"]:
-        del optimizer["averager"]
-        # SCAFFOLD's state is its control variates, which must add up to zero.
-        if optimizer["param_groups"][0].pop("sum_of_rates", None) is not None:
-            optimizer["state"] = {}
-    return state
 
 
 def _best(folder: Path) -> str:
