@@ -8,6 +8,7 @@ from typing import Any
 
 from localsgd.comm import Communicator, MismatchError
 from localsgd.comm.unanimous import is_unanimous
+from localsgd.frameworks.data_copies import compare_copies
 
 USE_SAMPLER = (
     "for batches that differ between workers, use DataLoader(data, "
@@ -43,6 +44,8 @@ class BatchSizes:
                 self._sizes.append(int(shard.batch_size))  # type: ignore[union-attr]
                 if is_unanimous(self._comm, 0, label="loader", timeout_s=_TIMEOUT_S):
                     self.compare()
+                    name, if_meant = "the data set of a loader", "do not prepare the loader"
+                    compare_copies(self._comm, prepared.dataset, name, if_meant)
                 return
 
     def compare(self) -> None:

@@ -23,9 +23,11 @@ from transformers.trainer_utils import has_length
 
 from localsgd.checkpoint import protect_children
 from localsgd.checks import agreed
+from localsgd.comm.log import log
 from localsgd.data.balancer import check_speed_options
 from localsgd.frameworks.accelerate import FSDP2, AcceleratorHooks, attach_accelerator, look_again
 from localsgd.frameworks.accelerate_states import alone
+from localsgd.frameworks.data_copies import compare_copies
 from localsgd.frameworks.job import JOB, show
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
@@ -491,6 +493,7 @@ class TrainerHooks(Trainer):
             "scheduler": self.lr_scheduler.state_dict(),
             "scaler": None if scaler is None else scaler.state_dict(),
             "interleaves": self._interleaves,
+            "global_batch": self.get_total_train_batch_size(self.args),
         }
         unfinished = path.with_suffix(".part")
         torch.save(state, unfinished)
@@ -523,10 +526,22 @@ class TrainerHooks(Trainer):
             super()._load_optimizer_and_scheduler(checkpoint)
             return
         state = found.take(self.comm.rank)
+        self._warn_of_other_batch(state.get("global_batch"))
         load_rank_state(state, [self.model], [self.optimizer])
         self.lr_scheduler.load_state_dict(state["scheduler"])
         if state["scaler"] is not None and self.accelerator.scaler is not None:
             self.accelerator.scaler.load_state_dict(state["scaler"])
+
+    def _warn_of_other_batch(self, saved: int | None) -> None:
+        """``Trainer`` finds its place in the data and in the schedule by the number of steps."""
+        now = self.get_total_train_batch_size(self.args)
+        if saved not in (None, now) and self.comm.rank == 0:
+            log.warning(
+                f"the checkpoint was trained with {saved} samples per step, but this job has "
+                f"{now}, so it repeats or leaves out samples of this epoch. To avoid that, set "
+                "per_device_train_batch_size or gradient_accumulation_steps so that all workers "
+                f"together have {saved}"
+            )
 
     def _load_scaler(self, checkpoint: str) -> None:
         if self._resumed is None or self._resumed.layout != "files":
@@ -556,6 +571,9 @@ class _Ends(TrainerCallback):
             values = {name: it for name, it in values.items() if name not in MAY_DIFFER}
         lines = [f"{name}={getattr(value, 'value', value)}" for name, value in values.items()]
         agreed(self._trainer.comm, "arguments of training", lambda: lines, list)
+        if self._trainer._deals:
+            dataset = self._trainer.train_dataset
+            compare_copies(self._trainer.comm, dataset, "train_dataset", "pass deal=False")
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         trainer = self._trainer
