@@ -5,7 +5,8 @@ results have the same bits as with MPI. Groups that are split from each other us
 connections with different tags.
 
 gloo cannot test whether a message has arrived, only wait for it. So the length of each message is
-sent first, to memory that can be polled; once it is there, the message will follow soon.
+sent first, to memory that can be polled; once it is there, the message will follow soon. Each
+transfer of gloo takes a round trip, so a short message travels together with its length.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ _TAGS_PER_GROUP, _LENGTHS = 16, 8
 _NEWS, _NEVER = 5, 6
 # Added to each length, so that it is never 0, and memory shows that it has arrived.
 _HERE = 1
+_LENGTH_BYTES, _SHORT_BYTES = 8, 8192
 # The unfinished transfers of each group, with their memory. The other rank may still complete one
 # that is never waited for, so it is kept as long as its group.
 _TRANSFERS: WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.Work, torch.Tensor]]] = (
@@ -85,13 +87,11 @@ class GlooTransport(Transport):
         return _alive(self._given)
 
     def send(self, data: Array, dest: int, tag: int) -> Pending:
-        if not data.flags.writeable:
-            data = data.copy()
-        length = np.array([data.size + _HERE])
-        works = [self._send(as_bytes(length), dest, tag + _LENGTHS)]
-        if data.size:
-            works.append(self._send(data, dest, tag))
-        return _Sent(works)
+        length = as_bytes(np.array([data.size + _HERE], np.int64))
+        if data.size <= _SHORT_BYTES:
+            return _Sent([self._send(np.concatenate([length, data]), dest, tag + _LENGTHS)])
+        data = data if data.flags.writeable else data.copy()
+        return _Sent([self._send(length, dest, tag + _LENGTHS), self._send(data, dest, tag)])
 
     def receive(self, into: Array, source: int, tag: int, *, exact: bool = True) -> Arrival:
         return _Receipt(self, into, source, tag, exact)
@@ -204,11 +204,12 @@ class _Receipt:
     def __init__(
         self, transport: GlooTransport, into: Array, source: int, tag: int, exact: bool
     ) -> None:
-        self._length = np.zeros(1, np.int64)
-        self._ahead = transport._receive(as_bytes(self._length), source, tag + _LENGTHS)
+        first = np.zeros(_LENGTH_BYTES + _SHORT_BYTES, np.uint8)
+        self._length, self._short = first[:_LENGTH_BYTES].view(np.int64), first[_LENGTH_BYTES:]
+        self._ahead = transport._receive(first, source, tag + _LENGTHS)
         self._begin = partial(transport._receive, source=source, tag=tag)
         # Lengths are compared before anything else is sent, except for direct messages.
-        is_known = exact and tag != DIRECT and into.size > 0
+        is_known = exact and tag != DIRECT and into.size > _SHORT_BYTES
         self._payload = self._begin(into) if is_known else None
         self._into, self._source, self._exact = into, source, exact
         self._here, self.nbytes = False, into.size
@@ -220,7 +221,9 @@ class _Receipt:
             fits = nbytes == self._into.size or (nbytes < self._into.size and not self._exact)
             # Receive a message of another length, too, so that it does not block the next.
             into = self._into[:nbytes] if fits else np.empty(nbytes, np.uint8)
-            if nbytes:
+            if nbytes <= _SHORT_BYTES:
+                into[:] = self._short[:nbytes]
+            else:
                 (self._payload or self._begin(into)).wait()
             self._here = True
             if not fits:
