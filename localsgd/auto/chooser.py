@@ -276,7 +276,9 @@ class Chooser:
         left_s = left_s if doubt_s is None else _DOUBT_S - doubt_s
         self._plan(step, Clock(pace_s=pace_s, left_s=left_s, doubt_s=doubt_s))
         if self.is_provisional:
-            self.next_review, self._clock = step + _MOST_STEPS, Clock()
+            is_quick = chosen.period is None and _ENOUGH_STEPS * costs.step_s >= _TIMED_S
+            self.next_review = step + (_ENOUGH_STEPS if is_quick else _MOST_STEPS)
+            self._clock = Clock()
         elif not self._has_cautioned and (warning := caution(chosen, trainee.workers)):
             self._has_cautioned = True
             self._warn(warning)
@@ -291,8 +293,10 @@ class Chooser:
         # Between devices only timed steps show a wait; in others the program waits later.
         is_hidden = has_more and current == Setting() and self.prober.is_on_devices()
         step_s = max(laps.step_s, usual_s - is_hidden * wait_s)
+        # Probes miss what the codec takes from the pass, and that the last gradients come at once.
+        int8_wait_s = wait_s if current == Setting(bits=8) else 0.0
         if self.is_provisional and self.costs is not None:
-            return replace(self.costs, step_s=step_s)
+            return replace(self.costs, step_s=step_s, int8_wait_s=int8_wait_s)
         # Few steps give noisy times, so they and the probe must both show that the link is slow.
         is_long = laps.count >= _ENOUGH_STEPS and laps.count * (step_s + wait_s) >= _CLEAR_S
         is_early = not self.has_chosen and not is_long and laps.count < _MOST_STEPS
@@ -310,7 +314,7 @@ class Chooser:
             return None
         if is_exact:
             self.correction = wait_s / predicted_s
-        return replace(costs, step_s=step_s, averages=self.correction)
+        return replace(costs, step_s=step_s, averages=self.correction, int8_wait_s=int8_wait_s)
 
     def _compressed(self, costs: Costs, size: Size, begin_s: float) -> Costs:
         """Ends probes that began at this time with those of compression. Collective."""

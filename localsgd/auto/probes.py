@@ -23,7 +23,7 @@ _MOST_VALUES = 1 << 24
 _ENOUGH_S, _ENOUGH_LATENCIES = 0.02, 4
 # A pause of a busy machine counts as often as the model is larger than the probe. So a probe of
 # less than this share must take this long.
-_SMALL_SHARE, _ENOUGH_IF_SMALL_S = 1 / 16, 0.1
+_SMALL_SHARE, _ENOUGH_IF_SMALL_S = 1 / 32, 0.1
 _GROWTH = 4
 # If the smallest takes this long, noise matters little, and repeating probes costs much.
 _SLOW_S = 0.25
@@ -160,7 +160,8 @@ class Prober:
             work = task(size)
             seconds = self._time_of(work, runs=1)
             if not is_slow and is_last(size, seconds):
-                seconds = self._time_of(work, runs=1 if seconds > _SLOW_S else 2, is_warm=True)
+                runs = 1 if seconds > _ENOUGH_IF_SMALL_S else 2
+                seconds = self._time_of(work, runs=runs, is_warm=True)
         per_value_s = max(0.0, seconds - first_s) / max(1, size - smallest)
         latency_s = max(0.0, min(first_s, seconds) - per_value_s * smallest)
         return latency_s, seconds + per_value_s * (count - size)

@@ -68,6 +68,7 @@ class Costs:
         copy_s: copying the model from a device to the host and back, which all else needs.
         state_s, buffers_s: an exact average of the optimizer state that rounds carry, and of the
             buffers. Training waits for both.
+        int8_wait_s: how long steps with gradients in 8 bits have waited; 0 if none were timed.
     """
 
     step_s: float
@@ -79,6 +80,7 @@ class Costs:
     copy_s: float = 0.0
     state_s: float = 0.0
     buffers_s: float = 0.0
+    int8_wait_s: float = 0.0
 
     def times(self, load: float) -> Costs:
         """The costs on a link that carries so many times the bytes of this model."""
@@ -91,11 +93,13 @@ class Costs:
 
     def gradients_s(self, bits: int | None, value_bytes: float) -> float:
         """How long a synchronous step waits."""
-        if self.direct_s is None:
-            return self.averages * self.round_s(bits, value_bytes)
         if bits is None:
-            return self.averages * self.direct_s
-        return max(1.0, self.averages) * self.round_s(bits, value_bytes)
+            exact_s = self.round_s(None, value_bytes) if self.direct_s is None else self.direct_s
+            return self.averages * exact_s
+        averages = self.averages if self.direct_s is None else max(1.0, self.averages)
+        # The backward pass can hide the link, but not the codec's processor time.
+        least_s = max(self.compressed_s or 0.0, self.int8_wait_s)
+        return max(least_s, averages * self.round_s(bits, value_bytes))
 
     def round_s(self, bits: int | None, value_bytes: float, *, copies: float = 1.0) -> float:
         """The time to average the whole model, whose exact values have ``value_bytes`` each.

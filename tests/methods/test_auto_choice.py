@@ -250,3 +250,11 @@ def test_one_long_step_that_waits_for_half_as_long_is_enough_for_a_choice():
 
     found = simulate(work, workers=2, step_time_s=4.0, network="wan=1.6Mbit/s,1ms").results
     assert found == [Setting(bits=8)] * 2
+
+
+def test_gradients_in_8_bits_cost_at_least_their_processor_time_and_what_they_have_waited():
+    """They may wait for 2/9 of a step. Half of their 0.3 s would be less, if the pass hid that."""
+    hidden = Costs(step_s=1, exact_s=1, compressed_s=0.1, averages=0.5)
+    assert choose(hidden, Trainee(), 0.1) == Setting(bits=8)
+    for costs in (replace(hidden, compressed_s=0.3), replace(hidden, int8_wait_s=0.3)):
+        assert choose(costs, Trainee(), 0.1).period == 8
