@@ -185,8 +185,9 @@ class Job:
         training.is_step_due = any(it.is_step_due for it in earlier)
         comm = self.report.trainings[-1].comm
         hosts = len(comm.topology.hosts)
+        names = " and ".join(dict.fromkeys(type(it.module).__name__ for it in wrappers))
         say_once(
-            f"AutoSGD has replaced the DDP of {type(wrappers[-1].module).__name__}, with "
+            f"AutoSGD has replaced the DDP of {names}, with "
             f"{sum(param.numel() for param in params):,} trained parameters, for {comm.size} "
             f"workers on {hosts} host{'s' * (hosts > 1)}",
             logging.INFO,

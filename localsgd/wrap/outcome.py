@@ -95,6 +95,8 @@ class Outcome:
                 log.info(report.summary())
                 if warning := report.unmerged():
                     log.warning(warning)
+        elif hasattr(sys, "last_traceback"):
+            return
         elif self._is_explained:
             say_once("no DDP was replaced, so this job has run as without localsgd")
         else:

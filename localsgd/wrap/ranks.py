@@ -13,6 +13,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from localsgd.checks import digest_of, instances_of
+from localsgd.comm import Communicator
 from localsgd.comm.errors import MismatchError, name_ranks
 from localsgd.torch.arrays.buffers import array_of
 from localsgd.torch.comm import communicator
@@ -20,6 +21,9 @@ from localsgd.wrap.messages import say_once
 
 # type: torch does not say what it exports
 _DIST: Any = dist
+_FIRST_RATE_STEPS, _RATE_STEPS = (64, 128), 256
+# Rates differ a little if a scheduler waits for the steps that a GradScaler skips.
+_LEAST_RATE = 0.8
 # How long another rank may take to make its wrapper, if torch has not waited for it.
 _DEADLINE_S, _PAUSE_S = 60.0, 0.05
 
@@ -81,6 +85,19 @@ def compare_optimizers(
     if not (first and all(comm.collect(is_scaled))):
         raise MismatchError(message)
     say_once(f"{message}. Ignore this if the steps differ only by those that GradScaler skipped")
+
+
+def compare_rates(optimizers: Iterable[Optimizer], comm: Communicator, step: int) -> None:
+    """Warns once if learning rates have drifted apart. Collective after a few of the steps."""
+    if step not in _FIRST_RATE_STEPS and step % _RATE_STEPS:
+        return
+    own = [float(group.get("lr") or 0) for each in optimizers for group in each.param_groups]
+    found = comm.collect(own, label="the learning rates")
+    if any(min(rates) < _LEAST_RATE * max(rates) for rates in zip(*found, strict=False)):
+        say_once(
+            "the ranks have different learning rates. In local steps each has its own loss, so a "
+            "scheduler such as ReduceLROnPlateau must get the mean of all, as after dist.all_reduce"
+        )
 
 
 def equal_tensors(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> set[str]:

@@ -16,12 +16,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from localsgd.comm import MismatchError, RankFailure
+from localsgd.comm.errors import name_ranks
 from localsgd.frameworks.trainings import Trainings
 from localsgd.store import weakly
 from localsgd.torch import AutoSGD, GradientStage, average_parameters
 from localsgd.torch.comm import communicator
 from localsgd.torch.device import is_capturing
-from localsgd.wrap import ddp
+from localsgd.wrap import ddp, ranks
 from localsgd.wrap.buffers import local_buffers
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import Optimizers, Step, params_of
@@ -186,15 +187,24 @@ class Training:
         oldest = self._auto.steps - _TURN_STEPS
         others = [it for it, n in self._last_steps.items() if it is not optimizer and n > oldest]
         in_turns = self.params & set().union(*map(params_of, others))
+        auto, steps = self._auto, self._auto.steps
         try:
-            with _unfrozen(in_turns), self._figures.stepping(self._auto):
+            with _unfrozen(in_turns), self._figures.stepping(auto):
                 yield
-        except (MismatchError, RankFailure) as error:
+                if auto.steps > steps and not (self._is_joined or self.is_synchronous()):
+                    ranks.compare_rates(self.optimizers, auto.comm, auto.steps)
+        except MismatchError as error:
             if self.is_synchronous():
                 raise
-            doubt = "Unless a rank was killed or cut off, this may be the reason. "
-            hint = doubt * isinstance(error, RankFailure) + OWN_DECISIONS
-            raise RuntimeError(f"{error}. {hint}") from error
+            raise RuntimeError(f"{error}. {OWN_DECISIONS}") from error
+        except RankFailure as error:
+            if self.is_synchronous():
+                raise
+            lost = name_ranks(error.ranks) if error.ranks else "another rank"
+            raise RuntimeError(
+                f"{lost} does not answer: it was killed or cut off, or has left the loop. "
+                f"{OWN_DECISIONS}"
+            ) from error
 
     @contextmanager
     def join(self, *, divides_by_all: bool) -> Iterator[None]:

@@ -123,8 +123,8 @@ class WaitWatch:
             self._has_warned = True
             say_once(
                 f"local steps wait for {total_s / self._local_s:.0%} of the time in the program's "
-                f"own collectives, most of all at {max(frequent, key=frequent.__getitem__)}. If "
-                "that only serves a log, call it less often; otherwise accumulate more batches in "
+                f"own collectives, most of all at {max(frequent, key=frequent.__getitem__)}. Turn "
+                "off the option that needs it, call it less often, or accumulate more batches in "
                 "each step"
             )
 

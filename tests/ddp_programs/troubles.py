@@ -79,6 +79,15 @@ def waits_in_every_step():
         dist.all_reduce(loss.detach())  # the line of the mean
 
 
+def lowers_its_own_rate():
+    """As a scheduler does that follows each rank's own loss."""
+    model = DistributedDataParallel(network())
+    optimizer = sgd(model.parameters())
+    for epoch in range(5):
+        train(model, optimizer, epoch=epoch)
+        optimizer.param_groups[0]["lr"] /= 1 + (RANK and epoch == 1)
+
+
 def resumes(steps):
     """As if each rank had loaded the checkpoint of its own disk, with so many steps."""
     optimizer = torch.optim.Adam((net := network()).parameters())

@@ -97,8 +97,7 @@ def test_a_run_over_the_vpn_resumes_from_the_first_disk_after_a_kill(folders):
     with joined_by_vpn() as hosts:
         codes, printed = run_both(hosts, folders, OVER_VPN, kill_second)
         assert all(codes) and not (folders[0] / "model.pt").exists(), printed
-        assert "no message could be exchanged with rank 1" in printed[0]
-        assert "Unless a rank was killed" in printed[0]
+        assert "rank 1 does not answer: it was killed" in printed[0]
         step = torch.load(checkpoint)["step"]
         codes, printed = run_both(hosts, folders, OVER_VPN)
     assert codes == [0, 0], printed

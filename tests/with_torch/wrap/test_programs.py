@@ -37,6 +37,7 @@ LEFT_TO_TORCH = {
 TROUBLES = (
     *("without_ddp", "fsdp", "one_rank_unwrapped", "stops_early", "waits_in_every_step"),
     *("pretrained", "one_rank_resumes", "ranks_resume_at_different_steps", *LEFT_TO_TORCH),
+    "lowers_its_own_rate",
 )
 
 
@@ -160,6 +161,13 @@ def test_a_rank_that_is_not_wrapped_is_named(jobs):
 def test_ranks_that_have_loaded_different_checkpoints_are_refused(jobs, name, found):
     assert jobs[name].codes == [1, 1]
     assert all(f"got an optimizer {found}: copy the" in it for it in jobs[name].errors)
+    assert "no DDP was replaced" not in jobs[name].said
+
+
+def test_learning_rates_that_drift_apart_are_named(jobs):
+    assert jobs["lowers_its_own_rate"].codes == [0, 0]
+    assert jobs["lowers_its_own_rate"].said.count("ranks have different learning rates") == 1
+    assert "different learning rates" not in jobs["first local"].said
 
 
 def test_a_rank_that_stops_early_ends_the_job_with_the_cause(jobs):
