@@ -268,7 +268,10 @@ class Chooser:
         has_lasted |= laps.wait_s > laps.step_s and measured_s >= _DOUBT_S
         changes = not suits and (is_first or self.is_provisional or has_lasted)
         chosen = choose(costs, trainee, self._waiting) if changes else current
-        self.is_provisional, self.has_chosen = not self.has_chosen and chosen != Setting(), True
+        # The steps of unlike workers become shorter if a sampler divides batches by speed.
+        may_shorten = laps.slowdown >= _SLOW_WORKER and costs.compressed_s is not None
+        self.is_provisional = not self.has_chosen and (chosen != Setting() or may_shorten)
+        self.has_chosen = True
         doubt_s = None if suits or changes else clock.doubt_s or 0.0
         self._stall_s = chosen.delay * costs.step_s if self._siblings.nbytes else 0.0
         left_s = max(_INTERVAL_S, _INTERVAL_IN_PROBES * (self.probes_s + self._stall_s))
@@ -276,9 +279,9 @@ class Chooser:
         left_s = left_s if doubt_s is None else _DOUBT_S - doubt_s
         self._plan(step, Clock(pace_s=pace_s, left_s=left_s, doubt_s=doubt_s))
         if self.is_provisional:
-            is_quick = chosen.period is None and _ENOUGH_STEPS * costs.step_s >= _TIMED_S
-            self.next_review = step + (_ENOUGH_STEPS if is_quick else _MOST_STEPS)
-            self._clock = Clock()
+            # Synchronous steps show their whole cost at once, and local ones only in a period.
+            steps = _MOST_STEPS if chosen.period else math.ceil(2 * _TIMED_S / costs.step_s)
+            self.next_review, self._clock = step + min(_MOST_STEPS, max(2, steps)), Clock()
         elif not self._has_cautioned and (warning := caution(chosen, trainee.workers)):
             self._has_cautioned = True
             self._warn(warning)
@@ -346,7 +349,7 @@ class Chooser:
     def _name_slow_worker(self, laps: Laps) -> None:
         """Warns once if all workers wait for a slower one, unless a sampler balances them."""
         slowest_s, usual_s = max(laps.usual_s), median_low(laps.usual_s)
-        rank, is_slow = [*laps.usual_s].index(slowest_s), slowest_s >= _SLOW_WORKER * usual_s > 0
+        rank, is_slow = [*laps.usual_s].index(slowest_s), laps.slowdown >= _SLOW_WORKER
         is_clear = laps.count >= _ENOUGH_STEPS and laps.count * slowest_s >= _CLEAR_S
         is_clear = (is_clear and slowest_s > _VERY_SLOW_WORKER * usual_s) or rank == self._slow_rank
         is_late = self.has_chosen and not self.is_provisional

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import fmean, median
+from statistics import fmean, median, median_low
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -139,6 +139,12 @@ class Laps:
     wait_s: float = 0.0
     pace_s: float = 0.0
     usual_s: Sequence[float] = ()
+
+    @property
+    def slowdown(self) -> float:
+        """How many times as long as the others the slowest rank computes."""
+        usual_s = median_low(self.usual_s)
+        return max(self.usual_s) / usual_s if usual_s > 0 else 1.0
 
     @classmethod
     def of(cls, ranks: Sequence[Mapping[int, Sequence[float]]]) -> Laps:
