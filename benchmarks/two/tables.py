@@ -103,8 +103,9 @@ def steps() -> Report:
 
 def unlike() -> Report:
     question = (
-        "How much does a slower second machine add with `by_speed=True`? They train LoRA at "
-        f"{SLOW}, and busy processes take the second one's core. These are samples per second."
+        "How much does a slower second machine add with `by_speed=True`? A GPT of 3.7 M "
+        f"parameters trains at {SLOW}, with 3,072 tokens per step, and busy processes take the "
+        "second machine's core. These are samples per second."
     )
     report, runs = Report("two_unlike", question, command=COMMAND), with_unlike_machines(SLOW)
     report.columns = ["slower by", "first", "second", "both", "whole run", "batches", "loss"]

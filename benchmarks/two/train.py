@@ -26,7 +26,7 @@ BATCH, CONTEXT, HELD_OUT, WARMUP = 4, 128, 16, 4
 RANK, SIZE = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 _NO_DROPOUT: dict[str, Any] = {"attn_pdrop": 0, "embd_pdrop": 0, "resid_pdrop": 0}
 # Layers, width and vocabulary of the untrained models.
-_SHAPES = {"small": (2, 64, 256), "large": (24, 1216, 50257)}
+_SHAPES = {"small": (2, 64, 256), "medium": (4, 256, 1024), "large": (24, 1216, 50257)}
 
 
 def model_of(kind: str) -> Any:

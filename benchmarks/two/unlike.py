@@ -1,4 +1,4 @@
-"""Trains LoRA with ``by_speed=True``, while other processes take the core of the second machine.
+"""Trains a small GPT with ``by_speed=True``, while busy processes slow the second machine.
 
 Arguments: the tokens, and the file for rank 0's results.
 """
@@ -19,10 +19,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from benchmarks.two.train import HELD_OUT, RANK, SIZE, WARMUP, model_of
+from benchmarks.two.train import RANK, SIZE, WARMUP, model_of
 from localsgd.torch import AutoSGD, ShardSampler, world
 
-BATCH, CONTEXT, STEPS, LR, SLOWDOWNS = 16, 32, 24, 1e-3, (1, 2, 4)
+BATCH, CONTEXT, STEPS, LR, SLOWDOWNS = 48, 64, 48, 1e-3, (1, 2, 4)
+_HELD_OUT = 64
 
 
 @contextmanager
@@ -36,7 +37,7 @@ def load(processes: int) -> Iterator[None]:
 
 
 def adamw(model: Any) -> torch.optim.Optimizer:
-    return torch.optim.AdamW([it for it in model.parameters() if it.requires_grad], LR, fused=True)
+    return torch.optim.AdamW(model.parameters(), LR, fused=True)
 
 
 def steps(model: Any, optimizer: Any, batches: Iterable[Tensor]) -> list[tuple[float, int]]:
@@ -56,12 +57,12 @@ def steps(model: Any, optimizer: Any, batches: Iterable[Tensor]) -> list[tuple[f
 
 def measure(slowdown: int, rows: Tensor, held_out: Tensor) -> dict[str, Any]:
     """Each machine's time for a global batch, and then a training of both."""
-    comm, apart, model = world(), model_of("LoRA").train(), model_of("LoRA").train()
+    comm, apart, model = world(), model_of("medium").train(), model_of("medium").train()
     steps(apart, adamw(apart), [rows[:BATCH]])
     with load(slowdown - 1 if RANK else 0):
         comm.barrier()
         # The first machine takes more steps, so that it is busy while the second is timed.
-        batches = [rows[:BATCH]] * (2 if RANK else 2 * slowdown)
+        batches = [rows[:BATCH]] * (3 if RANK else 3 * slowdown)
         alone_s = comm.collect(median(it for it, _ in steps(apart, adamw(apart), batches)))
         with AutoSGD(adamw(model), model=model) as optimizer:
             sampler = ShardSampler(len(rows), BATCH // SIZE, by_speed=True)
@@ -77,8 +78,8 @@ def measure(slowdown: int, rows: Tensor, held_out: Tensor) -> dict[str, Any]:
 def main(tokens: Path, result: Path) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
-    rows = torch.load(tokens)
-    held_out, rows = rows[:HELD_OUT].view(-1, CONTEXT), rows[HELD_OUT:].view(-1, CONTEXT)
+    rows = torch.load(tokens) % model_of("medium").config.vocab_size
+    held_out, rows = rows[:_HELD_OUT].view(-1, CONTEXT), rows[_HELD_OUT:].view(-1, CONTEXT)
     found = {it: measure(it, rows[: STEPS * BATCH], held_out) for it in SLOWDOWNS}
     if RANK == 0:
         result.write_text(json.dumps(found))
