@@ -269,7 +269,7 @@ class Chooser:
         changes = not suits and (is_first or self.is_provisional or has_lasted)
         chosen = choose(costs, trainee, self._waiting) if changes else current
         # The steps of unlike workers become shorter if a sampler divides batches by speed.
-        may_shorten = laps.slowdown >= _SLOW_WORKER and costs.compressed_s is not None
+        may_shorten = laps.slowdown >= _SLOW_WORKER
         self.is_provisional = not self.has_chosen and (chosen != Setting() or may_shorten)
         self.has_chosen = True
         doubt_s = None if suits or changes else clock.doubt_s or 0.0
@@ -298,7 +298,7 @@ class Chooser:
         step_s = max(laps.step_s, usual_s - is_hidden * wait_s)
         # Probes miss what the codec takes from the pass, and that the last gradients come at once.
         int8_wait_s = wait_s if current == Setting(bits=8) else 0.0
-        if self.is_provisional and self.costs is not None:
+        if self.is_provisional and self.costs is not None and current != Setting():
             return replace(self.costs, step_s=step_s, int8_wait_s=int8_wait_s)
         # Few steps give noisy times, so they and the probe must both show that the link is slow.
         is_long = laps.count >= _ENOUGH_STEPS and laps.count * (step_s + wait_s) >= _CLEAR_S

@@ -260,16 +260,18 @@ def test_gradients_in_8_bits_cost_at_least_their_processor_time_and_what_they_ha
         assert choose(costs, Trainee(), 0.1).period == 8
 
 
-def test_a_choice_from_the_first_steps_of_a_slow_worker_is_checked_soon():
-    """Exact gradients take 1.5 s: little next to the first steps of 8 s, too much next to 1 s."""
+@pytest.mark.parametrize(("first_s", "first"), [(8.0, Setting(bits=8)), (20.0, Setting())])
+def test_a_choice_from_the_first_steps_of_a_slow_worker_is_checked_soon(first_s, first):
+    """Exact gradients take 1.5 s, and those in 8 bits 0.4 s: both too much for steps of 1 s."""
 
     def work(comm):
-        params, training = start(comm)
-        for _ in range(10):
+        (params, training), settings = start(comm), []
+        for _ in range(4):
             params.grad.flat[:] = comm.rank
             training.step()
-        return training.setting
+            settings.append(training.setting)
+        return settings
 
-    slow = {(1, step): 7.0 for step in (1, 2, 3)}
+    slow = {(1, step): first_s - 1 for step in (1, 2)}
     found = simulate(work, workers=2, step_time_s=1.0, network=link(1.5), stragglers=slow).results
-    assert found[0].period == 8
+    assert found[0][2] == first and found[0][3].period == 8
