@@ -89,7 +89,8 @@ class GlooTransport(Transport):
     def send(self, data: Array, dest: int, tag: int) -> Pending:
         length = as_bytes(np.array([data.size + _HERE], np.int64))
         if data.size <= _SHORT_BYTES:
-            return _Sent([self._send(np.concatenate([length, data]), dest, tag + _LENGTHS)])
+            both = np.frombuffer(bytearray(length.tobytes() + data.tobytes()), np.uint8)
+            return _Sent([self._send(both, dest, tag + _LENGTHS)])
         data = data if data.flags.writeable else data.copy()
         return _Sent([self._send(length, dest, tag + _LENGTHS), self._send(data, dest, tag)])
 
