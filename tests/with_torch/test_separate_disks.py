@@ -1,4 +1,4 @@
-"""A fine-tuning on two hosts with their own disks, each of which is lost in turn."""
+"""A fine-tuning on two hosts with different speeds, whose disks are lost in turn."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.limit_s(300)]
 # Start 0: the second host is switched off, and loses its disk. Start 1: it answers again, and the
 # first is killed. Start 2: the first is killed, and loses its disk.
 PROGRAM = """
-import os, shutil, sys
+import os, shutil, sys, time
 from pathlib import Path
 import torch
 from localsgd.torch import AutoSGD, Checkpoints, ShardSampler, every, world
@@ -29,7 +29,7 @@ x = torch.randn(4_096, 4)
 y = model[0](x).sum(1, keepdim=True)
 inner = torch.optim.AdamW(model[1].parameters(), lr=0.03, weight_decay=0)
 optimizer = AutoSGD(inner, model=model, settings={0: dict(period=4, bits=8)})
-sampler = ShardSampler(len(x), 8, seed=0)
+sampler = ShardSampler(len(x), 8, seed=0, by_speed=True)
 parts = {"model": model, "optimizer": optimizer, "sampler": sampler}
 loss = lambda rows: (model(x[rows]) - y[rows]).square().mean()
 with optimizer, Checkpoints(folder, parts, when=every(30)) as saves:
@@ -37,6 +37,7 @@ with optimizer, Checkpoints(folder, parts, when=every(30)) as saves:
     if comm.rank == 0:
         print(f"start {start}: {comm.size} ranks at {step}, loss {loss(...):.6f}", flush=True)
     for rows in sampler:
+        time.sleep(0.001 * len(rows) * (1 + 2 * comm.rank))  # the second host is slower
         optimizer.zero_grad()
         loss(torch.as_tensor(rows)).backward()
         optimizer.step()
@@ -52,7 +53,7 @@ with optimizer, Checkpoints(folder, parts, when=every(30)) as saves:
         if optimizer.steps == 200:
             break
 if comm.rank == 0:
-    print(f"ends with loss {loss(...):.6f}")
+    print(f"ends with loss {loss(...):.6f}, and {len(rows)} of 16 samples")
 """
 
 
@@ -84,3 +85,4 @@ def test_a_job_survives_the_loss_of_either_disk_and_uses_a_host_again(
     assert output.count("h1 answers again") == 1
     first, *resumed, last = map(float, re.findall(r"loss ([\d.]+)", output))
     assert max(resumed) < first / 2 and last < first / 100, output
+    assert int(re.findall(r"and (\d+) of 16 samples", output)[0]) > 8, output
