@@ -32,7 +32,18 @@ from watchdog import run_program
 
 pytestmark = pytest.mark.long
 
-MESSAGES = blocks(ROOT / "docs/troubleshooting.md", "text")
+# These explain themselves, so the page leaves them out.
+PLAIN = [
+    "localsgd: --fault-tolerant must have Open MPI 5 or later, got MPICH 5",
+    "RankFailure: rank 1 failed: KeyError: 'no such batch'",
+    "RankSilent: waited 600.0 s (deadline 600 s) in barrier (collective 2) for rank 1: "
+    "rank 1 finished barrier (collective 1) 600 s ago and is computing …",
+    "ValueError: parts must be ['params', 'training'], got ['params']",
+    "MemoryError: ranks 0, 1: shared buffers must fit into the memory of the host: "
+    "20,000,000,000,000 bytes wanted, 19,577,741,312 available, of which 67,108,864 are left to "
+    "the system",
+]
+MESSAGES = [*blocks(ROOT / "docs/troubleshooting.md", "text"), *PLAIN]
 # Of other programs, where torch is, or in an order that a busy machine may change: tried by hand.
 ELSEWHERE = (
     "localsgd: the ranks start from different values",

@@ -69,7 +69,7 @@ _INTRODUCTION = (
     "",
     "The tasks are small: 1,797 digits and 960 steps; 1,920 steps of a character model. With",
     "three seeds, differences of about one standard deviation mean little. `settings.py` has",
-    "the learning rates, and how they were chosen.",
+    "the papers, the learning rates, and how they were chosen.",
 )
 _PREDICTIONS = (
     "How many comparisons of methods above agree with what papers predict. One rate is the best",

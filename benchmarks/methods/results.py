@@ -38,16 +38,16 @@ Results: TypeAlias = "Mapping[str, Mapping[str, Result]]"
 
 def table(measures: Mapping[str, str], results: Mapping[str, Result]) -> list[str]:
     """Markdown: a row for every method, with means over seeds and the first measure's range."""
-    heads = ["method", "paper", "inner", *measures.values(), "rounds"]
+    heads = ["method", "inner", *measures.values(), "rounds"]
     heads.append("sent between hosts, MB")
-    cells: list[Any] = [heads, ["---", "---", "---", *["---:"] * (len(heads) - 3)]]
+    cells: list[Any] = [heads, ["---", "---", *["---:"] * (len(heads) - 2)]]
     for name, result in results.items():
         row = result.row
         shown = [spread(result.final(measure)) for measure in measures]
         shown[1:] = [cell.partition(" ")[0] for cell in shown[1:]]
         counts = [f"{result.final('rounds')[0]:.0f}"]
         counts.append(f"{result.final('between')[0] / 1e6:.2f}")
-        cells.append([name, row.paper, str(row.inner), *shown, *counts])
+        cells.append([name, str(row.inner), *shown, *counts])
     return [f"| {' | '.join(line)} |" for line in cells]
 
 
