@@ -161,10 +161,18 @@ def test_no_program_of_a_page_is_left_out() -> None:
 
 
 def test_the_speed_of_the_readme_was_measured() -> None:
-    """Every row of its table stands in the table that the race has written."""
+    """Every time of its table stands in the table of that link that bench-two has written."""
     text = (ROOT / "benchmarks/README.md").read_text()
     tables = dict(re.findall(r"^<!-- (\w+) -->$(.*?)^<!-- end", text, re.M | re.S))
-    rows = re.findall(r"^\| [\d.]+ \wbit/s \|.*$", (ROOT / "README.md").read_text(), re.M)
+    rows = re.findall(r"^\| (\d+ \wbit/s) (\|.*)$", (ROOT / "README.md").read_text(), re.M)
     assert len(rows) == 3
-    for row in rows:
-        assert row in tables["race"]
+    for link, cells in rows:
+        times = re.findall(r"\d+\*? \([\d.]+\)", cells)
+        measured = "".join(re.findall(f"^. {link} .*$", tables["two"], re.M))
+        assert len(times) == 3 and all(f"| {it} |" in measured for it in times)
+
+
+def test_the_manual_is_short() -> None:
+    others = ("CHANGELOG", "CONTRIBUTING", "tests/README", "benchmarks/README")
+    pages = [*PAGES, *(ROOT / f"{it}.md" for it in (*others, "benchmarks/methods/README"))]
+    assert sum(page.stat().st_size for page in pages) <= 200_000

@@ -96,7 +96,7 @@ def main() -> None:
     runs.save({key: curves[key] for key in used}, ROOT / "benchmarks/race/results.jsonl")
     race = Standings(curves)
     reports = [tables.large_batches(curves), distant]
-    reports += [tables.times(race, curves), tables.goals(race, distant.goals), tables.summary(race)]
+    reports += [tables.times(race, curves), tables.goals(race, distant.goals)]
     rewrite(ROOT / "benchmarks/README.md", reports)
     picture.draw(race, ROOT / "docs/pictures/race.svg")
     print(*(report.markdown() for report in reports), sep="\n")

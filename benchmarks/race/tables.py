@@ -69,18 +69,6 @@ def goals(race: Standings, distant: Sequence[Goal]) -> Report:
     return report
 
 
-def summary(race: Standings) -> Report:
-    question = "How long does it take to reach the target? Parentheses are relative to AutoSGD."
-    report = Report("race", question, command=COMMAND)
-    report.columns = ["link", "AutoSGD", "DDP", "the best peer", "which is"]
-    for link in race.on:
-        ours_s, others = race.seconds(link, AUTOMATIC), ([DDP], PEERS)
-        seconds = [race.seconds(link, *methods) for methods in others]
-        cells = [f"{ours_s:.1f} s", *(f"{each:.1f} s ({each / ours_s:.2f})" for each in seconds)]
-        report.rows.append([link_name(link), *cells, race.best(link, *PEERS).entry.method])
-    return report
-
-
 def times(race: Standings, curves: Mapping[str, Curve]) -> Report:
     question = (
         f"How many seconds does it take to reach {race.target:.3f} bits per character? Parentheses "

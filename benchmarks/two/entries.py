@@ -18,11 +18,11 @@ FAST, GIGABIT, SLOW = LINKS
 
 @dataclass(frozen=True)
 class Entry:
-    """A method on a link: the run that gives its times, and the one that gives its losses."""
+    """A method on a link: the run that gives its times, and the one that gives its losses, if any."""
 
     method: str
     timed: Run
-    trained: Run
+    trained: Run | None
 
     @property
     def settings(self) -> str:
@@ -44,19 +44,16 @@ ALONE = Run(ONE, None)
 # period would leave only one.
 _PERIOD, _LONG_PERIOD = 8, 20
 _WHOLE = [
-    _peer(POWER_SGD, GIGABIT, rank=4),
     _peer(POST_LOCAL, GIGABIT, period=_PERIOD),
     _diloco(GIGABIT, _PERIOD),
 ]
 _TIMED = {
     FAST: [
-        _peer(POWER_SGD, FAST, 4, rank=4),
         _peer(POST_LOCAL, FAST, _PERIOD, period=_PERIOD),
         _diloco(FAST, _PERIOD, _PERIOD),
     ],
     GIGABIT: _WHOLE,
     SLOW: [
-        _peer(POWER_SGD, SLOW, 4, rank=4),
         _peer(POST_LOCAL, SLOW, period=_LONG_PERIOD),
         _diloco(SLOW, _LONG_PERIOD),
     ],
@@ -64,9 +61,13 @@ _TIMED = {
 
 
 def on(link: str) -> list[Entry]:
-    """DDP has the losses of one machine, which its hook for fp16 gets, too."""
-    stop, ours = 2 if link == SLOW else 7, Run(OURS, link, wrap=())
+    """DDP has the losses of one machine, which its hook for fp16 gets, too.
+
+    PowerSGD's steps take longer than those of one machine, so it is only timed.
+    """
+    stop, ours = 2 if link == SLOW else 5, Run(OURS, link, wrap=())
     synchronous = [Entry(it, _peer(it, link, stop), ALONE) for it in (DDP, FP16)]
+    synchronous.append(Entry(POWER_SGD, _peer(POWER_SGD, link, 4, rank=4), None))
     pairs = zip(_TIMED[link], _WHOLE, strict=True)
     others = [Entry(run.name, run, run if run.is_whole else whole) for run, whole in pairs]
     return [*synchronous, *others, Entry(OURS, ours, ours)]
@@ -77,12 +78,12 @@ def _synchronous(name: str, link: str, **options: Any) -> tuple[Run, Run]:
     return Run(f"{name}, {DDP}", link, options), ours
 
 
-_LORA = {"model": "LoRA", "stop": 7}
+_LORA = {"model": "LoRA", "stop": 5}
 _ROUNDS = "{0: dict(period=8, bits=1, direct=True, outer_momentum=0.6)}"
 # By name, a run to compare with, and ours.
 STEPS: dict[str, tuple[Run, Run]] = {
     **{
-        f"synchronous, {link}": (on(link)[0].timed, _synchronous("whole", link, stop=7)[1])
+        f"synchronous, {link}": (on(link)[0].timed, _synchronous("whole", link, stop=5)[1])
         for link in (FAST, GIGABIT)
     },
     f"synchronous, a GPT of 0.2 M, {FAST}": _synchronous(

@@ -23,7 +23,8 @@ _TARGET = 1.01
 def curve(entry: Entry) -> tuple[list[float], list[float]]:
     """The seconds and the losses at the marks."""
     seconds = np.cumsum(entry.timed.seconds())
-    return [seconds[mark - 1] for mark in MARKS], entry.trained.result().losses
+    losses = entry.trained.result().losses if entry.trained else [np.nan] * len(MARKS)
+    return [seconds[mark - 1] for mark in MARKS], losses
 
 
 def time_to(entry: Entry, target: float) -> float | None:
@@ -34,6 +35,12 @@ def time_to(entry: Entry, target: float) -> float | None:
         return None if index is None else seconds[0]
     around = slice(index - 1, index + 1)
     return float(np.interp(target, losses[around][::-1], seconds[around][::-1]))
+
+
+def _seconds(entry: Entry) -> str:
+    """The time of all steps, and how many times as fast as one machine that is."""
+    end_s, alone_s = (curve(it)[0][-1] for it in (entry, _ONE))
+    return f"{end_s:.0f}{'' if entry.timed.is_whole else '*'} ({alone_s / end_s:.2f})"
 
 
 def trainings() -> Report:
@@ -47,29 +54,22 @@ def trainings() -> Report:
     report.columns = ["link", "method", "seconds", "last loss", "seconds to the target"]
 
     def add(link: str, entry: Entry) -> None:
-        (*_, end_s), (*_, loss) = curve(entry)
-        name, reached_s = (
-            ", ".join(filter(None, [entry.method, entry.settings])),
-            time_to(entry, target),
-        )
-        seconds = f"{end_s:.0f}{'' if entry.timed.is_whole else '*'} ({alone_s / end_s:.2f})"
-        report.rows.append(
-            [link, name, seconds, f"{loss:.3f}", f"{reached_s:.0f}" if reached_s else "never"]
-        )
+        name = ", ".join(filter(None, [entry.method, entry.settings]))
+        reached_s, loss = time_to(entry, target), curve(entry)[1][-1]
+        cells = [f"{loss:.3f}", f"{reached_s:.0f}" if reached_s else "never"]
+        report.rows.append([link, name, _seconds(entry), *(cells if entry.trained else ["", ""])])
 
     add("", _ONE)
     for link in LINKS:
         *peers, ours = entries.on(link)
         for entry in (*peers, ours):
             add(link, entry)
-        *flags, summary = ours.timed.result().messages
-        report.notes.append(f"At {link}: {summary}.")
+        *flags, last = ours.timed.result().messages
+        report.notes.append(f"At {link}, it ended with {last.partition(' with ')[2]}.")
         print(link, *flags[-1:])
         if link in (GIGABIT, SLOW):
-            own_s, best_s = (
-                time_to(ours, target),
-                min(filter(None, (time_to(it, target) for it in peers))),
-            )
+            own_s = time_to(ours, target)
+            best_s = min(filter(None, (time_to(it, target) for it in peers)))
             faster, least = own_s and best_s / own_s, 1.3 if link == GIGABIT else 1.7
             report.goals += [
                 Goal("one-machine", link, alone_s / curve(ours)[0][-1], 1.6, True, "times faster"),
@@ -78,9 +78,21 @@ def trainings() -> Report:
             ]
     report.notes.append(
         "Times with * are computed from a few steps. Their losses are from a whole run with the "
-        "same settings, and for DDP and fp16 from one machine. The loss is that of rank 0's model, "
-        "without a flush. One seed; nothing was tuned but the periods."
+        "same settings, and for DDP and fp16 from one machine; PowerSGD was only timed. The loss is "
+        "that of rank 0's model, without a flush. One seed; nothing was tuned but the periods."
     )
+    return report
+
+
+def summary() -> Report:
+    """The table of the README."""
+    report = Report("two_summary", "", command=COMMAND)
+    report.columns = ["link", ONE, "DDP", "the fastest peer", OURS]
+    for link in LINKS:
+        *peers, ours = entries.on(link)
+        best = min(peers, key=lambda entry: curve(entry)[0][-1])
+        cells = [_seconds(peers[0]), f"{_seconds(best)}, {best.method}", _seconds(ours)]
+        report.rows.append([link, f"{curve(_ONE)[0][-1]:.0f}", *cells])
     return report
 
 
@@ -133,7 +145,7 @@ def draw(path: Path) -> None:
     figure, target = Figure(figsize=(9, 3.4), layout="constrained"), _TARGET * curve(_ONE)[1][-1]
     for axes, link in zip(figure.subplots(1, len(LINKS), sharey=True), LINKS, strict=True):
         axes.plot(*curve(_ONE), color="#30363d", linestyle="--", label=ONE)
-        for entry in entries.on(link):
+        for entry in (it for it in entries.on(link) if it.trained):
             style = {"color": COLORS.get(entry.method, "#d1341f"), "label": entry.method}
             axes.plot(*curve(entry), linewidth=2.4 if entry.method == OURS else 1.4, **style)
         axes.axhline(target, color="#66788a", linestyle=":")
