@@ -18,7 +18,7 @@ FAST, GIGABIT, SLOW = LINKS
 
 @dataclass(frozen=True)
 class Entry:
-    """A method on a link: the run that gives its times, and the one that gives its losses, if any."""
+    """A method on a link: the run that gives its times, and that for its losses, if any."""
 
     method: str
     timed: Run

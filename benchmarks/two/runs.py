@@ -33,6 +33,7 @@ class Result:
     """Of rank 0: the seconds of each step, the losses after ``MARKS``, and what localsgd said."""
 
     seconds: list[float]
+    forward_s: float
     losses: list[float]
     peak_bytes: int
     messages: list[str]

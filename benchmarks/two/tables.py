@@ -51,13 +51,14 @@ def trainings() -> Report:
         "last one of one machine? Parentheses say how many times as fast as one machine that is."
     )
     report = Report("two", question, command=COMMAND)
-    report.columns = ["link", "method", "seconds", "last loss", "seconds to the target"]
+    report.columns = ["link", "method", "seconds", "forward", "last loss", "seconds to the target"]
 
     def add(link: str, entry: Entry) -> None:
         name = ", ".join(filter(None, [entry.method, entry.settings]))
         reached_s, loss = time_to(entry, target), curve(entry)[1][-1]
         cells = [f"{loss:.3f}", f"{reached_s:.0f}" if reached_s else "never"]
-        report.rows.append([link, name, _seconds(entry), *(cells if entry.trained else ["", ""])])
+        times = [_seconds(entry), shown(entry.timed.result().forward_s)]
+        report.rows.append([link, name, *times, *(cells if entry.trained else ["", ""])])
 
     add("", _ONE)
     for link in LINKS:
@@ -78,8 +79,9 @@ def trainings() -> Report:
             ]
     report.notes.append(
         "Times with * are computed from a few steps. Their losses are from a whole run with the "
-        "same settings, and for DDP and fp16 from one machine; PowerSGD was only timed. The loss is "
-        "that of rank 0's model, without a flush. One seed; nothing was tuned but the periods."
+        "same settings, and for DDP and fp16 from one machine; PowerSGD was only timed. The loss "
+        "is that of rank 0's model, without a flush. One seed; nothing was tuned but the periods. "
+        "*Forward* is the median forward pass, which shows how fast the core was in that run."
     )
     return report
 
@@ -99,10 +101,11 @@ def summary() -> Report:
 def steps() -> Report:
     question = "How long does a step take with DDP, and under `localsgd wrap`? These are medians."
     report = Report("two_steps", question, command=COMMAND)
-    report.columns = ["steps", "DDP", OURS]
+    report.columns = ["steps", "DDP", OURS, "forward"]
     for name, runs in entries.STEPS.items():
         ddp_s, own_s = (run.result().step_s for run in runs)
-        report.rows.append([name, shown(ddp_s), f"{shown(own_s)} ({own_s / ddp_s:.2f})"])
+        forward = " and ".join(shown(run.result().forward_s) for run in runs)
+        report.rows.append([name, shown(ddp_s), f"{shown(own_s)} ({own_s / ddp_s:.2f})", forward])
         most = 1.02 if "model" in runs[0].options else 0.9
         report.goals.append(Goal("step", name, own_s / ddp_s, most, False, "times"))
     ported_s, own_s = (sum(run.result().seconds[2:]) for run in entries.PORTED)

@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import torch
@@ -58,24 +59,27 @@ def distributed(given: argparse.Namespace, model: nn.Module, optimizer: Any) -> 
         yield DistributedDataParallel(model, **options), optimizer
 
 
-def train(given: argparse.Namespace, model: nn.Module, rows: Tensor) -> tuple[list[float], Any]:
-    """The seconds of each step, the first with the setup; and the parameters after the marks."""
+def train(given: argparse.Namespace, model: nn.Module, rows: Tensor) -> tuple[dict[str, Any], Any]:
+    """The times, with the setup in the first step; and the parameters after the marks."""
     params = [param for param in model.parameters() if param.requires_grad]
     inner = torch.optim.AdamW(params, given.lr, fused=True)
-    seconds, copies, begin_s = [], [], time.perf_counter()
+    seconds, forward, copies, begin_s = [], [], [], time.perf_counter()
     with distributed(given, model.train(), inner) as (module, optimizer):
         for step, batch in enumerate(torch.split(rows, BATCH)[: given.stop or given.steps]):
             for group in optimizer.param_groups:
                 group["lr"] = given.lr * min((step + 1) / WARMUP, 1 - step / given.steps)
             own = batch.chunk(SIZE)[RANK]
             optimizer.zero_grad()
-            module(own, labels=own).loss.backward()
+            loss = module(own, labels=own).loss
+            forward.append(time.perf_counter() - begin_s)
+            loss.backward()
             optimizer.step()
             seconds.append(time.perf_counter() - begin_s)
             if step + 1 in given.marks:
                 copies.append([param.detach().clone() for param in params])
             begin_s = time.perf_counter()
-    return seconds, copies
+    usual_s = median(forward[2:] or forward[1:])
+    return {"seconds": [round(it, 4) for it in seconds], "forward_s": round(usual_s, 4)}, copies
 
 
 @torch.no_grad()
@@ -124,8 +128,8 @@ def main() -> None:
     if SIZE > 1:
         dist.init_process_group("gloo")
         dist.barrier()
-    seconds, copies = train(given, model, rows[HELD_OUT:])
-    result = {"seconds": [round(it, 4) for it in seconds], "peak_bytes": peak_bytes()}
+    result, copies = train(given, model, rows[HELD_OUT:])
+    result["peak_bytes"] = peak_bytes()
     path = given.result.with_suffix(".pt")
     result["losses"] = losses_of(model, copies, rows[:HELD_OUT], path) if copies else []
     if RANK == 0:
