@@ -7,6 +7,7 @@ invalid, that rank raises its own error, and the others raise at once an error t
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -21,6 +22,7 @@ from localsgd.comm.contract import Array, Communicator, as_bytes
 from localsgd.comm.errors import MismatchError, RankFailure, name_ranks
 
 T = TypeVar("T")
+_PIECE_BYTES = 1 << 20
 
 
 def workers_of(comm: Communicator | None) -> Communicator:
@@ -245,8 +247,14 @@ def lines_of_values(kind: str, values: Mapping[str, Array]) -> list[str]:
 
 
 def digest_of(array: Array) -> str:
-    """A digest of an array's values, in row-major order."""
-    return hashlib.sha256(as_bytes(np.ascontiguousarray(array).reshape(-1)).data).hexdigest()
+    """A digest of an array's values, in row-major order, to notice accidental differences.
+
+    It hashes the checksums of pieces, which is several times as fast as hashing a model.
+    """
+    content = as_bytes(np.ascontiguousarray(array).reshape(-1)).data
+    starts = range(0, len(content), _PIECE_BYTES)
+    checksums = [zlib.crc32(content[start : start + _PIECE_BYTES]) for start in starts]
+    return hashlib.sha256(repr(checksums).encode()).hexdigest()
 
 
 def difference_of(comm: Communicator, lines: Sequence[str]) -> str | None:
