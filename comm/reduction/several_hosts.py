@@ -11,8 +11,8 @@ A rank does whichever is possible next. It offers more chunks as long as nothing
 keeps slow links busy and needs little memory on fast ones. The first chunks are offered while the
 ranks still compare their calls.
 
-Two hosts *swap* their values of a plain reduction, and both combine all chunks. That moves the same
-number of bytes in one step instead of two. With a direct codec, any number of hosts swap.
+Two hosts *swap* their values of a short plain reduction, and both combine all chunks. That takes
+one step instead of two, and twice the arithmetic. With a direct codec, any number of hosts swap.
 
 A message costs more than a chunk's arithmetic, so a batch of chunks takes each of these stages
 together. Compressed ones use compiled passes if that pays off (``fused.py``).
@@ -50,6 +50,9 @@ _BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, 8
 _BATCHES_AHEAD = 4
 # Exact values need more memory in transit, and should stay in the cache.
 _EXACT_BATCH_BYTES = 2 << 20
+# From this length, processor time matters more than latency: exact values are not swapped, and
+# their batches are this long.
+_LONG_BYTES = 16 << 20
 
 
 class PassBetweenHosts(Pass):
@@ -74,7 +77,9 @@ class PassBetweenHosts(Pass):
         nbytes = _DIRECT_BYTES if self._is_direct else BLOCK_BYTES
         self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
         self._is_plain = is_plain = job.op is not None and job.codec is None and job.update is None
-        self._swaps = self._is_direct or (len(topology.hosts) == 2 and is_plain and job.spread)
+        self._is_long = is_plain and count * dtype.itemsize >= _LONG_BYTES
+        may_swap = len(topology.hosts) == 2 and is_plain and job.spread and not self._is_long
+        self._swaps = self._is_direct or may_swap
         self._owned = [(i, a) for i, a in self._held if self._swaps or a.home == self._home]
         self._lent = [(i, a) for i, a in self._held if not self._swaps and a.home != self._home]
         # The values of this host and their message, by atom and chunk, if it needs them again.
@@ -155,7 +160,9 @@ class PassBetweenHosts(Pass):
     def _cut(self, length: int) -> None:
         super()._cut(length)
         self._end, nbytes = self.chunks, length * self._dtype.itemsize
-        if self._scaled is not None or self._is_plain:
+        if self._is_long:
+            self._batch = max(1, _LONG_BYTES // (nbytes * len(self._atoms)))
+        elif self._scaled is not None or self._is_plain:
             values = _EXACT_BATCH_BYTES // self._dtype.itemsize if self._is_plain else _BATCH_VALUES
             most = values // max(1, length * len(self._atoms))
             self._batch = max(1, min(most, self.chunks // _FEWEST_BATCHES))

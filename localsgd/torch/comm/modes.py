@@ -8,7 +8,7 @@ meant for the user's computations, not for moving and averaging parameters.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 from torch import Tensor
@@ -39,6 +39,16 @@ def outside_modes() -> Iterator[None]:
             torch._C._set_dispatch_mode(fake)
         # Weights in autocast's cache may be outdated now.
         torch.clear_autocast_cache()
+
+
+def outside_tensor_modes() -> AbstractContextManager[None]:
+    """``outside_modes`` for code that only makes tensors; it costs little if no mode owns them."""
+    is_owned = (
+        torch.is_inference_mode_enabled()
+        or torch._C._are_functorch_transforms_active()
+        or torch._C._get_dispatch_mode(_FAKE) is not None
+    )
+    return outside_modes() if is_owned else nullcontext()
 
 
 def owner_of(tensor: Tensor) -> str | None:

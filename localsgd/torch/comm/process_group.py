@@ -25,7 +25,7 @@ from localsgd.comm.contract import RECORD_BYTES, Array, Arrival, Pending, Transp
 from localsgd.comm.errors import RankFailure, require_length
 from localsgd.comm.waiting import DIRECT
 from localsgd.torch.comm.backends import gloo_beside
-from localsgd.torch.comm.modes import outside_modes
+from localsgd.torch.comm.modes import outside_tensor_modes
 
 # Far from the tags that a program may use on the same group.
 _FIRST_TAG = 0x4C53_0000
@@ -135,21 +135,19 @@ class GlooTransport(Transport):
             return record, self._receive(record, None, _NEWS)
         return None
 
-    @outside_modes()
     def _send(self, data: Array, dest: int, tag: int) -> _Work:
-        tensor, peer, number = torch.from_numpy(data), self.ranks[dest], self._first_tag + tag
-        return _Work(self._group, lambda group: group.send([tensor], peer, number), tensor, dest)
+        peer, number = self.ranks[dest], self._first_tag + tag
+        return _Work(self._group, lambda group, it: group.send([it], peer, number), data, dest)
 
-    @outside_modes()
     def _receive(self, into: Array, source: int | None, tag: int) -> _Work:
         """Starts receiving from a rank, or from any rank."""
-        tensor, number = torch.from_numpy(into), self._first_tag + tag
+        number = self._first_tag + tag
         if source is None:
             return _Work(
-                self._group, lambda group: group.recv_anysource([tensor], number), tensor, self.rank
+                self._group, lambda group, it: group.recv_anysource([it], number), into, self.rank
             )
         peer = self.ranks[source]
-        return _Work(self._group, lambda group: group.recv([tensor], peer, number), tensor, source)
+        return _Work(self._group, lambda group, it: group.recv([it], peer, number), into, source)
 
 
 class _Work:
@@ -158,12 +156,14 @@ class _Work:
     def __init__(
         self,
         group: ref[dist.ProcessGroup],
-        start: Callable[[dist.ProcessGroup], dist.Work],
-        tensor: torch.Tensor,
+        start: Callable[[dist.ProcessGroup, torch.Tensor], dist.Work],
+        memory: Array,
         peer: int,
     ) -> None:
         self._group, self._peer = group, peer
-        work = self._checked(partial(start, _alive(group)))
+        with outside_tensor_modes():
+            tensor = torch.from_numpy(memory)
+            work = self._checked(partial(start, _alive(group), tensor))
         _TRANSFERS.setdefault(_alive(group), {})[self] = work, tensor
 
     def wait(self) -> None:
