@@ -28,7 +28,7 @@ UNDER_TORCHRUN = [
     "released_on_two_ranks.py",
 ]
 # Far more than any takes: each rank imports all frameworks on a busy machine.
-LIMIT_S = 900
+LIMIT_S = 2000
 
 # Longer than the time limit of a test, since a launch is many tests.
 pytestmark = pytest.mark.limit_s(LIMIT_S)

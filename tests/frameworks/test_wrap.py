@@ -49,7 +49,7 @@ def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(
     write_language_model(tmp_path / "model", width=16)
     write_texts(tmp_path / "data" / "train.jsonl")
 
-    def train(name, *prefix):
+    def train(name, *prefix, **variables):
         options = (
             f"--nproc_per_node 2 --master_addr 127.0.0.1 --master_port {free_port()} "
             f"--model_name_or_path model --dataset_name data --output_dir {name} --use_cpu "
@@ -58,13 +58,13 @@ def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(
         )
         command = [*prefix, Path(sys.executable).with_name("trl"), "sft", *options.split()]
         offline = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "cache")}
-        ended = run_program(command, cwd=tmp_path, env=environment(**offline))
+        ended = run_program(command, cwd=tmp_path, env=environment(**offline, **variables))
         assert ended.returncode == 0, ended.stderr
         folders = [tmp_path / name / f"checkpoint-{step}" for step in (8, 24)]
         log = json.loads((folders[1] / "trainer_state.json").read_text())["log_history"]
         return [load_file(it / "model.safetensors") for it in folders], [it["loss"] for it in log]
 
-    of_ddp, ddp_losses = train("ddp")
+    of_ddp, ddp_losses = train("ddp", PYTHONPATH=str(PROGRAMS.with_name("tools") / "plain_ddp"))
     own, losses = train("wrapped", *WRAP, "--settings", "{8: dict(period=4, bits=8)}")
     early, late = (
         max((one[name] - other[name]).abs().max() for name in one)

@@ -52,6 +52,7 @@ def test_ray_trains_one_model(tmp_path, monkeypatch):
     with places(1) as hosts:
         assert "default" not in typed(hosts, 0, "ip route").stdout
         quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0", "HOME": str(tmp_path)}
-        ended = typed(hosts, 0, "python train.py", **quiet)
+        # Ray would lower its workers' priority so far that they starve on a busy machine.
+        ended = typed(hosts, 0, "python train.py", RAY_worker_niceness="0", **quiet)
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.count("2 workers learned [[1.0, 2.0, 3.0]]") == 2
