@@ -73,7 +73,12 @@ def joined_by_vpn() -> Iterator[Hosts]:
 
 
 def typed(
-    hosts: Hosts, host: int, line: str, python: str = sys.executable, **variables: str
+    hosts: Hosts,
+    host: int,
+    line: str,
+    python: str = sys.executable,
+    limit_s: float = JOB_S,
+    **variables: str,
 ) -> subprocess.CompletedProcess[str]:
     """Runs a line of the shell on a host, in an activated environment without settings."""
     path = f"/dev/shm/bin:{Path(python).parent}:/usr/sbin:/usr/bin:/bin"
@@ -81,7 +86,7 @@ def typed(
     usual = {"PATH": path, "TMPDIR": TEMPORARY, "OMP_NUM_THREADS": "1", "UCX_TLS": "tcp,self"}
     command = ["bash", "-c", f"unset {' '.join(_CHOICES)}; exec {line}"]
     try:
-        return hosts.run_on(host, command, timeout_s=JOB_S, env={**usual, **variables})
+        return hosts.run_on(host, command, timeout_s=limit_s, env={**usual, **variables})
     except subprocess.TimeoutExpired as late:
         raise AssertionError(f"{line} has not ended:\n{late.output}\n{late.stderr}") from None
 

@@ -10,6 +10,8 @@ from pages import ROOT, blocks
 
 PAGE = ROOT / "docs/engines.md"
 KUBEFLOW, SKYPILOT = map(yaml.safe_load, blocks(PAGE, "yaml"))
+# Ray starts a dozen Pythons, which takes minutes on a busy machine.
+RAY_S = 900
 
 
 def of_kubeflow(rank):
@@ -42,6 +44,7 @@ def test_two_hosts_train_one_model(tmp_path, monkeypatch, engine):
     assert [(it.returncode, it.stdout.strip()) for it in ended] == [(0, LEARNED), (0, "")], ended
 
 
+@pytest.mark.limit_s(RAY_S + 100)
 def test_ray_trains_one_model(tmp_path, monkeypatch):
     """On a host without a route out, since Ray asks the addresses of clouds' metadata."""
     monkeypatch.chdir(tmp_path)
@@ -53,6 +56,6 @@ def test_ray_trains_one_model(tmp_path, monkeypatch):
         assert "default" not in typed(hosts, 0, "ip route").stdout
         quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0", "HOME": str(tmp_path)}
         # Ray would lower its workers' priority so far that they starve on a busy machine.
-        ended = typed(hosts, 0, "python train.py", RAY_worker_niceness="0", **quiet)
+        ended = typed(hosts, 0, "python train.py", limit_s=RAY_S, RAY_worker_niceness="0", **quiet)
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.count("2 workers learned [[1.0, 2.0, 3.0]]") == 2
