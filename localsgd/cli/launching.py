@@ -22,7 +22,7 @@ from localsgd.cli.hosts import Placement, hosts_of
 from localsgd.cli.launcher import BLAS, Job, Mpirun, Remote, find_mpirun
 from localsgd.cli.messages import LaunchError, Misused, say
 from localsgd.cli.monitoring import terminal, watched
-from localsgd.cli.processes import own_folder, remove_folders
+from localsgd.cli.processes import SHARED, remove_folders, unused_path
 from localsgd.cli.supervise import run_job
 from localsgd.cli.wrapping import torchrun_variable, wrap_variables
 from localsgd.comm import MismatchError, RankFailure, Topology
@@ -108,8 +108,9 @@ def launched(options: JobOptions) -> int:
         )
 
     with watched(options.telemetry, options.timeline), _own_door(options.door):
-        notes = Path(tempfile.mkdtemp(prefix="localsgd-"))
-        segments = own_folder() if all_here and mpirun.takes_segments else None
+        notes = unused_path(Path(tempfile.gettempdir()))
+        has_segments = all_here and mpirun.takes_segments and os.access(SHARED, os.W_OK)
+        segments = unused_path(SHARED) if has_segments else None
         try:
             return run_job(Plan(options, job, placement, watch, is_python, notes, segments))
         finally:

@@ -165,12 +165,9 @@ def owned(folder: Path, prefixes: tuple[str, ...], since: float = 0.0) -> list[P
     return found
 
 
-def own_folder() -> Path | None:
-    """A new folder for the segments of one job; None if it cannot be created."""
-    try:
-        return Path(tempfile.mkdtemp(prefix="localsgd-", dir=SHARED))
-    except OSError:
-        return None
+def unused_path(parent: Path) -> Path:
+    """A path for a folder of one job, which is not created yet."""
+    return parent / f"localsgd-{os.urandom(6).hex()}"
 
 
 def remove_folders(*folders: Path | None) -> None:

@@ -81,6 +81,8 @@ def _guarded(plan: Plan) -> int:
         return plan.placement.without(lost_in)
 
     with _passing_on(lambda number: attempts[-1].send(number) if attempts else None) as received:
+        # Only from here on would the folders be removed if the command were killed.
+        plan.notes.mkdir(mode=0o700)
         while True:
             try:
                 attempts.append(Attempt(plan, placement, restarts.count))

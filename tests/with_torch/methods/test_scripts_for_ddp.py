@@ -170,7 +170,8 @@ class Centered(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.layer, self.norm = nn.Linear(4, 4), nn.BatchNorm1d(4)
+        # A bias before the norm would have only rounding errors as gradient, which Adam magnifies.
+        self.layer, self.norm = nn.Linear(4, 4, bias=False), nn.BatchNorm1d(4)
         self.register_buffer("center", torch.zeros(4))
 
     def forward(self, x):
