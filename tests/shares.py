@@ -11,6 +11,7 @@ from hashlib import sha256
 
 ONE_IN = int(os.environ.get("LOCALSGD_TEST_SHARE", 1))
 COMMIT = os.environ.get("LOCALSGD_TEST_COMMIT", "")
+SLOW_FOLDERS = ("devices", "frameworks")
 
 
 def share_of(count, one_in=ONE_IN):
@@ -37,7 +38,7 @@ def in_share(items):
     for item in items:
         if item.get_closest_marker("faults"):
             group = "faults"
-        elif item.get_closest_marker("long") or "devices" in item.path.parts[-2:]:
+        elif item.get_closest_marker("long") or item.path.parent.name in SLOW_FOLDERS:
             group = item.nodeid.partition("[")[0]
         else:
             group = item.nodeid
