@@ -137,7 +137,7 @@ bench-race: .venv-frameworks/race ## Time and bytes to the same loss, against DD
 	.venv-frameworks/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
 
 # It continues from the results in out/two; delete that folder after a change to the library.
-bench-two: .venv-frameworks/race ## Fine-tune a real model on one machine and on two: DDP, its peers and localsgd wrap (needs root; about 45 minutes)
+bench-two: .venv-frameworks/race ## Fine-tune a real model on one machine and on two: DDP, its peers and localsgd wrap (needs root; 40 to 55 minutes)
 	.venv-frameworks/bin/python -m benchmarks.two
 
 # It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.

@@ -33,22 +33,19 @@ _TITLES = {
 def rewrite(path: Path, reports: Sequence[Report]) -> None:
     """Replaces the sections of the scripts that ran; those without marks are only printed."""
     text = path.read_text()
+    top = text.partition("<!--")[0]
     for report in reports:
         begin, end = f"<!-- {report.name} -->", f"<!-- end of {report.name} -->"
-        part = f"{begin}\n{section(report, usual=machine() in text)}\n{end}"
+        part = f"{begin}\n{section(report, top)}\n{end}"
         found = re.compile(f"{re.escape(begin)}.*?{re.escape(end)}", re.DOTALL)
         text = found.sub(part.replace("\\", r"\\"), text)
     path.write_text(text)
 
 
-def section(report: Report, *, usual: bool) -> str:
-    """A heading, what was found, and how.
-
-    Args:
-        usual: whether the top of the page names the machine.
-    """
+def section(report: Report, top: str) -> str:
+    """A heading, what was found, and how, with the hardware or software that ``top`` lacks."""
     lines = [f"### {_TITLES.get(report.name, report.name)}", report.markdown()]
-    where = commit() if usual else f"{commit()}; {machine()}"
+    where = "; ".join([commit(), *(it for it in machine().split("; ") if it not in top)])
     command = report.command or f"python -m benchmarks.{report.name}"
     return "\n".join([*lines, f"`{command}`, {where}"])
 
