@@ -11,6 +11,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
@@ -153,8 +154,10 @@ class Attempt:
             variables[FOLDER] = str(plan.notes)
         if plan.segments is not None:
             remove_folders(plan.segments)
-            plan.segments.mkdir(mode=0o700)
-            variables[SEGMENTS] = str(plan.segments)
+            # If shared memory is read-only or full, the MPI library finds another way.
+            with suppress(OSError):
+                plan.segments.mkdir(mode=0o700)
+                variables[SEGMENTS] = str(plan.segments)
         if plan.options.restarts:
             variables["LOCALSGD_RESTART"] = str(restarts)
         if placement.hosts:

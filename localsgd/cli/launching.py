@@ -109,8 +109,7 @@ def launched(options: JobOptions) -> int:
 
     with watched(options.telemetry, options.timeline), _own_door(options.door):
         notes = unused_path(Path(tempfile.gettempdir()))
-        has_segments = all_here and mpirun.takes_segments and os.access(SHARED, os.W_OK)
-        segments = unused_path(SHARED) if has_segments else None
+        segments = unused_path(SHARED) if all_here and mpirun.takes_segments else None
         try:
             return run_job(Plan(options, job, placement, watch, is_python, notes, segments))
         finally:

@@ -1,14 +1,16 @@
-"""Services and containers without a home folder, or one for temporary files."""
+"""Services and containers without a home folder, one for temporary files, or shared memory."""
 
 from __future__ import annotations
 
 import os
 import pwd
+import sys
 import tempfile
 
 import pytest
 
 from cli.jobs import COMMAND, invoke
+from integration.on_hosts import hosts_up
 from watchdog import run_program
 
 
@@ -34,3 +36,13 @@ def test_without_any_writable_folder_one_line_says_what_to_do(
         "localsgd: there is no writeable folder for temporary files, such as /tmp; name one, as "
         "in: export TMPDIR=/dev/shm\n",
     )
+
+
+@pytest.mark.parametrize("options", ["ro", "nr_inodes=1"])
+def test_a_job_runs_if_no_folder_can_be_made_in_shared_memory(options):
+    mount = f'mount -t tmpfs -o {options} none /dev/shm && exec "$@"'
+    program = "from mpi4py import MPI; print(MPI.COMM_WORLD.allreduce(1))"
+    job = [*COMMAND, "run", "-n", "2", "--", sys.executable, "-c", program]
+    with hosts_up([2]) as hosts:
+        ended = run_program(hosts.command_on(0, ["unshare", "-m", "sh", "-c", mount, "sh", *job]))
+    assert (ended.returncode, ended.stdout.split()) == (0, ["2", "2"]), ended.stderr
