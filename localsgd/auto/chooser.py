@@ -109,6 +109,8 @@ class Chooser:
 
     _size: Size | None = None
     _has_cautioned = _has_named_lack = False
+    # Whether a sampler divides the batches by the workers' speeds.
+    _is_by_speed = False
     _slow_rank: int | None = None
     # How long a meeting may wait for a round of another optimizer.
     _stall_s = 0.0
@@ -257,20 +259,27 @@ class Chooser:
         self, step: int, current: Setting, costs: Costs, size: Size, laps: Laps
     ) -> Setting | None:
         """The setting by these costs, if it is the first or a change; plans the next meeting."""
+        is_shorter = self.costs is not None and _FIRST_MARGIN * costs.step_s < self.costs.step_s
         self.costs, clock, trainee = costs, self._clock, self._trainee_of(size)
         costs = costs.times(self._load(size))
         is_first = not self.has_chosen and not self.is_provisional
         margin = _FIRST_MARGIN if self.is_provisional else _MARGIN
         suits = not is_first and still_suits(current, costs, trainee, self._waiting, margin)
+        # A choice that was made before the sampler had shortened the steps gets no margin.
+        if self.is_provisional and self._is_by_speed and is_shorter:
+            suits = choose(costs, trainee, self._waiting) == current
         has_lasted = clock.doubt_s is not None and clock.doubt_s >= _DOUBT_S
         # Workers that hardly compute need not wait for a second review.
         measured_s = laps.count * laps.pace_s + self.probes_s
         has_lasted |= laps.wait_s > laps.step_s and measured_s >= _DOUBT_S
         changes = not suits and (is_first or self.is_provisional or has_lasted)
         chosen = choose(costs, trainee, self._waiting) if changes else current
-        # The steps of unlike workers become shorter if a sampler divides batches by speed.
-        may_shorten = laps.slowdown >= _SLOW_WORKER
-        self.is_provisional = not self.has_chosen and (chosen != Setting() or may_shorten)
+        # Unlike workers' steps may become shorter. A sampler needs some steps to find their shares,
+        # and its limits may keep them unlike.
+        is_unlike = laps.slowdown >= _SLOW_WORKER
+        self.is_provisional = not self.has_chosen and (chosen != Setting() or is_unlike)
+        if self._is_by_speed and step < _MOST_STEPS:
+            self.is_provisional |= is_unlike or is_shorter
         self.has_chosen = True
         doubt_s = None if suits or changes else clock.doubt_s or 0.0
         self._stall_s = chosen.delay * costs.step_s if self._siblings.nbytes else 0.0
@@ -333,10 +342,11 @@ class Chooser:
         watch.laps = {it: lap for it, lap in watch.laps.items() if 0 <= step - it < _MOST_STEPS}
         span = [round(max(0, a - b), 6) for a, b in zip(now, self._mark or now, strict=True)]
         siblings = self._own_siblings() if self._clock.is_timed else self._siblings
-        own = [[*watch.laps.items()], Size.of(arenas), span, siblings]
-        timed, sizes, spans, others = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
+        own = [[*watch.laps.items()], Size.of(arenas), span, siblings, bool(own_feed().clock())]
+        of_ranks = self._comm.collect_ranks(own, label=_LABEL)
+        timed, sizes, spans, others, by_speed = zip(*of_ranks, strict=True)
         steps, seconds, busy_s = map(max, zip(*spans, strict=True))
-        self._siblings = Siblings.of(others)
+        self._siblings, self._is_by_speed = Siblings.of(others), any(by_speed)
         return Laps.of([*map(dict, timed)]), Size(*max(sizes)), seconds, busy_s, steps
 
     def _trainee_of(self, size: Size) -> Trainee:
@@ -354,7 +364,7 @@ class Chooser:
         is_clear = (is_clear and slowest_s > _VERY_SLOW_WORKER * usual_s) or rank == self._slow_rank
         is_late = self.has_chosen and not self.is_provisional
         self._slow_rank = rank if is_slow and is_late else None
-        if is_slow and is_clear and not self._has_named_slow_worker and own_feed().clock() is None:
+        if is_slow and is_clear and not self._has_named_slow_worker and not self._is_by_speed:
             self._has_named_slow_worker = True
             self._warn(
                 f"a step takes {seconds_in_words(slowest_s)} on rank {rank} and "

@@ -97,6 +97,29 @@ def test_two_machines_reach_nine_tenths_of_their_joint_speed(
     assert_has_the_global_batches(run)
 
 
+@pytest.mark.parametrize(("times", "exact_s"), [(3, 0.5), (4, 0.6), (5, 3.0), (9, 0.7)])
+def test_auto_sgd_chooses_for_the_steps_that_the_shares_have_shortened(times, exact_s):
+    """It makes its first choice while batches are equal, and steps long enough to hide more."""
+    values, delays, steps = 20_000, {}, 70
+
+    def work(comm):
+        params = Arena({f"w{i}": np.zeros(values // 4, np.float32) for i in range(4)}, comm)
+        training, ends_s = AutoSGD(optim.SGD(params, lr=0.01)), []
+        sampler = ShardSampler(60 * steps, 30, seed=0, comm=comm, by_speed=True)
+        for step, batch in enumerate(sampler, 1):
+            delays[comm.rank, step] = slower(times)(comm.rank, step, len(batch))
+            params.grad.flat[:] = params.flat - 1 - comm.rank
+            training.step()
+            ends_s.append(comm.computed())
+        training.flush()
+        return ends_s[-1] - ends_s[-25]
+
+    network = f"wan={32 * values / exact_s:.0f}bit/s,0.1ms"
+    run = simulate(work, workers=2, network=network, step_time_s=1e-6, stragglers=delays)
+    # By default workers may wait for a tenth of the time.
+    assert 24 * max(delays[0, steps], delays[1, steps]) >= 0.9 * max(run.results)
+
+
 def test_shares_even_out_steps_with_a_fixed_cost() -> None:
     """0.2 + 0.01 · 52 = 0.4 + 0.04 · 8; in proportion to the first times, shares are 46 and 14."""
     run = train(lambda rank, step, samples: (0.4 + 0.04 * samples, 0.2 + 0.01 * samples)[not rank])
