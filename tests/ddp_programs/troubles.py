@@ -22,6 +22,13 @@ def fsdp():
     train(net, sgd(net.parameters()))
 
 
+def fsdp1():
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    model = FullyShardedDataParallel(network(), device_id=torch.device("cpu"))
+    train(model, sgd(model.parameters()))
+
+
 def zero():
     from torch.distributed.optim import ZeroRedundancyOptimizer
 

@@ -37,7 +37,7 @@ LEFT_TO_TORCH = {
 TROUBLES = (
     *("without_ddp", "fsdp", "one_rank_unwrapped", "stops_early", "waits_in_every_step"),
     *("pretrained", "one_rank_resumes", "ranks_resume_at_different_steps", *LEFT_TO_TORCH),
-    "lowers_its_own_rate",
+    *("lowers_its_own_rate", "fsdp1"),
 )
 
 
@@ -136,11 +136,12 @@ def test_a_wrapper_that_cannot_be_replaced_stays_torchs_with_a_reason(jobs, name
 
 
 @pytest.mark.parametrize(
-    ("name", "reason"), [("without_ddp", "trains without Distributed"), ("fsdp", "as with FSDP")]
+    ("name", "reason"),
+    [("without_ddp", "trains without Distributed"), ("fsdp", "with FSDP"), ("fsdp1", "with FSDP")],
 )
 def test_a_program_without_ddp_is_told_so(jobs, name, reason):
-    if name == "fsdp" and is_older(torch.__version__, SHARDING_TORCH):
-        pytest.skip("FSDP2 of this torch needs a GPU")
+    if name.startswith("fsdp") and is_older(torch.__version__, SHARDING_TORCH):
+        pytest.skip("FSDP of this torch needs a GPU")
     assert jobs[name].codes == [0, 0]
     assert len(re.findall(f"nothing is wrapped, since .*{reason}", jobs[name].said)) == 1
 
