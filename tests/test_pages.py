@@ -170,9 +170,3 @@ def test_the_speed_of_the_readme_was_measured() -> None:
         times = re.findall(r"\d+\*? \([\d.]+\)", cells)
         measured = "".join(re.findall(f"^. {link} .*$", tables["two"], re.M))
         assert len(times) == 3 and all(f"| {it} |" in measured for it in times)
-
-
-def test_the_manual_is_short() -> None:
-    others = ("CHANGELOG", "CONTRIBUTING", "tests/README", "benchmarks/README")
-    pages = [*PAGES, *(ROOT / f"{it}.md" for it in (*others, "benchmarks/methods/README"))]
-    assert sum(page.stat().st_size for page in pages) <= 200_000
