@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import shutil
 import signal
@@ -17,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from backends import under_mpi
+from localsgd.comm import compiled
 from shares import in_share
 from watchdog import TEST_S, watched
 
@@ -34,8 +36,19 @@ os.environ.pop("PYTHONUNBUFFERED", None)
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# What compares compiled loops with numpy waits for them.
-os.environ.setdefault("LOCALSGD_COMPILE", "first")
+# The tests of compiled loops, by the start of their names. Compiling takes a process up to 13 s, so
+# the others compute with numpy, which gives the same bits.
+COMPILED = (
+    "tests/comm/codecs/",
+    "tests/comm/reduction/",
+    "tests/comm/test_compiled.py",
+    "tests/conformance/test_finite.py",
+    "tests/conformance/test_reductions.py",
+    "tests/methods/test_fused_rounds.py",
+    "tests/optim/test_step_loops.py",
+    "tests/outer/test_scalar_steps.py",
+    "tests/sites/test_training.py::test_compiled_loops",
+)
 
 # How long an example takes says more of what else the machine does.
 settings.register_profile(
@@ -53,6 +66,20 @@ ERRORS = pytest.StashKey[int]()
 
 # Comparisons with torch run where torch is: `make test-torch`.
 collect_ignore = [] if find_spec("torch") else ["with_torch"]
+
+
+@pytest.fixture(autouse=True)
+def _compiling(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Tests of loops wait for the compiler; in the others it does not start in the background."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.nodeid.startswith(COMPILED):
+            patch.setenv("LOCALSGD_COMPILE", "first")
+            # Loops that earlier tests have requested are cached without their code.
+            compiled.settle()
+        else:
+            patch.setattr(compiled, "_WANTED_S", math.inf)
+            patch.setattr(compiled, "_WORTH_COMPILING", math.inf)
+        yield
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
