@@ -34,12 +34,13 @@ def released_programs() -> list[Path]:
     return [path for path in stored if program(path) not in today]
 
 
-def released_examples() -> list[Path]:
-    """The stored folders of examples of which any file is another today."""
+def released_examples(name: str) -> list[Path]:
+    """The folders with a stored version of this example, unless all their files are today's."""
     today = {path.name: path.read_text("utf-8") for path in ROOT.glob("examples/*.py")}
+    stored = sorted(ROOT.glob(f"tests/released/*/programs/examples/{name}"))
     return [
         folder
-        for folder in sorted(ROOT.glob("tests/released/*/programs/examples"))
+        for folder in (path.parent for path in stored if not path.is_symlink())
         if any(today.get(path.name) != path.read_text("utf-8") for path in folder.glob("*.py"))
     ]
 

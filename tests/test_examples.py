@@ -108,15 +108,17 @@ def test_a_short_run_of_digits_shows_a_table_and_draws_a_picture(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("folder", [ROOT / "examples", *released_examples()], ids=name_of)
 @pytest.mark.parametrize(
-    ("launcher", "example", "options"),
+    ("launcher", "example", "options", "folder"),
     [
-        ((), "digits.py", ("--threads", "2", "--epochs", "1")),
-        ((), "chars.py", ("--threads", "2", *BRIEF)),
-        (LAUNCHER, "chars.py", BRIEF),
+        pytest.param(launcher, example, options, folder, id=f"{name}-{name_of(folder)}")
+        for name, launcher, example, options in [
+            ("digits-threads", (), "digits.py", ("--threads", "2", "--epochs", "1")),
+            ("chars-threads", (), "chars.py", ("--threads", "2", *BRIEF)),
+            ("chars-mpirun", LAUNCHER, "chars.py", BRIEF),
+        ]
+        for folder in [ROOT / "examples", *released_examples(example)]
     ],
-    ids=["digits-threads", "chars-threads", "chars-mpirun"],
 )
 def test_a_short_run_shows_a_table_and_draws_a_picture(
     launcher: tuple[str, ...],

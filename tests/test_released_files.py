@@ -19,6 +19,7 @@ from released import (
     measuring,
     pickles,
     programs,
+    separate_disks,
     stored,
     trainings,
     write_samples,
@@ -47,6 +48,15 @@ def test_a_state_dict_continues_as_it_did_in_its_release(release: str, name: str
 @pytest.mark.parametrize("release", releases_with("checkpoints"))
 def test_a_checkpoint_continues_as_it_did_in_its_release(release: str, tmp_path: Path) -> None:
     continue_checkpoint(release, "numpy", STATES[release], trainings.begin, Checkpoints, tmp_path)
+
+
+@pytest.mark.parametrize("release", releases_with(separate_disks.FOLDER))
+def test_separate_disks_continue_as_they_did_also_if_swapped_or_lost(release: str) -> None:
+    folder = RELEASED / release / separate_disks.FOLDER
+    for job, ends in stored.read(folder / "ends.json").items():
+        for found, wanted in zip(separate_disks.continued(folder, job), ends, strict=True):
+            for name in wanted:
+                require_same(release, name, found[name], wanted[name])
 
 
 @pytest.mark.parametrize("release", releases_with(freezing.FILE))

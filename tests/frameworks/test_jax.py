@@ -248,7 +248,7 @@ def test_the_example_on_ranks_has_the_bits_of_threads(layout: str, method: str) 
 
 
 def test_the_example_of_earlier_releases_runs() -> None:
-    for folder in released_examples():
+    for folder in released_examples(EXAMPLE.name):
         words = ["run", "-n", "2", "--", sys.executable, str(folder / EXAMPLE.name)]
         ended = run_program([sys.executable, "-m", "localsgd.cli", *words, "--epochs", "1"])
         assert ended.returncode == 0, ended.stderr

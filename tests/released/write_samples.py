@@ -223,7 +223,7 @@ def require_all_methods() -> None:
 def write_all(folder: Path) -> None:
     # Here, since earlier releases lack what these import.
     import localsgd.torch
-    from released import extensions, measuring, pickles, shared_runs
+    from released import extensions, measuring, pickles, separate_disks, shared_runs, wrap_command
     from released.torch_trainings import NAMES, TorchWorker
 
     require_all_methods()
@@ -235,6 +235,8 @@ def write_all(folder: Path) -> None:
     ):
         names = list(stored.read(folder / f"{kind}.json"))
         write_checkpoint(folder / "checkpoints" / kind, names, *how)
+    separate_disks.write(folder)
+    wrap_command.write(folder)
     measuring.write(folder)
     pickles.write(folder)
     shared_runs.write(folder)

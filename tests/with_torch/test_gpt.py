@@ -163,7 +163,7 @@ def started(*words: str, cwd: Path) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("folder", [EXAMPLE.parent, *released_examples()], ids=name_of)
+@pytest.mark.parametrize("folder", [EXAMPLE.parent, *released_examples("gpt.py")], ids=name_of)
 def test_all_methods_make_a_table_and_a_picture(folder: Path, tmp_path: Path) -> None:
     words = ["--method", "all", "--steps", "4", "--period", "4", *SMALL]
     output = started(str(folder / "gpt.py"), *words, cwd=tmp_path)

@@ -49,7 +49,9 @@ def test_program_runs(page: Path, launch: list[str], tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("folder", [ROOT / "examples", *released_examples()], ids=name_of)
+@pytest.mark.parametrize(
+    "folder", [ROOT / "examples", *released_examples("chars_torch.py")], ids=name_of
+)
 @pytest.mark.parametrize("launch", [MPI, TORCHRUN], ids=["mpirun", "torchrun"])
 def test_the_transformer_learns_on_two_workers(
     launch: list[str], folder: Path, tmp_path: Path

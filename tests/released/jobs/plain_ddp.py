@@ -1,0 +1,37 @@
+"""A DDP program that starts its two ranks itself, and prints the weights of rank 0.
+
+Its gradients need no matrix products, so that rounding to a bit gives the same on any processor.
+"""
+
+import os
+import socket
+
+import torch
+import torch._dynamo  # once for both ranks; optimizers import it
+import torch.distributed as dist
+from torch import nn
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.w, self.b = nn.Parameter(torch.zeros(2, 3)), nn.Parameter(torch.ones(2))
+
+    def forward(self, target):
+        return (torch.cat([self.w.flatten(), self.b]) - target).square().sum()
+
+
+with socket.create_server(("127.0.0.1", 0)) as free:
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free.getsockname()[1]))
+rank = int(os.fork() == 0)
+os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+dist.init_process_group("gloo")
+model = nn.parallel.DistributedDataParallel(Model())
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+for step in range(200):
+    optimizer.zero_grad()
+    model(torch.arange(8.0) * (0.37 * rank + step % 3) - 2.1).backward()
+    optimizer.step()
+if rank == 0:
+    print(nn.utils.parameters_to_vector(model.parameters()).tolist())
+dist.destroy_process_group()
