@@ -13,7 +13,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,13 +20,15 @@ import numpy as np
 
 from benchmarks.jobs import LIMIT_S, ROOT, script
 from benchmarks.report import Goal, Report, shown
-from localsgd.comm.codecs import Changes, Sign
-from localsgd.comm.contract import ScalarRule
+from localsgd import run_threads
+from localsgd.comm import solo
+from localsgd.comm.codecs import Sign
 from localsgd.comm.memory import available_bytes
 from localsgd.comm.reduction import Job
-from localsgd.comm.reduction.fused import Fused
+from localsgd.comm.reduction.fused import Fused, Received
 from localsgd.comm.reduction.transfers import Batch
-from localsgd.outer.outer_optimizer import nesterov_step
+from localsgd.engine.trial_rounds import trial_round
+from localsgd.outer.ramped import Ramped
 
 _RELEASE = "5cfa8ccd"
 _SMALL, _LARGE, _SCALES = 30_000, 100_000_000, (40_000_000, 400_000_000)
@@ -115,35 +116,28 @@ def _job(
     return Found(**json.loads(output[output.index("{") : output.rindex("}") + 1]))
 
 
-class _Direct:
-    """What the passes need of a direct codec."""
-
-    is_direct = True
-
-    def __init__(self, anchor: np.ndarray[Any, Any]) -> None:
-        self._anchor = anchor
-
-    def changes(self, part: slice) -> Changes:
-        return Changes(self._anchor[part], {})
-
-
 def _with_two_threads(rounds: int) -> float:
     """How many times faster the passes of a direct round are with two threads."""
     count, length = _LARGE // (1 << 21) << 21, 1 << 21
     random = np.random.default_rng(0)
-    values, anchor, momentum = (random.standard_normal(count, np.float32) for _ in range(3))
-    codec: Any = _Direct(anchor)
-    rule = ScalarRule(nesterov_step, [anchor, momentum], (0.0, 0.5, 0.5))
-    fused = Fused(Job("mean", [1.0, 1.0], codec=codec, finite=True), Sign(), rule)
+    values, comm = random.standard_normal(count, np.float32), solo()
+    codec, update = trial_round(comm, count, values.dtype, Sign(), Ramped(0.5, 1), is_direct=True)
+    job = Job("mean", [1.0, 1.0], codec=codec, update=update, finite=True)
+    os.environ["LOCALSGD_COMPILE"] = "first"
+    hosts = run_threads(2, lambda it: it.topology, hosts="1+1")[0]
+    fused = Fused.of(job, count, values.dtype, hosts, 0)
+    batches = [
+        Batch(slice(it, it + length), (length // 16,) * 16) for it in range(0, count, length)
+    ]
+    messages = np.zeros((len(batches), codec.encoded_bytes(length)), np.uint8)
 
     def passes() -> None:
-        starts = range(0, count, length)
-        batches = [Batch(slice(it, it + length), (length // 16,) * 16) for it in starts]
-        messages = [fused.encoded(values[it.part], it, "values") for it in batches]
+        assert fused is not None
+        for batch, message in zip(batches, messages, strict=True):
+            fused.encoded(values[batch.part], batch, "values", message)
         for batch, message in zip(batches, messages, strict=True):
             own = values[batch.part]
-            combine = partial(fused.combine, batch, [message] * 2, [1.0, 1.0], home=0, own=own)
-            combine(kept_start=batch.part.start, out=own, in_place=True)
+            fused.exchange(batch, Received([message] * 2, [1, 1], 0, own), batch.part.start, [own])
 
     seconds: dict[str, list[float]] = {"1": [], "2": []}
     for threads in [*seconds] * (rounds + 1):

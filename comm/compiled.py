@@ -2,8 +2,9 @@
 
 Without it, numpy computes the same bits, since neither reorders or fuses operations. Loading and
 compiling take some seconds, so it is done only for much work, and in the background while numpy
-continues. ``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements. Each process
-compiles again, because numba would store the loops as pickles.
+continues; a caller that knows of much work ahead can ``request`` its loops.
+``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements. Each process compiles
+again, because numba would store the loops as pickles.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _THREAD = "localsgd-compile"
 Loop = TypeVar("Loop", bound=Callable[..., object])
 
 
-def compiled(loop: Loop, *, any_order: bool = False) -> Loop | None:
+def compiled(loop: Loop, *, any_order: bool = False, is_inner: bool = False) -> Loop | None:
     """The function compiled by numba at its first call; None without numba.
 
     Its results have the same bits as numpy's, also for divisions by zero. It releases the
@@ -43,16 +44,29 @@ def compiled(loop: Loop, *, any_order: bool = False) -> Loop | None:
 
     Args:
         any_order: whether the function's sums may be reordered.
+        is_inner: whether only other compiled functions call it, so that it compiles faster.
     """
     if (numba := _numba()) is None:
         return None
     fastmath = {"reassoc"} if any_order else False
-    return numba.njit(loop, nogil=True, error_model="numpy", fastmath=fastmath)  # type: ignore[no-any-return]
+    wrappers = {"no_cpython_wrapper": is_inner, "no_cfunc_wrapper": True}
+    return numba.njit(loop, nogil=True, error_model="numpy", fastmath=fastmath, **wrappers)  # type: ignore[no-any-return]
+
+
+def use_wide_vectors() -> None:
+    """In a compiled function, allows vectors of 512 bits, if the processor has them."""
+
+
+def _allow_wide_vectors(context: Any, builder: Any, *_: object) -> Any:
+    # llvmlite's own ``add`` accepts no attributes with values.
+    if isinstance(attributes := builder.function.attributes, set):
+        set.add(attributes, '"prefer-vector-width"="512"')
+    return context.get_dummy_value()
 
 
 def _numba() -> Any:
     """The module; None if it is not installed or does not load."""
-    with _LOADING:
+    with _COMPILING:
         return _load_numba() if _has_numba() else None
 
 
@@ -61,8 +75,12 @@ def _load_numba() -> Any:
     """Imports the module, which from now on reports when it compiles."""
     Compiler.begun += 1
     try:
-        import numba
+        import numba.extending
         from numba.core import event
+
+        extending: Any = numba.extending
+        extending.type_callable(use_wide_vectors)(lambda _: lambda: numba.types.none)
+        extending.lower_builtin(use_wide_vectors)(_allow_wide_vectors)
     # It refuses a numpy that it does not know, and a broken installation can raise anything.
     except Exception as error:
         log.warning(f"numba does not load, so numpy computes the same, more slowly: {error}")
@@ -94,7 +112,8 @@ def is_ready(use: Hashable, count: int, rehearse: Callable[[], object]) -> bool:
     """Whether the loops of a use are compiled; never without numba.
 
     Once the use has had enough values, with these ``count``, ``rehearse`` runs in the background.
-    It must call the loops with arguments of the later types, and change no state.
+    It must call the loops with arguments of the later types, and change no state. After a
+    ``request``, this waits for the compiler.
     """
     if count < _LONG or not _has_numba():
         return False
@@ -102,8 +121,25 @@ def is_ready(use: Hashable, count: int, rehearse: Callable[[], object]) -> bool:
     if use not in _REHEARSALS:
         if _VALUES[use] < _WORTH_COMPILING and os.environ.get("LOCALSGD_COMPILE") != "first":
             return False
-        _REHEARSALS.setdefault(use, Later(lambda: rehearse if _numba() else None)).begin()
+        _begin(use, rehearse)
+    if use in _REQUESTED:
+        _REHEARSALS[use].compile()
     return _REHEARSALS[use].loop() is not None
+
+
+def request(use: Hashable, rehearse: Callable[[], object], *, waits: bool = False) -> bool:
+    """Starts compiling for a use that is too large for numpy; returns whether there is numba."""
+    if _has_numba():
+        _begin(use, rehearse)
+        _REQUESTED.add(use)
+        if waits:
+            _REHEARSALS[use].compile()
+    return _has_numba()
+
+
+def _begin(use: Hashable, rehearse: Callable[[], object]) -> None:
+    if use not in _REHEARSALS:
+        _REHEARSALS.setdefault(use, Later(lambda: rehearse if _numba() else None)).begin()
 
 
 def loop_for(function: Loop, *arguments: Any, any_order: bool = False) -> Loop | None:
@@ -121,11 +157,11 @@ def loop_for(function: Loop, *arguments: Any, any_order: bool = False) -> Loop |
     return compiled_once(function, any_order) if is_ready(function, count, rehearse) else None
 
 
-def compiled_once(function: Loop, any_order: bool = False) -> Loop:
+def compiled_once(function: Loop, any_order: bool = False, *, is_inner: bool = False) -> Loop:
     """As ``compiled``, but the same object in every call; needs numba."""
-    key = function, any_order
+    key = function, any_order, is_inner
     if key not in _COMPILED:
-        _COMPILED.setdefault(key, compiled(function, any_order=any_order))
+        _COMPILED.setdefault(key, compiled(function, any_order=any_order, is_inner=is_inner))
     found: Loop = _COMPILED[key]
     return found
 
@@ -152,7 +188,7 @@ class Later(Generic[Loop]):
         if not _has_numba():
             return
         if os.environ.get("LOCALSGD_COMPILE") == "first":
-            self._compile()
+            self.compile()
         else:
             _WANTED.add(self)
 
@@ -171,33 +207,34 @@ class Later(Generic[Loop]):
             _WANTED.remove(self)
         except KeyError:
             return
-        # Joined before the process forks: a child would hang in a half-loaded compiler.
-        threading.Thread(target=self._compile, name=_THREAD).start()
+        threading.Thread(target=self.compile, name=_THREAD).start()
 
-    def _compile(self) -> None:
-        try:
-            if (loop := self._make()) is not None:
-                loop(*self._example)
-                self._loop = loop
-        except BaseException as error:
-            self._error = error
+    def compile(self) -> None:
+        """Compiles the loop in this thread, or waits for the thread that does."""
+        if self._loop is not None:
+            return
+        with _COMPILING:
+            try:
+                if self._loop is None and (loop := self._make()) is not None:
+                    loop(*self._example)
+                    self._loop = loop
+            except Exception as error:
+                self._error = error
 
 
 def settle() -> None:
     """Waits until all requested loops are compiled."""
     for later in [*_WANTED]:
         later.begin()
-    _wait()
-
-
-def _wait(timeout_s: float | None = None) -> None:
-    """Waits for the loops that are being compiled, at most ``timeout_s`` seconds for each."""
     for thread in threading.enumerate():
         if thread.name == _THREAD:
-            thread.join(timeout_s)
+            thread.join()
 
 
-_LOADING = threading.Lock()
+# Held while numba loads or compiles, and during a fork: a child would inherit numba's locks without
+# the thread that releases them.
+_COMPILING = threading.RLock()
+_REQUESTED: set[Hashable] = set()
 # The number of values so far, by their use.
 _VALUES: Counter[Hashable] = Counter()
 _COMPILED: dict[Hashable, Any] = {}
@@ -208,4 +245,8 @@ _WANTED: set[Later[Any]] = set()
 # reverse order, so ours, registered later, runs before ``logging`` takes it.
 assert logging
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=lambda: _wait(10.0))
+    os.register_at_fork(
+        before=_COMPILING.acquire,
+        after_in_parent=_COMPILING.release,
+        after_in_child=_COMPILING.release,
+    )

@@ -61,8 +61,9 @@ class ScalarRule:
         step: ``step(mean, *kept, *numbers)`` returns the new values of ``kept`` as a tuple; the
             first is also the result. Numba must be able to compile it.
         kept: the caller's state arrays, in the buffer's dtype, for the elements that this rank
-            updates: its shard, or with a direct codec all that it holds.
-        numbers: constants that are passed to ``step``, converted to that dtype.
+            updates: its shard, or with a direct codec all that it holds. With a buffer in half
+            precision, all but the first are float32, like the arithmetic.
+        numbers: constants that are passed to ``step``, converted to the dtype of the arithmetic.
     """
 
     step: Callable[..., tuple[Any, ...]]

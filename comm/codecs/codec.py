@@ -71,7 +71,8 @@ class Changes(NamedTuple):
     """What a ``PlacedCodec`` does in some elements, as arrays of their shape.
 
     It sends ``values + unsent - base``. The receiver adds ``base``, and the sender keeps what is
-    then missing in ``unsent``. Unless the codec is direct, a result becomes the next ``base``.
+    then missing in ``unsent``. A result becomes the next ``base``. With a direct codec, ``base`` is
+    instead the first array of the update's rule.
 
     Attributes:
         unsent: by the way of the message; empty without error feedback.

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from ..compiled import use_wide_vectors
 from .codec import Array
 
 # The smallest normal number.
@@ -35,18 +36,18 @@ _EVERY_BYTE, _BIT_OF_BYTE = np.uint64(0x0101_0101_0101_0101), np.uint64(0x8040_2
 
 
 def encode_int8(values: Array, scales: Array, codes: Array, block: int) -> bool:
+    use_wide_vectors()
     steps = codes.view(np.int8)
     for index in range(scales.size):
         part = values[index * block : (index + 1) * block]
         out = steps[index * block : (index + 1) * block]
-        most, odd = np.float32(0), False
+        # The bits of magnitudes are ordered like the magnitudes, with NaN above infinity.
+        highest = np.int32(0)
         for i in range(part.size):
-            magnitude = abs(part[i])
-            most = magnitude if magnitude > most else most
-            odd |= part[i] != part[i]
-        scale = most / np.float32(127)
+            highest = max(highest, np.int32(np.float32(part[i]).view(np.int32) & 0x7FFF_FFFF))
+        scale = np.int32(highest).view(np.float32) / np.float32(127)
         scale = np.float32(0) if scale < LEAST else scale
-        scale = np.float32(np.nan) if odd else scale
+        scale = scale if scale == scale else np.float32(np.nan)
         scales[index] = scale
         if not (scale < np.float32(np.inf)):
             for i in range(part.size):
@@ -61,6 +62,7 @@ def encode_int8(values: Array, scales: Array, codes: Array, block: int) -> bool:
 
 
 def decode_int8(scales: Array, codes: Array, values: Array, block: int) -> None:
+    use_wide_vectors()
     for index in range(scales.size):
         scale = scales[index]
         part = codes[index * block : (index + 1) * block]
@@ -70,6 +72,7 @@ def decode_int8(scales: Array, codes: Array, values: Array, block: int) -> None:
 
 
 def encode_e5m2(values: Array, scales: Array, codes: Array, block: int) -> bool:
+    use_wide_vectors()
     ratios = np.empty(block, np.float32)
     bits, scale_bits = ratios.view(np.int32), scales.view(np.int32)
     for index in range(scales.size):
@@ -93,6 +96,7 @@ def encode_e5m2(values: Array, scales: Array, codes: Array, block: int) -> bool:
 
 
 def decode_e5m2(scales: Array, codes: Array, values: Array, block: int) -> None:
+    use_wide_vectors()
     for index in range(scales.size):
         scale = scales[index]
         part = codes[index * block : (index + 1) * block]
@@ -102,6 +106,7 @@ def decode_e5m2(scales: Array, codes: Array, values: Array, block: int) -> None:
 
 
 def encode_e3m0(values: Array, scales: Array, codes: Array, block: int) -> bool:
+    use_wide_vectors()
     wide = np.zeros(2 * codes.size, np.uint8)
     smallest: Any = np.int32(SMALLEST)
     ratios = np.empty(block, np.float32)
@@ -109,7 +114,6 @@ def encode_e3m0(values: Array, scales: Array, codes: Array, block: int) -> bool:
     for index in range(scales.size):
         part = values[index * block : (index + 1) * block]
         out = wide[index * block : (index + 1) * block]
-        # The bits of magnitudes are ordered like the magnitudes, with NaN above infinity.
         signs, highest = part.view(np.int32), np.int32(0)
         for i in range(part.size):
             highest = max(highest, np.int32(signs[i] & 0x7FFF_FFFF))
@@ -132,6 +136,7 @@ def encode_e3m0(values: Array, scales: Array, codes: Array, block: int) -> bool:
 
 
 def decode_e3m0(scales: Array, codes: Array, values: Array, block: int) -> None:
+    use_wide_vectors()
     for index in range(scales.size):
         scale = scales[index]
         start = index * block
@@ -145,6 +150,7 @@ def decode_e3m0(scales: Array, codes: Array, values: Array, block: int) -> None:
 
 
 def encode_two_bits(values: Array, scales: Array, codes: Array, block: int) -> bool:
+    use_wide_vectors()
     wide, margin, doubtful = np.zeros(4 * codes.size, np.uint8), (block + 8) * _MARGIN, False
     for index in range(scales.size // 2):
         part = values[index * block : (index + 1) * block]
@@ -176,6 +182,7 @@ def encode_two_bits(values: Array, scales: Array, codes: Array, block: int) -> b
 
 
 def decode_two_bits(scales: Array, codes: Array, values: Array, block: int) -> None:
+    use_wide_vectors()
     levels, bits = scales.view(np.uint32), values.view(np.uint32)
     quads = np.empty(codes.size, np.uint32)
     for i in range(codes.size):
@@ -191,6 +198,7 @@ def decode_two_bits(scales: Array, codes: Array, values: Array, block: int) -> N
 
 
 def encode_sign(values: Array, scales: Array, codes: Array, block: int) -> bool:
+    use_wide_vectors()
     margin, doubtful = (block + 8) * _MARGIN, False
     for index in range(scales.size):
         part = values[index * block : (index + 1) * block]
@@ -211,6 +219,7 @@ def encode_sign(values: Array, scales: Array, codes: Array, block: int) -> bool:
 
 
 def decode_sign(scales: Array, codes: Array, values: Array, block: int) -> None:
+    use_wide_vectors()
     octets = np.empty(codes.size, np.uint64)
     for i in range(codes.size):
         octets[i] = codes[i] * _EVERY_BYTE & _BIT_OF_BYTE

@@ -95,10 +95,15 @@ class Job(NamedTuple):
 
 
 class Scratch:
-    """Combines blocks of the ranks' values, in memory that is reused; not thread-safe."""
+    """Combines blocks of the ranks' values, in memory that is reused; not thread-safe.
+
+    Attributes:
+        messages: memory of the last direct round's messages, for the next one.
+    """
 
     def __init__(self) -> None:
         self._memory = np.empty((3, BLOCK_BYTES), np.uint8)
+        self.messages: list[Array] = []
 
     def result(self, count: int, dtype: np.dtype[Any]) -> Array:
         """Memory for a result, shape ``(count,)``; the same in every call."""

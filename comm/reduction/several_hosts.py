@@ -36,7 +36,7 @@ from ..dtypes import is_power_of_two, not_finite
 from ..meeting import Board, Handshake, Header, Sent
 from ..topology import Atom, Topology
 from ..waiting import MEAN, RESULT, Mail
-from .fused import Fused, scaled_codec
+from .fused import Fused, Received, scaled_codec
 from .one_host import BLOCK_BYTES, Job, Pass, Scratch, Where, not_finite_error
 from .transfers import Batch, Transfers, batch_of
 
@@ -71,8 +71,9 @@ class PassBetweenHosts(Pass):
         mail: Mail,
     ) -> None:
         super().__init__(job, topology, rank, count, dtype, scratch)
-        self._topology, self._transfers = topology, Transfers(mail, dtype, self._wide, job.codec)
-        self._is_direct = is_direct(job.codec)
+        self._topology, self._is_direct = topology, is_direct(job.codec)
+        spare = scratch.messages if self._is_direct else []
+        self._transfers = Transfers(mail, dtype, self._wide, job.codec, spare)
         # Suits the network. Each chunk in transit needs a buffer per other host.
         nbytes = _DIRECT_BYTES if self._is_direct else BLOCK_BYTES
         self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
@@ -87,7 +88,7 @@ class PassBetweenHosts(Pass):
         # In chunks: the most in transit, those offered early, a batch, and the end of a window.
         self._most_under_way, self._offered, self._batch, self._end = 0, 0, 1, 0
         self._scaled = scaled_codec(job, dtype)
-        self._fused = Fused.of(job, self._scaled, count)
+        self._fused = Fused.of(job, count, dtype, topology, rank)
         # For each owned atom, how far its elements are from their place in the rule's arrays.
         places = accumulate((atom.stop - atom.start for _, atom in self._owned), initial=0)
         self._shifts = {i: at - a.start for (i, a), at in zip(self._owned, places, strict=False)}
@@ -124,7 +125,7 @@ class PassBetweenHosts(Pass):
         """
         checks = self._job.codec is not None and self._job.finite
         is_read = call.weight is None or call.weight > 0
-        found = np.array(_not_finite(buffer) if checks and is_read else (0, 0))
+        found = np.array(self._not_finite(buffer) if checks and is_read else (0, 0))
 
         def of_host() -> Array:
             return np.concatenate(board.data(handshake.sequence, found.dtype, found.size))
@@ -148,6 +149,14 @@ class PassBetweenHosts(Pass):
             handshake.discard_early()
             raise not_finite_error(everyone)
         return weights
+
+    def _not_finite(self, buffer: Array) -> tuple[int, int]:
+        """``not_finite``, with idle cores."""
+        if self._fused is not None:
+            is_finite = self._fused.is_finite(buffer)
+        else:
+            is_finite = not any(in_threads(lambda part: not_finite(buffer[part])[0], buffer.size))
+        return (0, 0) if is_finite else not_finite(buffer)
 
     def _offer_early(self, local: Sequence[Array]) -> Sent:
         """Offers the next batch before ``run``, as long as there is memory for it."""
@@ -236,11 +245,18 @@ class PassBetweenHosts(Pass):
         return sent
 
     def _encoded(self, values: Array, batch: Batch, way: Way) -> Array:
-        return (self._fused or self._transfers).encoded(values, batch, way)
+        if self._fused is None:
+            return self._transfers.encoded(values, batch, way)
+        return self._fused.encoded(values, batch, way, self._transfers.empty_message(batch))
 
     def _of_host(self, parts: Sequence[Array]) -> Array:
         """This host's reduced values, without a copy if only one rank has a weight."""
+        if self._fused is not None and min(self._weights) > 0:
+            return self._fused.mean_of(parts, self._weights)
         dtype = self._dtype_from(self._home)
+        if self._is_direct and len(parts) == 1:
+            # They are kept until the other hosts' messages arrive, so a wider copy would be large.
+            return parts[0]
         if self._alone is not None:
             return parts[self._alone].astype(dtype, copy=False)
         assert self._job.op is not None
@@ -263,7 +279,7 @@ class PassBetweenHosts(Pass):
             batch = self._batch_of(atom, index)
             parts = self._parts(local, where(i, index), batch)
             own, messages = self._of_hosts(parts, batch, i, atom, index)
-            if self._fused is not None:
+            if self._fused is not None and self._fused.can_combine(batch, messages.values()):
                 message = self._combine_fused(self._fused, parts, batch, own, messages, i)
             elif job.codec is not None and len(batch.lengths) > 1:
                 message = self._combine_by_chunk(parts, batch, own, messages)
@@ -272,6 +288,8 @@ class PassBetweenHosts(Pass):
             for host, holder in enumerate(atom.holders):
                 if host != self._home and job.spread and not self._swaps:
                     transfers.send(message, holder, RESULT, index)
+            if self._is_direct:
+                transfers.recycle(messages.values())
 
     def _of_hosts(
         self, parts: Sequence[Array], batch: Batch, i: int, atom: Atom, index: int
@@ -354,25 +372,17 @@ class PassBetweenHosts(Pass):
         i: int,
     ) -> Array:
         """As ``_combine_in_numpy``, for atom ``i``."""
-        in_place = self._is_direct and len(parts) == 1
-        result = parts[0] if in_place else np.empty_like(parts[0])
-        is_finite = fused.combine(
-            batch,
-            [*messages.values()],
-            self._counted,
-            home=-1 if own is None else [*messages].index(self._home),
-            own=own,
-            kept_start=batch.part.start + self._shifts[i],
-            out=result,
-            in_place=in_place,
-        )
+        home = -1 if own is None else [*messages].index(self._home)
+        received = Received([*messages.values()], self._counted, home, own)
+        kept_start = batch.part.start + self._shifts[i]
         if self._is_direct:
-            self._wrote(result, parts, is_finite)
-            return result
+            self._record(fused.exchange(batch, received, kept_start, parts))
+            return parts[self._me]
+        result = fused.combine(batch, received, kept_start)
         if own is not None and (sent := messages[self._home]) is not None:
             fused.apply(batch, (own, sent), "values")
-        message = fused.encoded(result, batch, "result")
-        self._apply(fused, parts, batch, (result, message), "result", message)
+        message = self._encoded(result, batch, "result")
+        self._record(fused.apply(batch, (result, message), "result", message, parts))
         return message
 
     def _accept(self, local: Sequence[Array], where: Where, index: int) -> None:
@@ -384,7 +394,7 @@ class PassBetweenHosts(Pass):
                 self._accept_in_numpy(parts, batch, message)
             else:
                 sent = self._sums.pop((i, index), None)
-                self._apply(self._fused, parts, batch, sent, "values", message)
+                self._record(self._fused.apply(batch, sent, "values", message, parts))
 
     def _accept_in_numpy(self, parts: Sequence[Array], batch: Batch, message: Array) -> None:
         if self._job.codec is None:
@@ -394,32 +404,9 @@ class PassBetweenHosts(Pass):
             result = self._transfers.decoded(message[place], chunk, "result")
             self._write(result, [part[elements] for part in parts])
 
-    def _apply(
-        self,
-        fused: Fused,
-        parts: Sequence[Array],
-        batch: Batch,
-        sent: tuple[Array, Array] | None,
-        way: Way,
-        result: Array,
-    ) -> None:
-        """``Fused.apply`` for all ranks of this host."""
-        in_place = len(parts) == 1
-        out = parts[0] if in_place else np.empty_like(parts[0])
-        self._wrote(out, parts, fused.apply(batch, sent, way, result, out, in_place=in_place))
-
-    def _wrote(self, out: Array, parts: Sequence[Array], is_finite: bool) -> None:
-        """Completes a compiled pass, which writes only the buffer of a host's single rank."""
-        if len(parts) > 1:
-            self._write(out, parts)
-        elif self._job.finite:
-            self.is_finite &= is_finite
-
-
-def _not_finite(buffer: Array) -> tuple[int, int]:
-    """``not_finite``, with idle cores."""
-    found = in_threads(lambda part: not_finite(buffer[part])[0], buffer.size)
-    return not_finite(buffer) if any(found) else (0, 0)
+    def _record(self, is_finite: bool) -> None:
+        """Notes whether the results of a compiled pass were finite."""
+        self.is_finite &= is_finite or not self._job.finite
 
 
 def _gives_the_same(weights: Sequence[float]) -> bool:

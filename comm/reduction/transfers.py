@@ -7,7 +7,7 @@ multiple of 4 bytes.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain
 from typing import Any, NamedTuple
@@ -55,8 +55,13 @@ class Transfers:
         dtype: np.dtype[Any],
         wide: np.dtype[Any],
         codec: Codec | PlacedCodec | None,
+        spare: list[Array],
     ) -> None:
-        """Results are decoded to ``dtype``, and the values of hosts to ``wide``."""
+        """Results are decoded to ``dtype``, and the values of hosts to ``wide``.
+
+        ``spare`` is memory for messages. The page faults of new memory take as long as a codec.
+        """
+        self._spare = spare
         self._mail, self._dtypes, self._codec = mail, {"result": dtype, "values": wide}, codec
         # The rank at the other end of each message, and the message's pieces.
         self._under_way: dict[Stage, deque[tuple[int, Sequence[Pending]]]] = defaultdict(deque)
@@ -64,7 +69,15 @@ class Transfers:
 
     def empty_message(self, batch: Batch) -> Array:
         assert self._codec is not None
-        return np.zeros(offsets_of(self._codec, batch.lengths)[-1], np.uint8)
+        nbytes = offsets_of(self._codec, batch.lengths)[-1]
+        if self._spare and (memory := self._spare.pop()).size >= nbytes:
+            return memory[:nbytes]
+        # The messages of a round differ by a few bytes.
+        return np.zeros(nbytes + nbytes // 64, np.uint8)[:nbytes]
+
+    def recycle(self, messages: Iterable[Array | None]) -> None:
+        """Takes back compressed messages that are ``done``, and that nothing reads any more."""
+        self._spare += [it.base for it in messages if it is not None and it.base is not None]
 
     def encoded(self, values: Array, batch: Batch, way: Way) -> Array:
         """Encodes the values of a batch; returns them unchanged without a codec."""
@@ -110,7 +123,7 @@ class Transfers:
     ) -> None:
         """Starts receiving a batch, without a codec into ``into`` if it is given."""
         if self._codec is not None:
-            into = np.empty(offsets_of(self._codec, batch.lengths)[-1], np.uint8)
+            into = self.empty_message(batch)
         elif into is None:
             into = np.empty(batch.part.stop - batch.part.start, dtype)
         self._under_way[tag, index].append((source, self._mail.receive(into, source, tag)))

@@ -21,6 +21,7 @@ from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.cores import elementwise
 from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import MismatchError
+from localsgd.comm.reduction.fused import add
 
 Arenas: TypeAlias = "Arena | Sequence[Arena]"
 
@@ -162,7 +163,7 @@ class FlatArrays(NamedViews):
             for name, place in values.layout.parts.items():
                 own, new = flat[self.slice_of(name)], given[place]
                 if adds or before is not None:
-                    elementwise(np.add, own, new, own)
+                    add(own, new)
                 elif mixing:
                     own -= new
                     own *= own.dtype.type(mixing)

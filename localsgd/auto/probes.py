@@ -5,16 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple, Protocol
+from functools import partial
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.auto.rule import Costs, fewest_bits
-from localsgd.auto.setting import CODECS
-from localsgd.comm import Codec, tcp_advice
-from localsgd.comm.contract import Communicator
+from localsgd.auto.setting import CODECS, Setting
+from localsgd.comm import tcp_advice
+from localsgd.comm.codecs import PlacedCodec
+from localsgd.comm.contract import Array, Communicator, Update
+from localsgd.comm.reduction.fused import prepare
 from localsgd.engine import Companion, is_buffers
+from localsgd.engine.trial_rounds import trial_round
+from localsgd.outer.ramped import Ramped
 
 _LABEL = "a measurement of the link"
 _FEWEST_VALUES = 64
@@ -30,7 +35,7 @@ _SLOW_S = 0.25
 # A link that needs this long for an exact value limits a compressed round more than any codec.
 _SLOW_VALUE_S = 1e-6
 
-# Prepares to work on a number of float32, and returns a function that does it and waits for it.
+# Prepares to work on a number of values, and returns a function that does it and waits for it.
 Task = Callable[[int], Callable[[], None]]
 
 
@@ -48,17 +53,29 @@ class Devices(Protocol):
 
 
 class Size(NamedTuple):
-    """A model's bytes, its values, and those of its largest array."""
+    """A model's bytes, its values, and those of its largest array.
+
+    Attributes:
+        dtype: the name of its main dtype. Sizes often cross the slow link, so it is empty for
+            float32 and bfloat16, which the bytes tell apart.
+    """
 
     nbytes: int
     values: int
     largest: int
+    dtype: str = ""
 
     @classmethod
     def of(cls, arenas: Sequence[Arena]) -> Size:
         sizes = [it.stop - it.start for arena in arenas for it in arena.layout.parts.values()]
         nbytes = sum(arena.layout.count * arena.dtype.itemsize for arena in arenas)
-        return cls(max(1, nbytes), max(1, sum(sizes)), max([1, *sizes]))
+        _, dtype = max(((it.layout.count, it.dtype.name) for it in arenas), default=(0, ""))
+        size = cls(max(1, nbytes), max(1, sum(sizes)), max([1, *sizes]))
+        return size if _dtype_of(size).name == dtype else size._replace(dtype=dtype)
+
+
+def _dtype_of(size: Size) -> np.dtype[Any]:
+    return np.dtype(size.dtype or ("bfloat16" if size.nbytes < 3 * size.values else "float32"))
 
 
 class Prober:
@@ -68,11 +85,13 @@ class Prober:
         along: what rounds average in addition to the parameters.
         devices: None if the model is on the host.
         advice: how to make the network faster, if this host's kernel limits it.
+        compiling_s: how long this rank has compiled in the last ``with_compression``.
     """
 
     along: Sequence[Companion] = ()
     devices: Devices | None = None
     advice: str | None = None
+    compiling_s = 0.0
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -84,7 +103,7 @@ class Prober:
     def exact(self, size: Size) -> Costs:
         """The costs of all that is sent exactly; that of a step is 0. Collective."""
         floats = math.ceil(size.nbytes / 4)
-        latency_s, exact_s = self._probe(floats, self._average(None))
+        latency_s, exact_s = self._probe(floats, self._average)
         copying, linked = (None, None) if self.devices is None else self.devices.tasks()
         own = [
             sum(getattr(it, "nbytes", 0) for it in self.along if is_buffers(it) == of_buffers)
@@ -105,7 +124,10 @@ class Prober:
         )
 
     def with_compression(self, costs: Costs, size: Size) -> Costs:
-        """Adds the time of a compressed round to the costs from ``exact``. Collective."""
+        """Adds the time of a compressed round to the costs from ``exact``. Collective.
+
+        For a large model, the first call takes some seconds to compile the loops of such a round.
+        """
         comm, hosts = self._comm, len(self._comm.topology.hosts)
         if hosts == 1:
             return costs
@@ -118,24 +140,40 @@ class Prober:
             self.advice = tcp_advice(ping_s, rate, peers=peers)
         is_slow = costs.exact_s > _SLOW_VALUE_S * size.values
         values = min(size.values, _FEWEST_VALUES) if is_slow else size.values
-        latency_s, compressed_s = self._probe(values, self._average(CODECS[fewest_bits(hosts)]))
+        dtype, begin_s = _dtype_of(size), comm.now()
+        prepare(comm, values, dtype, *self._round_options(dtype, 0), waits=True)
+        self.compiling_s = comm.now() - begin_s
+        latency_s, compressed_s = self._probe(values, partial(self._round, dtype))
         # Compressed rounds carry the optimizer's state only as often as buffers.
         costs = replace(costs, state_s=0.0, buffers_s=costs.buffers_s + costs.state_s)
         return replace(costs, compressed_s=compressed_s, latency_s=latency_s)
 
-    def _average(self, codec: Codec | None) -> Task:
+    def prepare_for(self, setting: Setting, size: Size) -> None:
+        """Starts compiling for a large model's gradients in 8 bits; rounds do that themselves."""
+        if setting.period is None:
+            prepare(self._comm, size.values, _dtype_of(size), setting.codec)
+
+    def _average(self, count: int) -> Callable[[], None]:
         # Without an update, few values go from all hosts to all, and a model's to their owners.
-        by_owners = codec is None and len(self._comm.topology.hosts) > 2
-        update = (lambda part, mean: None) if by_owners else None
+        update = (lambda part, mean: None) if len(self._comm.topology.hosts) > 2 else None
+        values = self._values(count, np.dtype(np.float32))
+        return partial(self._comm.allreduce, values, "mean", update=update, label=_LABEL)
 
-        def prepare(count: int) -> Callable[[], None]:
-            values = self._comm.allocate(count, np.float32)
-            values[:] = np.resize(np.linspace(-1, 1, 97, dtype=np.float32), count)
-            return lambda: self._comm.allreduce(
-                values, "mean", codec=codec, update=update, label=_LABEL
-            )
+    def _round(self, dtype: np.dtype[Any], count: int) -> Callable[[], None]:
+        values, (codec, update) = self._values(count, dtype), self._round_options(dtype, count)
+        mean = partial(self._comm.allreduce, values, "mean", label=_LABEL)
+        # The search for NaN is a pass over the values, and no part of the latency.
+        return partial(mean, codec=codec, update=update, finite=count > _FEWEST_VALUES)
 
-        return prepare
+    def _round_options(self, dtype: np.dtype[Any], count: int) -> tuple[PlacedCodec, Update | None]:
+        """Those of the rule's strongest compression, which has 1 bit only in direct rounds."""
+        bits, outer = fewest_bits(len(self._comm.topology.hosts)), Ramped(0.5, 1)
+        return trial_round(self._comm, count, dtype, CODECS[bits], outer, is_direct=bits == 1)
+
+    def _values(self, count: int, dtype: np.dtype[Any]) -> Array:
+        values = self._comm.allocate(count, dtype)
+        values[:] = np.resize(np.linspace(-1, 1, 4099).astype(dtype), count)
+        return values
 
     def _probe(self, count: int, task: Task) -> tuple[float, float]:
         """The seconds of a task for very few values, and for ``count``. Collective.

@@ -42,7 +42,7 @@ class DirectRounds:
     def codecs(self, buffers: Sequence[Flat]) -> list[Exchange]:
         """The codec of every buffer in a round."""
         held = (self._outer.held(index, buffer, None) for index, buffer in enumerate(buffers))
-        return [Exchange(self._codec, anchors) for anchors in held]
+        return [Exchange(self._codec, parts.anchors) for parts in held]
 
     def settle(self, buffers: Sequence[Flat], *, initial: bool = False) -> None:
         """There is nothing to record."""

@@ -16,12 +16,12 @@ anchor, divided among its ranks.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import groupby
+from typing import Any
 
 import numpy as np
 
-from localsgd.comm.contract import Array, Communicator, ScalarRule, Update
+from localsgd.comm.contract import Array, Communicator, Update
 from localsgd.comm.dtypes import work_dtype
 from localsgd.outer import ANCHOR, Anchor, Numbers, OuterOptimizer
 from localsgd.store import SAME_ON_HOSTS, SHARD, Entries, Flat, Form, Keep, Kept, Lendable
@@ -112,7 +112,7 @@ class OuterSteps:
             means = [self.means.get(str(index)) for index in range(len(buffers))]
             return [None if mean is None else mean.__setitem__ for mean in means]
         if self._on_every_host:
-            return [self._in_parts(index, it, outer) for index, it in enumerate(buffers)]
+            return [self.held(index, it, outer) for index, it in enumerate(buffers)]
         found: list[Update | None] = []
         shards = self.kept.next_arrays
         shards[:] = [of if isinstance(of, Lendable) else Lendable(of) for of in shards]
@@ -122,20 +122,13 @@ class OuterSteps:
             found.append(Anchor(arrays, buffer.dtype, outer, numbers, start=start))
         return found
 
-    def _in_parts(self, index: int, buffer: Flat, outer: OuterOptimizer) -> Update:
-        numbers = self._counts.of(buffer, self.kept.rounds + 1)
-        whole = Anchor(self.kept.next_arrays[index], buffer.dtype, outer, numbers)
-        return _InParts(self.held(index, buffer, outer), whole.rule)
-
-    def held(self, index: int, buffer: Flat, outer: OuterOptimizer | None) -> dict[int, Anchor]:
-        """If every host steps: the anchors of the parts that this rank holds, by their starts."""
-        arrays, begin, found = self.kept.next_arrays[index], 0, {}
-        numbers = self._counts.of(buffer, self.kept.rounds + 1)
-        for part in self._comm.held(buffer.layout.count):
-            here = slice(begin, begin := begin + part.stop - part.start)
-            own = {name: array[here] for name, array in arrays.items()}
-            found[part.start] = Anchor(own, buffer.dtype, outer, numbers, start=part.start)
-        return found
+    def held(self, index: int, buffer: Flat, outer: OuterOptimizer | None) -> InParts:
+        """If every host steps: the update of buffer number ``index``."""
+        parts, numbers = (
+            self._comm.held(buffer.layout.count),
+            self._counts.of(buffer, self.kept.rounds + 1),
+        )
+        return InParts(self.kept.next_arrays[index], parts, buffer.dtype, outer, numbers)
 
     def share_means(self, group: Communicator) -> None:
         """Completes ``means``, of which each rank has its shard after the average. Collective."""
@@ -177,12 +170,27 @@ class OuterSteps:
         return self.kept.arrays[index][ANCHOR][part.start - start : part.stop - start]
 
 
-@dataclass
-class _InParts:
-    """The update of all parts that a rank holds, with their anchors by their starts."""
+class InParts:
+    """The update of all parts that a rank holds, which follow each other in the arrays.
 
-    anchors: Mapping[int, Anchor]
-    rule: ScalarRule | None
+    Attributes:
+        anchors: those of the parts, by their starts.
+    """
+
+    def __init__(
+        self,
+        arrays: Mapping[str, Array],
+        parts: Sequence[slice],
+        dtype: np.dtype[Any],
+        outer: OuterOptimizer | None,
+        numbers: Numbers,
+    ) -> None:
+        self.rule = Anchor(arrays, dtype, outer, numbers).rule
+        self.anchors, begin = dict[int, Anchor](), 0
+        for part in parts:
+            here = slice(begin, begin := begin + part.stop - part.start)
+            own = {name: array[here] for name, array in arrays.items()}
+            self.anchors[part.start] = Anchor(own, dtype, outer, numbers, start=part.start)
 
     def __call__(self, part: slice, mean: Array) -> None:
         self.anchors[start_of(part, self.anchors)](part, mean)

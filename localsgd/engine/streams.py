@@ -11,6 +11,7 @@ from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
 from localsgd.checks import agreed_among
 from localsgd.comm import Codec
 from localsgd.comm.changes import Change
+from localsgd.comm.reduction.fused import prepare
 from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.counting import Counting
 from localsgd.engine.direct_rounds import DirectRounds
@@ -19,6 +20,7 @@ from localsgd.engine.kept_arrays import KeptArrays, Use
 from localsgd.engine.merges import Merges
 from localsgd.engine.outer_steps import OuterSteps
 from localsgd.engine.stream import Stream
+from localsgd.engine.trial_rounds import trial_round
 from localsgd.schedules import Streaming
 from localsgd.store import Entries, Group, Parameter, Parameters, Pool
 
@@ -38,6 +40,9 @@ class Streams(KeptArrays):
     streams: Sequence[Stream] = ()
     serial: Streaming | None = None
     land: Callable[[Sequence[Arena]], None]
+    # Pickles of earlier releases do not have them.
+    _codec: Codec | None = None
+    _is_direct = False
 
     def divide(
         self,
@@ -55,6 +60,7 @@ class Streams(KeptArrays):
         """
         comm, outer, merges = self._comm, self.optimizer, self.merges
         self.plan, self._counting = plan, counting
+        self._codec, self._is_direct = codec, direct
         may_fail = any(kept.may_fail for kept in self)
 
         def stream() -> Stream:
@@ -104,6 +110,18 @@ class Streams(KeptArrays):
             stream.begin(fragment, arenas)
         for stream in self.streams:
             stream.resume()
+        self._compile_for(arenas)
+
+    def _compile_for(self, arenas: Sequence[Arena]) -> None:
+        """Lets the loops of a large model compile during the steps before its first round."""
+        comm, codec, outer = self._comm, self._codec, self.optimizer
+        if codec is None:
+            return
+        outer = None if outer is None or outer.by_parameter else outer
+        for dtype in {arena.dtype for arena in arenas}:
+            count = sum(arena.layout.count for arena in arenas if arena.dtype == dtype)
+            options = trial_round(comm, 0, dtype, codec, outer, is_direct=self._is_direct)
+            prepare(comm, count, dtype, *options)
 
     @property
     def saves_memory(self) -> bool:

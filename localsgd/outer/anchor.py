@@ -100,11 +100,11 @@ class Anchor:
 
     @property
     def rule(self) -> ScalarRule | None:
-        """The step for single numbers, if the optimizer has one and nothing is rounded."""
+        """The step for single numbers, if the optimizer has one and the anchor is not wider."""
         scalar = self.scalar_step
         if self._outer is not None and len(self._numbers) == 1:
             scalar = self._outer.scalar_step_in(self._numbers[0][1])
-        if scalar is None or work_dtype(self._dtype) != self._dtype:
+        if scalar is None or self.arrays[ANCHOR].dtype != self._dtype:
             return None
         return ScalarRule(scalar[0], [self.arrays[name] for name in self.names], scalar[1])
 

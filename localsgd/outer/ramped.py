@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.outer.outer_optimizer import Block, OuterOptimizer, nesterov_step
+from localsgd.outer.outer_optimizer import Block, OuterOptimizer
 
 
 class Ramped(OuterOptimizer):
@@ -26,8 +26,7 @@ class Ramped(OuterOptimizer):
         return min(self.momentum, number / (number + self._ramp))
 
     def scalar_step_in(self, number: int) -> tuple[Callable[..., tuple[Any, ...]], Sequence[float]]:
-        momentum = self._momentum_in(number)
-        return nesterov_step, (0.0, momentum, momentum)
+        return _step, (self._momentum_in(number),)
 
     def update(self, block: Block) -> None:
         momentum = self._momentum_in(block.round)
@@ -38,3 +37,8 @@ class Ramped(OuterOptimizer):
 
     def __repr__(self) -> str:
         return f"outer.Ramped({self.momentum}, {self._ramp})"
+
+
+def _step(mean: Any, anchor: Any, old: Any, momentum: Any) -> tuple[Any, Any]:
+    new = old * momentum + (anchor - mean)
+    return mean - new * momentum, new

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 import warnings
@@ -102,23 +103,35 @@ def test_what_a_compiler_raises_is_raised_where_its_loop_is_wanted(
         later.loop()
 
 
-def test_a_process_forks_when_nothing_is_being_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its child would wait for ever for locks that a thread of the parent held."""
-    monkeypatch.delenv("LOCALSGD_COMPILE", raising=False)
+@pytest.mark.parametrize("when", ["first", "later"])
+def test_a_process_that_forks_while_a_round_compiles_can_use_numba(monkeypatch, when) -> None:
+    """As a data loader's does. It would wait for ever for a lock of the compiling thread."""
+    lock = pytest.importorskip("numba.core.compiler_lock").global_compiler_lock
+    monkeypatch.setenv("LOCALSGD_COMPILE", when)
+    has_begun = threading.Event()
 
     def slowly() -> Callable[[], None]:
-        threading.Event().wait(0.2)
+        with lock:
+            has_begun.set()
+            threading.Event().wait(0.3)
         return lambda: None
 
-    later = Later(slowly)
-    later.begin()
+    background_round = threading.Thread(target=lambda: Later(slowly).begin())
+    background_round.start()
+    assert has_begun.wait(WAIT_S)
     with warnings.catch_warnings():
         # Of threads beside a fork, since Python 3.12.
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if child == 0:
-        os._exit(later.loop() is None)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+        try:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(int(WAIT_S))
+            os._exit(compiled(lambda: 7)())
+        finally:
+            os._exit(1)
+    background_round.join()
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 
 
 def test_numpy_continues_with_one_message_if_numba_does_not_load(tmp_path):

@@ -1,7 +1,8 @@
-"""Compressed rounds in three compiled passes: the bits of numpy, little memory, idle cores."""
+"""Compressed rounds in compiled passes: the bits of numpy, little memory, idle cores."""
 
 import threading
 import tracemalloc
+from functools import partial
 
 import numpy as np
 import pytest
@@ -18,14 +19,13 @@ from localsgd import (
     outer,
     run_threads,
 )
+from localsgd.auto.probes import Prober, Size
+from localsgd.auto.rule import Costs
 from localsgd.auto.stopwatch import Stopwatch
 from localsgd.comm import compiled, cores, solo
 from localsgd.comm.codecs import Scaled
-from localsgd.comm.compiled import Compiler
-from localsgd.comm.contract import ScalarRule
 from localsgd.comm.reduction import fused, several_hosts
 from localsgd.comm.waiting import Background
-from localsgd.outer.outer_optimizer import nesterov_step
 from marked import long
 
 # Large enough for compiled loops and several chunks, none of which has whole blocks.
@@ -34,11 +34,30 @@ SETTING = {"period": 1, "bits": 2, "outer_momentum": 0.6, "outer_ramp": 2}
 STREAMING = {**SETTING, "period": 4, "fragments": 4, "delay": 1}
 
 
+@pytest.fixture(autouse=True)
+def only_rehearsals_compile():
+    """A loop that a round compiles for other types would stall it, and could hang a fork."""
+    event, late = pytest.importorskip("numba.core.event"), []
+
+    class Listener(event.Listener):
+        def on_start(self, event):
+            function = event.data["dispatcher"].py_func
+            if function.__module__ != __name__ and not compiled._COMPILING._is_owned():
+                late.append(function)
+
+        def on_end(self, event):
+            pass
+
+    with event.install_listener("numba:compile", Listener()):
+        yield
+    assert not late
+
+
 def on(hosts, work):
     return run_threads(sum(map(int, hosts.split("+"))), work, hosts=hosts)
 
 
-def assert_same_in_all_ways(monkeypatch, hosts, work):
+def assert_same_in_all_ways(monkeypatch, hosts, work, *, needs_numpy=False):
     """Compiled on three threads in batches, numpy in batches, and numpy chunk by chunk."""
     calls, decode = [], Scaled.decode
     monkeypatch.setattr(Scaled, "decode", lambda *given: calls.append(1) or decode(*given))
@@ -46,21 +65,21 @@ def assert_same_in_all_ways(monkeypatch, hosts, work):
     monkeypatch.setattr(fused, "LEAST_VALUES", 4096)
     monkeypatch.setenv("LOCALSGD_THREADS", "3")
     found = on(hosts, work)
-    assert not calls
+    assert bool(calls) == needs_numpy
     monkeypatch.setattr(fused, "is_ready", lambda *_: False)
     assert on(hosts, work) == found and calls
     monkeypatch.setattr(several_hosts, "_BATCH_VALUES", 0)
     assert on(hosts, work) == found
 
 
-def model(comm, size=SIZE):
-    return Arena({name: np.zeros(size // 4, np.float32) for name in "abcd"}, comm)
+def model(comm, size=SIZE, dtype="float32"):
+    return Arena({name: np.zeros(size // 4, dtype) for name in "abcd"}, comm)
 
 
 def train(training, params, steps, samples=None):
     for step in steps:
         random = np.random.default_rng([params.comm.rank, step])
-        random.standard_normal(dtype=np.float32, out=params.grad.flat)
+        params.grad.flat[:] = random.standard_normal(params.flat.size, np.float32)
         if samples is not None:
             training.record_samples(samples)
         training.step()
@@ -69,45 +88,109 @@ def train(training, params, steps, samples=None):
 
 @pytest.mark.parametrize("direct", [True, False])
 @pytest.mark.parametrize(
-    ("hosts", "setting"),
-    [("2+1", SETTING), *long(("1+1+1", STREAMING), ("1+3+2", {"period": 1, "bits": 8}))],
+    ("hosts", "dtype", "setting"),
+    [
+        ("2+1", "float32", SETTING),
+        *long(
+            ("2+1", "bfloat16", STREAMING),
+            ("1+1+1", "float32", STREAMING),
+            ("1+3+2", "float32", {"period": 1, "bits": 8}),
+            ("1+3+2", "bfloat16", {"period": 1, "bits": 8}),
+        ),
+    ],
 )
-def test_the_passes_give_the_bits_of_numpy(monkeypatch, hosts, setting, direct):
+def test_the_passes_give_the_bits_of_numpy(monkeypatch, hosts, dtype, setting, direct):
     def work(comm):
-        params = model(comm)
+        params, period = model(comm, dtype=dtype), setting["period"]
         training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**setting, "direct": direct}})
-        train(training, params, range(2), 1 + comm.rank)
-        # The last host has no weight.
+        train(training, params, range(2 * period), 1 + comm.rank)
+        # One rank has no weight, and then the last host.
+        train(training, params, range(10, 11 + period), int(comm.rank != 1))
         samples = int(comm.rank not in comm.topology.hosts[-1])
-        return train(training, params, range(2, 3 + 2 * setting["period"]), samples)
+        return train(training, params, range(20, 22 + period), samples)
 
-    assert_same_in_all_ways(monkeypatch, hosts, work)
+    assert_same_in_all_ways(monkeypatch, hosts, work, needs_numpy=direct)
 
 
-@pytest.mark.parametrize("hosts", long("1+1", "2+1+1"))
-def test_gradients_in_private_memory_get_the_bits_of_numpy(monkeypatch, hosts):
+@pytest.mark.parametrize(
+    ("hosts", "dtype"), long(("1+1", "float32"), ("2+1+1", "float32"), ("2+1", "bfloat16"))
+)
+def test_gradients_in_private_memory_get_the_bits_of_numpy(monkeypatch, hosts, dtype):
     def work(comm):
-        values = np.random.default_rng(comm.rank).standard_normal(SIZE, np.float32)
+        values = np.random.default_rng(comm.rank).standard_normal(SIZE).astype(dtype)
         comm.allreduce(values, "mean", codec=codecs.E5M2())
         return values.tobytes()
 
     assert_same_in_all_ways(monkeypatch, hosts, work)
 
 
-@pytest.mark.parametrize("direct", [True, False])
-def test_the_rehearsal_compiles_all_that_rounds_need(monkeypatch, direct):
-    fused._rehearse(codecs.TwoBit(), ScalarRule(nesterov_step, [*np.zeros((2, 1), "f4")], [0] * 3))
-    monkeypatch.setattr(fused, "is_ready", lambda *_: True)
-    before = Compiler.begun
+def test_every_bfloat16_is_added_as_in_numpy():
+    values = np.tile(np.arange(1 << 16, dtype=np.uint16), 4).view("bfloat16")
+    changes = np.random.default_rng(0).permutation(values)
+    with np.errstate(all="ignore"):
+        expected = (values + changes).astype(np.float32)
+    fused.add(values, changes)
+    np.testing.assert_array_equal(values.astype(np.float32), expected)
 
+
+@pytest.fixture
+def large(monkeypatch):
+    """Models of these tests count as large, and no loops are ready."""
+    monkeypatch.delenv("LOCALSGD_COMPILE")
+    monkeypatch.setattr(fused, "_LARGE_MODEL", SIZE // 2)
+    for name in ("_REHEARSALS", "_REQUESTED", "_VALUES"):
+        monkeypatch.setattr(compiled, name, type(getattr(compiled, name))())
+
+
+def two_periods(comm, setting, dtype="bfloat16"):
+    params = model(comm, dtype=dtype)
+    train(AutoSGD(optim.SGD(params, 1.0), settings={0: setting}), params, range(9))
+
+
+@pytest.mark.parametrize("direct", [True, False])
+@pytest.mark.long
+def test_the_first_round_of_a_large_model_is_compiled(large, monkeypatch, direct):
+    monkeypatch.delattr(Scaled, "decode")
+    on("2+1", lambda comm: two_periods(comm, {**STREAMING, "direct": direct}))
+
+
+def test_exact_gradients_and_their_probe_compile_nothing(large):
     def work(comm):
-        params = model(comm)
-        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**SETTING, "direct": direct}})
-        monkeypatch.setattr(training.optim, "step", lambda: None)
-        train(training, params, range(2))
+        two_periods(comm, {})
+        Prober(comm).exact(Size(4 * SIZE, SIZE, SIZE))
 
     on("1+1", work)
-    assert Compiler.begun == before
+    assert not compiled._REHEARSALS
+
+
+@pytest.mark.long
+def test_a_probe_times_the_loops_that_the_rounds_of_the_model_use(large, monkeypatch):
+    used, exchange = set(), fused.Fused.exchange
+    monkeypatch.setattr(
+        fused.Fused, "exchange", lambda self, *given: used.add(self._kind) or exchange(self, *given)
+    )
+    # The probe grows to the whole model, also on a busy machine.
+    monkeypatch.setattr(Prober, "_time_of", lambda self, work, **_: work() or 0.0)
+
+    def probe(comm):
+        Prober(comm).with_compression(Costs(1, 0.01), Size.of([model(comm, dtype="bfloat16")]))
+
+    on("1+1", probe)
+    (probed,) = used
+    used.clear()
+    on("1+1", lambda comm: two_periods(comm, {**SETTING, "bits": 1, "direct": True}))
+    assert used == {probed}
+
+
+def test_one_message_recommends_numba_for_a_large_model(large, monkeypatch, capsys):
+    monkeypatch.setattr(compiled, "_has_numba", lambda: False)
+    fused._recommend_numba.cache_clear()
+    counts = []
+    for setting in ({}, STREAMING, STREAMING):
+        on("1+1", partial(two_periods, setting=setting))
+        counts.append(capsys.readouterr().err.count("pip install numba"))
+    # The two hosts are threads here, which may say it at the same time.
+    assert counts in ([0, 1, 0], [0, 2, 0])
 
 
 def test_scales_that_depend_on_the_order_of_a_sum_are_those_of_numpy(monkeypatch):
@@ -124,9 +207,10 @@ def test_scales_that_depend_on_the_order_of_a_sum_are_those_of_numpy(monkeypatch
 
 
 @pytest.mark.parametrize("direct", [True, False])
-def test_a_mean_that_overflows_is_an_error_in_all_ways(monkeypatch, direct):
+@pytest.mark.parametrize("dtype", ["float32", *long("bfloat16")])
+def test_a_mean_that_overflows_is_an_error_in_all_ways(monkeypatch, dtype, direct):
     def work(comm):
-        params = model(comm)
+        params = model(comm, dtype=dtype)
         training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**SETTING, "direct": direct}})
         params.grad.flat[:] = 1.0
         params.grad.flat[70_000] = 3e38 * (-1) ** comm.rank
@@ -135,7 +219,21 @@ def test_a_mean_that_overflows_is_an_error_in_all_ways(monkeypatch, direct):
         assert np.isfinite(params.flat).all()
         return params.flat.tobytes()
 
-    assert_same_in_all_ways(monkeypatch, "1+1", work)
+    assert_same_in_all_ways(monkeypatch, "1+1", work, needs_numpy=direct)
+
+
+@pytest.mark.parametrize(("dtype", "value"), [("float32", np.nan), *long(("bfloat16", -np.inf))])
+def test_a_value_that_is_not_finite_is_named_before_the_round_changes_any(dtype, value):
+    def work(comm):
+        params = model(comm, dtype=dtype)
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**SETTING, "direct": True}})
+        params.grad.flat[:] = comm.rank
+        params.grad.flat[-1] = value if comm.rank else 0
+        with pytest.raises(NotFiniteError, match="1 value on rank 1, the first in 'd'"):
+            training.step()
+        assert (params.flat[:-1] == -comm.rank).all()
+
+    on("1+1", work)
 
 
 @pytest.mark.parametrize("direct", [True, False])

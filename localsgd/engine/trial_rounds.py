@@ -1,0 +1,39 @@
+"""The arguments of a compressed round without a model, to time it or to compile its loops."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from localsgd.comm.codecs import Codec, PlacedCodec
+from localsgd.comm.contract import Array, Communicator, Update
+from localsgd.comm.dtypes import work_dtype
+from localsgd.engine.compressed_rounds import Compression
+from localsgd.engine.direct_rounds import Exchange
+from localsgd.engine.outer_steps import InParts
+from localsgd.outer import ANCHOR, Anchor, OuterOptimizer
+
+
+def trial_round(
+    comm: Communicator,
+    count: int,
+    dtype: np.dtype[Any],
+    codec: Codec,
+    outer: OuterOptimizer | None,
+    *,
+    is_direct: bool,
+) -> tuple[PlacedCodec, Update | None]:
+    """The codec and the update of a mean of ``count`` values, from zeros. Not collective."""
+    held, wide = comm.held(count), work_dtype(dtype)
+
+    def zeros(kind: np.dtype[Any]) -> Array:
+        return np.zeros(sum(part.stop - part.start for part in held), kind)
+
+    arrays = {ANCHOR: zeros(dtype), **{key: zeros(wide) for key in (outer.kept if outer else ())}}
+    if is_direct:
+        update = InParts(arrays, held, dtype, outer, 1)
+        return Exchange(codec, update.anchors), update
+    kept = {"agreed": zeros(dtype), "values": zeros(wide), "result": zeros(wide)}
+    anchor = Anchor(arrays, dtype, outer, 1, start=comm.shard(count).start) if outer else None
+    return Compression(codec, kept, held, comm.rank, 0), anchor
