@@ -14,40 +14,9 @@ from benchmarks.jobs import ROOT
 from benchmarks.readme import rewrite
 from benchmarks.report import Report
 
-SCRIPTS = (
-    "host_torch",
-    "host_mpi",
-    "guard_cost",
-    "telemetry_cost",
-    "outer_cost",
-    "codec_speed",
-    "round_cost",
-    "hosts_distant",
-    "hosts_peers",
-    "overlap",
-    "int8_wire",
-    "extra_memory",
-    "engine",
-    "inner",
-    "torch_step",
-    "torch_sync",
-)
-# Whole trainings, faults and simulations, of up to half an hour: only when they are asked for.
-LONG = (
-    "checkpoint_stall",
-    "recovery",
-    "rejoin",
-    "relaunch",
-    "goodput",
-    "simulate",
-    "gpt_loss",
-    "sharded",
-    "decoupled",
-    "decoupled_replay",
-    "decoupled_quality",
-    "decoupled_budget",
-    "decoupled_goodput",
-)
+SCRIPTS = ("host_mpi", "round_cost", "hosts_distant", "hosts_peers")
+# Whole trainings and simulations, of up to half an hour: only when they are asked for.
+LONG = ("simulate", "gpt_loss", "decoupled", "decoupled_quality")
 
 
 def main() -> int:

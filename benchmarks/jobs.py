@@ -8,9 +8,8 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
-from benchmarks.measure import Times
 from benchmarks.report import Report
 from testbed import Hosts
 from testbed.launch import Library, library_of
@@ -56,27 +55,6 @@ def run_here(
     return _answer(_run(command, {**root, **(environment or {})}, limit_s))
 
 
-def run_with_torchrun(
-    module: str,
-    ranks: int,
-    options: Mapping[str, Any],
-    environment: Mapping[str, str] | None = None,
-) -> Any:
-    """What rank 0 of a job on this machine that torchrun has started returned.
-
-    Args:
-        environment: variables that the job has besides.
-
-    Raises:
-        RuntimeError: with the job's output, if it failed.
-    """
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    launch += ["--nproc-per-node", str(ranks)]
-    # What torchrun starts is a Python as well.
-    command = [*launch, *_command(Path(sys.executable), module, options)[1:]]
-    return _answer(_run(command, environment or {}, LIMIT_S))
-
-
 def run_on_hosts(
     module: str,
     ranks: Sequence[int],
@@ -103,74 +81,15 @@ def run_on_hosts(
         return _answer(hosts.run(_command(python, module, options), timeout_s=LIMIT_S, env=env))
 
 
-def start_losing(
-    module: str,
-    layout: str,
-    options: Mapping[str, Any],
-    *flags: str,
-    out: IO[str] | int = subprocess.PIPE,
-) -> subprocess.Popen[str]:
-    """Starts a job that goes on without workers that it loses; what they note is in files.
-
-    Args:
-        flags: of ``localsgd run``, besides.
-        out: where its output goes.
-    """
-    ranks = str(sum(map(int, layout.split("+"))))
-    words = ["run", "--fault-tolerant", *flags, "-n", ranks, "--layout", layout, "-m"]
-    words += [module, _WORKER, json.dumps(options)]
-    return subprocess.Popen(
-        [sys.executable, "-m", "localsgd.cli", *words],
-        cwd=ROOT,
-        stdin=subprocess.DEVNULL,
-        stdout=out,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-
-
-def run_losing(module: str, layout: str, options: Mapping[str, Any], *flags: str) -> None:
-    """Runs such a job to its end.
-
-    Raises:
-        RuntimeError: with the job's output, if it failed.
-    """
-    with start_losing(module, layout, options, *flags) as job:
-        try:
-            output, _ = job.communicate(timeout=LIMIT_S)
-        except subprocess.TimeoutExpired:
-            job.terminate()
-            raise
-    if job.returncode != 0:
-        raise RuntimeError(f"{job.args!r} failed with {job.returncode}:\n{output}")
-
-
 def run_alone(module: str, options: Mapping[str, Any], limit_s: float = LIMIT_S) -> Any:
     """What a worker that needs no MPI returned, from a fresh process."""
     return _answer(_run(_command(Path(sys.executable), module, options), {}, limit_s))
-
-
-def jobs_in_turn(ways: Mapping[str, Callable[[], Times]], jobs: int) -> dict[str, Times]:
-    """What the jobs of every way measured: several of each, in turn (A B C, B C A, …).
-
-    For ways that must not share a process, since what one does to it would change the others.
-    """
-    names = list(ways)
-    found: dict[str, Times] = {name: {} for name in names}
-    for turn in range(jobs):
-        first = turn % len(names)
-        for name in names[first:] + names[:first]:
-            for setting, seconds in ways[name]().items():
-                found[name].setdefault(setting, []).extend(seconds)
-    return found
 
 
 def script(
     measure: Callable[[int], Report],
     worker: Callable[[Mapping[str, Any]], Any],
     rounds: int,
-    *,
-    compile_first: bool = True,
 ) -> None:
     """The body of every script: measures and prints, or works where ``run_…`` started it.
 
@@ -178,13 +97,11 @@ def script(
         measure: ``measure(rounds)``, in the process that a person started.
         worker: ``worker(options)``, on every rank; what it returns on rank 0 comes back.
         rounds: turns of every way, unless ``--rounds`` gives another number.
-        compile_first: whether loops are compiled where they are first used, so that turns to warm
-            up do it, or in the background, as usual.
     """
     words = sys.argv[1:]
     if words[:1] == [_WORKER]:
-        if compile_first:
-            os.environ["LOCALSGD_COMPILE"] = "first"
+        # The turns that warm up then compile the loops.
+        os.environ["LOCALSGD_COMPILE"] = "first"
         answer = worker(json.loads(words[1]))
         if answer is not None:
             print(json.dumps(answer), flush=True)

@@ -19,33 +19,17 @@ Times: TypeAlias = dict[str, list[float]]
 _WARM_UPS = 2
 
 
-def in_turn(
-    ways: Mapping[str, Callable[[], object]],
-    rounds: int,
-    *,
-    calls: int = 1,
-    before: Callable[[], object] | None = None,
-) -> Times:
-    """Seconds per call of every way in every round.
-
-    Args:
-        calls: calls per turn, for what is too short to be timed alone.
-        before: prepares a turn, outside of the time.
-    """
-    return _timed(ways, rounds, calls, before, meet=lambda: None)
-
-
 def in_turn_on_all_ranks(
     ways: Mapping[str, Callable[[], object]], rounds: int, *, calls: int = 1
 ) -> Times:
-    """As ``in_turn``, for what the ranks of an MPI job do together; equal on all ranks.
+    """Seconds per call of every way in every round; equal on all ranks of an MPI job.
 
     Collective; after ``localsgd.world()``, which sets MPI up before it starts.
     """
     from mpi4py import MPI
 
     world = MPI.COMM_WORLD
-    mine = _timed(ways, rounds, calls, None, meet=world.Barrier)
+    mine = _timed(ways, rounds, calls, meet=world.Barrier)
     slowest = {}
     for name, seconds in mine.items():
         values = np.array(seconds)
@@ -58,7 +42,6 @@ def _timed(
     ways: Mapping[str, Callable[[], object]],
     rounds: int,
     calls: int,
-    before: Callable[[], object] | None,
     meet: Callable[[], object],
 ) -> Times:
     names = list(ways)
@@ -67,8 +50,6 @@ def _timed(
         first = turn % len(names)
         for name in names[first:] + names[:first]:
             way = ways[name]
-            if before is not None:
-                before()
             meet()
             begin = time.perf_counter()
             for _ in range(calls):
