@@ -59,24 +59,32 @@ def own_modules() -> dict[str, str]:
     roots = [os.path.dirname(os.path.abspath(script))] if script else []
     with suppress(OSError):
         roots.append(os.getcwd())
-    library = os.path.dirname(os.__file__) + os.sep
     found = {}
     for name, module in list(sys.modules.items()):
         # Not ``getattr``, with which lazy modules would import others.
         file = _attributes(module).get("__file__")
-        if not isinstance(file, str) or not file.endswith(".py") or file.startswith(library):
+        if not isinstance(file, str) or name.partition(".")[0] == "localsgd":
             continue
-        path = os.path.abspath(file)
-        above = [it for it in roots if path.startswith(os.path.join(it, ""))]
-        root = max(above, key=len, default=None)
-        if root is None or name.partition(".")[0] == "localsgd":
-            continue
-        # Hidden folders have caches and generated code.
-        below = Path(path).relative_to(root)
-        if _INSTALLED.isdisjoint(Path(path).parts) and not any(it[0] == "." for it in below.parts):
+        # Relative names depend on the working folder, so they must not be cached.
+        path = file if file.startswith(os.sep) else os.path.abspath(file)
+        if own := _own_name(path, *roots):
             with suppress(OSError):
-                found[str(below)] = _digest(path)
+                found[own] = _digest(path)
     return found
+
+
+@cache
+def _own_name(file: str, *roots: str) -> str:
+    """The path of a source file below the nearest root; empty if it is no part of the program."""
+    path, library = os.path.abspath(file), os.path.dirname(os.__file__) + os.sep
+    if not path.endswith(".py") or path.startswith(library) or _INSTALLED & {*path.split(os.sep)}:
+        return ""
+    above = [it for it in roots if path.startswith(os.path.join(it, ""))]
+    if not above:
+        return ""
+    below = Path(path).relative_to(max(above, key=len))
+    # Hidden folders have caches and generated code.
+    return "" if any(it[0] == "." for it in below.parts) else str(below)
 
 
 def _attributes(module: object) -> dict[str, object]:
