@@ -21,9 +21,10 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
-from localsgd.checkpoint.disks import disks_of
+from localsgd.checkpoint.disks import disks_of, why_unwritable
 from localsgd.checkpoint.files import Manifest, as_json, in_words
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
+from localsgd.checkpoint.lineage import branched, progress_of
 from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
 from localsgd.checkpoint.savable import Part, part_of
@@ -80,7 +81,7 @@ class Checkpoints:
                 and strings. They are loaded in this order.
             comm: the ranks; None means ``localsgd.world()``.
             when: after which steps ``after`` saves.
-            keep: the number of complete checkpoints to keep, at least 1.
+            keep: the number of this run's complete checkpoints to keep, at least 1.
             configuration: settings to store with each checkpoint: numbers, strings, paths, lists
                 and dicts. If they differ when a checkpoint is loaded, there is a warning.
             preemption: after which steps to check whether any rank got ``SIGTERM`` or ``SIGUSR1``,
@@ -123,7 +124,13 @@ class Checkpoints:
         self._keep, self._is_claimed = int(keep), self._comm.joining
         # The step that this training has last saved or loaded.
         self._reached: int | None = None
+        self._progress = progress_of(self._folder.path, parts.values())
+        self._has_joined = self._comm.joining
         self._is_free = self._prepare_folder()
+        # No error yet, since the program may only load.
+        self._unwritable = why_unwritable(self._folder.path, self._comm)
+        if self._unwritable and self._comm.rank == 0:
+            log.warning(f"this job can only load, since {self._unwritable}")
         # A separate group, so that training rounds do not wait for the disk.
         self._writers, self._members = self._comm.split(0), tuple(self._comm.started_as)
         self._writing: Request | None = None
@@ -163,7 +170,8 @@ class Checkpoints:
 
         Raises:
             CheckpointError: on every rank, if there are checkpoints but none is complete, if there
-                is none of this step, or if the newest needs a later release of localsgd.
+                is none of this step, if the newest needs a later release of localsgd, or if the
+                disks of the hosts have different runs.
             TypeError, ValueError, MismatchError: if a saved part does not fit; nothing has changed.
         """
         if self._comm.joining:
@@ -190,6 +198,7 @@ class Checkpoints:
                 )
             self._take_over(found, names)
             self._reached = found.manifest.step
+            self._progress.history = branched(found.manifest.lineage.history, self._reached)
         if self._comm.rank == 0:
             for text in self._warnings(found):
                 warnings.warn(text, stacklevel=caller_level())
@@ -214,7 +223,7 @@ class Checkpoints:
             Preempted: a SystemExit with code 75, on every rank, if one was asked to stop; the
                 checkpoint is complete.
             TypeError, CheckpointError, MismatchError: like ``save``. If another job writes to the
-                folder, already at the first call.
+                folder, or a host cannot, already at the first call.
         """
         if self._comm.called is None:
             self._claim()
@@ -284,7 +293,10 @@ class Checkpoints:
 
         def write(comm: Communicator) -> None:
             try:
-                self._folder.write(comm, manifest, value, arrays, self._reached, self._keep)
+                history, has_joined = self._progress.history, self._has_joined
+                placed = self._folder.with_lineage(comm, manifest, history, has_joined=has_joined)
+                self._progress.history = placed.history
+                self._folder.write(comm, placed, value, arrays, self._reached, self._keep)
             except CheckpointError as error:
                 if comm.rank == 0:
                     self._failures.append(str(error))
@@ -379,6 +391,8 @@ class Checkpoints:
         disk raises an error if another job has locked it since.
         """
         if not self._is_claimed:
+            if self._unwritable:
+                raise CheckpointError(f"{self._unusable}: {self._unwritable}")
             work = self._folder.claim if self._comm.rank in self._disks else lambda: None
             on_all(solo() if self._is_free else self._comm, self._unusable, work)
             self._is_claimed = True

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 from uuid import uuid4
 
 import numpy as np
@@ -18,29 +20,45 @@ _PIECE_BYTES = 1 << 23
 def disks_of(path: Path, comm: Communicator) -> tuple[int, ...]:
     """For each rank, the lowest rank that has the same folder as its ``path``. Collective.
 
-    Each host makes a file there, and looks for those of the others. Hosts that cannot write count
-    as sharing the folder of rank 0.
+    Each host makes a file there if it can, and looks for those of the others.
     """
-    hosts = comm.topology.hosts
-    if len(hosts) == 1:
+    paths = comm.collect(os.path.abspath(path))
+    firsts = [
+        next(it for it in comm.topology.neighbours(rank) if paths[it] == paths[rank])
+        for rank in range(comm.size)
+    ]
+    if not any(firsts):
         return (0,) * comm.size
     own, name = path / f".probe-{uuid4().hex}", ""
     try:
-        if comm.local_rank == 0:
+        if comm.rank in firsts:
             with suppress(OSError):
                 path.mkdir(parents=True, exist_ok=True)
                 own.touch()
                 name = own.name
-        names, seen = comm.collect(name), 0
-        if name:
-            # By name, since NFS may answer a listing from its cache.
-            made = (rank for rank in range(comm.rank) if names[rank])
-            seen = next((rank for rank in made if (path / names[rank]).exists()), comm.rank)
-        found = comm.collect(seen)
+        names = comm.collect(name)
+        # By name, since NFS may answer a listing from its cache.
+        seen = (it for it in range(comm.rank) if names[it] and os.path.exists(path / names[it]))
+        found = comm.collect(next(seen, comm.rank))
     finally:
         with suppress(OSError):
             own.unlink()
-    return tuple(found[comm.topology.neighbours(rank)[0]] for rank in range(comm.size))
+    return tuple(found[first] for first in firsts)
+
+
+def why_unwritable(path: str | os.PathLike[str], comm: Communicator) -> str:
+    """Names a rank that cannot write to its folder, or make it; empty if all can. Collective."""
+    folder, problem = Path(os.path.abspath(os.path.expanduser(path))), ""
+    try:
+        nearest = next(it for it in (folder, *folder.parents) if os.path.lexists(it))
+        with TemporaryFile(dir=nearest, prefix=".probe-", buffering=0) as file:
+            file.write(b"0")
+    except OSError as error:
+        problem = (
+            f"rank {comm.rank} cannot write checkpoints to {folder} ({error.strerror}): choose a "
+            "folder that every host can write to"
+        )
+    return next(filter(None, comm.collect(problem, label="the folder for checkpoints")), "")
 
 
 def send_bytes(

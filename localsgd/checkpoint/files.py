@@ -13,7 +13,7 @@ import json
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from hashlib import sha256
 from importlib.metadata import version
@@ -24,6 +24,7 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import load, save, save_file
 
+from localsgd.checkpoint.lineage import UNKNOWN, History, Lineage
 from localsgd.checks import MOST_LEVELS
 from localsgd.comm.contract import Json
 from localsgd.store.tree import Arrays, Broken, restored
@@ -163,6 +164,7 @@ class Manifest:
             every rank is a worker.
         steps: the step of each worker, if they differ; ``step`` is then the largest.
         disks: for each rank, the lowest rank that wrote to the same disk; empty if all did.
+        history, superseded: as in ``Lineage``; empty if an earlier release saved it.
     """
 
     step: int
@@ -173,6 +175,13 @@ class Manifest:
     workers: str = ""
     steps: tuple[int, ...] = ()
     disks: tuple[int, ...] = ()
+    history: History = field(default_factory=dict)
+    superseded: History = field(default_factory=dict)
+
+    @property
+    def lineage(self) -> Lineage:
+        name = UNKNOWN + digest_of([self.step, *(file.digest for file in self.files)])[:12]
+        return Lineage(self.history or {name: self.step}, self.superseded, bool(self.disks))
 
     def text(self) -> str:
         """The manifest as JSON."""
@@ -187,6 +196,8 @@ class Manifest:
             **({"workers": self.workers} if self.workers else {}),
             **({"steps": list(self.steps)} if self.steps else {}),
             **({"disks": list(self.disks)} if self.disks else {}),
+            "history": [*self.history.items()],
+            "superseded": [*self.superseded.items()],
         }
         return json.dumps({**content, "sha256": digest_of(content)}, indent=1)
 
@@ -229,20 +240,13 @@ class Manifest:
                 content.get("workers", ""),
                 tuple(content.get("steps", ())),
                 tuple(content.get("disks", ())),
+                dict(content.get("history", ())),
+                dict(content.get("superseded", ())),
             )
         except Broken:
             raise
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise Broken(f"{path} is not a manifest: {error!r}") from None
-
-
-def is_of_later_release(folder: Path) -> bool:
-    """Whether only a later release can read the checkpoint in this folder."""
-    try:
-        Manifest.read(folder)
-    except (OSError, Broken) as error:
-        return isinstance(error, LaterFormat)
-    return False
 
 
 def digest_of(content: object) -> str:

@@ -5,7 +5,8 @@
            step-000000150.set-aside/…
 
 The highest step is always the last saved: a run that continues from an earlier checkpoint, or from
-none, renames the later ones to ``.set-aside`` when it first saves.
+none, renames the later ones to ``.set-aside`` when it first saves. A run deletes only checkpoints
+that it continues.
 
 A checkpoint is written to a hidden folder, which is then renamed. If a job is killed, the next one
 that saves here removes its hidden folders.
@@ -21,19 +22,13 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from localsgd.checkpoint.files import (
-    MANIFEST,
-    Manifest,
-    RankFile,
-    is_of_later_release,
-    name_of,
-    sync_folder,
-    write,
-)
+from localsgd.checkpoint.files import MANIFEST, Manifest, RankFile, name_of, sync_folder, write
+from localsgd.checkpoint.lineage import History, Lineage, advanced, branched, merged
 from localsgd.comm.contract import Communicator, Json
 from localsgd.comm.log import log
 from localsgd.folder_lock import FolderLock, folder_at
@@ -60,12 +55,13 @@ class CheckpointFolder:
             raise ValueError(f"folder must be in a file system, got the URL {path}")
         self.path = folder_at(path)
         self._lock = FolderLock(self.path / ".lock")
+        self._has_named_others = False
 
     def prepare(self) -> bool:
         """Makes the folder if it does not exist.
 
         Returns:
-            Whether this job can write to it, if that is certain without waiting.
+            Whether no other job writes to it, if that is certain without waiting.
         """
         self.path.mkdir(parents=True, exist_ok=True)
         if _is_checkpoint(self.path):
@@ -73,7 +69,7 @@ class CheckpointFolder:
                 f"folder must be the parent folder, {self.path.parent}, got a single checkpoint, "
                 f"{self.path}"
             )
-        return os.access(self.path, os.W_OK) and self._lock.is_free()
+        return self._lock.is_free()
 
     def claim(self) -> None:
         """Locks the folder for this job, and removes incomplete checkpoints of killed jobs."""
@@ -108,6 +104,36 @@ class CheckpointFolder:
         replaced = self.path / f"{_REPLACED}{path.name}"
         return replaced if replaced.exists() and not path.exists() else path
 
+    def lineages(self) -> dict[int, Lineage]:
+        """Those of the checkpoints whose manifest can be read, by step, the newest first."""
+        found = {}
+        for step in self.steps():
+            with suppress(OSError, ValueError):
+                if (manifest := Manifest.read(self.at(step))).step == step:
+                    found[step] = manifest.lineage
+        return found
+
+    def with_lineage(
+        self, comm: Communicator, manifest: Manifest, history: History, *, has_joined: bool
+    ) -> Manifest:
+        """The manifest of the checkpoint that follows a history. Collective.
+
+        Args:
+            has_joined: whether this rank has its state from the job that saved here last.
+        """
+
+        def offered() -> Json:
+            here = [*self.lineages().values()] if comm.local_rank == 0 else []
+            before = history
+            if has_joined and here and not history:
+                before = branched(here[0].history, here[0].step)
+            seen = merged(each for it in here for each in (it.history, it.superseded))
+            return [bool(history), [*advanced(before, manifest.step).items()], seen]
+
+        found = on_all(comm, _not_written(manifest.step), offered)
+        _, chosen, _ = max(found, key=lambda it: bool(it[0]))
+        return replace(manifest, history=dict(chosen), superseded=merged(it[2] for it in found))
+
     def misnamed(self) -> list[str]:
         """The names of checkpoints that are ignored because they were renamed or set aside."""
         names = sorted(path.parent.name for path in self.path.glob(f"[!.]*/{MANIFEST}"))
@@ -136,7 +162,7 @@ class CheckpointFolder:
         """
         step, disk = manifest.step, manifest.disks[comm.rank] if manifest.disks else 0
         first = comm.rank == disk
-        what = f"the checkpoint of step {step} could not be written (earlier ones are unaffected)"
+        what = _not_written(step)
 
         def begun() -> str:
             if first:
@@ -160,11 +186,8 @@ class CheckpointFolder:
                 pruned()
 
         def pruned() -> None:
-            for old in self.steps()[keep:] if first else ():
-                if not is_of_later_release(self.at(old)):
-                    # The next job removes what cannot be removed now.
-                    with suppress(OSError):
-                        self._discard(self.at(old))
+            if first:
+                self._prune(manifest.history, keep)
 
         try:
             files = tuple(RankFile(*entry) for entry in on_all(comm, what, written))
@@ -178,10 +201,25 @@ class CheckpointFolder:
                 _remove(unfinished)
             raise
 
+    def _prune(self, history: History, keep: int) -> None:
+        """Removes the older checkpoints that are certain to be in this history."""
+        own = [at for at, it in self.lineages().items() if it.is_known and it.is_in(history)]
+        others = [step for step in self.steps()[keep:] if step not in own]
+        for old in own[keep:]:
+            # The next job removes what cannot be removed now.
+            with suppress(OSError):
+                self._discard(self.at(old))
+        if others and not self._has_named_others:
+            self._has_named_others = True
+            log.warning(
+                f"keep={keep} does not delete {self.at(others[0])} and other checkpoints that "
+                "another run or an earlier release wrote: remove them when you no longer need them"
+            )
+
     def _commit(self, unfinished: Path, manifest: Manifest, reached: int | None, disk: int) -> None:
         """Writes the manifest, and renames the complete checkpoint to its final name.
 
-        Later checkpoints, which this run does not continue, are set aside.
+        Later checkpoints, and those of this run that it does not continue, are set aside.
         """
         self.claim()
         for rank, file in enumerate(manifest.files):
@@ -198,12 +236,15 @@ class CheckpointFolder:
         path = self.path / _name_of(step)
         # If this run saves a step again, it replaces the checkpoint instead.
         first = step if reached is None or step < reached else reached + 1
+        left_behind = [
+            old
+            for old, it in self.lineages().items()
+            if not it.is_in(manifest.history) and (it.run in manifest.history or old == step)
+        ]
         # Set the newest aside last: if the job is killed here, the next one continues from it.
-        abandoned = [old for old in sorted(self.steps()) if old >= first]
+        abandoned = [old for old in sorted(self.steps()) if old >= first or old in left_behind]
         for old in abandoned:
-            aside = self.path / f"{_name_of(old)}{_SET_ASIDE}"
-            self._discard(aside)
-            self.at(old).rename(aside)
+            set_aside(self.at(old), self.path / f"{_name_of(old)}{_SET_ASIDE}")
         replaced = self.path / f"{_REPLACED}{path.name}"
         if os.path.lexists(path):
             self._discard(replaced)
@@ -227,6 +268,18 @@ class CheckpointFolder:
             gone = self.path / f"{_GONE}{path.name}-{uuid4().hex[:8]}"
             path.rename(gone)
             _remove(gone)
+
+
+def set_aside(path: Path, aside: Path) -> None:
+    """Renames a checkpoint; one that has the new name already gets a number."""
+    if os.path.lexists(aside):
+        names = (f"{aside}-{number}" for number in count(1))
+        aside.rename(next(name for name in names if not os.path.lexists(name)))
+    path.rename(aside)
+
+
+def _not_written(step: int) -> str:
+    return f"the checkpoint of step {step} could not be written (earlier ones are unaffected)"
 
 
 def _name_of(step: int) -> str:

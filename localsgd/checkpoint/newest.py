@@ -25,6 +25,7 @@ from localsgd.checkpoint.files import (
     read_bytes,
 )
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder
+from localsgd.checkpoint.lineage import Lineage, is_outdated
 from localsgd.comm import Topology, Workers
 from localsgd.comm.contract import Communicator
 from localsgd.comm.errors import name_ranks
@@ -101,14 +102,17 @@ def newest(
 
     Raises:
         CheckpointError: on every rank, if there are checkpoints but none is complete, if the newest
-            needs a later release or other permissions, or if there is none of the wanted step.
+            needs a later release or other permissions, if there is none of the wanted step, or if
+            the disks have different runs.
     """
     problems: dict[int, str] = {}
     in_part: list[_Located] = []
     while True:
         # List them again each time, since a job that saves here may have removed some meanwhile.
-        listed = comm.collect(folder.steps() if comm.local_rank == 0 else [])
-        steps: list[int] = sorted({*chain(*listed)}, reverse=True)
+        listed, foreign = _survey(folder, comm)
+        continued = {it for own, out in zip(listed, foreign, strict=True) for it in {*own} - out}
+        steps = sorted(continued if wanted is None else {*chain(*listed)}, reverse=True)
+        ignored = foreign[comm.topology.neighbours(comm.rank)[0]] & continued
         if wanted is not None:
             if wanted not in steps:
                 raise CheckpointError(
@@ -124,7 +128,7 @@ def newest(
                 step = located.manifest.step
             elif step is None:
                 break
-            elif (located := _locate(folder.at(step), step, comm)).lost:
+            elif (located := _locate(folder.at(step), step, comm, ignored)).lost:
                 in_part.append(located)
                 raise _Unusable(f"step {step}: no host has the file of {name_ranks(located.lost)}")
             found = _read(folder.at(step), located, comm, parts, workers)
@@ -132,10 +136,50 @@ def newest(
             assert step is not None
             problems[step] = str(error)
         else:
+            for rank, left in enumerate(foreign if wanted is None else ()):
+                for at in sorted(left - continued):
+                    problems[at] = f"step {at}, rank {rank}: this run does not continue it"
             return replace(found, problems=[text for at, text in problems.items() if at > step])
     if problems:
         raise CheckpointError(f"no checkpoint is complete: {'; '.join(problems.values())}")
     return None
+
+
+def _survey(folder: CheckpointFolder, comm: Communicator) -> tuple[list[list[int]], list[set[int]]]:
+    """By the first rank of each host: its steps, and those that the run does not continue.
+
+    Collective. Raises CheckpointError unless one disk is known to be ahead of all others.
+    """
+    steps, lineages = (folder.steps(), folder.lineages()) if comm.local_rank == 0 else ([], {})
+    own = [[[*it.history.items()], it.superseded, it.is_spread] for it in lineages.values()]
+    paths, listed, sent = zip(*comm.collect([str(folder.path), steps, own]), strict=True)
+    disks = [[Lineage(dict(history), *rest) for history, *rest in disk] for disk in sent]
+    ranks = [rank for rank, disk in enumerate(disks) if disk]
+    if not ranks:
+        return [*listed], [set() for _ in disks]
+
+    def rivals(rank: int) -> list[int]:
+        """The ranks with progress that would be lost if the job continued from this one's."""
+        return [
+            other
+            for other in ranks
+            if not disks[other][0].may_precede(disks[rank][0])
+            and (
+                is_outdated(disks[rank], disks[other]) or not is_outdated(disks[other], disks[rank])
+            )
+        ]
+
+    best = min(ranks, key=lambda rank: len(rivals(rank)))
+    head = disks[best][0]
+    for other in rivals(best):
+        theirs = disks[other][0]
+        what = "continued one run separately" if theirs.run == head.run else "different runs"
+        raise CheckpointError(
+            f"the hosts have {what}: {paths[best]} of rank {best} is at step {head.step}, and "
+            f"{paths[other]} of rank {other} at step {theirs.step}. Rename the folder that you do "
+            "not want to continue, and start again; that host then gets the state from the other"
+        )
+    return [*listed], [{it.step for it in disk if not it.may_precede(head)} for disk in disks]
 
 
 def _attempt(comm: Communicator, step: int, work: Callable[[], T]) -> T:
@@ -155,12 +199,18 @@ def _attempt(comm: Communicator, step: int, work: Callable[[], T]) -> T:
     return found[0]
 
 
-def _locate(path: Path, step: int, comm: Communicator) -> _Located:
-    """Finds the manifest of a checkpoint, and the hosts that have its files. Collective."""
+def _locate(path: Path, step: int, comm: Communicator, ignored: Collection[int]) -> _Located:
+    """Finds the manifest of a checkpoint, and the hosts that have its files. Collective.
+
+    Args:
+        ignored: the steps of which this host has a checkpoint that the run does not continue.
+    """
     errors: list[Exception] = []
 
     def manifest_here() -> Manifest | None:
         try:
+            if step in ignored:
+                raise ValueError(f"this run does not continue {path}")
             manifest = Manifest.read(path)
             if manifest.step != step:
                 raise ValueError(f"{path} must have step {step}, got {manifest.step}")
@@ -177,7 +227,7 @@ def _locate(path: Path, step: int, comm: Communicator) -> _Located:
         raise _Unusable(comm.collect(f"step {step}, rank {comm.rank}: {errors[0]}")[0])
     if own is not None and not own.disks and len(set(versions)) == 1:
         return _Located(own)
-    # Disks that were in different jobs may have different checkpoints of the same step.
+    # Disks of earlier releases may have different checkpoints of the same step.
     found = []
     for version in dict.fromkeys(filter(None, versions)):
         first = versions.index(version)

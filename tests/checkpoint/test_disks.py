@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import shutil
 import warnings
 from collections.abc import Callable, Sequence
@@ -29,7 +31,7 @@ from localsgd import (
     optim,
     run_threads,
 )
-from localsgd.checkpoint import disks
+from localsgd.checkpoint import disks, files
 from localsgd.checkpoint.folder import CheckpointFolder
 from localsgd.data import RandomStreams
 
@@ -60,12 +62,12 @@ class Job:
         self.said = [str(it.message) for it in caught]
         return found
 
-    def save(self, machines: str, *steps: int, keep: int = 2) -> None:
+    def save(self, machines: str, *steps: int, keep: int = 2, start: int | None = None) -> None:
         """Resumes and saves; the value of a rank is the step, and a hundredth of its number."""
 
         def work(folder: Path, comm: Communicator) -> None:
             saving = Saving(folder, comm, keep=keep)
-            saving.load()
+            saving.load(start)
             saving.save(*steps, run=comm.rank)
             saving.saves.close()
 
@@ -73,6 +75,13 @@ class Job:
 
     def load(self, machines: str) -> list[float | None]:
         return self.run(machines, lambda folder, comm: Saving(folder, comm).load())
+
+    def forget_histories(self) -> None:
+        """Makes all checkpoints those of a release that did not record their runs."""
+        for path in self.root.glob("*/*/manifest.json"):
+            content = json.loads(path.read_text())
+            del content["sha256"], content["history"], content["superseded"]
+            path.write_text(json.dumps({**content, "sha256": files.digest_of(content)}))
 
     def files(self, machine: str, step: int) -> list[str]:
         return sorted(it.stem for it in (self.root / machine / f"step-{step:09d}").iterdir())
@@ -167,7 +176,107 @@ def test_checkpoints_of_one_step_from_two_jobs_are_not_mixed(job: Job) -> None:
     job.save("ab", 1)
     shutil.rmtree(job.root / "a")
     saved(job.root / "a", 1, run=50)
+    job.forget_histories()
     assert job.load("ab") == job.load("ba") == [1.5, 1.5]
+
+
+@pytest.mark.parametrize(("step", "is_old"), [(1, False), (3, False), (9, False), (9, True)])
+def test_disks_of_different_runs_are_refused(job: Job, step: int, is_old: bool) -> None:
+    job.save("b", step)
+    if is_old:
+        job.forget_histories()
+    job.save("a", 2, 3)
+    words = (
+        f"different runs: .*/a of rank 0 is at step 3, and .*/b of rank 1 at step {step}. Rename"
+    )
+    with pytest.raises(CheckpointError, match=words):
+        job.save("ab", 10, 11)
+    (job.root / "b").rename(job.root / "elsewhere")
+    assert job.load("ab") == [3.0, 3.0]
+
+
+@pytest.mark.parametrize("apart", [("a", "b"), ("ac", "bd")])
+def test_disks_that_have_continued_separately_are_refused(job: Job, apart: Sequence[str]) -> None:
+    job.save("ab", 1)
+    job.save(apart[0], 2)
+    job.save(apart[1], 3)
+    with pytest.raises(CheckpointError, match="continued one run separately"):
+        job.load("ab")
+
+
+@pytest.mark.parametrize("step", [15, 20, 35])
+@pytest.mark.parametrize("is_old", [False, True])
+def test_steps_that_were_set_aside_do_not_return_with_a_host(
+    job: Job, step: int, is_old: bool
+) -> None:
+    job.save("ab", 10, 20, 30, keep=3)
+    if is_old:
+        job.forget_histories()
+    job.save("a", step, start=10, keep=1)
+    for path in job.root.glob("a/*.set-aside"):
+        shutil.rmtree(path)
+    assert job.load("ab") == job.load("ba") == [step, step]
+    job.save("ab", 40, keep=1)
+    assert is_old or names(job.root / "b") == ["20.set-aside", "30.set-aside", "40"]
+
+
+def test_a_run_that_was_started_again_does_not_return_with_a_host(job: Job) -> None:
+    job.save("ab", 10, 20)
+    saved(job.root / "a", 1)
+    assert job.load("ba") == [1.0, 1.0]
+    assert "skipped a checkpoint:  step 20, rank 0: this run does not continue it" in job.said
+
+
+def test_a_checkpoint_that_is_renamed_back_on_one_disk_is_resumed(job: Job) -> None:
+    job.save("a", 10, 20)
+    job.save("ab", 11, start=10)
+    (job.root / "a/step-000000020.set-aside").rename(job.root / "a/step-000000020")
+    assert job.load("ab") == [20.0, 20.0]
+
+
+def test_a_host_may_return_with_half_of_the_checkpoint_in_which_it_was_lost(job: Job) -> None:
+    job.save("ab", 10, 20)
+    shutil.rmtree(job.root / "a/step-000000020")
+    job.save("a", 15)
+    assert job.load("ab") == [15.0, 15.0]
+
+
+def test_checkpoints_that_do_not_know_their_run_are_never_deleted(job: Job) -> None:
+    job.save("a", 2, 3)
+    job.save("b", 9)
+    job.forget_histories()
+    job.save("ab", 10, 11, keep=1)
+    assert (names(job.root / "a"), names(job.root / "b")) == (["2", "3", "11"], ["9", "11"])
+
+
+@pytest.mark.parametrize("machines", ["ab", "ba"])
+def test_a_folder_that_cannot_be_made_is_named_at_the_start(job: Job, machines: str) -> None:
+    (job.root / "b").touch()
+    with pytest.raises(CheckpointError, match=f"rank {machines.index('b')}: .*/b/saved"):
+        job.run(machines, lambda folder, comm: Saving(folder / "saved", comm))
+
+
+def test_a_host_that_cannot_write_loads_and_is_named_in_the_first_step(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Root may write everywhere, so the system's refusal is played."""
+    job.save("a", 1)
+    system_open = os.open
+
+    def read_only(path: Any, flags: int, *others: Any, **named: Any) -> int:
+        if Path(path).is_relative_to(job.root / "b") and flags & (os.O_WRONLY | os.O_RDWR):
+            raise OSError(30, "Read-only file system")
+        return system_open(path, flags, *others, **named)
+
+    monkeypatch.setattr(os, "open", read_only)
+
+    def work(folder: Path, comm: Communicator) -> None:
+        saving = Saving(folder, comm, when=every(1000))
+        assert saving.load() == 1.0
+        with pytest.raises(CheckpointError, match="rank 1 cannot write .*/b .Read-only"):
+            saving.saves.after(2)
+
+    job.run("ab", work)
 
 
 def test_a_shared_checkpoint_without_a_file_is_still_refused(job: Job) -> None:

@@ -7,10 +7,19 @@ import shutil
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from checkpoint.saving import Saving, damage, loaded, names, saved
-from localsgd import CheckpointError, Communicator, RankFailure, run_threads
+from localsgd import (
+    CheckpointError,
+    Checkpoints,
+    Communicator,
+    RankFailure,
+    every,
+    run_threads,
+    solo,
+)
 from localsgd.checkpoint.files import Manifest
 from localsgd.checkpoint.folder import CheckpointFolder
 from watchdog import run_program
@@ -50,9 +59,30 @@ def test_a_run_may_go_back_while_it_runs(tmp_path: Path) -> None:
 
 
 def test_every_save_may_have_an_object_of_its_own(tmp_path: Path) -> None:
+    value = np.zeros(1)
     for step in (1, 2, 3):
-        saved(tmp_path, step)
+        with Checkpoints(tmp_path, {"value": {"x": value}}, solo(), when=every(1)) as saves:
+            saves.save(step)
     assert names(tmp_path) == ["2", "3"]
+
+
+def test_a_run_neither_deletes_nor_falls_back_to_another_run(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    saved(tmp_path, 1, 2)
+    saved(tmp_path, 10, 20, 30, run=1)
+    assert names(tmp_path) == ["1", "2", "20", "30"]
+    assert caplog.text.count("keep=2 does not delete") == 1
+    damage(tmp_path, 20, 30)
+    with pytest.raises(CheckpointError, match="no checkpoint is complete"):
+        loaded(tmp_path)
+    assert loaded(tmp_path, 2) == 2.0
+
+
+def test_a_step_that_is_set_aside_twice_is_kept_twice(tmp_path: Path) -> None:
+    for run in range(3):
+        saved(tmp_path, 5, run=run)
+    assert names(tmp_path) == ["5", "5.set-aside", "5.set-aside-1"]
 
 
 def test_damaged_checkpoints_do_not_count(tmp_path: Path) -> None:
@@ -185,7 +215,7 @@ def test_what_cannot_be_removed_yet_is_left_for_another_time(
     assert loaded(tmp_path) == 4.0
     assert len([name for name in names(tmp_path) if name.startswith(".gone")]) == 2
     saved(tmp_path, 5, keep=1)
-    assert names(tmp_path) == ["5"]
+    assert names(tmp_path) == ["4", "5"]
 
 
 def test_files_have_the_permissions_of_the_umask(tmp_path: Path) -> None:

@@ -123,7 +123,7 @@ def test_a_job_that_was_suspended_for_long_does_not_write_to_what_is_anothers(
     first.saves.close()
     second.save(3)
     second.saves.close()
-    assert names(tmp_path) == ["2", "3"]
+    assert names(tmp_path) == ["1", "2", "3"]
 
 
 def test_a_training_that_was_interrupted_can_be_run_again_in_a_notebook(tmp_path: Path) -> None:
