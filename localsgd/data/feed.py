@@ -1,6 +1,8 @@
 """Connects a worker's samplers and trainings, if batches differ between workers.
 
-Trainings learn the size of their batch, and samplers how long steps take.
+Trainings learn the samples of their step, and samplers how long steps take. A step has trained on
+the batches that the program has received since the last one, if it takes equally many for each step
+from one sampler. In other loops that is unknown, and a warning says so.
 """
 
 from __future__ import annotations
@@ -13,18 +15,84 @@ from typing import Any
 
 from localsgd.checks import caller_level
 
+# A program that takes no steps may make any number of samplers.
+_MOST_SOURCES = 8
+_UNEVEN = "the loop takes different numbers of batches for its steps, as if it reads ahead"
+_SEVERAL = "the loop takes batches from several samplers or iterators"
+_ENDED = "it was read to its end before, as by itertools.cycle"
+
+
+class Batches:
+    """What the program has received from one sampler since the last step.
+
+    Attributes:
+        is_unequal: whether batch sizes differ between workers.
+        held_back: how many of the last batches are still in the loader.
+        averaged: how many of the first ones have gradients that were averaged already.
+        dropped: the sizes of batches from earlier loops, which count for no step.
+        per_step: how many batches the last step within an epoch had; 0 before.
+        is_repeated: whether the program has taken several steps on a batch within an epoch.
+        has_last: whether the current loop has given its last batch.
+        is_exhausted: whether the program has asked it for another after that.
+        is_left: whether the program has left it.
+        is_trained_on: whether the program has taken a step in it.
+        thread: the thread that has received the last batch.
+    """
+
+    def __init__(self, *, is_unequal: bool) -> None:
+        self.is_unequal, self._feed = is_unequal, own_feed()
+        self._sizes, self.dropped = list[int](), set[int]()
+        self.held_back = self.averaged = self.per_step = self.thread = 0
+        self.has_last = self.is_exhausted = self.is_left = False
+        self.is_trained_on = self.is_repeated = False
+
+    @property
+    def sizes(self) -> list[int]:
+        return self._sizes[: len(self._sizes) - self.held_back]
+
+    @property
+    def is_open(self) -> bool:
+        return not (self.is_exhausted or self.is_left)
+
+    @property
+    def was_read_through(self) -> bool:
+        """Whether the loop has ended without a step, as an evaluation does."""
+        has_ended = (self.has_last or self.is_left) and len(self._sizes) > 1
+        return not self.is_trained_on and (self.is_exhausted or has_ended)
+
+    def begin_loop(self) -> None:
+        """Call it before a loop's first batch; a step may accumulate over the end of an epoch."""
+        self.held_back = 0
+        if not (self.is_trained_on and self.has_last):
+            dropped = {*self.dropped, *self._sizes}
+            self.forget()
+            self.dropped = dropped
+        self.is_exhausted = self.is_left = self.is_trained_on = False
+
+    def give(self, samples: int, *, is_last: bool = False) -> None:
+        """Notes that the program has received a batch."""
+        self._sizes.append(samples)
+        self.has_last, self.thread = is_last, threading.get_ident()
+        if self not in self._feed.sources:
+            self._feed.sources = [*self._feed.sources[-_MOST_SOURCES:], self]
+
+    def forget(self) -> None:
+        """Call it when the batches can belong to no further step."""
+        del self._sizes[: len(self.sizes)]
+        self.averaged, self.dropped = 0, set()
+
 
 class Feed:
-    """The batch that a worker's program has received last.
+    """The batches that a worker's program has received.
 
     Samplers and trainings that were made in the same thread share a feed. They may use it in
     others, as torch does for backward passes on devices.
 
     Attributes:
-        samples: the size of that batch; None if all workers have the same batch size.
-        number: counts the batches.
-        is_open: whether the program is still in the loop that gave it.
-        is_trained_on: whether the program has taken a step in that loop, unlike in an evaluation.
+        sources: the batches of each sampler.
+        source, sizes: the batches of the last step that had new ones.
+        number: counts such steps.
+        changed: that number when ``sizes`` last changed.
         steps: counts the steps of all trainings.
         is_uneven: whether the last of them was one that other workers need not take.
         clock: returns the clock of the sampler that times steps, or None if there is none.
@@ -32,20 +100,31 @@ class Feed:
     """
 
     def __init__(self) -> None:
-        self.samples: int | None = None
-        self.number, self.is_open, self.is_trained_on = 0, False, False
+        self.source: Batches | None = None
+        self.sources, self.sizes = list[Batches](), list[int]()
+        self.number = self.changed = 0
         self.steps, self.is_uneven, self._waited_s = 0, False, 0.0
         self.clock: Callable[[], Callable[[], float] | None] = lambda: None
         self.synchronize: Callable[[], None] = lambda: None
 
-    def give(self, samples: int | None) -> None:
-        """Notes that the program has received a batch."""
-        self.is_trained_on &= self.is_open
-        self.samples, self.number, self.is_open = samples, self.number + 1, True
+    def candidates(self) -> list[Batches]:
+        """The new batches that the current step may have trained on, the most likely first."""
+        new = [it for it in self.sources if it.sizes and (it.is_trained_on or not it.is_exhausted)]
+        if any(not it.was_read_through for it in new):
+            new = [it for it in new if it is self.source or not it.was_read_through]
+        return sorted(
+            new,
+            key=lambda it: (it.is_left and it.is_trained_on, it is not self.source, -it.is_unequal),
+        )
 
-    def close(self) -> None:
-        """Notes that the loop has no more batches."""
-        self.is_open = False
+    def take(self, source: Batches, sizes: list[int]) -> None:
+        """Notes that a step has trained on new batches."""
+        self.number, source.is_trained_on = self.number + 1, True
+        if self.source is not None and sizes != self.sizes:
+            self.changed = self.number
+        self.source, self.sizes = source, sizes
+        if not source.has_last:
+            source.per_step = len(sizes)
 
     def busy_s(self) -> float:
         """A clock that stands still while this worker waits for others."""
@@ -83,31 +162,89 @@ class FeedReader:
     """One training's view of the feed."""
 
     def __init__(self) -> None:
-        self.feed = own_feed()
-        # The last batch before this training was made, and that of its last step.
+        self.feed, self._thread, self._has_warned = own_feed(), threading.get_ident(), False
+        # The feed's number when this training was made, and after its last step.
         self._first = self._last = self.feed.number
+        for source in self.feed.sources:
+            if source.is_left and (source.is_trained_on or not source.has_last):
+                source.forget()
 
-    @property
-    def samples(self) -> int | None:
-        """The size of the current step's batch, or None if it is not from the feed."""
-        feed = self.feed
-        # A loop that accumulates gradients may take its last step after its end.
-        is_pending = feed.is_trained_on and feed.number != self._last
-        return feed.samples if feed.number != self._first and (feed.is_open or is_pending) else None
+    def samples(self, *, unaveraged: bool = False) -> int | None:
+        """The samples of the current step, or None if they are not from unequal batches.
 
-    def count_step(self, *, is_weighted: bool, is_uneven: bool) -> None:
-        """Notes a step, and warns if it may lack its weight."""
+        Args:
+            unaveraged: whether to leave out batches whose gradients were averaged already.
+        """
         feed = self.feed
-        if feed.samples is not None and not (feed.is_open or feed.is_trained_on or is_weighted):
-            feed.samples = None
+        for new in feed.candidates():
+            sizes = self._sizes_of(new)
+            own = sizes[new.averaged * unaveraged :] or sizes[-1:]
+            return sum(own) if new.is_unequal else None
+        source = feed.source
+        if source is None or not source.is_unequal or feed.number == self._first:
+            return None
+        # Another training may have taken its step on these batches after the end of their loop.
+        is_over = source.is_exhausted and feed.number == self._last
+        return None if is_over and source.thread == self._thread else sum(feed.sizes)
+
+    def count_average(self) -> None:
+        """Notes that the gradients of the batches so far were averaged."""
+        for source in self.feed.sources:
+            source.averaged = len(source.sizes)
+
+    def count_step(self, *, needs_weight: bool, is_uneven: bool) -> None:
+        """Notes a step, and warns once if its weight is unknown."""
+        feed, self._thread = self.feed, threading.get_ident()
+        found = feed.candidates()
+        doubt = self._doubt_of_new(found) if found else self._doubt_of_earlier()
+        if found:
+            feed.take(found[0], self._sizes_of(found[0]))
+        elif feed.source is not None and feed.number == self._last:
+            feed.source.is_repeated |= not feed.source.has_last
+        if feed.changed > self._last + 1 and feed.source is not None and feed.source.is_unequal:
+            doubt = doubt or "another optimizer has taken steps on some of its batches"
+        for source in feed.sources:
+            source.forget()
+        feed.sources = [it for it in feed.sources if it.held_back or it is feed.source]
+        self._last, feed.steps, feed.is_uneven = feed.number, feed.steps + 1, is_uneven
+        if doubt and needs_weight and not self._has_warned:
+            self._has_warned = True
             warnings.warn(
-                "a ShardSampler with unequal batches was read to its end before this step, so "
-                "workers have equal weights: if you train on its batches, call "
-                "record_samples(len(batch)) in each step",
+                "a ShardSampler with unequal batches cannot tell which of them this step has "
+                f"trained on, since {doubt}. So workers may have wrong weights: call "
+                "record_samples(len(batch)) for each batch that you train on",
                 stacklevel=caller_level(),
             )
-        feed.is_trained_on |= feed.is_open
-        self._last, feed.steps, feed.is_uneven = feed.number, feed.steps + 1, is_uneven
+
+    def _sizes_of(self, source: Batches) -> list[int]:
+        # How many batches another thread has read differs between workers.
+        return source.sizes if source.thread == self._thread else source.sizes[-1:]
+
+    def _doubt_of_new(self, found: list[Batches]) -> str:
+        """Why the step may not have trained on the first of these; empty if it has."""
+        source, count, before = found[0], len(found[0].sizes), self.feed.source
+        # The program may take several steps on a batch, and evaluate between them.
+        if before is not None and before.is_repeated and before.is_open and not before.has_last:
+            found = [*{*found, before}]
+        if not any(it.is_unequal for it in found):
+            return ""
+        if len(found) > 1 or (source.is_left and source.dropped - {source.sizes[0]}):
+            return _SEVERAL
+        if source.thread != self._thread:
+            return "another thread reads it"
+        is_rest = source.has_last and count < source.per_step
+        return "" if source.per_step in (0, count) or is_rest else _UNEVEN
+
+    def _doubt_of_earlier(self) -> str:
+        """Why a step without new batches may not have trained on the last ones again."""
+        feed, source = self.feed, self.feed.source
+        if source is None or feed.number == self._first:
+            return _ENDED if any(it.is_unequal and it.sizes for it in feed.sources) else ""
+        if not source.is_unequal or feed.number != self._last:
+            return ""
+        if source.is_exhausted or (source.has_last and not source.is_repeated):
+            return _ENDED
+        return _UNEVEN if source.is_left or len(feed.sizes) > 1 else ""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return FeedReader, ()

@@ -28,7 +28,7 @@ from localsgd.comm import solo
 from localsgd.comm.contract import Communicator
 from localsgd.data.asynchronous import catch_up, is_asynchronous
 from localsgd.data.balancer import Balancer, check_speed_options, first_shares
-from localsgd.data.feed import own_feed
+from localsgd.data.feed import Batches
 from localsgd.data.shares import scaled_to
 from localsgd.data.streams import Seed, checked_seed, require_keys, stream
 from localsgd.dependents import ACTIVITY, register
@@ -67,7 +67,7 @@ class ShardSampler:
     seed=(7, comm.rank), rank=0, size=1)``.
 
     ``batch_size`` may differ between workers. A group then has the sum of these sizes, and each
-    worker gets a stretch of it. Trainings weight each worker by the size of its current batch,
+    worker gets a stretch of it. Trainings weight each worker by the samples of its step,
     unless the program calls ``record_samples``. With ``by_speed``, the groups stay the same, but
     are divided so that steps take equally long on all workers.
 
@@ -93,8 +93,6 @@ class ShardSampler:
     _looks = 0
     # If batch sizes differ: that of each worker, by the rank with which it started.
     _sizes: dict[int, int] | None = None
-    # The sizes of the last two batches that the program has received.
-    _received = (0, 0)
     _workers: list[int]
     _balancer: Balancer | None = None
 
@@ -165,9 +163,9 @@ class ShardSampler:
         _, is_equal = agreed_beside(
             self._comm, "samplers", prepare, ShardSampler._lines, lambda it: [str(it.batch_size)]
         )
-        self._feed = own_feed()
         if not is_equal or (by_speed and self.size > 1):
             self._collect_sizes(largest)
+        self._batches = Batches(is_unequal=self._sizes is not None)
         self._require_samples()
         if not self._is_chosen:
             register(self._comm, self)
@@ -336,17 +334,11 @@ class ShardSampler:
     def _global_batch(self) -> int:
         return self.batch_size * self.size if self._sizes is None else sum(self._given_shares)
 
-    def _hand_over(self, samples: int) -> None:
-        """Tells the trainings the size of a batch that the program has received."""
-        self._received = self._received[1], samples
-        if not self._is_chosen:
-            self._feed.give(None if self._sizes is None else samples)
-
     def _hand_over_late(self, *, is_last: bool) -> None:
-        """Tells them again, for a loader that holds one batch back, as those of accelerate do."""
-        if self._sizes is not None:
-            self._feed.give(self._received[is_last])
-            self._feed.is_open, self._feed.is_trained_on = not is_last, True
+        """Call it in each backward pass if the loader holds a batch back, as accelerate's do."""
+        batches = self._batches
+        batches.held_back, batches.has_last = int(not is_last), is_last
+        batches.is_trained_on, batches.is_exhausted = True, False
 
     def _progress(self) -> tuple[int, ...]:
         return self.epoch, self.position, ACTIVITY.steps
@@ -354,7 +346,8 @@ class ShardSampler:
     def _advance(self, end: int, samples: int, ahead: int) -> None:
         """Moves behind a batch that the program has received from a loader that reads ahead."""
         start, self.position, balancer = self.position, end, self._balancer
-        self._hand_over(samples)
+        if not self._is_chosen:
+            self._batches.give(samples, is_last=end == self.samples)
         if balancer is not None:
             balancer.time_batch(samples)
         if start == 0 or (self.epoch, start) == self._loaded:
@@ -494,6 +487,8 @@ class _Loop(Iterator[Indices]):
 
     def leave(self) -> None:
         """Ends the epoch if the program has its last batch; it may not have asked for another."""
+        if self._has_given and self._sampler._loop() in (self, None):
+            self._sampler._batches.is_left = True
         if self._asked and self._is_current() and self._sampler.position == self._sampler.samples:
             self._begin_epoch()
 
@@ -507,9 +502,12 @@ class _Loop(Iterator[Indices]):
         if batch is not None:
             self._sizes.append(len(batch))
         if self._coming and self._asked > self._ahead:
+            if not self._has_given:
+                sampler._batches.begin_loop()
+            self._has_given = True
             sampler._advance(self._coming.popleft(), self._sizes.popleft(), self._ahead)
-        elif not self._coming and not sampler._is_chosen:
-            sampler._feed.close()
+        elif not self._coming:
+            sampler._batches.is_exhausted = True
         if batch is None and not self._coming:
             self._begin_epoch()
         self._at = sampler.epoch, sampler.position
@@ -533,7 +531,7 @@ class _Loop(Iterator[Indices]):
 
     def _begin(self) -> None:
         sampler = self._sampler
-        self._epoch, self._asked = sampler.epoch, 0
+        self._epoch, self._asked, self._has_given = sampler.epoch, 0, False
         self._at = sampler.epoch, sampler.position
         self._coming.clear()
         self._sizes.clear()

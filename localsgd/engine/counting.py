@@ -8,7 +8,7 @@ continue. With this, the result is the mean over all samples:
     x_h = Σ_i s_i x_i / S_h,  S_h = Σ_i s_i      a round of host h, samples s_i of its workers
     Σ_h Σ_i s_i x_h / S = Σ_h S_h x_h / S = Σ_h Σ_i s_i x_i / S      the round of all after it
 
-If the program records none for a step, and the workers' batch sizes differ, its batch counts.
+If the program records none for a step, and the workers' batch sizes differ, its batches count.
 
 If workers may run out of data and do not record samples, a worker has weight 1 if it has taken a
 step since the level's last round, and 0 otherwise.
@@ -140,6 +140,7 @@ class Counting:
         initial_steps: the number of first steps, in which rounds use the mean.
         levels: this worker's group at every level, the largest first.
         participation: which workers contribute to a round of all; None: all of them.
+        batches: the unequal batches that the program has received.
         steps_differ: whether the method lets workers take different numbers of steps.
     """
 
@@ -153,30 +154,34 @@ class Counting:
         )
         self.levels: Sequence[Communicator] = [comm]
         self.ledger = Ledger(1)
-        self._batches, self._skipped_step = FeedReader(), -1
-        self.steps_differ = self._program_records = False
+        self.batches, self._skipped_step, self._recorded_step = FeedReader(), -1, -1
+        self.steps_differ = False
 
     @property
     def samples_of_step(self) -> int | None:
-        """The samples recorded since the last step, or else those of an unequal batch."""
+        """The samples recorded since the last step, or else those of unaveraged batches."""
         if self.ledger.of_step is not None or self.ledger.is_out_of_data:
             return self.ledger.of_step
-        return self._batches.samples
+        return self.batches.samples(unaveraged=True)
 
     def record(self, samples: int) -> None:
         """Adds samples that the program has counted itself."""
-        self._program_records = True
+        self._recorded_step = self.step
         self.ledger.record(samples)
 
     def waiting(self) -> AbstractContextManager[None]:
         """A block that a sampler with ``by_speed`` must not take for computation."""
-        return self._batches.feed.waiting()
+        return self.batches.feed.waiting()
 
     def count_batch(self) -> None:
         """Call it once for each step, before its round."""
         self._record_batch()
         is_uneven = self.steps_differ or self.ledger.uneven
-        self._batches.count_step(is_weighted=self._program_records, is_uneven=is_uneven)
+        needs_weight = self.step not in (self._recorded_step, self._skipped_step)
+        needs_weight &= not self.ledger.is_out_of_data
+        self.batches.count_step(needs_weight=needs_weight, is_uneven=is_uneven)
+        # The step is counted again if a worker is lost in its round.
+        self._recorded_step = self.step
 
     def take_back(self, skipped: Any = True) -> None:
         """Removes the samples of a step that is skipped; a flag on a device is read later."""
@@ -192,11 +197,11 @@ class Counting:
             self.ledger.record(samples)
 
     def _unrecorded(self) -> int | None:
-        """The samples of the current batch, if they are still missing in the next round."""
+        """The samples of the step's batches, if they are still missing in the next round."""
         is_averaged = self.ledger.settled[0] == self.step + 1
         if self.ledger.of_step is not None or is_averaged or self._skipped_step == self.step:
             return None
-        return self.samples_of_step
+        return None if self.ledger.is_out_of_data else self.batches.samples()
 
     def level_of(self, group: Communicator) -> int:
         return next((i for i, level in enumerate(self.levels) if level is group), 0)

@@ -15,7 +15,7 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sequential
 
 from localsgd.comm import Communicator
 from localsgd.data.balancer import Balancer, first_shares
-from localsgd.data.feed import own_feed
+from localsgd.data.feed import Batches, own_feed
 from localsgd.data.shares import divide, scaled_to
 
 # The arguments that may then differ between workers.
@@ -68,7 +68,7 @@ class Shares:
         self.batch_size, self._accumulation = sizes[comm.rank]
         self._least = [accumulation for _, accumulation in sizes]
         self._given = [size * accumulation for size, accumulation in sizes]
-        self.total, self._feed = sum(self._given), own_feed()
+        self.total, self._batches = sum(self._given), Batches(is_unequal=True)
         self._balancer: Balancer | None = None
         if largest is not None:
             if self.total == sum(self._least):
@@ -151,7 +151,7 @@ class Shares:
             self.samples = shares[self._rank]
             self.factor = self.samples * len(shares) / sum(shares)
             self._coming = iter(self._batch_sizes(step))
-            self._feed.give(self.samples)
+            self._batches.give(self.samples)
             if self._balancer is not None:
                 self._balancer.time_batch(self.samples)
                 self._balancer.count_batch(self._ahead, lambda n: (self._epochs, step + n))
@@ -168,7 +168,8 @@ class Shares:
     def close(self) -> None:
         """Call it when the training ends."""
         self._epoch = None
-        self._feed.give(None)
+        self._batches.forget()
+        own_feed().source = None
 
     @property
     def _steps(self) -> int:

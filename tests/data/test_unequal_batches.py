@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, cycle, islice, pairwise, repeat
 from typing import Any
 
 import numpy as np
@@ -146,3 +149,89 @@ def test_steps_after_the_whole_sampler_was_read_give_a_warning() -> None:
         warnings.simplefilter("always")
         assert mean_gradient(local, loop) == [3, 3]
     assert ["call record_samples(len(batch))" in str(it.message) for it in said] == [True, True]
+
+
+def epochs(sampler: ShardSampler) -> Iterator[Any]:
+    return chain.from_iterable(repeat(sampler))
+
+
+def grouped(batches: Any, count: int) -> Iterator[list[Any]]:
+    rest = iter(batches)
+    return iter(lambda: [*islice(rest, count)], [])
+
+
+def evaluating(sampler: ShardSampler, other: ShardSampler, most: int = 99) -> Iterator[list[Any]]:
+    return ([batch] for batch in epochs(sampler) if [*islice(other, most)])
+
+
+def after_a_pass(sampler: ShardSampler) -> Iterator[list[Any]]:
+    assert [*sampler]
+    return grouped(epochs(sampler), 1)
+
+
+def in_a_thread(sampler: ShardSampler) -> Iterator[list[Any]]:
+    with ThreadPoolExecutor(1) as pool:
+        yield from grouped(pool.map(next, [epochs(sampler)] * 12), 1)
+
+
+# Each gets the sampler and a function that makes another, and yields the batches of each step.
+KNOWN_LOOPS: dict[str, Callable[..., Any]] = {
+    "an evaluation before the step": lambda it, make: evaluating(it, make(5, 5)),
+    "one with unequal batches": lambda it, make: evaluating(it, make(2, 8)),
+    "a part of one": lambda it, make: evaluating(it, make(2, 8), 2),
+    "a pass before training": lambda it, _: after_a_pass(it),
+    "accumulation": lambda it, _: (step for _ in range(9) for step in grouped(it, 3)),
+    "accumulation across epochs": lambda it, _: grouped(epochs(it), 3),
+    "two steps on a batch": lambda it, _: ([batch] for batch in epochs(it) for _ in "12"),
+    "a new iterator for each batch": lambda it, _: ([next(iter(it))] for _ in range(12)),
+}
+UNKNOWN_LOOPS: dict[str, Callable[..., Any]] = {
+    "cycle": lambda it, _: grouped(cycle(it), 1),
+    "reading ahead": lambda it, _: ([batch] for batch, _ in pairwise(epochs(it))),
+    "reading in chunks": lambda it, _: grouped(chain.from_iterable(grouped(epochs(it), 3)), 1),
+    "reading in a thread": lambda it, _: in_a_thread(it),
+    "two samplers": lambda it, make: zip(epochs(it), epochs(make(5, 5)), strict=True),
+    "leaving batches out": lambda it, _: ([batch] for n, batch in enumerate(epochs(it)) if n != 4),
+}
+
+
+def weights_of(
+    loop: Callable[..., Any], *, period: int = 0, records: bool = False, by_speed: bool = False
+) -> tuple[list[float], list[float], int]:
+    """The second worker's weight and its part of the samples in 12 steps, and the warnings."""
+
+    def work(comm: Communicator) -> tuple[list[float], list[float]]:
+        params, weights, parts = Arena({"w": np.zeros(1)}, comm), [], []
+        inner = optim.SGD(params, lr=1.0)
+        training = LocalSGD(inner, period) if period else AutoSGD(inner, settings={})
+        # The last batches have one sample each.
+        sampler = ShardSampler(66, (12, 4)[comm.rank], seed=0, comm=comm, by_speed=by_speed)
+        steps = loop(sampler, lambda *sizes: ShardSampler(40, sizes[comm.rank], seed=0, comm=comm))
+        for batches in islice(steps, 12):
+            parts.append(sum(map(len, batches)))
+            time.sleep(0.01 * by_speed * comm.rank)
+            if records:
+                training.record_samples(parts[-1])
+            params["w"][:], params.grad["w"][:] = 0, -comm.rank
+            training.step()
+            weights.append(params["w"].item())
+        return weights, [b / (a + b) for a, b in zip(*comm.collect(parts), strict=True)]
+
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        found = run_threads(2, work)[0]
+    return *found, sum("call record_samples(len(batch))" in str(it.message) for it in said)
+
+
+@pytest.mark.parametrize("name", KNOWN_LOOPS)
+def test_a_step_has_the_weight_of_the_samples_that_it_trained_on(name: str) -> None:
+    for options in ({}, {"period": 1}, {"by_speed": True}):
+        weights, parts, warned = weights_of(KNOWN_LOOPS[name], **options)
+        assert weights == pytest.approx(parts) and not warned
+
+
+@pytest.mark.parametrize("name", UNKNOWN_LOOPS)
+def test_each_worker_warns_once_if_these_are_unknown_and_not_recorded(name: str) -> None:
+    assert weights_of(UNKNOWN_LOOPS[name])[2] == 2
+    weights, parts, warned = weights_of(UNKNOWN_LOOPS[name], records=True)
+    assert weights == pytest.approx(parts) and not warned

@@ -282,6 +282,7 @@ class GradientStage:
             return False
         except MismatchError as error:
             raise MismatchError(f"{error}; {_REMEDY}") from None
+        self._averager.engine.counting.batches.count_average()
         if group is self._comm:
             self._averager.forget_samples()
         return True
