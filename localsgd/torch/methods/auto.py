@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, cast
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.nn import Module, SyncBatchNorm
@@ -38,6 +39,8 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
     _synchronizes_norms = False
     # The optimizers of a framework's model share the newest stage, which only its own follows.
     _stage: GradientStage | None = None
+    # The steps when ``zero_grad`` last discarded gradients, and whether it counted that as one.
+    _discarded: tuple[int, bool] | None = None
 
     def __init__(
         self,
@@ -99,6 +102,8 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             has_gradients = stage.has_passed
             stage.forget_passes()
             self._eval_passes.record_zero_grad()
+            if has_gradients:
+                self._advise_of_discard()
             if has_gradients and self._discards.record_discard() and self.comm.size > 1:
                 self._count_if_skipped()
         super().zero_grad(set_to_none)
@@ -107,11 +112,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         # In uneven(), workers need not take the same number of steps.
         if self._auto.uneven:
             return
-        self._sync.say_once(
-            "gradients were discarded without optimizer.step(), which makes workers wait for each "
-            "other on a slow link: to skip a step, call optimizer.skip_step(), and put a pass that "
-            "is no step into `with optimizer.no_sync():`"
-        )
+        self._discarded = self.steps, False
         if self._auto.averages_gradients:
             return
         # NaN is the usual reason to skip a step, so there is no need to ask the others.
@@ -123,8 +124,39 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         self._auto.take_back_samples()
         self._sync.announce_checked(skips=True)
         self._sync.count_step()
+        self._discarded = self.steps, True
+
+    def _advise_of_discard(self) -> None:
+        """Warns if the program has moved on from discarded gradients without ending their step."""
+        if self._discarded is not None:
+            self._discarded = None
+            self._sync.say_once(
+                "gradients were discarded without optimizer.step(), which makes workers wait for "
+                "each other on a slow link: to skip a step, call optimizer.skip_step(), and put a "
+                "pass that is no step into `with optimizer.no_sync():`"
+            )
+
+    def _was_counted(self, *, has_closure: bool = False) -> bool:
+        """Whether ``zero_grad`` has already counted the step that the program now ends."""
+        if self._discarded is None or self._stage is None:
+            return False
+        grads = (it.grad for group in self.param_groups for it in group["params"])
+        has_passed = has_closure or self._stage.has_passed
+        if has_passed or any(it is not None and it.to_dense().any() for it in grads):
+            self._advise_of_discard()
+        discarded, self._discarded = self._discarded, None
+        return discarded == (self.steps, True)
+
+    # type: torch does not type it
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _step(self, closure: Callable[[], Any] | None, micro_batches: int, is_traced: bool) -> Any:
+        if self._was_counted(has_closure=closure is not None):
+            return None
+        return super()._step(closure, micro_batches, is_traced)
 
     def skip_step(self) -> None:
+        if self._was_counted():
+            return
         self._record_step()
         super().skip_step()
         if self._stage is not None:

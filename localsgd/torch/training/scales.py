@@ -10,23 +10,48 @@ from collections.abc import Callable
 from typing import Any
 from weakref import ref
 
+from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
 
 from localsgd.checks import calling_object
 from localsgd.comm import Communicator
+from localsgd.comm.log import log
 
 
-def require_equal_scales(comm: Communicator) -> None:
-    """Raises ValueError if the scalers that are taking this step differ in scale. Collective."""
+def begin_with_equal_scales(comm: Communicator, step: int) -> None:
+    """Makes the scalers equal that are taking a first step, as after a resume. Collective.
+
+    If their scales differ, the mean of the gradients is wrong, so the step counts as an overflow.
+
+    Raises:
+        ValueError: if they differ in a new training.
+    """
     scaler = calling_object(GradScaler)
-    own = scaler.get_scale() if scaler is not None and scaler.is_enabled() else None
-    scales = [*filter(None, comm.collect_ranks(own, label="the scales of the first step"))]
-    if len({*scales}) > 1:
+    state = {} if scaler is None else scaler.state_dict()
+    own = [state["scale"], state["_growth_tracker"]] if state else None
+    found = [*filter(None, comm.collect_ranks(own, label="the scales of the first step"))]
+    if all(it == found[0] for it in found):
+        return
+    least, most = min(found)[0], max(found)[0]
+    if not step and not any(clean_steps for _, clean_steps in found):
         raise ValueError(
             "GradScaler must have the same scale on all workers, since their gradients are "
-            f"averaged, got {min(scales):g} and {max(scales):g}: pass the same init_scale, and if "
-            "the program loads the scaler's state, do that on every host"
+            f"averaged, got {least:g} and {most:g}: pass the same init_scale, and if the program "
+            "loads the scaler's state, do that on every host"
         )
+    scales = Scales()
+    scales.find_scaler()
+    scales.make_equal(comm, in_step=True)
+    if least != most:
+        found_inf = getattr(calling_object(Optimizer), "found_inf", None)
+        if isinstance(found_inf, Tensor):
+            found_inf.fill_(1)
+        if comm.rank == 0:
+            log.warning(
+                f"workers that average their gradients have GradScalers with scales from {least:g} "
+                f"to {most:g}, so they skip this step, and continue with {least:g}"
+            )
 
 
 class Scales:

@@ -17,7 +17,7 @@ from localsgd.gradients import warmup_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.device import host_access, wait_for_devices
 from localsgd.torch.training.replicas import Replicas
-from localsgd.torch.training.scales import require_equal_scales
+from localsgd.torch.training.scales import begin_with_equal_scales
 from localsgd.torch.training.state import reset_state
 from localsgd.training import Synchronizer, optimizers_in
 
@@ -74,7 +74,7 @@ class TensorSynchronizer(Synchronizer):
             group = None if self.gradients is None else self.gradients.group
             # A worker that joins begins while the others train.
             if group is not None and not (core.comm.growable or core.comm.joining):
-                require_equal_scales(group)
+                begin_with_equal_scales(group, core.step)
 
         self.hold(begin)
 

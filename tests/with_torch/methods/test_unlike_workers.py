@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -11,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from localsgd import run_threads, solo
-from localsgd.torch import AutoSGD, LocalSGD, ShardSampler
+from localsgd.torch import AutoSGD, Checkpoints, LocalSGD, ShardSampler, every
 from workers import outcomes
 
 SYNCHRONOUS = [partial(AutoSGD, settings={}), partial(LocalSGD, period=4, warmup_steps=100)]
@@ -108,3 +109,67 @@ def test_shares_by_speed_take_the_steps_of_one_process(method):
         (wanted.expected, 8),
         (wanted.expected, 2),
     ]
+
+
+@pytest.mark.parametrize("in_no_sync", [False, True])
+@pytest.mark.parametrize("settings", [{}, {0: {"period": 1}}])
+def test_accumulated_batches_count_together_unless_each_was_averaged(settings, in_no_sync):
+    """Rank 2 has 1 of 8 samples and then 1 of 3, and the gradient 1 in both passes."""
+
+    def work(comm):
+        model, optimizer = start(comm, partial(AutoSGD, settings=settings))
+        for number, _ in enumerate(ShardSampler(11, (4, 3, 1)[comm.rank], comm=comm)):
+            with optimizer.no_sync() if in_no_sync and not number else nullcontext():
+                model(torch.tensor([float(comm.rank == 2)])).backward()
+            if number:
+                optimizer.step()
+        return -model.weight.item()
+
+    # In local steps, ranks 1 and 2 average each pass, and have 6 of the 11 samples.
+    each = (1 / 4 + 1 / 2) * 6 / 11 if settings else 1 / 8 + 1 / 3
+    wanted = 2 * 2 / 11 if in_no_sync else each
+    assert run_threads(3, work, hosts="1+2") == pytest.approx([wanted] * 3)
+
+
+@pytest.mark.filterwarnings("ignore:the checkpoint was saved by")
+@pytest.mark.parametrize(("overflows", "steps"), [((None, 2), 2), ((0, 2), 3)])
+def test_scalers_that_have_drifted_apart_resume_on_one_host(overflows, steps, tmp_path):
+    """Different scales cost a step. Equal ones may still be about to grow in different steps."""
+
+    def work(comm):
+        model, optimizer = start(comm, partial(AutoSGD, settings={0: {"period": 4}}))
+        scaler = torch.amp.GradScaler("cpu", growth_interval=5)
+        parts = {"model": model, "optimizer": optimizer, "scaler": scaler}
+        with Checkpoints(tmp_path, parts, comm, when=every(4)) as saves:
+            saves.load()
+            before = model.weight.item()
+            for number in range(4):
+                optimizer.zero_grad()
+                factor = torch.inf if optimizer.steps == overflows[comm.rank % 2] else 1.0
+                scaler.scale(model(torch.ones(1)) * factor).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                if number == 2:
+                    moved = before - model.weight.item()
+                saves.after(optimizer.steps)
+        return moved, scaler.get_scale()
+
+    run_threads(2, work, hosts="1+1")
+    assert run_threads(3, work, hosts="2+1")[:2] == [(steps, 32768)] * 2
+
+
+@pytest.mark.parametrize("ending", ["skip_step", "step"])
+@pytest.mark.parametrize("bad", [torch.nan, 1e6])
+def test_a_step_whose_gradients_were_cleared_counts_once(ending, bad):
+    def work(comm):
+        model, optimizer = start(comm, partial(AutoSGD, settings={0: {"period": 4}}))
+        for step in range(8):
+            is_bad = comm.rank and step in (3, 4, 6)
+            optimizer.zero_grad()
+            model(torch.tensor([bad if is_bad else 1.0])).backward()
+            if is_bad:
+                optimizer.zero_grad(set_to_none=step != 6)
+            getattr(optimizer, ending if is_bad else "step")()
+        return optimizer.steps, model.weight.item()
+
+    assert run_threads(2, work, hosts="1+1") == [(8, -(8 + 5) / 2)] * 2
