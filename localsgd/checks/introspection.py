@@ -25,6 +25,11 @@ def caller_level() -> int:
     return 1 + len([*takewhile(lambda frame: frame.f_back and _is_ours(frame), _callers())])
 
 
+def calling_lines() -> list[int]:
+    """The numbers of the lines on the call stack, which tell two calls of a function apart."""
+    return [it.f_lineno for it in _callers()]
+
+
 def is_called_by(module: str) -> bool:
     """Whether a function of this module is on the call stack."""
     return any(_module_of(frame) == module for frame in _callers())

@@ -18,7 +18,7 @@ from torch import nn
 
 from localsgd import ShardSampler
 from localsgd.checks import agreed
-from localsgd.frameworks.accelerate_states import load_state, save_state
+from localsgd.frameworks.accelerate_states import load_state, prepare_saving, save_state
 from localsgd.frameworks.batch_sizes import USE_SAMPLER, BatchSizes, advising
 from localsgd.frameworks.job import JOB, private_world, show
 from localsgd.frameworks.patching import extend, patched
@@ -89,6 +89,8 @@ class AcceleratorHooks(Accelerator):
     """
 
     _is_preparing = False
+    # That of the states which this job saves.
+    _stamp = ""
 
     def _attach(self, trainings: Trainings) -> None:
         self.comm, self.trainings = trainings.comm, trainings
@@ -163,6 +165,8 @@ class AcceleratorHooks(Accelerator):
         loader = self.gradient_state.active_dataloader
         if isinstance(sampler := getattr(loader, "batch_sampler", None), ShardSampler):
             sampler._hand_over_late(is_last=loader.end_of_dataloader)
+        if self.batch_sizes is not None:
+            self.batch_sizes.check_trained(loader)
         with self.trainings.backward():
             super().backward(loss, **by_name)
 
@@ -222,6 +226,7 @@ class AcceleratorHooks(Accelerator):
     def _wrap(self, prepared: Any) -> None:
         if self.batch_sizes is not None:
             self.batch_sizes.compare()
+            prepare_saving(self)
         training = self.trainings.wrap(prepared.optimizer)
         if training is prepared.optimizer:
             return

@@ -16,11 +16,33 @@ from typing import Any
 import torch
 from accelerate import DistributedType, PartialState
 
+from localsgd.checkpoint.disks import why_unwritable
 from localsgd.checks import agreed
 from localsgd.comm.errors import name_ranks
+from localsgd.comm.log import log
 from localsgd.frameworks.first_state import state_of_first, without_own_part
 from localsgd.frameworks.patching import patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
+from localsgd.frameworks.stamps import (
+    new_stamp,
+    require_same_run,
+    require_same_stamp,
+    stamp_in,
+    write_stamp,
+)
+
+
+def prepare_saving(accelerator: Any) -> None:
+    """Agrees on a stamp, since ``save_state`` may not communicate. Collective."""
+    comm, project = accelerator.comm, accelerator.project_configuration
+    # A worker that joins prepares its objects while the others train.
+    if accelerator._stamp or comm.growable or comm.joining:
+        return
+    accelerator._stamp = new_stamp(comm)
+    if project.automatic_checkpoint_naming and project.project_dir:
+        problem = why_unwritable(Path(project.project_dir, "checkpoints"), comm)
+        if problem and comm.rank == 0:
+            log.warning(f"save_state will fail, since {problem}")
 
 
 def save_state(accelerator: Any, folder: Any, save: Callable[[Any], Any]) -> Any:
@@ -37,22 +59,30 @@ def save_state(accelerator: Any, folder: Any, save: Callable[[Any], Any]) -> Any
         torch.save(rank_state(trainings.models, trainings.optimizers), _shards(folder, comm.rank))
         comm.barrier()
         return folder
+
+    def save_stamped(place: Any) -> Any:
+        saved = save(place)
+        write_stamp(Path(saved), accelerator._stamp)
+        return saved
+
     with alone(accelerator, index=0):
         if project.automatic_checkpoint_naming:
             # Rank 0 chooses the name and deletes old states.
-            before = _numbered(accelerator) if comm.rank == 0 else []
-            name = str(save(folder)) if comm.rank == 0 else None
-            name, deleted = comm.collect([name, [str(it) for it in before if not it.exists()]])[0]
+            before = {it: stamp_in(it) for it in _numbered(accelerator) if comm.rank == 0}
+            name = str(save_stamped(folder)) if comm.rank == 0 else None
+            deleted = {str(it): stamp for it, stamp in before.items() if not it.exists()}
+            name, deleted = comm.collect([name, deleted])[0]
             folder = Path(name)
             if comm.rank == 0:
                 return folder
             for old in map(Path, deleted):
-                shutil.rmtree(_own_folder(old, comm.rank), ignore_errors=True)
+                if stamp_in(own := _own_folder(old, comm.rank)) == deleted[str(old)]:
+                    shutil.rmtree(own, ignore_errors=True)
                 # Other ranks on this disk may still have their states there.
                 with suppress(OSError):
                     old.rmdir()
         with patched(project, automatic_checkpoint_naming=False):
-            return save(str(_own_folder(folder, comm.rank)))
+            return save_stamped(str(_own_folder(folder, comm.rank)))
 
 
 def load_state(accelerator: Any, folder: Any, load: Callable[[Any], None]) -> None:
@@ -64,6 +94,14 @@ def load_state(accelerator: Any, folder: Any, load: Callable[[Any], None]) -> No
     if not accelerator.is_fsdp2:
         sees_first = any(given.glob("*.bin")) or any(given.glob("*.safetensors"))
         have = comm.collect(sees_first or (given / f"rank-{comm.rank}").is_dir())
+        if folder is None:
+            stamps = (stamp_in(_own_folder(it, comm.rank), it) for it in _numbered(accelerator))
+            require_same_run(comm, given, stamps)
+        own = _own_folder(given, comm.rank)
+        stamp = stamp_in(own) if own.is_dir() and have[comm.rank] else None
+        require_same_stamp(comm, own.absolute(), stamp)
+        # A worker that joins later would not know a stamp.
+        accelerator._stamp = "" if comm.growable or comm.joining else new_stamp(comm, stamp or "")
         if have[0] and (lacking := [rank for rank, has in enumerate(have) if not has]):
             why = f"{given} is missing for {name_ranks(lacking)}"
             _load_from_first(accelerator, given, load, why)
@@ -152,8 +190,11 @@ def _shards(folder: Any, rank: int) -> Path:
 
 def _numbered(accelerator: Any) -> list[Path]:
     """The states with automatic names on this disk; the oldest comes first."""
-    found = Path(accelerator.project_dir, "checkpoints").glob("checkpoint_*[0-9]")
-    return sorted(found, key=lambda it: int(it.name.rpartition("_")[2]))
+    found = Path(accelerator.project_dir, "checkpoints").glob("checkpoint_*")
+    numbers = {it: it.name.partition("_")[2] for it in found}
+    return sorted(
+        (it for it in numbers if numbers[it].isdecimal()), key=lambda it: int(numbers[it])
+    )
 
 
 def _latest(accelerator: Any) -> Path:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from localsgd.checks.introspection import calling_lines
 from localsgd.comm import Communicator, MismatchError
 from localsgd.comm.unanimous import is_unanimous
 from localsgd.frameworks.data_copies import compare_copies
@@ -34,19 +35,33 @@ class BatchSizes:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm, self._sizes = comm, list[int]()
+        # Whether ranks have met with loaders that may be meant for different things.
+        self._is_undecided = False
 
     def add(self, prepared: Any) -> None:
-        """Compares a prepared loader if all ranks prepare one now; one rank may do that alone."""
-        for shard in (
-            getattr(prepared, it, None) for it in ("batch_sampler", "sampler", "dataset")
-        ):
-            if hasattr(shard, "num_processes") and getattr(shard, "batch_size", None):
-                self._sizes.append(int(shard.batch_size))  # type: ignore[union-attr]
-                if is_unanimous(self._comm, 0, label="loader", timeout_s=_TIMEOUT_S):
-                    self.compare()
-                    name, if_meant = "the data set of a loader", "do not prepare the loader"
-                    compare_copies(self._comm, prepared.dataset, name, if_meant)
-                return
+        """Compares a prepared loader if all ranks prepare it now; one rank may do that alone."""
+        if not (size := _divided_size(prepared)):
+            return
+        self._sizes.append(size)
+        if is_unanimous(self._comm, 0, label="loader", timeout_s=_TIMEOUT_S):
+            first, *others = self._comm.collect(calling_lines())
+            if all(lines == first for lines in others):
+                self._compare_loader(prepared)
+            else:
+                self._is_undecided = True
+
+    def check_trained(self, loader: Any) -> None:
+        """Compares the loader of the first backward pass, if ``add`` could not."""
+        if self._is_undecided and _divided_size(loader):
+            self._is_undecided = False
+            if is_unanimous(self._comm, 0, label="trained loader", timeout_s=_TIMEOUT_S):
+                self._sizes = [_divided_size(loader)]
+                self._compare_loader(loader)
+
+    def _compare_loader(self, loader: Any) -> None:
+        self.compare()
+        name, if_meant = "the data set of a loader", "do not prepare the loader"
+        compare_copies(self._comm, loader.dataset, name, if_meant)
 
     def compare(self) -> None:
         """Raises MismatchError if loaders since the last call differ. Collective."""
@@ -61,3 +76,12 @@ class BatchSizes:
                     "batch_size must be equal on every rank in a loader that accelerate divides, "
                     f"got {[*sizes]}: {USE_SAMPLER}"
                 )
+
+
+def _divided_size(loader: Any) -> int:
+    """The batch size of a loader that accelerate divides; 0 for any other."""
+    for name in ("batch_sampler", "sampler", "dataset"):
+        shard: Any = getattr(loader, name, None)
+        if hasattr(shard, "num_processes") and getattr(shard, "batch_size", None):
+            return int(shard.batch_size)
+    return 0

@@ -13,6 +13,7 @@ from localsgd.frameworks.job import connect
 from localsgd.frameworks.lightning_checkpoints import RankFiles
 from localsgd.frameworks.lightning_job import JobHooks, check_launched, connected_environment
 from localsgd.frameworks.patching import extend
+from localsgd.frameworks.stamps import STAMP, new_stamp, require_same_stamp
 from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
 from localsgd.torch.versions import require_members
 
@@ -95,10 +96,16 @@ class _Hooks(JobHooks):
         """Saves the state of each rank, under the name that rank 0 has chosen. Collective."""
         path = self._files.agree_on(path, self.checkpoint_io)
         own = self._convert_stateful_objects_in_state(state, filter=filter or {})
+        stamp = new_stamp(self.comm)
+        # A file without an optimizer may be a plain state dict, which allows no further key.
+        if any(isinstance(it, dict) and "param_groups" in it for it in own.values()):
+            own[STAMP] = stamp
         file = self._files.own(path) if self.comm.rank else path
         self.checkpoint_io.save_checkpoint(own, file, storage_options)
 
     def load_checkpoint(self, path: Any, *others: Any, **by_name: Any) -> Any:
         """Loads this worker's state, or that of rank 0 if there is no other. Collective."""
         path, own = self._files.find(path)
-        return super().load_checkpoint(own or path, *others, **by_name)
+        rest = super().load_checkpoint(own or path, *others, **by_name)
+        require_same_stamp(self.comm, own or path, rest.pop(STAMP, ""))
+        return rest

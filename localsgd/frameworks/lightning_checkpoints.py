@@ -5,7 +5,7 @@ Names may contain a metric, which differs between workers, so all follow the cho
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,8 @@ from fsspec.core import url_to_fs  # type: ignore[import-untyped]
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from localsgd.checkpoint import CheckpointError
+from localsgd.checkpoint.disks import why_unwritable
 from localsgd.comm import Communicator, MismatchError
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.log import log
@@ -51,6 +53,13 @@ class RankFiles:
         removed, self._removed = self._removed, []
         for path in self._comm.collect(removed, label=label)[0]:
             io.remove_checkpoint(self.own(path))
+
+    def require_writable(self, folders: Iterable[Any]) -> None:
+        """Raises CheckpointError unless all ranks can write to rank 0's folders. Collective."""
+        local = [str(it) for it in folders if it and "://" not in str(it)]
+        for folder in self._comm.collect(local, label="ckpt_path")[0]:
+            if problem := why_unwritable(folder, self._comm):
+                raise CheckpointError(f"dirpath of ModelCheckpoint cannot be used: {problem}")
 
     def resumed(self, given: Any, last: str | None) -> Any:
         """The checkpoint to resume from; only the disk of rank 0 has one by its name. Collective.

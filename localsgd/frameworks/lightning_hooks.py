@@ -21,6 +21,7 @@ from localsgd.frameworks.lightning_job import JobHooks, check_launched, connecte
 from localsgd.frameworks.lightning_signals import Signals
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
+from localsgd.frameworks.stamps import STAMP, new_stamp, require_same_stamp
 from localsgd.frameworks.stopping import Saver
 from localsgd.frameworks.tensors import gathered, reduced
 from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
@@ -310,10 +311,13 @@ class WholeHooks(_Hooks):
     def _resume(
         self, connector: Any, checkpoint_path: Any = None, *rest: Any, **named: Any
     ) -> None:
-        trainer, last = connector.trainer, None
+        trainer, last, folders = connector.trainer, None, []
         for it in trainer.checkpoint_callbacks if trainer.state.fn == "fit" else ():
+            if getattr(it, "save_top_k", 0) or getattr(it, "save_last", None):
+                folders.append(it.dirpath)
             if getattr(it, "save_last", None) and it.dirpath:
                 last = f"{it.dirpath}/{it.CHECKPOINT_NAME_LAST}{it.FILE_EXTENSION}"
+        self._files.require_writable(folders)
         path = self._files.resumed(checkpoint_path, last)
         type(connector).resume_start(connector, path, *rest, **named)
 
@@ -380,6 +384,7 @@ class WholeHooks(_Hooks):
                 self.checkpoint_io.save_checkpoint(for_all(checkpoint), filepath, storage_options)
             return
         path = self._files.agree_on(filepath, self.checkpoint_io)
+        checkpoint = {**checkpoint, STAMP: new_stamp(self.comm)}
         keys = checkpoint.keys() & {"state_dict", "current_model_state", "optimizer_states"}
         # The flush changes the tensors of the checkpoint in place.
         before = self._flush_if_last(lambda: {key: checkpoint[key] for key in keys})
@@ -397,6 +402,7 @@ class WholeHooks(_Hooks):
 
         Raises:
             MismatchError: on every rank, if only some of the other ranks have one.
+            CheckpointError: on every rank, if their files were not saved together.
         """
         load = partial(super().load_checkpoint, weights_only=weights_only)
         if (sent := self._files.from_first(checkpoint_path, load)) is not None:
@@ -404,9 +410,11 @@ class WholeHooks(_Hooks):
         path, own = self._files.find(checkpoint_path)
         module = self.lightning_module
         # For validation, ``setup`` gives all ranks the model of rank 0.
-        if self.comm.rank == 0 and module is not None and module.trainer.state.fn != "fit":
-            own = None
-        return super().load_checkpoint(own or path, weights_only)
+        if module is not None and module.trainer.state.fn != "fit":
+            return load(own if own and self.comm.rank else path)
+        checkpoint = load(own or path)
+        require_same_stamp(self.comm, own or path, checkpoint.get(STAMP, ""))
+        return checkpoint
 
 
 class _Sharded(_Hooks):

@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterator, Sized
 from contextlib import contextmanager
 from copy import copy, deepcopy
+from hashlib import sha256
 from typing import Any
 from zlib import crc32
 
@@ -15,8 +16,6 @@ from torch.utils.data import Subset
 
 from localsgd.comm import Communicator
 
-# About this many indices of the dataset are compared.
-_COMPARED = 4096
 _FIRST_SAMPLES = 8
 
 
@@ -26,15 +25,15 @@ def has_length_of_share(sampler: Sized, samples: int, ranks: int) -> bool:
 
 
 def yields_own_share(sampler: Any, source: Any, dataset: Sized, comm: Communicator) -> bool:
-    """Whether the ranks' samplers yield different indices, except for padding. Collective.
+    """Whether the ranks' samplers yield different indices, in any order. Collective.
 
-    The sampler and the random generators stay as they are.
+    Shares may overlap, as when they are drawn with replacement. A random part for all ranks is
+    equal here, since all draw with one seed. The sampler and the generators stay as they are.
 
     Args:
         source: the loader's data, to which the indices refer; maybe a ``Subset`` of ``dataset``.
     """
-    one_in = 1 + len(dataset) // _COMPARED
-    with _keeping_generators():
+    with _equal_generators():
         drawn = _copy_of(sampler, dataset)
         while isinstance(source, Subset) and source is not dataset:
             drawn, source = [int(source.indices[it]) for it in drawn], source.dataset
@@ -42,12 +41,8 @@ def yields_own_share(sampler: Any, source: Any, dataset: Sized, comm: Communicat
             # Indices into other data say nothing, so its first samples are compared instead.
             first = repr([source[index] for index in range(min(_FIRST_SAMPLES, len(source)))])
             return len(set(comm.collect(crc32(first.encode()), label="the first samples"))) > 1
-        names = map(str, drawn)
-        own = sorted({it for it in names if crc32(it.encode()) % one_in == 0})
-    found = comm.collect([len(sampler), own], label="the indices of the samplers")
-    padding = max(0, sum(length for length, _ in found) - len(dataset))
-    indices = [index for _, theirs in found for index in theirs]
-    return len(indices) - len(set(indices)) <= padding
+        own = sum(int(sha256(str(it).encode()).hexdigest()[:8], 16) for it in drawn)
+    return len(set(comm.collect(own, label="the indices of the samplers"))) > 1
 
 
 def _copy_of(sampler: Any, dataset: object) -> Any:
@@ -60,10 +55,13 @@ def _copy_of(sampler: Any, dataset: object) -> Any:
 
 
 @contextmanager
-def _keeping_generators() -> Iterator[None]:
+def _equal_generators() -> Iterator[None]:
     of_python, of_numpy = random.getstate(), np.random.get_state()
     try:
         with torch.random.fork_rng(devices=[]):
+            random.seed(0)
+            np.random.seed(0)
+            torch.default_generator.manual_seed(0)
             yield
     finally:
         random.setstate(of_python)

@@ -11,6 +11,7 @@ host gets the model's files in ``checkpoint-10/from-rank-0``, and never a pickle
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -20,12 +21,14 @@ from typing import Any, Literal
 
 import torch
 
-from localsgd.checkpoint.disks import read_piece, send_bytes
-from localsgd.checkpoint.folder import on_all
+from localsgd.checkpoint.disks import disks_of, read_piece, send_bytes
+from localsgd.checkpoint.folder import CheckpointError, on_all, set_aside
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
 from localsgd.comm.errors import name_ranks
+from localsgd.comm.log import log
 from localsgd.frameworks.first_state import savers_of, state_of_first, without_own_part
+from localsgd.frameworks.stamps import require_same_run, require_same_stamp, run_of, stamp_in
 
 # "common" is a checkpoint without the ranks' own states, as from DDP or with ``save_only_model``.
 Layout = Literal["files", "folders", "common"]
@@ -78,6 +81,7 @@ def find_checkpoint(
 
     Raises:
         NoCheckpoint: if this rank has no such checkpoint.
+        CheckpointError: on every rank, if the disks have different runs or checkpoints.
         ValueError: if it was saved by another number of ranks.
         MismatchError: on the other ranks in these cases, or if ranks name different checkpoints.
     """
@@ -92,6 +96,7 @@ def find_checkpoint(
         folder = _latest(comm, Path(output_dir), is_sharded=is_sharded)
     else:
         folder = Path(str(given)).expanduser()
+    _require_one_run(comm, folder, is_latest=given is True)
     if not is_sharded and (lacking := _new_ranks(comm, folder)):
         return _from_first(comm, folder, lacking, f"{folder} is missing for {name_ranks(lacking)}")
 
@@ -121,6 +126,63 @@ def find_checkpoint(
         if other := {*savers} - {0, comm.size}:
             return _from_first(comm, folder, [], f"{folder} was saved by {max(other)} ranks")
     return Checkpoint(found.folder, layout)
+
+
+def _require_one_run(comm: Communicator, folder: Path, *, is_latest: bool) -> None:
+    """Raises CheckpointError unless the other disks fit rank 0's checkpoint. Collective."""
+    own = [folder.parent / name for name in _names_in(folder.parent)]
+    own = [it for it in own if (it / _STATE).is_file()]
+    if is_latest:
+        require_same_run(comm, folder, map(stamp_in, own))
+    names = comm.collect([folder.name, _best(folder)])
+    # If the names differ, the caller says so.
+    for name in filter(None, names[0]) if len({name for name, _ in names}) == 1 else ():
+        path = folder.with_name(name).absolute()
+        require_same_stamp(comm, path, stamp_in(path) if (path / _STATE).is_file() else None)
+    if not is_latest:
+        return
+    # A checkpoint with the file of rank 0 on another disk is from a job without this rank 0.
+    led = {it.name: run_of(stamp_in(it)) for it in own if rank_file(it, 0).is_file()}
+    first, *others = comm.collect(led)
+    for rank, theirs in enumerate(others, 1):
+        for name, run in reversed(theirs.items()):
+            is_later = name not in first and _step_of(name) > _step_of(folder.name)
+            if is_later and run and run == first.get(folder.name):
+                raise CheckpointError(
+                    f"rank 0 has {folder}, but the host of rank {rank} has continued this run to "
+                    f"{folder.with_name(name)}: move that folder to the host of rank 0, or pass "
+                    "the one that you want as resume_from_checkpoint on all hosts"
+                )
+
+
+def prepare_folder(comm: Communicator, folder: Path) -> bool:
+    """Makes a checkpoint's folder; returns whether this rank is the first on its disk. Collective.
+
+    ``Trainer`` overwrites a checkpoint of this name. Other disks do so only if theirs is the same.
+    """
+    is_first = disks_of(folder.parent, comm)[comm.rank] == comm.rank
+    own = stamp_in(folder) if (folder / _STATE).is_file() else None
+    overwritten = comm.collect(own)[0]
+
+    def make() -> None:
+        if is_first and own not in (None, overwritten):
+            aside = folder.with_name(f"set-aside-{folder.name}")
+            set_aside(folder, aside)
+            log.warning(f"rank {comm.rank} has renamed {folder} of another job to {aside}")
+
+    on_all(comm, f"{folder} cannot be written", make)
+    folder.mkdir(parents=True, exist_ok=True)
+    return is_first
+
+
+def follow_deletions(comm: Communicator, saved: Path, *, deletes: bool) -> None:
+    """Deletes this run's earlier checkpoints that rank 0 no longer has. Collective."""
+    kept = comm.collect(None if comm.rank else _names_in(saved.parent))[0]
+    for name in {*_names_in(saved.parent)} - {*kept} if deletes else ():
+        old = saved.with_name(name)
+        is_own = run_of(stamp_in(old, old / _RECEIVED)) == run_of(stamp_in(saved))
+        if is_own and _step_of(name) < _step_of(saved.name):
+            shutil.rmtree(old, ignore_errors=True)
 
 
 def _step_of(name: str) -> int:

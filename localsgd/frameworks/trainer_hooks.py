@@ -21,7 +21,8 @@ from torch.utils.data import DistributedSampler, RandomSampler, SequentialSample
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import has_length
 
-from localsgd.checkpoint import protect_children
+from localsgd.checkpoint import CheckpointError, protect_children
+from localsgd.checkpoint.disks import why_unwritable
 from localsgd.checks import agreed
 from localsgd.comm.log import log
 from localsgd.data.balancer import check_speed_options
@@ -33,10 +34,17 @@ from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
 from localsgd.frameworks.samplers import has_length_of_share, yields_own_share
 from localsgd.frameworks.shared_runs import SiteBatches
+from localsgd.frameworks.stamps import new_stamp, stamp_in, write_stamp
 from localsgd.frameworks.statistics import Gather, Statistics
 from localsgd.frameworks.stopping import Stopping
 from localsgd.frameworks.streams import dividing_by_batch
-from localsgd.frameworks.trainer_checkpoints import Checkpoint, find_checkpoint, rank_file
+from localsgd.frameworks.trainer_checkpoints import (
+    Checkpoint,
+    find_checkpoint,
+    follow_deletions,
+    prepare_folder,
+    rank_file,
+)
 from localsgd.frameworks.trainer_shares import MAY_DIFFER, Shares, shares_of
 from localsgd.frameworks.trainings import Averaging, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
@@ -131,6 +139,8 @@ class TrainerHooks(Trainer):
     # Whether to divide the samples with a ``DistributedSampler``, instead of batch by batch.
     _interleaves = False
     _resumed: Checkpoint | None = None
+    # That of the checkpoint which this training has loaded or saved last.
+    _stamp = ""
     _takes_steps = False
     # Whether a training is making its loader, and whether the last one's sampler had divided it.
     _compares_samplers, _has_shares = False, True
@@ -216,11 +226,16 @@ class TrainerHooks(Trainer):
 
         Raises:
             FileNotFoundError: if this rank has no such checkpoint.
+            CheckpointError: on every rank, if a host cannot save, or has another run.
             MismatchError: on every rank, if models, checkpoints or arguments differ.
         """
         given, is_sharded = resume_from_checkpoint, self.accelerator.is_fsdp2
         found = find_checkpoint(self.comm, given, self.args.output_dir, is_sharded=is_sharded)
         self._resumed, self._flushed_step = found, None
+        self._stamp = "" if found is None else stamp_in(found.folder)
+        problem = why_unwritable(self.args.output_dir, self.comm)
+        if problem and self.args.save_strategy != "no":
+            raise CheckpointError(f"output_dir cannot be used: {problem}")
         interleaves = self._interleaves
         if found is not None and found.layout == "files":
             interleaves = found.peek(self.comm.rank)["interleaves"]
@@ -454,19 +469,15 @@ class TrainerHooks(Trainer):
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         folder = Path(self._get_output_dir(trial)) / f"checkpoint-{self.state.global_step}"
-        folder.mkdir(parents=True, exist_ok=True)
-        own = rank_file(folder, self.comm.rank)
-        if self.args.save_only_model:
-            own.touch()
-        else:
-            self._save_rank_state(own)
         label = f"the checkpoint of step {self.state.global_step}"
         stops = self.comm.collect(self.control.should_training_stop, label=label)
         # Without a shared file system, the first rank of each disk saves the model there.
-        is_first = not any(rank_file(folder, rank).is_file() for rank in range(self.comm.rank))
-        if self.args.save_only_model:
-            self.comm.barrier()
-            own.unlink()
+        is_first = prepare_folder(self.comm, folder)
+        if not self.args.save_only_model:
+            self._save_rank_state(rank_file(folder, self.comm.rank))
+        self._stamp = new_stamp(self.comm, self._stamp)
+        if is_first:
+            write_stamp(folder, self._stamp)
         # The last checkpoint has the trained model. The ranks' files are from before this flush, so
         # that a resumed run continues as if it had not stopped. After a signal, time is too short.
         if any(stops) and not self._is_preempted:
@@ -474,11 +485,12 @@ class TrainerHooks(Trainer):
         saves_too = is_first and self.comm.rank > 0 and not self.accelerator.is_fsdp2
         with self._as_main_process() if saves_too else nullcontext():
             super()._save_checkpoint(model, trial)
+        follow_deletions(self.comm, folder, deletes=saves_too and bool(self.args.save_total_limit))
 
     @contextmanager
     def _as_main_process(self) -> Iterator[None]:
         with ExitStack() as stack:
-            stack.enter_context(patched(self.args, save_on_each_node=True))
+            stack.enter_context(patched(self.args, save_on_each_node=True, save_total_limit=None))
             stack.enter_context(patched(PartialState(), local_process_index=0))
             # ``save_pretrained`` would only write on rank 0.
             for module in self.model.modules():

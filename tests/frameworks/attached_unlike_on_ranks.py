@@ -36,7 +36,21 @@ def test_one_rank_may_prepare_a_loader_without_the_others(comm):
     made = attach(Accelerator(), AutoSGD)
     if comm.rank == 0:
         made.prepare(DataLoader(range(320), batch_size=4))
+    made.prepare(DataLoader(range(320), batch_size=8))
     assert comm.collect(comm.rank) == [*range(comm.size)]
+
+
+def test_unequal_loaders_from_different_lines_are_refused_when_they_are_trained_on(comm):
+    made = attach(Accelerator(), AutoSGD)
+    if comm.rank == 0:
+        loader = made.prepare(DataLoader(range(320), batch_size=16))
+    else:
+        loader = made.prepare(DataLoader(range(320), batch_size=4))
+    batches = iter(loader)
+    loss = next(batches).float().requires_grad_().sum()
+    with pytest.raises(MismatchError, match=r"batch_size must .* got \[16, 4"):
+        made.backward(loss)
+    assert [*batches]
 
 
 def new_model():

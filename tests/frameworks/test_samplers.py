@@ -15,3 +15,11 @@ def test_a_copy_of_half_the_data_is_a_share_only_if_the_ranks_have_other_samples
         return yields_own_share(SequentialSampler(half), half, dataset, comm)
 
     assert run_threads(2, work) == [is_own] * 2
+
+
+@pytest.mark.parametrize(("second", "is_own"), [([0, 1, 5], True), ([1, 0, 0], False)])
+def test_shares_that_were_drawn_with_replacement_may_overlap(second, is_own):
+    def work(comm):
+        return yields_own_share(second if comm.rank else [0, 0, 1], range(6), range(6), comm)
+
+    assert run_threads(2, work) == [is_own] * 2

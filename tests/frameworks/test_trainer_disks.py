@@ -9,16 +9,27 @@ import sys
 from functools import partial
 from pathlib import Path
 
+import pytest
+
+from localsgd import CheckpointError
+
+
+def run(root: Path, hosts: str, situation: str) -> str:
+    from forked import TORCH, fork_ranks, torchrun_variables
+
+    imports = [*TORCH, "transformers.trainer", "lightning"]
+    ended = fork_ranks([__file__, root, situation], torchrun_variables(hosts), imports=imports)
+    said = "".join(it.stderr for it in ended)
+    assert not any(it.returncode for it in ended), said
+    return said
+
+
+def test_a_trainer_neither_resumes_nor_deletes_another_run_on_a_second_disk(tmp_path: Path) -> None:
+    assert "checkpoint-20 of another job to" in run(tmp_path, "1+1", "stale")
+
 
 def test_the_disk_of_rank_0_is_enough(tmp_path: Path) -> None:
-    from cli.jobs import run
-
-    def job(layout: str, *arguments: str) -> str:
-        ranks = str(layout.count("+") + 1)
-        ended = run("run", "-n", ranks, "--layout", layout, __file__, str(tmp_path), *arguments)
-        assert ended.returncode == 0, ended.stdout + ended.stderr
-        return ended.stderr
-
+    job = partial(run, tmp_path)
     said = job("1+1", "replaced")
     assert said.count("checkpoint-20 is missing for rank 1, so all workers continue with") == 2
     assert said.count("last.ckpt is missing for rank 1, so all workers continue with") == 1
@@ -34,7 +45,6 @@ def test_the_disk_of_rank_0_is_enough(tmp_path: Path) -> None:
 
 
 def main(root: str, situation: str) -> None:
-    import pytest
     import torch
     from safetensors.torch import load_file
     from transformers import Trainer, TrainingArguments
@@ -55,13 +65,13 @@ def main(root: str, situation: str) -> None:
                 seen.append(self.weight.tolist())
             return {"loss": (super().forward(x)[:, 0] - labels).square().mean()}
 
-    def train(name, method, steps, resume, samples=1_024):
+    def train(name, method, steps, resume, samples=1_024, **options):
         seen.clear()
         # The loss falls, so the first checkpoint counts as the best.
         best = {"load_best_model_at_end": True, "greater_is_better": True, "eval_strategy": "steps"}
         quiet = {"report_to": [], "disable_tqdm": True, "use_cpu": True}
         args = TrainingArguments(
-            name, max_steps=steps, save_steps=10, eval_steps=10, **best, **quiet
+            name, max_steps=steps, save_steps=10, eval_steps=10, **best, **quiet, **options
         )
         data, model = [{"x": torch.ones(2), "labels": 9.0}] * samples, Model(2, 1)
         trainer = Trainer(model, args, train_dataset=data, eval_dataset=data[:16])
@@ -77,6 +87,11 @@ def main(root: str, situation: str) -> None:
         "auto": partial(AutoSGD, settings={0: {"period": 4, "bits": 8}}),
         "diloco": partial(DiLoCo, period=4),
     }
+    if situation == "stale":
+        with_stale_disk(
+            comm, lambda name, *how, **more: train(name, methods["diloco"], *how, **more)
+        )
+        return
     for name, method in methods.items():
         step = 20 if situation == "replaced" else 30
         if situation == "replaced":
@@ -102,6 +117,39 @@ def main(root: str, situation: str) -> None:
             train("killed", methods["diloco"], 20, "killed/checkpoint-12" if comm.rank else None)
         with_lightning(comm, methods["diloco"])
         with_accelerate(comm, partial(AutoSGD, settings={}))
+
+
+def with_stale_disk(comm, train) -> None:
+    def put_on_second_disk(source, *steps):
+        for step in steps if comm.rank else ():
+            shutil.rmtree(f"run/checkpoint-{step}", ignore_errors=True)
+            shutil.copytree(f"{source}/checkpoint-{step}", f"run/checkpoint-{step}")
+
+    train("other", 20, None)
+    train("other", 21, True)
+    train("run", 10, None)
+    shutil.copytree("run", "copy")
+    put_on_second_disk("other", 10, 20, 21)
+    with pytest.raises(CheckpointError, match="different runs in .*0/run of rank 0 and .*1/run"):
+        train("run", 40, True)
+    with pytest.raises(CheckpointError, match="checkpoint-10 of rank 1 were not saved together"):
+        train("run", 40, "run/checkpoint-10")
+    put_on_second_disk("copy", 10)
+    train("run", 30, True, save_total_limit=2)
+    others = {"checkpoint-21", "set-aside-checkpoint-20"} if comm.rank else set()
+    assert {*os.listdir("run")} == {"checkpoint-10", "checkpoint-30", *others}
+
+    # As if the second host had continued alone.
+    if not comm.rank:
+        shutil.copytree("run/checkpoint-30", "../1/run/checkpoint-50")
+    comm.barrier()
+    with pytest.raises(CheckpointError, match="has continued this run to run/checkpoint-50"):
+        train("run", 60, True)
+
+    if comm.rank:
+        Path("taken").touch()
+    with pytest.raises(CheckpointError, match="rank 1 cannot write checkpoints to .*taken/run"):
+        train("taken/run", 10, None)
 
 
 def with_accelerate(comm, method) -> None:
@@ -130,16 +178,22 @@ def with_accelerate(comm, method) -> None:
 
     _, after_two = train(2)
     if comm.rank:
-        shutil.rmtree("state")
+        os.rename("state", "earlier")
     assert train(2, ["state"])[1] == train(4)[1]
+    if comm.rank:
+        shutil.copytree("earlier", "state", dirs_exist_ok=True)
+    with pytest.raises(CheckpointError, match="state/rank-1 of rank 1 were not saved together"):
+        train(0, ["state"])
 
     numbered = {"automatic_checkpoint_naming": True, "total_limit": 2}
     train(3, **numbered)
     assert sorted(os.listdir("checkpoints")) == ["checkpoint_1", "checkpoint_2"]
     if comm.rank:
         shutil.rmtree("checkpoints/checkpoint_2")
+    Path("checkpoints/checkpoint_1.tar.bz2").touch()
     accelerator, weight = train(0, [], **numbered)
     assert weight == after_two
+    train(1, automatic_checkpoint_naming=True, iteration=7)
 
     for texts in (["a", "b", f"/host-{comm.rank}/c"], ["a", "b", "c"][:: 1 - 2 * comm.rank]):
         accelerator.prepare(torch.utils.data.DataLoader(Dataset.from_dict({"text": texts})))
@@ -185,6 +239,22 @@ def with_lightning(comm, method) -> None:
     # As with ckpt_path="last": only the disk of rank 0 has a file of this name.
     assert os.path.exists("saved/last.ckpt") == (comm.rank == 0)
     assert fit(2, None if comm.rank else "saved/last.ckpt").global_step == 10 and len(seen) == 5
+    trainer.save_checkpoint("saved/other.ckpt")
+    if comm.rank:
+        os.replace("saved/other.ckpt.rank-1", "saved/last.ckpt.rank-1")
+    with pytest.raises(CheckpointError, match="last.ckpt.rank-1 of rank 1 were not saved together"):
+        fit(2, "saved/last.ckpt")
+    with pytest.raises(CheckpointError, match="dirpath .* cannot write checkpoints"):
+        fit(1, None, lightning.pytorch.callbacks.ModelCheckpoint("saved/last.ckpt/below"))
+    fabric = localsgd.frameworks.attach(lightning.Fabric(accelerator="cpu"), method)
+    state = {"optimizer": torch.optim.SGD(Module().parameters())}
+    for name in ("saved/a", "saved/b"):
+        fabric.save(name, state)
+    assert fabric.load("saved/a", state) == {}
+    if comm.rank:
+        os.replace("saved/b.rank-1", "saved/a.rank-1")
+    with pytest.raises(CheckpointError, match="a.rank-1 of rank 1 were not saved together"):
+        fabric.load("saved/a", state)
     if comm.rank:
         shutil.rmtree("saved")
     assert fit(2, "saved/last.ckpt").global_step == 10
