@@ -33,6 +33,7 @@ MANIFEST = "manifest.json"
 _FORMAT = 1
 # At 100 bytes per rank, enough for any number of ranks.
 _LONGEST_BYTES = 1 << 26
+_LONGEST_HEADER_BYTES = 100_000_000
 _STATE = "state"
 _PIECE_BYTES = 1 << 20
 
@@ -66,6 +67,9 @@ def write(path: Path, value: Any, arrays: Arrays) -> RankFile:
         with suppress(OSError):
             path.chmod(mode)
     with path.open("rb") as file:
+        # safetensors before 0.7 writes such a header, and then cannot read it.
+        if int.from_bytes(os.pread(file.fileno(), 8, 0), "little") > _LONGEST_HEADER_BYTES:
+            raise OSError(f"{path}: header too large: long lists must be arrays")
         os.fsync(file.fileno())
         return RankFile(os.fstat(file.fileno()).st_size, _digest(file))
 

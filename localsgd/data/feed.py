@@ -55,6 +55,11 @@ class Batches:
         return not (self.is_exhausted or self.is_left)
 
     @property
+    def is_used_up(self) -> bool:
+        """As ``is_exhausted``, also for a loader with processes, which never asks past the end."""
+        return self.is_exhausted or (self.has_last and self.per_step > 0 and not self.is_repeated)
+
+    @property
     def was_read_through(self) -> bool:
         """Whether the loop has ended without a step, as an evaluation does."""
         has_ended = (self.has_last or self.is_left) and len(self._sizes) > 1
@@ -184,7 +189,7 @@ class FeedReader:
         if source is None or not source.is_unequal or feed.number == self._first:
             return None
         # Another training may have taken its step on these batches after the end of their loop.
-        is_over = source.is_exhausted and feed.number == self._last
+        is_over = source.is_used_up and feed.number == self._last
         return None if is_over and source.thread == self._thread else sum(feed.sizes)
 
     def count_average(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from contextlib import nullcontext
 from functools import partial
+from itertools import cycle, islice
 
 import pytest
 import torch
@@ -173,3 +174,17 @@ def test_a_step_whose_gradients_were_cleared_counts_once(ending, bad):
         return optimizer.steps, model.weight.item()
 
     assert run_threads(2, work, hosts="1+1") == [(8, -(8 + 5) / 2)] * 2
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_cycled_loader_warns_also_if_only_one_worker_reads_in_a_process():
+    def work(comm):
+        model, optimizer = start(comm, SYNCHRONOUS[0])
+        sampler = ShardSampler(8, (3, 1)[comm.rank], comm=comm)
+        loader = DataLoader(torch.ones(8, 1), batch_sampler=sampler, num_workers=comm.rank)
+        for batch in islice(cycle(loader), 3):
+            model(batch).mean().backward()
+            optimizer.step()
+
+    with pytest.warns(UserWarning, match="as by itertools.cycle"):
+        run_threads(2, work)
