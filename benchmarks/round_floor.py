@@ -103,7 +103,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--dtypes", nargs="+", default=["float32", "bfloat16"])
     parser.add_argument("--bits", nargs="+", type=int, default=[8, 2, 1])
-    parser.add_argument("--delays", nargs="+", type=int, default=[0, 1])
+    parser.add_argument("--delays", nargs="+", type=int, default=[1], help="0 is blocking")
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
     os.environ.update(LOCALSGD_COMPILE="first", LOCALSGD_THREADS="1")

@@ -154,6 +154,19 @@ def test_the_first_round_of_a_large_model_is_compiled(large, monkeypatch, direct
     on("2+1", lambda comm: two_periods(comm, {**STREAMING, "direct": direct}))
 
 
+@pytest.mark.long
+def test_a_huge_model_changes_its_setting_with_compiled_loops(large, monkeypatch):
+    monkeypatch.setattr(fused, "_LARGE_MODEL", SIZE // 20)
+    first = {**SETTING, "direct": True, "short_flush": True}
+
+    def work(comm):
+        params = model(comm, dtype="bfloat16")
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: first, 2: {**first, "period": 2}})
+        return train(training, params, range(4))
+
+    assert_same_in_all_ways(monkeypatch, "1+1", work)
+
+
 def test_exact_gradients_and_their_probe_compile_nothing(large):
     def work(comm):
         two_periods(comm, {})
