@@ -1,6 +1,8 @@
 """Data-parallel training that synchronizes every N steps instead of every step."""
 
-from localsgd import gossip, lr, optim, outer, simulate
+from typing import TYPE_CHECKING, Any
+
+from localsgd import lr, optim, outer
 from localsgd.arrays import Arena, Buffers, Derived, FlatArrays, Subset, Variance, WeightedMean
 from localsgd.averagers import (
     DirectionalAverager,
@@ -15,7 +17,6 @@ from localsgd.averagers import (
     StreamingAverager,
     average_parameters,
 )
-from localsgd.checkpoint import CheckpointError, Checkpoints, Preempted
 from localsgd.comm import (
     NON_MEMBER,
     Communicator,
@@ -31,26 +32,32 @@ from localsgd.comm import (
     world,
 )
 from localsgd.data import RandomStreams, ShardSampler
-from localsgd.decoupled import DecoupledAverager, Merging, Quorum
-from localsgd.elastic import Survival
 from localsgd.engine import Guard, ModelAverager, Participation
 from localsgd.gradients import GradientStage
-from localsgd.methods import (
-    EASGD,
-    SCAFFOLD,
-    AutoSGD,
-    DecoupledDiLoCo,
-    DiLoCo,
-    LocalSGD,
-    OverlappedSGD,
-    SharedDiLoCo,
-    SlowMo,
-    StreamingDiLoCo,
-)
 from localsgd.moved import add_former_names as _add_former_names
+from localsgd.on_demand import find as _find
 from localsgd.schedules import AdaComm, Schedule, Timed, aligned, every, post_local, quadratic, when
 from localsgd.telemetry import Telemetry
 from localsgd.training import PostLocalSGDOptimizer
+
+# A job under ``localsgd wrap`` needs none of these.
+if TYPE_CHECKING:
+    from localsgd import gossip, simulate
+    from localsgd.checkpoint import CheckpointError, Checkpoints, Preempted
+    from localsgd.decoupled import DecoupledAverager, Merging, Quorum
+    from localsgd.elastic import Survival
+    from localsgd.methods import (
+        EASGD,
+        SCAFFOLD,
+        AutoSGD,
+        DecoupledDiLoCo,
+        DiLoCo,
+        LocalSGD,
+        OverlappedSGD,
+        SharedDiLoCo,
+        SlowMo,
+        StreamingDiLoCo,
+    )
 
 _add_former_names()
 
@@ -126,10 +133,15 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> str:
+def __getattr__(name: str) -> Any:
     if name == "__version__":
         # Looked up when it is wanted, since that takes a while.
         from importlib.metadata import version
 
         return version("localsgd")
-    raise AttributeError(f"module 'localsgd' has no attribute {name!r}")
+    parts = "decoupled", "checkpoint", "elastic", "methods", "gossip", "simulate", "sites", "tuning"
+    return _find(__name__, name, parts)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 from forked import TORCH, fork_ranks, free_port, torchrun_variables
 
 PROGRAMS = Path(__file__).with_name("ddp_programs")
@@ -62,7 +64,7 @@ class Job:
 
 def run_forked(jobs, *, wrapped, imports=()):
     """Runs jobs one after the other; ``imports`` are further modules that they all need."""
-    modules = [*TORCH, *imports, *["localsgd.torch", "localsgd.frameworks"] * wrapped]
+    modules = [*TORCH, *imports, *["localsgd.wrap.job"] * wrapped]
     # torch's reducer deadlocks if it frees a gloo group whose threads still hold tensors.
     options = {"imports": modules, "prefix": WRAP * wrapped, "finalize": wrapped}
     for job in jobs:
@@ -75,9 +77,24 @@ def run_forked(jobs, *, wrapped, imports=()):
         job.errors = [it.stdout + it.stderr for it in ended]
 
 
+def assert_switches(folder, hosts, *arguments):
+    """Takes every way between exact steps, gradients in 8 bits, and local steps."""
+    settings = {3: {"period": 2}, 6: {}, 9: {"bits": 8}, 12: {"period": 2}, 15: {"bits": 8}}
+    variables = {"LOCALSGD_WRAP": json.dumps({"settings": settings})}
+    run_forked([job := Job(["switches.py", *arguments], folder, variables, hosts)], wrapped=True)
+    of_hosts = {"1+1": [1, 2], "2+1": [1.5, 1.5, 3], "2+2": [1.5, 1.5, 3.5, 3.5]}[hosts]
+    exact = pytest.approx((len(of_hosts) + 1) / 2)
+    # Two bits of mantissa.
+    rounded = pytest.approx(exact.expected, rel=1 / 8)
+    for rank, local in enumerate(of_hosts):
+        means = [exact, local, exact, rounded, local, rounded]
+        for name, found in job.result(f"gradients-{rank}.pt").items():
+            assert found == [[it, it] for it in means for _ in range(3)], (name, rank, found)
+
+
 def assert_like_ddp(ddp, synchronous, local):
     """For what ``task.save`` has written: DDP's weights, and others that have learned as much."""
-    assert (synchronous["weights"] - ddp["weights"]).abs().max() < 1e-5
+    assert synchronous["weights"].equal(ddp["weights"])
     assert (local["weights"] - ddp["weights"]).abs().max() > 1e-3
     # Local steps cost some loss, here most of all because there are few.
     assert local["fall"] > 0.75 * ddp["fall"]

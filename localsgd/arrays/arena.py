@@ -16,7 +16,15 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from localsgd.arrays.layout import Layout, check_parameters
-from localsgd.checks import agreed, as_plain, difference_of, lines_of_values, make_equal, workers_of
+from localsgd.checks import (
+    agreed,
+    as_plain,
+    difference_of,
+    digest_of,
+    lines_of_values,
+    make_equal,
+    workers_of,
+)
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.cores import elementwise
 from localsgd.comm.dtypes import not_finite
@@ -202,7 +210,14 @@ class Arena(FlatArrays):
 
     Attributes:
         trainers: the optimizer that trains each parameter, for ``localsgd.optim``.
+        has_memory: False if the values are elsewhere, and only ``read`` and fragments reach them.
     """
+
+    has_memory = True
+
+    def digest(self) -> str:
+        """A text that is equal for equal values."""
+        return digest_of(self.read())
 
     def sampled(self, count: int) -> dict[str, Array]:
         """Evenly spaced values of each parameter that has any; at most ``count`` of each."""

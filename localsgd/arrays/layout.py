@@ -16,7 +16,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from localsgd.comm.contract import Array
+from localsgd.comm.contract import Array, address_of
 
 DTYPES: tuple[np.dtype[Any], ...] = tuple(
     np.dtype(kind) for kind in (np.float16, ml_dtypes.bfloat16, np.float32, np.float64)
@@ -109,13 +109,18 @@ def check_arrays(params: Mapping[str, NDArray[Any]]) -> None:
 def _check_distinct(items: Iterable[tuple[str, NDArray[Any]]]) -> None:
     """Compares arrays that are adjacent in memory, which finds equal and overlapping ones."""
     filled = [(name, array) for name, array in items if array.size]
-    filled.sort(key=lambda item: (np.lib.array_utils.byte_bounds(item[1])[0], item[0]))
+    filled.sort(key=lambda item: (_lowest_address(item[1]), item[0]))
     for (one, first), (other, second) in pairwise(filled):
         if np.shares_memory(first, second):
             raise ValueError(
                 f"parameters must not overlap in memory, got {one!r} and {other!r} on the same "
                 "bytes"
             )
+
+
+def _lowest_address(array: NDArray[Any]) -> int:
+    steps = zip(array.strides, array.shape, strict=True)
+    return address_of(array) + sum(min(0, step * (extent - 1)) for step, extent in steps)
 
 
 def _kind(value: object) -> str:

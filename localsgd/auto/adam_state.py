@@ -22,6 +22,9 @@ def scale(state: Mapping[str, Any], keys: Iterable[str], factor: float) -> None:
     """Multiplies those of these entries that a parameter's state has, in place."""
     for key in keys:
         if (values := state.get(_SCALES.get(key, key), state.get(key))) is not None:
+            if getattr(values, "is_paged", False):
+                # The CPU changes this memory, which the device must not use meanwhile.
+                import_module("torch").accelerator.synchronize()
             local = getattr(values, "_local_tensor", values)
             target = local.scale if _is_of_torchao(local) else values
             target *= factor

@@ -9,7 +9,8 @@ from typing import Any
 from localsgd.arrays import Arena, Arenas
 from localsgd.auto.chooser import Chooser, rehearsal
 from localsgd.auto.policy import AutoPolicy
-from localsgd.auto.resources import lack_of_memory
+from localsgd.auto.probes import Size
+from localsgd.auto.resources import Room, lack_of_memory
 from localsgd.auto.rule import Trainee
 from localsgd.auto.schedule import AutoSchedule, checked_settings
 from localsgd.auto.setting import Setting, phase_of
@@ -34,10 +35,13 @@ class AutoAverager(ModelAverager):
         stopwatch: times steps for the next review.
         arguments: the beginning of the arguments in the line that it prints.
         on_switch: functions that get each new setting, on all workers; they may be collective.
+        begins_late: whether the memory of rounds comes only with the first local setting. The
+            caller must then call ``begin`` after each change of the setting.
     """
 
     supports = Supports(update_of=False, new_schedule=False)
     arguments = "optimizer"
+    begins_late = False
     _arrays_type = Streams
     _rule: InPhases
     _policy: AutoPolicy
@@ -107,18 +111,47 @@ class AutoAverager(ModelAverager):
         plan, arenas = self.plan, self.engine.trained.of(params)
         later = [setting for step, setting in (plan.given or {}).items() if step > self.step]
         settings = [] if self.comm.joining else [plan.setting, *later]
-        if lack := lack_of_memory(self.comm, settings, arenas, Setting()):
+        # Later settings were checked with the first, or by the chooser.
+        settings = [] if self.begins_late and self.step else settings
+        if lack := lack_of_memory(self.comm, settings, Size.of(arenas), Room.of(arenas), Setting()):
             raise MemoryError(lack)
         if is_incomplete := self.engine.state.is_incomplete():
             self._arrange(self.step)
+        if self._is_dormant:
+            return
         # Two kinds of GPU round a synchronous step differently.
-        if is_incomplete or self._switched_after == self.step > 0:
-            self._rule.equalize(arenas)
+        if is_incomplete or self.begins_late or self._switched_after == self.step > 0:
+            with self.stopwatch.paused():
+                self._rule.equalize(arenas)
         elif plan.keeps_equal or not self.step:
             with self.stopwatch.paused():
                 self._replicas.compare(arenas, self.step)
         # Another optimizer may be timing its step.
         with self.stopwatch.paused():
+            super().begin(params)
+
+    @property
+    def begun(self) -> bool:
+        return self._is_dormant or super().begun
+
+    @property
+    def _is_dormant(self) -> bool:
+        return self.begins_late and self.plan.keeps_equal
+
+    def count_step(self) -> None:
+        """Counts a step without recorded samples, after which the workers do not meet."""
+        counting = self.engine.counting
+        self.comm.progress[0] = counting.step = counting.step + 1
+        self._policy.end_step(counting.step)
+
+    def equalize(self, arenas: Sequence[Arena]) -> None:
+        """Sets these arenas to the exact mean of the workers, if they differ. Collective."""
+        self._rule.equalize(arenas)
+
+    def restart(self, params: Arenas) -> None:
+        """After ``reset``, begins the current setting again from equal parameters. Collective."""
+        self._arrange(self.step)
+        if not self._is_dormant:
             super().begin(params)
 
     def land(self, params: Arenas) -> None:
@@ -138,9 +171,11 @@ class AutoAverager(ModelAverager):
                 self._rule.synchronize(arenas, "round", step, group, along)
         else:
             with self.stopwatch.paused():
-                self._rule.end_phase(arenas, along, step)
+                if not self._is_dormant:
+                    self._rule.end_phase(arenas, along, step)
                 self._adopt(step, wanted)
-                self.engine.arrays.begin(arenas)
+                if not self.begins_late:
+                    self.engine.arrays.begin(arenas)
                 for callback in self.on_switch:
                     callback(wanted)
         if self.plan.chooser is not None and wanted is not None:

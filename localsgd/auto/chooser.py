@@ -19,7 +19,7 @@ from typing import Any
 
 from localsgd.arrays import Arena
 from localsgd.auto.probes import Prober, Size
-from localsgd.auto.resources import lack_of_memory
+from localsgd.auto.resources import Room, lack_of_memory
 from localsgd.auto.rule import Costs, Trainee, caution, choose, still_suits
 from localsgd.auto.setting import Setting
 from localsgd.auto.siblings import Registration, Siblings
@@ -108,6 +108,7 @@ class Chooser:
     """
 
     _size: Size | None = None
+    _room = Room()
     _has_cautioned = _has_named_lack = False
     # Whether a sampler divides the batches by the workers' speeds.
     _is_by_speed = False
@@ -131,9 +132,15 @@ class Chooser:
         self._began_s: float | None = comm.now() - comm.traffic.seconds
         self._looks_again = True
 
-    def expect(self, size: Size) -> None:
-        """Gives the size of the model before training has begun."""
-        self._size, self._registration.nbytes = size, size.nbytes
+    def expect(self, arenas: Sequence[Arena]) -> None:
+        """Shows the model before training has begun."""
+        self._size = Size.of(arenas)
+        self._registration.nbytes, self._room = self._size.nbytes, Room.of(arenas)
+
+    def add_to_step(self, seconds: float) -> None:
+        """Before ``look_ahead``, adds computation that came before this chooser was made."""
+        assert self._began_s is not None
+        self._began_s -= seconds
 
     def entries(self) -> Entries:
         """The entries of the state; one that was saved with given settings has none."""
@@ -186,10 +193,14 @@ class Chooser:
             if wait_s < max(_HOPELESS_S, _HOPELESS_STEPS * step_s):
                 return None
             self.costs = self._compressed(costs, size, begin_s)
+            costs = self.costs.times(self._load(size))
+            chosen = choose(costs, self._trainee_of(size), self._waiting)
+            if not self.fits(chosen, Setting(), size, self._room):
+                return None
         # The time of the step is a guess, so the first choice is still to come.
         self.has_chosen, self.is_provisional, self._clock = False, True, Clock()
         self.next_review = step + _ENOUGH_STEPS
-        return choose(self.costs.times(self._load(size)), self._trainee_of(size), self._waiting)
+        return chosen
 
     def _own_siblings(self) -> Siblings:
         return self._registration.siblings(with_new=not self.has_chosen)
@@ -226,14 +237,19 @@ class Chooser:
         self._stopwatch.start(is_on=self._clock.is_timed)
         return chosen
 
-    def fits(self, chosen: Setting, current: Setting, arenas: Sequence[Arena]) -> bool:
-        """Whether all hosts have the memory to switch; warns once if not. Collective."""
+    def fits(self, chosen: Setting, current: Setting, size: Size, room: Room) -> bool:
+        """Whether all hosts have the memory to switch; warns once if not. Collective.
+
+        If they have, the loops of the setting start to compile.
+        """
         if chosen == current:
             return True
-        lack = lack_of_memory(self._comm, [chosen], arenas, current)
+        lack = lack_of_memory(self._comm, [chosen], size, room, current)
         if lack is not None and not self._has_named_lack:
             self._has_named_lack = True
             self._warn(f"workers continue with {current.in_words}, since {lack}")
+        if lack is None:
+            self.prober.prepare_for(chosen, size)
         return lack is None
 
     def _glance(self, step: int, pace_s: float) -> None:
@@ -331,7 +347,8 @@ class Chooser:
     def _compressed(self, costs: Costs, size: Size, begin_s: float) -> Costs:
         """Ends probes that began at this time with those of compression. Collective."""
         costs = self.prober.with_compression(costs, size)
-        self.probes_s = max(self._comm.collect_ranks(self._comm.now() - begin_s, label=_LABEL))
+        own_s = self._comm.now() - begin_s - self.prober.compiling_s
+        self.probes_s = max(self._comm.collect_ranks(own_s, label=_LABEL))
         return costs
 
     def _collect(self, step: int, arenas: Sequence[Arena]) -> tuple[Laps, Size, float, float, int]:

@@ -44,6 +44,16 @@ def kind_of(optimizers: Sequence[Any]) -> Inner:
     return kinds.pop() if len(kinds) == 1 else "other"
 
 
+def value_bytes_of(optim: Any) -> int:
+    """2 if most trained values have 16 bits, otherwise 4."""
+    if hasattr(optim, "arenas"):
+        sizes = [(arena.layout.count, arena.dtype.itemsize) for arena in optim.arenas]
+    else:
+        params = (param for group in optim.param_groups for param in group["params"])
+        sizes = [(param.numel(), param.element_size()) for param in params if param.requires_grad]
+    return 2 if sum(count if size == 2 else -count for count, size in sizes) > 0 else 4
+
+
 def _kind_of(optimizer: Any) -> Inner:
     classes = [it.__name__ for it in type(optimizer).__mro__]
     names, groups = " ".join(classes), optimizer.param_groups
@@ -54,10 +64,18 @@ def _kind_of(optimizer: Any) -> Inner:
     if "Muon" in names:
         return "muon"
     if any(it in names for it in _LIKE_ADAM):
+        if any(_has_other_momentum(optimizer, group) for group in groups):
+            return "other"
         # A program lowers beta1 this far where momentum harms, as in GANs.
         firsts = (_decay_rate(optimizer, group, "beta1") for group in groups)
         return "other" if any(it is not None and it <= BETA1 for it in firsts) else "adam"
     return "sgd" if {"SGD", "FusedSGD", "SGD8bit", "SGD32bit"} & set(classes) else "other"
+
+
+def _has_other_momentum(optim: object, group: Mapping[str, Any]) -> bool:
+    """Whether a group has momentum that ``beta1`` of a setting does not limit."""
+    further_betas = (group.get("betas") or ())[len(_betas_of(optim)) :]
+    return any((group.get("momentum"), group.get("beta1"), *further_betas))
 
 
 def _names_of(kind: type) -> str:
@@ -104,10 +122,12 @@ class Damping:
 
     # Pickles of earlier releases lack it.
     peaks: Sequence[float] = ()
+    # The keys of groups that the optimizer writes in its step, and that therefore stay its own.
+    _written: frozenset[str] = frozenset()
 
     def __init__(self) -> None:
         self.peaks = []
-        self._originals: list[tuple[dict[str, Any], str, Any]] = []
+        self._originals: list[tuple[dict[str, Any], str, Any, Any]] = []
         self._rates: list[tuple[Any, Any]] = []
         self._applied: tuple[Any, Setting] | None = None
 
@@ -174,8 +194,11 @@ class Damping:
             rate, value = self._rates.pop()
             rate.copy_(value)
         while self._originals:
-            group, key, value = self._originals.pop()
-            group[key] = value
+            group, key, original, value = self._originals.pop()
+            if group[key] is value:
+                group[key] = original
+            else:
+                self._written |= {key}
 
     def _replace_decay_rate(
         self, optim: Any, group: dict[str, Any], meaning: str, value: Any
@@ -188,8 +211,9 @@ class Damping:
             self._replace(group, _KEYS[meaning], value)
 
     def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
-        self._originals.append((group, key, group[key]))
-        group[key] = value
+        if key not in self._written:
+            self._originals.append((group, key, group[key], value))
+            group[key] = value
 
 
 class BiasCorrection:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from typing import NamedTuple
 
 from localsgd.arrays import Arena
 from localsgd.auto.probes import Size
@@ -16,6 +16,18 @@ from localsgd.comm.units import size_in_words
 _DIRECT_S, _THROUGH_OWNERS_S = 5e-9, 8e-9
 # Needs below this are not worth a collective.
 _SMALL_BYTES = 64 << 20
+
+
+class Room(NamedTuple):
+    """The free bytes on a model's accelerator, and whether rounds can use its arenas' memory."""
+
+    device_bytes: float | None = None
+    is_in_place: bool = True
+
+    @classmethod
+    def of(cls, arenas: Sequence[Arena]) -> Room:
+        on_devices = [free for arena in arenas if (free := arena.free_device_bytes()) is not None]
+        return cls(min(on_devices, default=None), all(arena.has_memory for arena in arenas))
 
 
 def core_s(setting: Setting, size: Size) -> float:
@@ -54,13 +66,13 @@ def _pinned_bytes(setting: Setting, size: Size) -> int:
 
 
 def lack_of_memory(
-    comm: Communicator, settings: Iterable[Setting], arenas: Sequence[Arena], current: Setting
+    comm: Communicator, settings: Iterable[Setting], size: Size, room: Room, current: Setting
 ) -> str | None:
     """Why a host or device cannot switch from the current setting to one of these; None if all can.
 
     Collective, unless the model is small.
     """
-    settings, topology, size = [it for it in settings if it.period], comm.topology, Size.of(arenas)
+    settings, topology = [it for it in settings if it.period], comm.topology
     if not settings:
         return None
 
@@ -68,18 +80,22 @@ def lack_of_memory(
         return max(needs(setting, size) for setting in settings) - needs(current, size)
 
     def on_host(ranks: int, *, is_pinned: bool) -> int:
-        own = partial(host_bytes, hosts=len(topology.hosts), ranks=ranks)
-        return more(lambda *given: own(*given) + is_pinned * ranks * _pinned_bytes(*given))
+        def needs(setting: Setting, size: Size) -> int:
+            is_copied = setting.period and not (room.is_in_place or _buffer_bytes(setting, size))
+            of_rank = size.nbytes if is_copied else is_pinned * _pinned_bytes(setting, size)
+            return host_bytes(setting, size, len(topology.hosts), ranks) + ranks * of_rank
+
+        return more(needs)
 
     # The parts of a sharded model may differ in size.
     parts = len(comm.ranks_of(comm.rank))
     if parts == 1 and on_host(topology.most_neighbours, is_pinned=True) < _SMALL_BYTES:
         return None
-    on_devices = [free for arena in arenas if (free := arena.free_device_bytes()) is not None]
-    wanted = parts * on_host(len(topology.neighbours(comm.rank)), is_pinned=bool(on_devices))
+    is_on_device = room.device_bytes is not None
+    wanted = parts * on_host(len(topology.neighbours(comm.rank)), is_pinned=is_on_device)
     own = [["host", wanted, available_bytes()]]
-    if on_devices:
-        own.append(["device", more(_buffer_bytes), min(on_devices)])
+    if is_on_device:
+        own.append(["device", more(_buffer_bytes), room.device_bytes])
     for rank, places in enumerate(comm.collect_ranks(own, label="the memory of the hosts")):
         for place, wanted, free in places:
             if wanted > free:

@@ -8,6 +8,8 @@ from typing import Any
 
 from localsgd.arrays import Arena
 from localsgd.auto.chooser import Chooser
+from localsgd.auto.probes import Size
+from localsgd.auto.resources import Room
 from localsgd.auto.setting import Setting
 from localsgd.checks import checked_count
 from localsgd.engine import Companion, is_buffers
@@ -29,12 +31,13 @@ class AutoSchedule:
         chooser: measures and chooses; None if settings were given, and with one worker.
         streaming: the rounds of the current setting.
         meets_anyway: whether workers also meet now and then in synchronous training.
+        is_fixed: whether the current setting stays for now.
         verify: the steps after which they compare their parameters, if they must be equal.
         moments: shares the inner optimizer's second moments; None if that is not possible.
     """
 
     streaming: Streaming
-    meets_anyway = False
+    meets_anyway = is_fixed = False
     verify: Schedule | None = None
     moments: Companion | None = None
 
@@ -69,7 +72,7 @@ class AutoSchedule:
 
     def given_after(self, step: int) -> Setting | None:
         """The setting that the program wants after this step, if it has passed any."""
-        if self.given is None:
+        if self.given is None or self.is_fixed:
             return None
         starts = [start for start in self.given if start <= step]
         return self.given[max(starts)] if starts else Setting()
@@ -79,7 +82,8 @@ class AutoSchedule:
         if self.chooser is None or not self.is_reviewed(step):
             return self.given_after(step)
         chosen = self.chooser.review(step, self.setting, arenas)
-        return chosen if chosen and self.chooser.fits(chosen, self.setting, arenas) else None
+        fits = chosen and self.chooser.fits(chosen, self.setting, Size.of(arenas), Room.of(arenas))
+        return chosen if fits else None
 
     def add(self, step: int, setting: Setting) -> None:
         """Makes a setting the current one."""
@@ -96,12 +100,13 @@ class AutoSchedule:
 
     def is_reviewed(self, step: int) -> bool:
         """Whether the workers compare their times after this step."""
+        if self.chooser is None or step < self.chooser.next_review or self.is_fixed:
+            return False
         # Otherwise they would wait for a round that runs in the background.
         setting, since = self.setting, step - self.streaming.warmup_steps
         is_idle = setting.period is None or bool(self.streaming.leaving(step))
         # A first guess may have a period that is far too long to wait for.
-        is_idle |= since < self.period // setting.fragments
-        return self.chooser is not None and step >= self.chooser.next_review and is_idle
+        return is_idle or since < self.period // setting.fragments
 
     def meets_in_synchronous_step(self, step: int) -> bool:
         """Whether buffers are averaged, and workers may join, after this step without a round."""
@@ -137,7 +142,7 @@ class AutoSchedule:
             or self.is_reviewed(step)
             or self.given_after(step) not in (None, self.setting)
             or self.meets_in_synchronous_step(step)
-            or (self.keeps_equal and is_compared(step))
+            or (is_compared(step) and self.keeps_equal)
             or (self.verify is not None and self.keeps_equal and self.verify.due(step))
         )
 

@@ -49,9 +49,9 @@ class Stopwatch:
 
     def start(self, *, is_on: bool) -> None:
         """Begins a step."""
-        self._compiled = Compiler.ended
-        self._since_s, self._waited_s = self._now() if is_on else None, self._totals.waited_s
-        self._contention_s = self._contention()
+        self._compiled, self._since_s = Compiler.ended, self._now() if is_on else None
+        if is_on:
+            self._waited_s, self._contention_s = self._totals.waited_s, self._contention()
 
     def stop(self, step: int) -> None:
         """Records the step that has ended, if it was timed and no loop was compiled meanwhile."""
@@ -63,6 +63,14 @@ class Stopwatch:
             waited_s = seconds if self.is_idle else min(seconds, waited_s)
             self.laps[step] = _rounded(seconds - waited_s), _rounded(waited_s)
         self._since_s, self.is_idle = None, False
+
+    @property
+    def is_on(self) -> bool:
+        return self._since_s is not None
+
+    def add_wait(self, seconds: float) -> None:
+        """Counts time that has just passed as communication."""
+        self._totals.waited_s += seconds
 
     def clear(self) -> None:
         """Forgets all steps, also the current one."""

@@ -8,6 +8,7 @@ descendants now and then, until the command ends. Only Linux supports this.
 from __future__ import annotations
 
 import os
+import re
 import select
 import time
 from contextlib import suppress
@@ -52,6 +53,12 @@ def _watch(command: int, ended: int, marker: str) -> None:
         for process in (command, *descendants(command)):
             maps = _read(process, "maps")
             has_job |= marker in maps or _read(process, "comm").strip() in _LAUNCHERS
+            if exported := _incomplete_export(process):
+                say(
+                    f"the tasks of Slurm are not wrapped, since --export={exported} drops our "
+                    "variables: begin that list with ALL, or put `localsgd wrap` after srun"
+                )
+                return
             # The mappings of a process that has just imported torch may have been read in part.
             if _is_unwrapped(maps, marker) and _is_unwrapped(_read(process, "maps"), marker):
                 words = " ".join(_read(process, "cmdline").split("\0")).strip()[:100]
@@ -66,6 +73,16 @@ def _watch(command: int, ended: int, marker: str) -> None:
             "nothing was wrapped, since no process below the command has imported torch. If it "
             "starts its job by ssh or in a container, put `localsgd wrap` before the command there"
         )
+
+
+def _incomplete_export(process: int) -> str:
+    """The list of variables that a command of Slurm passes on, if ours are not among them."""
+    if _read(process, "comm").strip() not in ("srun", "sbatch"):
+        return ""
+    lists = re.findall(r"\bSLURM_EXPORT_ENV=([^\0]+)", _read(process, "environ"))
+    lists += re.findall(r"\0--export[=\0]([^\0]+)", _read(process, "cmdline"))[:1]
+    names = {*lists[-1].upper().split(",")} if lists else {"ALL"}
+    return "" if "ALL" in names or {"PYTHONPATH", "LOCALSGD_WRAP"} <= names else lists[-1]
 
 
 def _is_unwrapped(maps: str, marker: str) -> bool:

@@ -35,12 +35,17 @@ def settings_in(text: str) -> dict[int, dict[str, Any]]:
     Raises:
         TypeError, ValueError: if it is anything else, or a setting is invalid.
     """
+    cause = ""
     try:
         given = _literal(ast.parse(text.strip(), mode="eval").body)
-    except (SyntaxError, TypeError, ValueError, RecursionError, MemoryError):
-        given = None
+    except SyntaxError as error:
+        given, cause = None, f": {error.msg}"
+    except (TypeError, ValueError, RecursionError, MemoryError):
+        given, cause = None, ": only numbers, strings, True, False, None and dicts are allowed"
     if not isinstance(given, dict):
-        raise ValueError(f"it must be a dict of settings by step, as {_EXAMPLE}, got {text[:80]!r}")
+        raise ValueError(
+            f"it must be a dict of settings by step, as {_EXAMPLE}, got {text[:80]!r}{cause}"
+        )
     settings = {}
     for key, options in given.items():
         step = int(key) if isinstance(key, str) and key.isdecimal() else key
@@ -49,12 +54,14 @@ def settings_in(text: str) -> dict[int, dict[str, Any]]:
 
 
 def _literal(node: ast.expr | None) -> Any:
-    """As ``ast.literal_eval``, but a dict may also be written ``dict(name=value)``."""
+    """As ``ast.literal_eval``, but it also takes ``dict(name=value)`` and JSON."""
     match node:
         case ast.Call(func=ast.Name(id="dict"), args=[], keywords=keywords):
             return {keyword.arg: _literal(keyword.value) for keyword in keywords}
         case ast.Dict(keys=keys, values=values):
             return dict(zip(map(_literal, keys), map(_literal, values), strict=True))
+        case ast.Name(id="true" | "false" | "null" as word):
+            return json.loads(word)
         case None:
             raise ValueError("a dict must not unpack another")
     return ast.literal_eval(node)

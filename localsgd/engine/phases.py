@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from localsgd.arrays import Arena
-from localsgd.checks import difference_of, digest_of
+from localsgd.checks import difference_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 from localsgd.engine.averager import ModelAverager
@@ -196,5 +196,5 @@ class InPhases(InTurn):
     def _workers_differ(self, arenas: Sequence[Arena]) -> bool:
         """Whether any bit of the parameters differs. Collective."""
         comm = self.averager.comm
-        digests = [digest_of(arena.read()) for arena in arenas] if comm.size > 1 else []
+        digests = [arena.digest() for arena in arenas] if comm.size > 1 else []
         return difference_of(comm, digests) is not None

@@ -133,7 +133,7 @@ class Streams(KeptArrays):
         if self.serial is None or not self.saves_memory:
             pool = Pool(self._comm, chain(*lengths))
             return [Fragment(names, arenas, pool.allocate) for names in plan]
-        if len(plan) == 1 and not self.serial.delay:
+        if len(plan) == 1 and not self.serial.delay and all(it.has_memory for it in arenas):
             return [Fragment.in_place(arenas)]
         pool = Pool(self._comm, max(lengths, key=Pool.nbytes))
         return [Fragment(names, arenas, copy(pool).allocate) for names in plan]

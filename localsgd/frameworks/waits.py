@@ -6,32 +6,19 @@ wraps the collectives of its process groups, and records who calls them.
 
 from __future__ import annotations
 
-import sys
-import traceback
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
 from torch.optim import Optimizer
 
 from localsgd.comm import Communicator
+from localsgd.torch.comm.collectives import caller, watching
 
 # Only what happens in each of these steps is named, so that a log line or an evaluation is not.
 _STEPS = 3
-_COLLECTIVES = (
-    *("allreduce", "allgather", "_allgather_base", "all_gather_single"),
-    *("broadcast", "barrier", "reduce", "gather", "scatter"),
-)
-# Modules that only pass a collective on.
-_BETWEEN = (
-    *("torch.", "localsgd.", "contextlib", "lightning_utilities.", "lightning.fabric."),
-    *("lightning_fabric.", "pytorch_lightning.strategies."),
-    *("accelerate.utils.", "accelerate.accelerator", "accelerate.state"),
-    *("transformers.trainer_pt_utils", "lightning.pytorch.strategies."),
-)
 # By the beginning of the caller's module and function.
 _REMEDIES = {
     "transformers.trainer:_maybe_log": "make logging_steps a multiple of the period",
@@ -71,7 +58,8 @@ class Waits:
                 self._pause()
             elif len(self._steps) < _STEPS:
                 if not self._steps:
-                    self._wrap_collectives()
+                    _WRAPPERS.close()
+                    _WRAPPERS.enter_context(watching(self._size, self._run))
                 self._steps.append({})
             else:
                 self._warn()
@@ -81,17 +69,11 @@ class Waits:
 
     def record(self) -> None:
         """Records that the caller waits for all workers."""
-        if not self._steps:
-            return
-        for frame, _ in traceback.walk_stack(sys._getframe()):
-            module, code = frame.f_globals.get("__name__", ""), frame.f_code
-            if module.startswith("localsgd.torch."):
-                return  # a round
-            if not module.startswith(_BETWEEN):
-                caller = f"{module}:{code.co_name}"
-                remedy = next(it for key, it in _REMEDIES.items() if caller.startswith(key))
-                self._steps[-1][f"{code.co_name} in {Path(code.co_filename).name}"] = remedy
-                return
+        if self._steps and (frame := caller()) is not None:
+            code = frame.f_code
+            name = f"{frame.f_globals.get('__name__', '')}:{code.co_name}"
+            remedy = next(it for key, it in _REMEDIES.items() if name.startswith(key))
+            self._steps[-1][f"{code.co_name} in {Path(code.co_filename).name}"] = remedy
 
     def stop(self) -> None:
         """Stops watching the current optimizer."""
@@ -102,22 +84,9 @@ class Waits:
         self._steps = []
         _WRAPPERS.close()
 
-    def _wrap_collectives(self) -> None:
-        def recording(collective: Callable[..., Any]) -> Callable[..., Any]:
-            def call(group: dist.ProcessGroup, *arguments: Any, **options: Any) -> Any:
-                # The ranks of one sharded worker have smaller groups.
-                if group.size() == self._size:
-                    self.record()
-                return collective(group, *arguments, **options)
-
-            return call
-
-        _WRAPPERS.close()
-        # localsgd's own backend overrides the collectives of torch's class.
-        for kind in {dist.ProcessGroup, type(dist.group.WORLD)}:
-            for name in vars(kind).keys() & _COLLECTIVES:
-                _WRAPPERS.callback(setattr, kind, name, vars(kind)[name])
-                setattr(kind, name, recording(getattr(kind, name)))
+    def _run(self, collective: Callable[[], Any]) -> Any:
+        self.record()
+        return collective()
 
     def _warn(self) -> None:
         first, *others = self._steps

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
-from localsgd.auto import AutoAverager, SecondMoments, Setting, Size, Trainee, kind_of
+from localsgd.auto import AutoAverager, SecondMoments, Setting, Trainee, kind_of
+from localsgd.auto.inner import value_bytes_of
 from localsgd.checks import refuse_options, workers_of
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.engine import Guard
@@ -83,7 +84,7 @@ class AutoSGD(FrontDoor):
         recipe = automatic(inner, waiting, settings, has_gradients=True, levels=levels)
         super().__init__(inner, recipe, comm=comm, gradients=stage, **options)  # type: ignore[misc]
         if (chooser := self._auto.plan.chooser) is not None:
-            chooser.expect(Size.of(inner.arenas))
+            chooser.expect(inner.arenas)
 
     @property
     def _auto(self) -> AutoAverager:
@@ -114,16 +115,6 @@ def _is_of_torch(optim: object) -> bool:
     return any(kind.__module__.startswith("torch.") for kind in type(optim).__mro__)
 
 
-def _value_bytes(optim: Any) -> int:
-    """2 if most trained values have 16 bits, otherwise 4."""
-    if hasattr(optim, "arenas"):
-        sizes = [(arena.layout.count, arena.dtype.itemsize) for arena in optim.arenas]
-    else:
-        params = (param for group in optim.param_groups for param in group["params"])
-        sizes = [(param.numel(), param.element_size()) for param in params if param.requires_grad]
-    return 2 if sum(count if size == 2 else -count for count, size in sizes) > 0 else 4
-
-
 def has_levels(comm: Communicator, options: Mapping[str, Any]) -> bool:
     """Whether the workers of a host should average their gradients between rounds.
 
@@ -143,7 +134,7 @@ def automatic(
     levels: bool,
 ) -> Recipe:
     """Makes the averager of ``AutoSGD``."""
-    kind, value_bytes = kind_of(optimizers_in(inner)), _value_bytes(inner)
+    kind, value_bytes = kind_of(optimizers_in(inner)), value_bytes_of(inner)
     trainee = Trainee(kind, value_bytes, has_gradients=has_gradients, has_levels=levels)
     moments = SecondMoments(inner) if has_gradients else None
     return lambda comm, steps, rounds: AutoAverager(

@@ -1,11 +1,10 @@
 """Local SGD for PyTorch, on MPI or a torch.distributed group, with the names of torch."""
 
+from typing import TYPE_CHECKING, Any
+
 from localsgd import (
     Guard,
-    Merging,
     Participation,
-    Preempted,
-    Quorum,
     Telemetry,
     Workers,
     every,
@@ -13,6 +12,7 @@ from localsgd import (
     outer,
 )
 from localsgd.comm import codecs
+from localsgd.on_demand import find as _find
 from localsgd.torch.arrays import adopt, workers
 from localsgd.torch.averagers import (
     CoreAverager,
@@ -23,25 +23,29 @@ from localsgd.torch.averagers import (
     average_parameters_or_parameter_groups,
     get_params_to_average,
 )
-from localsgd.torch.checkpoint import Checkpoints
 from localsgd.torch.comm import communicator, world
 from localsgd.torch.data import ShardSampler
 from localsgd.torch.device import local_device
-from localsgd.torch.elastic import Survival
 from localsgd.torch.gradients import GradientStage, PostLocalSGDState, post_localSGD_hook
-from localsgd.torch.methods import (
-    EASGD,
-    SCAFFOLD,
-    AutoSGD,
-    DecoupledDiLoCo,
-    DiLoCo,
-    LocalSGD,
-    OverlappedSGD,
-    SharedDiLoCo,
-    SlowMo,
-    StreamingDiLoCo,
-)
 from localsgd.torch.training import PostLocalSGDOptimizer
+
+# A job under ``localsgd wrap`` needs none of these.
+if TYPE_CHECKING:
+    from localsgd import Merging, Preempted, Quorum
+    from localsgd.torch.checkpoint import Checkpoints
+    from localsgd.torch.elastic import Survival
+    from localsgd.torch.methods import (
+        EASGD,
+        SCAFFOLD,
+        AutoSGD,
+        DecoupledDiLoCo,
+        DiLoCo,
+        LocalSGD,
+        OverlappedSGD,
+        SharedDiLoCo,
+        SlowMo,
+        StreamingDiLoCo,
+    )
 
 __all__ = [
     "EASGD",
@@ -85,3 +89,11 @@ __all__ = [
     "workers",
     "world",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    return _find(__name__, name, ("methods", "elastic", "checkpoint"))
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

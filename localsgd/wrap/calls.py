@@ -9,9 +9,9 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
-from contextlib import ExitStack
+from functools import partial
+from inspect import signature
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -22,37 +22,36 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from localsgd.comm.log import log
-from localsgd.torch import PostLocalSGDOptimizer
-from localsgd.torch.comm.interfaces import interface_to_first_host, use_interface
+from localsgd.torch.training import PostLocalSGDOptimizer
 from localsgd.torch.versions import is_older
 from localsgd.wrap import ddp, ranks
+from localsgd.wrap.ddp import WRAPPERS, Wrapper
 from localsgd.wrap.job import Job
+from localsgd.wrap.join import Joining, joined_objects
 from localsgd.wrap.messages import say_once, show_line_as_flag
 from localsgd.wrap.optimizers import params_of
-from localsgd.wrap.outcome import Outcome
+from localsgd.wrap.passes import Passes
+from localsgd.wrap.training import Training
 
 Original = Callable[..., Any]
 
 
 class _Calls:
-    """The calls that are in progress.
+    """``is_scaled``: whether a ``GradScaler`` takes a step that has not reached an optimizer."""
 
-    Attributes:
-        is_stepping: whether an optimizer takes a step, in which it may call others.
-        is_scaled: whether a ``GradScaler`` takes a step that has not reached an optimizer yet.
-    """
-
-    is_stepping = is_scaled = False
+    is_scaled = False
 
 
 _JOB = Job(json.loads(os.environ["LOCALSGD_WRAP"]))
-_OUTCOME = Outcome(_JOB)
-_JOINS: WeakKeyDictionary[Join, ExitStack] = WeakKeyDictionary()
+_OUTCOME = _JOB.outcome
+_JOINS: dict[Join, Joining] = {}
 
 
-def start_group(original: Original, /, *arguments: Any, **named: Any) -> Any:
-    # Not by a test with the other ranks, which may not be wrapped.
-    use_interface(interface_to_first_host())
+def make_group(original: Original, /, *arguments: Any, **named: Any) -> Any:
+    if not dist.is_initialized():
+        given = signature(original).bind(*arguments, **named).arguments
+        if given.get("backend") != "fake" and given.get("group_size", 0) > 1:
+            ranks.choose_network(given["store"], given["group_rank"], given["group_size"])
     return original(*arguments, **named)
 
 
@@ -77,8 +76,6 @@ def restore_wrapper(original: Original, wrapper: Any, state: Any) -> None:
 def _add(wrapper: DistributedDataParallel) -> None:
     _OUTCOME.record_wrapper()
     _JOB.add_wrapper(wrapper)
-    if reason := ddp.obstacle(wrapper):
-        _JOB.leave_to_torch(wrapper, reason)
 
 
 def make_optimizer(original: Original, optimizer: Any, /, *arguments: Any, **named: Any) -> None:
@@ -87,27 +84,34 @@ def make_optimizer(original: Original, optimizer: Any, /, *arguments: Any, **nam
         _JOB.add_optimizer(optimizer)
 
 
-def _before_forward(wrapper: DistributedDataParallel) -> None:
-    if torch.is_grad_enabled():
-        _JOB.record_forward(wrapper)
-
-
 # type: torch does not type it
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
     if torch._C._current_graph_task_id() != -1:  # within another pass
         return original(*arguments, **named)
-    # No training may be replaced in the middle of its step.
-    waiting = _JOB.before_backward() if dist.is_initialized() and not _Calls.is_stepping else []
-    _OUTCOME.record_backward(waiting)
-    with ExitStack() as stack:
-        for training in _JOB.trainings if dist.is_initialized() else ():
-            stack.enter_context(training.backward())
-        return original(*arguments, **named)
+    trained: dict[Passes, list[Wrapper]] = {}
+    wrappers = [*WRAPPERS.values()] if dist.is_initialized() else []
+    for wrapper in wrappers:
+        # DDP would communicate in this pass, so all ranks are here.
+        if wrapper.passes is None and wrapper.expects_pass and not _JOB.is_stepping:
+            _JOB.start_in_pass(wrapper)
+    for wrapper in wrappers:
+        if wrapper.passes is not None:
+            trained.setdefault(wrapper.passes, []).append(wrapper)
+    _OUTCOME.record_backward(wrappers)
+    for passes, own in trained.items():
+        passes.begin(own)
+    result = original(*arguments, **named)
+    for passes, own in trained.items():
+        passes.end(own)
+    for wrapper in wrappers:
+        if wrapper.passes is None and wrapper.expects_pass and wrapper.last_gradient_s:
+            wrapper.end_pass()
+    return result
 
 
 def _step(original: Original, optimizer: Optimizer, /, *arguments: Any, **named: Any) -> Any:
-    if _Calls.is_stepping or not dist.is_initialized():
+    if _JOB.is_stepping or not dist.is_initialized():
         _OUTCOME.record_step(optimizer)
         return original(optimizer, *arguments, **named)
     is_first = bool(arguments) and callable(arguments[0])
@@ -121,21 +125,29 @@ def _step(original: Original, optimizer: Optimizer, /, *arguments: Any, **named:
         return original(optimizer, *arguments, **{**named, "closure": other})
 
     training = _JOB.training_for(optimizer, has_closure=closure is not None)
-    is_scaled, _Calls.is_scaled, _Calls.is_stepping = _Calls.is_scaled, False, True
+    is_scaled, _Calls.is_scaled, _JOB.is_stepping = _Calls.is_scaled, False, True
     try:
         if training is None:
             _OUTCOME.record_step(optimizer)
             return step(None)
+        if training.is_replayed:
+            _average_replay(training)
         return training.step(optimizer, step, closure, is_scaled=is_scaled)
     finally:
-        _Calls.is_stepping = False
+        _JOB.is_stepping = False
+
+
+def _average_replay(training: Training) -> None:
+    for wrapper in WRAPPERS.values():
+        if wrapper.passes and wrapper.passes.training is training and not wrapper.is_original:
+            wrapper.average_now()
 
 
 def _step_scaled(
     original: Original, self: GradScaler, /, optimizer: Optimizer, *arguments: Any, **named: Any
 ) -> Any:
     """``GradScaler.step``; ``Scales`` finds the scaler on the stack, by the name ``self``."""
-    if not self.is_enabled() or _Calls.is_stepping or not dist.is_initialized():
+    if not self.is_enabled() or _JOB.is_stepping or not dist.is_initialized():
         return original(self, optimizer, *arguments, **named)
     _JOB.scales.find_scaler()
     _Calls.is_scaled = True
@@ -143,52 +155,60 @@ def _step_scaled(
         result, is_skipped = original(self, optimizer, *arguments, **named), _Calls.is_scaled
     finally:
         _Calls.is_scaled = False
-    for training in _JOB.trainings if is_skipped else ():
+    for training in _JOB.trainings() if is_skipped else ():
         # The scaler may have got an object that only passes steps on.
         if not training.params.isdisjoint(params_of(optimizer)):
-            training.step(optimizer, None, is_scaled=True)
+            own = optimizer if optimizer in training.optimizers else None
+            training.step(own, None, is_scaled=True)
     return result
 
 
 def _zero_grad(original: Original, owner: Any, /, *arguments: Any, **named: Any) -> Any:
     """That of an optimizer or a module."""
-    is_running = dist.is_initialized() and not _Calls.is_stepping
-    for training in _JOB.trainings if is_running else ():
-        if training.has_unused_gradients:
+    is_running = dist.is_initialized() and not _JOB.is_stepping
+    for training in _JOB.trainings() if is_running else ():
+        if training.skips.has_gradients:
             params = owner.parameters() if isinstance(owner, nn.Module) else params_of(owner)
             if not training.params.isdisjoint(params):
                 training.discard()
     return original(owner, *arguments, **named)
 
 
-def _enter_join(join: Join) -> None:
-    joined = ddp.joined_objects(join)
-    wrappers = [it for it in joined if isinstance(it, DistributedDataParallel)]
-    if len(joined) > 1:
-        for wrapper in wrappers:
+def _enter_join(original: Original, join: Join) -> Any:
+    joined = joined_objects(join)
+    for wrapper in [WRAPPERS[it] for it in WRAPPERS if it in joined]:
+        if len(joined) > 1:
             _JOB.leave_to_torch(wrapper, "it is one of several objects in a Join: join only one")
-    elif wrappers and (training := _JOB.training_of(wrappers[0])) is not None:
-        _JOINS[join] = ExitStack()
-        _JOINS[join].enter_context(training.join(divides_by_all=ddp.disable(join)))
-    elif wrappers and _JOB.is_waiting(wrappers[0]):
-        _JOB.leave_to_torch(wrappers[0], "it has no optimizer in join(): make that first")
+        else:
+            # Later, a rank without data could not take part in starting a training.
+            _JOB.start(wrapper)
+        if wrapper.passes is not None:
+            _JOINS[join] = Joining(join, wrapper.passes.replica, wrapper.passes.training)
+        elif not wrapper.is_left_to_torch:
+            _JOB.leave_to_torch(wrapper, "it has no optimizer in join(): make that first")
+    return original(join)
 
 
-def _exit_join(join: Join, *error: Any) -> None:
+def _exit_join(original: Original, join: Join, *error: Any) -> None:
     if join in _JOINS:
-        _JOINS.pop(join).__exit__(*error)
+        _JOINS.pop(join).leave(partial(original, join, *error), has_failed=error[0] is not None)
+    else:
+        original(join, *error)
 
 
 def _intercept() -> None:
-    ddp.intercept(ranks.equal_tensors, _before_forward, _enter_join, _exit_join)
-    # Each class of optimizers passes its step through this function, to call hooks.
+    ddp.intercept()
+    # Each class of optimizers passes its step through this function, to call hooks. These see the
+    # result of a round, so a clamp in one holds.
     with_hooks = Optimizer.profile_hook_step
     replacements: dict[tuple[type, str], Any] = {
         (Optimizer, "profile_hook_step"): staticmethod(
-            lambda step: ddp.around(with_hooks(step), _step)
+            lambda step: with_hooks(ddp.around(step, _step))
         ),
         (Optimizer, "zero_grad"): ddp.around(Optimizer.zero_grad, _zero_grad),
         (nn.Module, "zero_grad"): ddp.around(nn.Module.zero_grad, _zero_grad),
+        (Join, "__enter__"): ddp.around(Join.__enter__, _enter_join),
+        (Join, "__exit__"): ddp.around(Join.__exit__, _exit_join),
         (GradScaler, "step"): ddp.around(GradScaler.step, _step_scaled),
     }
     for (owner, name), replacement in replacements.items():

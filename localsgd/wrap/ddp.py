@@ -1,34 +1,39 @@
-"""All that depends on the private attributes of ``DistributedDataParallel`` and ``Join``.
+"""All that depends on the private attributes of ``DistributedDataParallel``.
 
-A wrapper keeps its class, its constructor and its forward pass. Only its reducer is replaced: the
-object that the forward pass tells to average the gradients of the next backward pass.
+A wrapper keeps its class, its forward pass and its ``process_group``. In exact steps it also keeps
+its reducer, the object that averages gradients. Other settings get a new reducer of torch, or none.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
 from functools import wraps
 from typing import TYPE_CHECKING, Any
-from weakref import finalize, ref
+from weakref import WeakKeyDictionary, finalize, ref
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.autograd.grad_mode import _unsafe_preserve_version_counter
-from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel, distributed
+from torch.utils.hooks import RemovableHandle
 
+from localsgd.torch.arrays import is_sharded
+from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
+from localsgd.wrap.ranks import equal_tensors
 
 if TYPE_CHECKING:
-    from localsgd.wrap.training import Training
+    from localsgd.wrap.passes import Passes
 
+# type: torch does not say what it exports
+_DIST: Any = dist
 NEWEST_TORCH = "2.14"
 _METHODS = (
-    *("_pre_forward", "will_sync_module_buffers", "_sync_final_model", "_get_ddp_logging_data"),
-    *("_remove_autograd_hooks", "register_comm_hook", "_register_builtin_comm_hook", "_lazy_init"),
+    *("_pre_forward", "will_sync_module_buffers", "_get_ddp_logging_data", "_ddp_init_helper"),
+    *("_remove_autograd_hooks", "register_comm_hook", "_register_builtin_comm_hook"),
+    *("_build_params_for_reducer", "_build_debug_param_to_name_mapping"),
 )
 # The calls of a reducer and its logger that only concern buckets and statistics.
 _IGNORED = {
@@ -40,93 +45,165 @@ _IGNORED = {
 _IGNORED_HOOK = "DDP's communication hook is ignored, since AutoSGD chooses how to compress"
 
 
-class Reducer:
-    """Takes the place of a wrapper's reducer and logger, and follows its backward passes.
+# The program's wrappers, the oldest first.
+WRAPPERS: WeakKeyDictionary[DistributedDataParallel, Wrapper] = WeakKeyDictionary()
+
+
+class Wrapper:
+    """Follows one of the program's wrappers, without keeping it alive.
 
     Attributes:
-        training: the training that averages the gradients.
+        params: the parameters whose gradients it averages; DDP never changes that choice.
+        passes: those of its training; None without one.
         expects_pass: whether DDP would average the gradients of the next backward pass.
-        last_gradient_s: when the current pass last gave a parameter its gradient; None if not yet.
+        first_forward_s: when its first forward pass with gradients began; 0 before that.
+        last_gradient_s: when the current pass last gave a parameter its gradient; 0 if not yet.
+        synchronize: if set, waits for the device when a pass has its last gradient.
+        is_original: whether it has the reducer and the hook that the program has given it.
+        is_left_to_torch: whether it gets no training.
     """
 
-    def __init__(self, wrapper: Any, params: Iterable[Tensor], training: Training) -> None:
-        self.training, self.expects_pass = training, False
-        self.last_gradient_s: float | None = None
-        self._logging_data = wrapper.logger._get_ddp_logging_data()
-        # A weak reference, since the garbage collector cannot follow torch's hooks.
-        myself = ref(self)
+    passes: Passes | None = None
+    synchronize: Callable[[], None] | None = None
+    expects_pass = is_local = is_left_to_torch = False
+    is_original = True
+    first_forward_s = last_gradient_s = 0.0
+    _route: Route | None = None
+    _overlaps = _is_first_static_pass = False
+    # The ids of the parameters that got their gradient last, in this pass and in the one before.
+    _latest = _last = 0
 
+    def __init__(self, ddp: Any) -> None:
+        self._ddp, myself, ignored = ref(ddp), ref(self), ddp.parameters_to_ignore
+        named = ddp.module.named_parameters()
+        self.params = {name: it for name, it in named if it.requires_grad and name not in ignored}
+        self.nbytes = sum(param.nbytes for param in self.params.values())
+        self._reduced, self._are_sparse = ddp._build_params_for_reducer()
+        self._names = ddp._build_debug_param_to_name_mapping(self._reduced)
+
+        # With a weak reference, since the garbage collector cannot follow torch's hooks.
         def record(param: Tensor) -> None:
-            if (reducer := myself()) is not None:
-                reducer.last_gradient_s = time.monotonic()
+            if (wrapper := myself()) is not None:
+                if wrapper.synchronize is not None and id(param) == wrapper._last:
+                    wrapper.synchronize()
+                wrapper._latest, wrapper.last_gradient_s = id(param), time.monotonic()
 
-        for param in params:
-            # type: torch does not annotate it
-            finalize(self, param.register_post_accumulate_grad_hook(record).remove)  # type: ignore[no-untyped-call]
+        params = self.params.values()
+        self._hooks = {id(it): it.register_post_accumulate_grad_hook(record) for it in params}
+        finalize(self, _remove_hooks, self._hooks, 0)
+
+    @property
+    def ddp(self) -> Any:
+        return self._ddp()
+
+    @property
+    def has_averaged(self) -> bool:
+        return self._last != 0
+
+    def buffered_module(self) -> tuple[nn.Module, Collection[str]]:
+        """The module whose buffers DDP copies from rank 0, and the names that it leaves out."""
+        ddp = self.ddp
+        return ddp.module if ddp.broadcast_buffers else nn.Module(), ddp.parameters_to_ignore
+
+    def use(self, route: Route | None, *, is_local: bool, overlaps: bool = True) -> None:
+        """Averages the gradients of all further passes by a route; None keeps this rank's own.
+
+        Args:
+            overlaps: whether a reducer may average them during the pass.
+        """
+        is_same = is_local and self.is_local and (route is None) == (self._route is None)
+        is_same |= self.is_original and not is_local and route is not None and not route.codec
+        self._route, self.is_local, self._overlaps, ddp = route, is_local, overlaps, self.ddp
+        if is_same:
+            return
+        if self.is_original and (ddp._comm_hooks or ddp._get_ddp_logging_data().get("comm_hook")):
+            say_once(_IGNORED_HOOK)
+        if not isinstance(ddp.reducer, _NoReducer):
+            ddp._remove_autograd_hooks()
+            ddp.reducer = ddp.logger = _NoReducer(self, ddp.logger._get_ddp_logging_data())
+        self.is_original = self._is_first_static_pass = False
+        # A new reducer has not seen the last forward pass, and would not average its gradients.
+        if not self.expects_pass:
+            self._make_reducer()
+
+    def end_pass(self) -> None:
+        """Call it after a backward pass that this wrapper has expected. Collective."""
+        ddp, self.expects_pass, self._last = self.ddp, False, self._latest
+        self.last_gradient_s = 0.0
+        # Every pass has the same parameters, so the hook of the last one is enough.
+        if len(self._hooks) > 1 and not ddp.find_unused_parameters:
+            _remove_hooks(self._hooks, self._last)
+        if self.is_original or self._route is None:
+            return
+        if self._is_first_static_pass:
+            self._is_first_static_pass = False
+            ddp.reducer._delay_all_reduce()
+        self._route.finish()
+        if isinstance(ddp.reducer, _NoReducer):
+            self.average_now()
+            self._make_reducer()
+
+    def prepare_capture(self) -> None:
+        """Keeps our reducers out of a graph; ``average_now`` must follow each replay."""
+        if not self.is_original:
+            is_local, self.is_local = self.is_local, False
+            self.use(self._route, is_local=is_local, overlaps=False)
+
+    def average_now(self) -> None:
+        """Averages the current gradients without a reducer. Collective."""
+        if self._route is None:
+            return
+        ddp, params = self.ddp, [*self.params.values()]
+        if ddp.find_unused_parameters or ddp.static_graph:
+            users = torch.tensor([it.grad is not None for it in params]).to(ddp.device, torch.int)
+            dist.all_reduce(users, group=self._route.group())
+            for param, count in zip(params, users.tolist(), strict=True):
+                if count and param.grad is None:
+                    param.grad = torch.zeros_like(param)
+        self._route.average([param.grad for param in params if param.grad is not None])
+
+    def _make_reducer(self) -> None:
+        if self._route is None or not self._overlaps:
+            return
+        ddp = self.ddp
+        with ExitStack() as stack, torch.enable_grad():  # type: ignore[no-untyped-call]
+            stack.callback(setattr, ddp, "process_group", ddp.process_group)
+            ddp.process_group = self._route.group()
+            for param in self._reduced:
+                stack.callback(param.requires_grad_, param.requires_grad)
+                param.requires_grad_(True)
+            ddp._ddp_init_helper(self._reduced, self._are_sparse, self._names, ddp.static_graph)
+        ddp._has_rebuilt_buckets = False
+        if ddp.static_graph:
+            ddp.reducer._set_static_graph()
+            # torch would end the next pass with this average even in ``no_sync``, and fail.
+            ddp._static_graph_delay_allreduce_enqueued = self._is_first_static_pass = True
+        if self._route.codec is not None:
+            _DIST._register_comm_hook(ddp.reducer, self._route, Route.start)
+
+
+def _remove_hooks(hooks: dict[int, RemovableHandle], kept: int) -> None:
+    for key in hooks.keys() - {kept}:
+        hooks.pop(key).remove()
+
+
+class _NoReducer:
+    """Takes the place of a wrapper's reducer and logger, and has no buckets."""
+
+    def __init__(self, wrapper: Wrapper, logging_data: Any) -> None:
+        self._wrapper, self._get_ddp_logging_data = wrapper, lambda: logging_data
+        vars(self).update(dict.fromkeys(_IGNORED, lambda *arguments: None))
 
     # type: torch does not type it
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def prepare_for_backward(self, outputs: object) -> None:
-        """Called after a forward pass outside of ``no_sync``; Lightning also calls it itself."""
-        self.expects_pass = self.training.is_step_due = True
+        self._wrapper.expects_pass = True
 
-    def _get_ddp_logging_data(self) -> Any:
-        return self._logging_data
-
-    def __getattr__(self, name: str) -> Callable[..., None]:
-        if name not in _IGNORED:
-            raise AttributeError(
-                f"localsgd wrap has replaced DDP's reducer, and does not know its {name!r}, which "
-                f"the program or torch {torch.__version__} uses: upgrade localsgd, or do not wrap"
-            )
-        return _ignore
-
-
-def _ignore(*arguments: object) -> None:
-    pass
-
-
-def reducer_of(wrapper: DistributedDataParallel) -> Reducer | None:
-    """None as long as torch averages the wrapper's gradients."""
-    found = vars(wrapper).get("reducer")
-    return found if isinstance(found, Reducer) else None
-
-
-def replace_reducer(wrapper: Any, params: Iterable[Tensor], training: Training) -> Reducer:
-    """Gives a wrapper to a training; torch's reducer and its buckets are freed."""
-    if (reducer := reducer_of(wrapper)) is not None:
-        reducer.training = training
-        return reducer
-    if wrapper._comm_hooks or wrapper._get_ddp_logging_data().get("comm_hook"):
-        say_once(_IGNORED_HOOK)
-    wrapper._remove_autograd_hooks()
-    # By this flag, a training recognizes a wrapper that averages the same gradients, and warns.
-    wrapper._lazy_init_ran = False
-    wrapper.reducer = wrapper.logger = reducer = Reducer(wrapper, params, training)
-    return reducer
-
-
-def averaged_params(wrapper: Any) -> dict[str, nn.Parameter]:
-    """The parameters whose gradients a new wrapper averages; DDP never changes that choice."""
-    named = wrapper.module.named_parameters()
-    ignored = wrapper.parameters_to_ignore
-    return {name: param for name, param in named if param.requires_grad and name not in ignored}
-
-
-@contextmanager
-def keeping_versions(wrappers: Iterable[nn.Module]) -> Iterator[None]:
-    """A block between a forward and a backward pass, whose copies autograd must not notice."""
-    with ExitStack() as stack:
-        for tensor in {it for each in wrappers for it in (*each.parameters(), *each.buffers())}:
-            if not tensor.is_inference():
-                stack.enter_context(_unsafe_preserve_version_counter(tensor))
-        yield
-
-
-def copied_buffers(wrapper: Any) -> list[Tensor]:
-    """The buffers that DDP copies from rank 0 before each step."""
-    named = wrapper.module.named_buffers() if wrapper.broadcast_buffers else ()
-    return [buffer for name, buffer in named if name not in wrapper.parameters_to_ignore]
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"in local steps this DDP has no reducer, whose {name!r} the program or torch "
+            f"{torch.__version__} uses: upgrade localsgd, or pass --settings {{}}"
+        )
 
 
 def obstacle(wrapper: Any) -> str:
@@ -145,6 +222,8 @@ def obstacle(wrapper: Any) -> str:
         return "it has mixed_precision=: use torch.autocast instead"
     if wrapper._delay_all_reduce_params:
         return "it has delay_all_reduce_named_params=: leave that out"
+    if any(map(is_sharded, wrapper.module.parameters())):
+        return "its parameters are sharded: give each worker a whole model"
     if wrapper._use_python_reducer:
         return "its gradients are averaged in compiled code: leave optimize_ddp at its default"
     if hasattr(wrapper, "buffer_hook"):
@@ -163,30 +242,8 @@ def _missing_methods() -> list[str]:
     ]
 
 
-def copy_last_model(wrapper: Any, *, is_last: bool) -> None:
-    """Ends a join as DDP does: all get the model of a rank that had most steps. Collective."""
-    wrapper._sync_final_model(is_last)
-
-
-def joined_objects(join: Any) -> list[Any]:
-    """The objects for which ranks without data must stand in; none if they just stop."""
-    return join._joinables if join._enable and not join._throw_on_early_termination else []
-
-
-def disable(join: Any) -> bool:
-    """Keeps a join from communicating; returns whether ranks without data count in the mean."""
-    join._enable = False
-    join._set_joinable_configs()
-    return bool(join._joinables[0]._divide_by_initial_world_size)
-
-
-def intercept(
-    equal_tensors: Callable[[Mapping[str, Tensor], dist.ProcessGroup], set[str]],
-    before_forward: Callable[[DistributedDataParallel], None],
-    enter_join: Callable[[Join], None],
-    exit_join: Callable[..., None],
-) -> None:
-    """Changes torch's classes; ``exit_join`` gets the arguments of ``__exit__``."""
+def intercept() -> None:
+    """Changes torch's classes."""
     if _missing_methods():
         return
 
@@ -196,41 +253,35 @@ def intercept(
         ignored = {*params_and_buffers_to_ignore, *equal_tensors(tensors, named["process_group"])}
         original(params_and_buffers_to_ignore=ignored, **named)
 
-    def pre_forward(original: Any, wrapper: Any, /, *inputs: Any, **named: Any) -> Any:
-        before_forward(wrapper)
-        return original(wrapper, *inputs, **named)
+    def pre_forward(original: Any, ddp: Any, /, *inputs: Any, **named: Any) -> Any:
+        if torch.is_grad_enabled() and (wrapper := WRAPPERS.get(ddp)) is not None:
+            wrapper.first_forward_s = wrapper.first_forward_s or time.monotonic()
+            if wrapper.passes is not None:
+                wrapper.passes.training.is_step_due = True
+        return original(ddp, *inputs, **named)
 
-    def lazy_init(original: Any, wrapper: Any) -> None:
-        if reducer_of(wrapper) is None:
-            original(wrapper)
+    def prepare_for_backward(original: Any, reducer: Any, outputs: Any) -> None:
+        """Follows a forward pass outside of ``no_sync``; Lightning also calls it itself."""
+        original(reducer, outputs)
+        for ddp, wrapper in WRAPPERS.items():
+            wrapper.expects_pass |= ddp.reducer is reducer
 
-    def will_sync_buffers(original: Any, wrapper: Any) -> Any:
-        reducer = reducer_of(wrapper)
-        return (reducer is None or reducer.training.copies_buffers) and original(wrapper)
+    def will_sync_buffers(original: Any, ddp: Any) -> Any:
+        return original(ddp) and not (ddp in WRAPPERS and WRAPPERS[ddp].is_local)
 
-    def register_hook(original: Any, wrapper: Any, *arguments: Any, **named: Any) -> None:
-        if reducer_of(wrapper) is None:
-            original(wrapper, *arguments, **named)
+    def register_hook(original: Any, ddp: Any, *arguments: Any, **named: Any) -> None:
+        if ddp not in WRAPPERS or WRAPPERS[ddp].is_original:
+            original(ddp, *arguments, **named)
         else:
             say_once(_IGNORED_HOOK)
 
-    def enter(original: Any, join: Join) -> Any:
-        enter_join(join)
-        return original(join)
-
-    def leave(original: Any, join: Join, *error: Any) -> Any:
-        exit_join(join, *error)
-        return original(join, *error)
-
     replacements: Mapping[tuple[object, str], Callable[..., Any]] = {
         (distributed, "_sync_module_states"): sync_states,
+        (_DIST.Reducer, "prepare_for_backward"): prepare_for_backward,
         (DistributedDataParallel, "_pre_forward"): pre_forward,
-        (DistributedDataParallel, "_lazy_init"): lazy_init,
         (DistributedDataParallel, "will_sync_module_buffers"): will_sync_buffers,
         (DistributedDataParallel, "register_comm_hook"): register_hook,
         (DistributedDataParallel, "_register_builtin_comm_hook"): register_hook,
-        (Join, "__enter__"): enter,
-        (Join, "__exit__"): leave,
     }
     for (owner, name), replacement in replacements.items():
         setattr(owner, name, around(getattr(owner, name), replacement))

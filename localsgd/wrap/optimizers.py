@@ -1,59 +1,74 @@
-"""``Optimizers``: the program's optimizers of one model, as the inner optimizer of ``AutoSGD``."""
+"""``Optimizers``: the program's optimizers of one model, as ``localsgd.auto`` wants to see them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections import ChainMap
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
-from localsgd.torch.training.combined import CombinedTensors
+from localsgd.torch.training.trial import obstacle_in
 
-# Takes the step that the program has asked for, with this closure instead of its own.
-Step = Callable[[Callable[[], Any] | None], Any]
+# An optimizer that has taken one of this many last steps takes turns with the others.
+_TURN_STEPS = 32
 
 
-class Optimizers(CombinedTensors):
-    """The program steps and clears each optimizer itself, so this does only what it has asked for.
+class Optimizers:
+    """Parameters that are not ``shared`` may differ between ranks, and stay hidden.
 
     Attributes:
-        is_idle: whether this rank is out of data, so that the program does not clear gradients.
+        last_steps: for each optimizer, the last counted step that it has taken part in.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], averaged: Collection[Tensor]) -> None:
-        """Parameters that are not ``averaged`` by DDP may differ between ranks, and stay hidden."""
-        self.optimizers, self._averaged = tuple(optimizers), {*map(id, averaged)}
-        self._step: Step | None = None
-        self.is_idle = False
+    def __init__(self, optimizers: Sequence[Optimizer], shared: Collection[Tensor]) -> None:
+        self.optimizers, self._shared = tuple(optimizers), {*map(id, shared)}
+        self.last_steps: dict[Optimizer, int] = {}
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """Copies of the groups, in which each averaged parameter appears once."""
-        left, groups = {*self._averaged}, []
-        for group in super().param_groups:
+        """Copies of the groups, in which each shared parameter appears once."""
+        left, groups = {*self._shared}, []
+        for group in (group for each in self.optimizers for group in each.param_groups):
             params = [param for param in group["params"] if id(param) in left]
             left.difference_update(map(id, params))
-            groups.append({**group, "params": params, "param_names": None})
+            groups.append({**group, "params": params})
         return groups
 
-    @contextmanager
-    def taking(self, step: Step | None) -> Iterator[None]:
-        """A block in which ``step()`` takes this step; otherwise it does nothing."""
-        self._step = step
-        try:
-            yield
-        finally:
-            self._step = None
+    @property
+    def state(self) -> Mapping[Tensor, Any]:
+        return ChainMap(*(dict(optimizer.state) for optimizer in self.optimizers))
 
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        return None if self._step is None else self._step(closure)
+    def trained(self, current: Optimizer | None, step: int) -> set[int]:
+        """The ids of the parameters that are not frozen, when an optimizer takes this step.
 
-    def zero_grad(self, **options: bool) -> None:
-        for group in self.param_groups if self.is_idle else ():
-            for param in group["params"]:
-                param.grad = None
+        Optimizers that take turns freeze each other's parameters, which does not count.
+        """
+        found: set[int] = set()
+        for each in self.optimizers:
+            waits = each is not current and self.last_steps.get(each, 0) > step - _TURN_STEPS
+            for group in each.param_groups:
+                found.update([id(it) for it in group["params"] if waits or it.requires_grad])
+        return found
+
+    def moving(self) -> set[int]:
+        """The ids of the parameters whose rate is not known to be 0."""
+        groups = (group for each in self.optimizers for group in each.param_groups)
+        rates = ((group.get("lr"), group["params"]) for group in groups)
+        # Reading a rate on a device would wait for it.
+        moving = (it for rate, it in rates if not getattr(rate, "is_cpu", True) or rate != 0)
+        return {id(param) for params in moving for param in params}
+
+
+def obstacle_among(tried: Sequence[Optimizer], related: Sequence[Optimizer]) -> str:
+    """Why optimizers, or those around them, must have equal gradients; empty if they need not."""
+    if any(it.__name__ == "ZeroRedundancyOptimizer" for of in related for it in type(of).__mro__):
+        return (
+            "a ZeroRedundancyOptimizer sends all parameters in every step: use its "
+            "optimizer_class directly"
+        )
+    return next(filter(None, map(obstacle_in, tried)), "")
 
 
 def params_of(optimizer: Optimizer) -> set[Tensor]:

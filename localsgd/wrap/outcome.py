@@ -10,20 +10,22 @@ from multiprocessing.util import Finalize
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from localsgd.comm.log import log
 from localsgd.torch.arrays import is_sharded
-from localsgd.wrap.job import Job
+from localsgd.torch.comm.backends import new_keys
+from localsgd.wrap.ddp import WRAPPERS, Wrapper
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import params_of
 from localsgd.wrap.ranks import own_store
-from localsgd.wrap.report import OWN_DECISIONS
-from localsgd.wrap.waits import WaitWatch
+from localsgd.wrap.report import OWN_DECISIONS, Report
+from localsgd.wrap.stalls import Stalls
+from localsgd.wrap.training import Training
 
 # Fewer steps or passes may be a trial, as of a batch size, before the program makes its wrapper.
 _TRIAL_STEPS, _TRIAL_PASSES = 2, 20
+_UNUSED_STEPS = 8
 _NO_DDP = (
     "the program trains without DistributedDataParallel: start it on several processes, as for "
     "several machines, and choose its option for DDP"
@@ -33,39 +35,48 @@ _NO_DDP = (
 class Outcome:
     """Follows what one process does."""
 
-    def __init__(self, job: Job) -> None:
-        self._job, self._process = job, 0
+    def __init__(self, report: Report) -> None:
+        self._report, self._process = report, 0
         self._steps = self._passes = 0
         self._is_explained = False
         # The backward passes of each wrapper without an optimizer.
-        self._waits: WeakKeyDictionary[DistributedDataParallel, int] = WeakKeyDictionary()
-        self._watch: WaitWatch | None = None
+        self._waits: WeakKeyDictionary[Wrapper, int] = WeakKeyDictionary()
+        self._watch: Stalls | None = None
 
     def record_wrapper(self) -> None:
         self._is_explained = True
         self._report_at_exit()
 
-    def record_backward(self, waiting: Sequence[DistributedDataParallel]) -> None:
-        """Records a backward pass, with those of its wrappers that have no optimizer."""
+    def record_training(self, training: Training) -> None:
+        """Collective."""
+        self.record_wrapper()
+        if self._watch is not None:
+            self._watch.stop()
+        store = new_keys(own_store(), dist.get_rank(), dist.get_world_size())
+        self._watch = Stalls(self._report, store, is_on_devices=training.device.type != "cpu")
+
+    def record_backward(self, wrappers: Sequence[Wrapper]) -> None:
+        """Records a backward pass."""
         self._passes += 1
         self._report_at_exit()
         if self._passes == _TRIAL_PASSES and not self._steps:
             self._explain(_NO_DDP)
-        report = self._job.report
-        if self._watch is None and report.trainings:
-            self._watch = WaitWatch(report, own_store(), dist.get_rank(), dist.get_world_size())
-        for wrapper in waiting:
+        for wrapper in wrappers:
+            if wrapper.passes or wrapper.is_left_to_torch or not wrapper.expects_pass:
+                continue
             self._waits[wrapper] = self._waits.get(wrapper, 0) + 1
             if self._waits[wrapper] == _TRIAL_STEPS + 1:
                 say_once(
-                    f"the DDP of {type(wrapper.module).__name__} is not replaced, and sends all "
-                    "gradients, since no optimizer has its parameters: train them with one of "
+                    f"the DDP of {type(wrapper.ddp.module).__name__} is not replaced, and sends "
+                    "all gradients, since no optimizer has its parameters: train them with one of "
                     "torch.optim, without master weights, or run it under torch.no_grad()"
                 )
 
     def record_step(self, optimizer: Optimizer) -> None:
         """Records a step that belongs to no training."""
         self._steps += 1
+        if self._steps == _UNUSED_STEPS and not self._report.trainings:
+            _name_unused_wrappers()
         if self._is_explained:
             return
         if reason := _sharding(optimizer):
@@ -85,12 +96,15 @@ class Outcome:
             Finalize(None, self._end, exitpriority=0)
 
     def _end(self) -> None:
-        report = self._job.report
+        report = self._report
         if self._watch is not None:
             self._watch.stop()
         if report.trainings:
             if report.is_local and _has_failed_in_collective():
-                log.error(f"a collective has failed, perhaps for this reason. {OWN_DECISIONS}")
+                log.error(
+                    "a collective has failed, since another rank does not answer: it was killed or "
+                    f"cut off, or has left the loop. {OWN_DECISIONS}"
+                )
             if report.trainings[0].comm.rank == 0:
                 log.info(report.summary())
                 if warning := report.unmerged():
@@ -101,6 +115,16 @@ class Outcome:
             say_once("no DDP was replaced, so this job has run as without localsgd")
         else:
             self._explain(_NO_DDP)
+
+
+def _name_unused_wrappers() -> None:
+    for given, wrapper in WRAPPERS.items():
+        if not (wrapper.is_left_to_torch or wrapper.has_averaged):
+            say_once(
+                f"the DDP of {type(given.module).__name__} is not replaced, since the program "
+                "trains without calling it outside of no_sync. If the program averages gradients "
+                "itself, remove that, and call the wrapper instead of its module"
+            )
 
 
 def _sharding(optimizer: Optimizer) -> str:
@@ -120,4 +144,5 @@ def _sharding(optimizer: Optimizer) -> str:
 def _has_failed_in_collective() -> bool:
     """Whether this process ends with an error of torch.distributed."""
     frames = [frame for frame, _ in traceback.walk_tb(getattr(sys, "last_traceback", None))]
-    return bool(frames) and frames[-1].f_globals["__name__"].startswith("torch.distributed.")
+    last = frames[-1].f_globals.get("__name__", "") if frames else ""
+    return last.startswith(("torch.distributed.", Stalls.__module__))

@@ -1,9 +1,11 @@
-"""What ranks find out about each other when a wrapper is made."""
+"""How the ranks of a wrapped job connect, and what they find out about each other."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
+from functools import cache
+from hashlib import sha256
 from typing import Any
 
 import torch
@@ -13,19 +15,66 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from localsgd.checks import digest_of, instances_of
-from localsgd.comm import Communicator
-from localsgd.comm.errors import MismatchError, name_ranks
+from localsgd.comm import Communicator, same_part
+from localsgd.comm.errors import name_ranks
 from localsgd.torch.arrays.buffers import array_of
-from localsgd.torch.comm import communicator
+from localsgd.torch.comm import outside_modes
+from localsgd.torch.comm.backends import new_keys, timeout_of
+from localsgd.torch.comm.communicators import connect_group
+from localsgd.torch.comm.interfaces import (
+    interface_by_store,
+    interface_to_first_host,
+    needs_interface,
+    use_interface,
+)
+from localsgd.torch.comm.rendezvous import TIMEOUT
 from localsgd.wrap.messages import say_once
 
 # type: torch does not say what it exports
 _DIST: Any = dist
-_FIRST_RATE_STEPS, _RATE_STEPS = (64, 128), 256
 # Rates differ a little if a scheduler waits for the steps that a GradScaler skips.
 _LEAST_RATE = 0.8
-# How long another rank may take to make its wrapper, if torch has not waited for it.
+# How long another rank may take to show that it is wrapped, if torch has not waited for it.
 _DEADLINE_S, _PAUSE_S = 60.0, 0.05
+
+
+def choose_network(store: Any, rank: int, size: int) -> None:
+    """Tests the network before torch connects, and gives gloo and NCCL its interface."""
+    store, end_s = _DIST.PrefixStore("localsgd/network", store), time.monotonic() + _DEADLINE_S
+    # The test needs all ranks, and some may have been given an interface, or not be wrapped.
+    if not (is_needed := needs_interface()):
+        store.compare_set("all", "", "False")
+    store.add(f"rank/{rank}", 1)
+    if not is_needed:
+        return
+    keys = [f"rank/{it}" for it in range(size)]
+    while not (are_all := store.check(keys)) and time.monotonic() < end_s:
+        time.sleep(_PAUSE_S)
+    if store.compare_set("all", "", str(are_all)) == b"True":
+        use_interface(interface_by_store(new_keys(store, rank, size), rank, size, TIMEOUT))
+    use_interface(interface_to_first_host())
+
+
+def world() -> Communicator:
+    """All ranks, which wait for as long as the program allows. The first call is collective."""
+    return connect_group(_DIST.group.WORLD, timeout_of(_DIST.group.WORLD).total_seconds())
+
+
+@cache
+def host_group(like: dist.ProcessGroup) -> dist.ProcessGroup:
+    """The ranks of this host, with the backend and timeout of a group. At first collective."""
+    comm, backend = world(), None if like is _DIST.group.WORLD else dist.get_backend(like)
+    groups = [dist.new_group([*it], timeout_of(like), backend) for it in comm.topology.hosts]
+    own: dist.ProcessGroup = groups[comm.topology.host_of[comm.rank]]
+    return own
+
+
+@cache
+def connected(group: dist.ProcessGroup, device: torch.device) -> dist.ProcessGroup:
+    """The group after its first collective, in which NCCL allocates outside of torch's cache."""
+    getattr(torch.get_device_module(device), "empty_cache", lambda: None)()
+    dist.all_reduce(torch.zeros(1, device=device), group=group)
+    return group
 
 
 def own_store() -> Any:
@@ -57,47 +106,24 @@ def require_all(*, have_met: bool) -> None:
         time.sleep(_PAUSE_S)
 
 
-def compare_optimizers(
-    optimizers: Iterable[Optimizer], params: Collection[Tensor], group: dist.ProcessGroup
-) -> None:
-    """Checks that all ranks have loaded the same step into new optimizers, or none. Collective.
-
-    Raises:
-        MismatchError: on every rank, if not. It only warns if a ``GradScaler`` may be the cause,
-            which skips other local steps on each rank.
-    """
-    comm = communicator(group)
-    states = [it for each in optimizers for param, it in each.state.items() if param in params]
-    own = max((int(state.get("step", 1)) for state in states if state), default=0)
-    steps = comm.collect(own, label="the state of new optimizers")
-    first, last = min(steps), max(steps)
-    if first == last:
-        return
-    ahead, behind = steps.index(last), steps.index(first)
-    found = f"an optimizer at step {last} on rank {ahead}, but at step {first} on rank {behind}"
-    if not first:
-        found = f"an optimizer with a state on rank {ahead}, but a new one on rank {behind}"
-    message = (
-        f"all ranks must resume from the same checkpoint, got {found}: copy the checkpoint of rank "
-        f"{ahead} to every host. A Trainer of transformers saves on all with --save_on_each_node"
-    )
-    is_scaled = any(scaler.is_enabled() for scaler in instances_of(GradScaler))
-    if not (first and all(comm.collect(is_scaled))):
-        raise MismatchError(message)
-    say_once(f"{message}. Ignore this if the steps differ only by those that GradScaler skipped")
+def has_scaler() -> bool:
+    return any(scaler.is_enabled() for scaler in instances_of(GradScaler))
 
 
-def compare_rates(optimizers: Iterable[Optimizer], comm: Communicator, step: int) -> None:
-    """Warns once if learning rates have drifted apart. Collective after a few of the steps."""
-    if step not in _FIRST_RATE_STEPS and step % _RATE_STEPS:
-        return
+def compare_rates(optimizers: Iterable[Optimizer], comm: Communicator) -> None:
+    """Warns once if learning rates have drifted apart. Collective, but it does not wait."""
     own = [float(group.get("lr") or 0) for each in optimizers for group in each.param_groups]
-    found = comm.collect(own, label="the learning rates")
-    if any(min(rates) < _LEAST_RATE * max(rates) for rates in zip(*found, strict=False)):
-        say_once(
-            "the ranks have different learning rates. In local steps each has its own loss, so a "
-            "scheduler such as ReduceLROnPlateau must get the mean of all, as after dist.all_reduce"
-        )
+
+    def compare(group: Communicator) -> None:
+        found = group.collect_ranks(own, label="the learning rates")
+        if any(min(rates) < _LEAST_RATE * max(rates) for rates in zip(*found, strict=False)):
+            say_once(
+                "the ranks have different learning rates. In local steps each has its own loss, so "
+                "a scheduler such as ReduceLROnPlateau must get the mean of all, as after "
+                "dist.all_reduce"
+            )
+
+    comm.start(compare)
 
 
 def equal_tensors(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> set[str]:
@@ -108,11 +134,44 @@ def equal_tensors(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> se
     if not 1 < group.size() == dist.get_world_size():
         return set()
     require_all(have_met=True)
-    own = {
-        name: digest_of(array_of(tensor.data))
+    own = _digests(tensors)
+    found = world().collect(own, label="the weights of a new wrapper")
+    return {name for name in own if all(each.get(name) == own[name] for each in found)}
+
+
+@outside_modes()
+def copy_differing(tensors: Mapping[str, Tensor], comm: Communicator, *, gives: bool = True) -> int:
+    """Copies tensors from the first worker that ``gives``; returns their bytes. Collective.
+
+    It leaves out those that are equal already, have other shapes, or have NaN on that worker.
+    """
+    comm, own = same_part(comm), _digests(tensors)
+    if len({*comm.collect(sha256(repr(own).encode()).hexdigest(), label="copies")}) == 1:
+        return 0
+    found = comm.collect([gives, own], label="digests of copies")
+    root = next((rank for rank, (it, _) in enumerate(found) if it), 0)
+    differing = [
+        tensors[name].data
+        for name, (form, digest) in found[root][1].items()
+        if all(name in each and each[name][0] == form for _, each in found)
+        if any(each[name][1] != digest for _, each in found)
+    ]
+    if not differing:
+        return 0
+    sent = torch.cat([it.cpu().contiguous().view(-1).view(torch.uint8) for it in differing])
+    comm.broadcast(sent.numpy(), root)
+    for tensor, piece in zip(differing, sent.split([it.nbytes for it in differing]), strict=True):
+        values = piece.clone().view(tensor.dtype).view(tensor.shape)
+        if not values.isnan().any():
+            tensor.copy_(values)
+    return sent.numel()
+
+
+def _digests(tensors: Mapping[str, Tensor]) -> dict[str, list[str]]:
+    """The dtype with the shape, and a digest of the values, for each plain tensor."""
+    return {
+        name: [f"{tensor.dtype}{[*tensor.shape]}", digest_of(array_of(tensor.data))[:24]]
         for name, tensor in tensors.items()
         if type(tensor.data) is Tensor and tensor.layout is torch.strided
         if not (tensor.is_meta or tensor.is_quantized)
     }
-    found = communicator(group).collect(own, label="the weights of a new wrapper")
-    return {name for name in own if all(each.get(name) == own[name] for each in found)}

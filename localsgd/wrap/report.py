@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 
+from localsgd.auto import Setting
 from localsgd.comm import Communicator
 from localsgd.comm.units import size_in_words
-from localsgd.torch import AutoSGD
-from localsgd.tuning import Setting
 
 OWN_DECISIONS = (
     "In local steps each rank has its own weights, gradients and loss, so a program that stops "
@@ -25,64 +22,58 @@ class Figures:
 
     Attributes:
         setting: the last one.
-        steps: the counted steps; ``begun_steps`` includes one that may be in progress.
-        unmerged_steps: the last steps, whose results no round has brought to the other workers.
+        steps: the counted steps.
+        merged_step: the last step after which all workers were equal, and periods began.
         ddp_bytes: what each rank of DDP would have sent to the next in its ring.
-        waited_s: the time for averages and rounds, in which the program did not compute.
+        exact_bytes: the part of that which torch has really sent.
+        waited_s: the time for averages, rounds and the program's collectives.
         begin_s, end_s: when the first pass began, and when the last step ended.
+        is_in_round: whether the training thread is in the averager.
     """
 
-    def __init__(self, comm: Communicator, gradient_bytes: int) -> None:
-        self.comm, self._ring_bytes = comm, 2 * gradient_bytes * (comm.size - 1) / comm.size
-        self.setting, self._setting_since = Setting(), 0
-        self.steps = self.begun_steps = self.unmerged_steps = 0
-        self.ddp_bytes = self.waited_s = self._computed_s = 0.0
+    def __init__(self, comm: Communicator) -> None:
+        self.comm, self.setting, self.is_in_round = comm, Setting(), False
+        self.steps = self.merged_step = 0
+        self.ddp_bytes = self.exact_bytes = self.waited_s = 0.0
         self.begin_s = self.end_s = time.monotonic()
 
-    def count_pass(self, waited_s: float) -> None:
-        """Records a backward pass whose gradients DDP would have averaged."""
-        self.ddp_bytes += self._ring_bytes
-        self.waited_s += waited_s
+    def count_pass(self, nbytes: int) -> None:
+        """Records a backward pass with so many bytes of gradients, which DDP would average."""
+        ring_bytes = 2 * nbytes * (self.comm.size - 1) / self.comm.size
+        self.ddp_bytes += ring_bytes
+        if not (self.setting.period or self.setting.bits):
+            self.exact_bytes += ring_bytes
 
-    @contextmanager
-    def computing(self) -> Iterator[None]:
-        """A block within ``stepping`` for the program's own step."""
-        begin_s = time.monotonic()
-        yield
-        self._computed_s += time.monotonic() - begin_s
-
-    @contextmanager
-    def stepping(self, auto: AutoSGD) -> Iterator[None]:
-        """A block in which a step may be counted."""
-        self._follow(auto)
-        begin_s, self._computed_s, self.begun_steps = time.monotonic(), 0.0, self.steps + 1
-        yield
-        self.end_s = time.monotonic()
-        self.waited_s += self.end_s - begin_s - self._computed_s
-        self._follow(auto)
-
-    def _follow(self, auto: AutoSGD) -> None:
-        self.steps = self.begun_steps = auto.steps
-        if auto.setting != self.setting:
-            self.setting, self._setting_since = auto.setting, self.steps
-        local_steps, delay = self.steps - self._setting_since, self.setting.delay
-        period = self.setting.period or 1
-        self.unmerged_steps = min(local_steps, (local_steps - delay) % period + delay)
+    @property
+    def unmerged_steps(self) -> int:
+        """The last steps, whose results no round has brought to the other workers."""
+        local_steps, delay = self.steps - self.merged_step, self.setting.delay
+        return min(local_steps, (local_steps - delay) % (self.setting.period or 1) + delay)
 
 
 class Report:
-    """The figures of all trainings of this process."""
+    """The figures of all trainings of this process.
+
+    Attributes:
+        last_stepper: stands for the training that has taken the last step.
+    """
 
     def __init__(self) -> None:
         self.trainings: list[Figures] = []
+        self.last_stepper: object = None
 
-    def add(self, comm: Communicator, gradient_bytes: int) -> Figures:
-        self.trainings.append(Figures(comm, gradient_bytes))
+    def add(self, comm: Communicator) -> Figures:
+        self.trainings.append(Figures(comm))
         return self.trainings[-1]
 
+    def add_wait(self, seconds: float) -> None:
+        """Records a collective of the program that has just ended."""
+        latest = self._latest
+        latest.waited_s, latest.end_s = latest.waited_s + seconds, time.monotonic()
+
     @property
-    def begun_steps(self) -> int:
-        return sum(figures.begun_steps for figures in self.trainings)
+    def steps(self) -> int:
+        return sum(figures.steps for figures in self.trainings)
 
     @property
     def is_local(self) -> bool:
@@ -96,13 +87,14 @@ class Report:
     def summary(self) -> str:
         """The setting, the bytes against DDP's, and the waiting."""
         latest, trainings = self._latest, self.trainings
-        steps, topology = sum(it.steps for it in trainings), latest.comm.topology
+        steps, topology = self.steps, latest.comm.topology
         seconds = latest.end_s - trainings[0].begin_s
         share = min(1.0, sum(it.waited_s for it in trainings) / max(seconds, 1e-9))
         sent = "All workers are on one host, so nothing was sent"
         if len(topology.hosts) > 1:
             # The ranks of a host send equal parts.
             own = len(topology.hosts[0]) * sum(comm.traffic.sent for comm in self._comms)
+            own += round(sum(it.exact_bytes for it in trainings))
             ddp = sum(it.ddp_bytes for it in trainings)
             sent = f"This host sent {size_in_words(own)}, where DDP sends {size_in_words(ddp)}"
         return (

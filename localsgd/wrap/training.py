@@ -1,261 +1,239 @@
-"""``Training``: one ``AutoSGD`` for wrappers and optimizers that have parameters in common."""
+"""``Training``: what happens around ``optimizer.step()``.
+
+It times steps, asks the chooser, and runs rounds. Gradients are the business of its ``Replica``.
+"""
 
 from __future__ import annotations
 
 import time
-import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
-from weakref import WeakSet
+from typing import Any, Protocol
 
-import torch
-from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
+import torch.distributed as dist
+from torch import Tensor
 from torch.optim import Optimizer
 
-from localsgd.comm import MismatchError, RankFailure
+from localsgd.auto import AutoAverager, SecondMoments, Setting, Trainee, kind_of
+from localsgd.auto.inner import value_bytes_of
+from localsgd.comm import Communicator, MismatchError, RankFailure
 from localsgd.comm.errors import name_ranks
-from localsgd.frameworks.trainings import Trainings
-from localsgd.store import weakly
-from localsgd.torch import AutoSGD, GradientStage, average_parameters
-from localsgd.torch.comm import communicator
-from localsgd.torch.device import is_capturing
-from localsgd.wrap import ddp, ranks
-from localsgd.wrap.buffers import local_buffers
+from localsgd.torch.device import is_capturing, wait_for_devices
+from localsgd.torch.device.timing import DeviceTasks
+from localsgd.torch.training.local_step import check_not_captured
+from localsgd.torch.training.scales import Scales
+from localsgd.wrap import ranks
 from localsgd.wrap.messages import say_once
-from localsgd.wrap.optimizers import Optimizers, Step, params_of
+from localsgd.wrap.optimizers import Optimizers
 from localsgd.wrap.report import OWN_DECISIONS, Report
+from localsgd.wrap.rounds import Rounds
+from localsgd.wrap.skips import Skips
 
-# An optimizer that has taken one of this many last steps takes turns with the others.
-_TURN_STEPS = 32
+Closure = Callable[[], Any]
+# Takes the step that the program has asked for, with this closure instead of its own.
+Step = Callable[[Closure | None], Any]
+_FIRST_RATE_STEPS, _RATE_STEPS = (64, 128), 256
 
 
-class _AutoSGD(AutoSGD):
-    def step_uncounted(self) -> Any:
-        """Only the inner optimizer's step, with the numbers of the current setting."""
-        return self._sync.step_inner()
+class Replica(Protocol):
+    """This rank's model, and the library that averages its gradients.
 
-    def abandon(self) -> None:
-        """Ends the training without a flush; not collective."""
-        self._sync.close()
+    Attributes:
+        params: the tensors that workers share, by name, as the optimizers have them.
+        comm, group: the ranks that have these tensors.
+        has_levels: whether those of a host still average their gradients in local steps.
+    """
+
+    params: Mapping[str, Tensor]
+    comm: Communicator
+    group: dist.ProcessGroup
+    has_levels: bool
+
+    @property
+    def is_joined(self) -> bool:
+        """Whether ranks may take different numbers of steps."""
+
+    def follow(self, setting: Setting) -> None:
+        """Averages the gradients of all further passes as this setting says. Collective."""
+
+    def buffers(self, *, with_statistics: bool = False) -> Mapping[str, Tensor]:
+        """The buffers that all workers should have from the first."""
+
+    def all_have_data(self, step: int) -> bool:
+        """Called before workers meet after a step; False if some have left their loop."""
 
 
 class Training:
-    """Follows the program's passes and steps; its wrappers keep it alive.
+    """The steps of optimizers that train one replica.
 
     Attributes:
-        params: the parameters that DDP would average.
-        wrappers, optimizers: those of the program.
-        is_step_due: whether a wrapper was used since the last counted step. Under DDP a step does
+        setting: the one that the replica follows.
+        is_step_due: whether the model was used since the last counted step. Under DDP a step does
             not communicate, so others may be those of a single rank.
+        is_replayed: whether passes are replays of a graph, which nothing here can see or change.
     """
 
     def __init__(
         self,
-        wrappers: Mapping[DistributedDataParallel, Mapping[str, nn.Parameter]],
+        replica: Replica,
         optimizers: Sequence[Optimizer],
         options: Mapping[str, Any],
         report: Report,
+        scales: Scales,
     ) -> None:
-        """Collective. ``wrappers`` come with their parameters; ``options`` are ``AutoSGD``'s."""
-        self.wrappers, self.optimizers = WeakSet(wrappers), tuple(optimizers)
-        self.is_step_due = self._is_joined = False
-        # Frozen parameters and buffers are equal already, or meant to differ.
-        self._model = _module_with(wrappers.values())
-        self.params: set[Tensor] = {*self._model.parameters()}
-        self._inner, self._report = Optimizers(optimizers, self.params), report
-        # For each optimizer, the number of the last counted step that it has taken part in.
-        self._last_steps: dict[Optimizer, int] = {}
-        comm = communicator(next(iter(wrappers)).process_group)
-        self._modules = nn.ModuleList(wrapper.module for wrapper in wrappers)
-        copied = [buffer for wrapper in wrappers for buffer in ddp.copied_buffers(wrapper)]
-        buffers = local_buffers(self._modules, copied, comm)
-        averaging = partial(_AutoSGD, model=self._model, comm=comm, buffers=buffers, **options)
-        self._trainings = Trainings(averaging, comm)
-        with _unfrozen(self.params):
-            self._auto = cast(_AutoSGD, self._trainings.wrap(cast(Optimizer, self._inner)))
-            self._reducers = WeakSet(
-                ddp.replace_reducer(wrapper, params.values(), self)
-                for wrapper, params in wrappers.items()
-            )
-        # Its remedies are for ``attach``.
-        self._trainings.waits.stop()
-        self._has_buffers = bool(copied)
-        if buffers is not None:
-            buffers.is_synchronous = weakly(self.is_synchronous)
-        self._figures = report.add(comm, sum(param.nbytes for param in self.params))
-        self._has_sync_norm = any(
-            isinstance(it, nn.SyncBatchNorm) for it in self._modules.modules()
-        )
+        """Collective; ``options`` are those of ``AutoSGD``."""
+        self._replica, self._scales, comm = replica, scales, replica.comm
+        self.params, self.optimizers = {*replica.params.values()}, tuple(optimizers)
+        self._inner = inner = Optimizers(optimizers, self.params)
+        trainee = Trainee(kind_of(optimizers), value_bytes_of(inner), has_levels=replica.has_levels)
+        self.averager = AutoAverager(comm, trainee, moments=SecondMoments(inner), **options)
+        self.averager.arguments, self.averager.begins_late = "optimizer, model=model", True
+        self.rounds, self._plan = Rounds(self.averager, replica, inner), self.averager.plan
+        self.device = next(iter(replica.params.values())).device
+        if self.device.type != "cpu":
+            self.averager.stopwatch.synchronize = partial(wait_for_devices, inner)
+        if (chooser := self._plan.chooser) is not None:
+            chooser.expect(self.averager.engine.trained.of(self.rounds.arenas))
+            chooser.prober.along = self.rounds.along
+            chooser.prober.devices = DeviceTasks(comm, inner, group=replica.group)
+        self.figures, self.skips = report.add(comm), Skips(report)
+        self.is_step_due = self.is_replayed = self._is_scaled = False
+        self.setting = self.figures.setting = self._plan.setting
+        replica.follow(self.setting)
 
-    def is_synchronous(self) -> bool:
-        """Whether all workers average the gradients of the next step."""
-        return self._trainings.is_synchronous
+    def look_ahead(self, computed_s: float = 0.0) -> None:
+        """Call it before gradients are averaged; collective in the first two steps.
 
-    @property
-    def copies_buffers(self) -> bool:
-        """Whether DDP's forward pass may copy the buffers of rank 0."""
-        return self.is_synchronous() and not self._is_joined
-
-    @property
-    def _stage(self) -> GradientStage:
-        assert self._auto.gradients is not None
-        return self._auto.gradients
-
-    @contextmanager
-    def backward(self) -> Iterator[None]:
-        """A block for a backward pass, whose gradients are averaged if DDP would do that."""
-        reducers, stage = [*self._reducers], self._stage
-        for reducer in reducers:
-            reducer.last_gradient_s = None
-        is_expected = any(reducer.expects_pass for reducer in reducers)
-        with self._trainings.backward() if is_expected else self._trainings.no_sync():
-            yield
-        # A loss that caches its gradients runs its forward passes during the backward pass.
-        ends_s = {it: it.last_gradient_s for it in reducers if it.expects_pass}
-        reached = {reducer: end_s for reducer, end_s in ends_s.items() if end_s is not None}
-        if not reached or (
-            stage.was_captured and any(is_capturing(it.device) for it in self.params)
-        ):
-            return
-        if stage.group is not None and not stage.is_averaged:
-            stage.average()
-        for reducer in reached:
-            reducer.expects_pass = False
-        self.is_step_due = stage.has_passed = True
-        waited_s = 0.0 if stage.group is None else time.monotonic() - max(reached.values())
-        self._figures.count_pass(waited_s)
+        Args:
+            computed_s: how long the current step had taken before this training was made.
+        """
+        if (chooser := self._plan.chooser) is not None and chooser.looks_ahead:
+            begin_s = time.monotonic()
+            chooser.add_to_step(computed_s)
+            self.averager.before_gradients(lambda work: work())
+            if self._plan.setting != self.setting:
+                self.rounds.has_begun = False
+                self._follow()
+            self.figures.waited_s += time.monotonic() - begin_s
 
     def step(
         self,
-        optimizer: Optimizer,
+        optimizer: Optimizer | None,
         step: Step | None,
-        closure: Callable[[], Any] | None = None,
+        closure: Closure | None = None,
         *,
         is_scaled: bool = False,
     ) -> Any:
-        """Takes a step of one optimizer. Only the first after a pass is counted, and collective.
+        """Takes a step of one optimizer. Only the first after a pass is counted.
 
         Args:
-            step: takes it; None if a ``GradScaler`` has skipped it.
+            step: takes it; None if this rank skips it.
             is_scaled: whether a ``GradScaler`` is the caller.
         """
-        auto, follows = self._auto, self._last_steps.get(optimizer) != self._auto.steps
-        # The replay of a graph shows only in the next step of the same optimizer.
-        self.is_step_due |= self._stage.was_captured and not follows
-        if not self.is_step_due and closure is None:
-            self._last_steps[optimizer] = auto.steps
-            with self._inner.taking(step):
-                return auto.step_uncounted() if follows and auto.steps else self._inner.step()
+        rounds, figures, last_steps = self.rounds, self.figures, self._inner.last_steps
+        if self.is_replayed and optimizer is not None and step is not None:
+            if self._plan.keeps_equal and is_capturing(self.device):
+                return step(None)
+            check_not_captured(optimizer)
+            self.is_step_due |= last_steps.get(optimizer, figures.steps) == figures.steps
+        counts, loss, self._is_scaled = self.is_step_due or closure is not None, None, is_scaled
 
-        def timed(closure: Callable[[], Any] | None) -> Any:
-            assert step is not None
-            with self._figures.computing():
-                return step(closure)
+        def own_closure() -> Any:
+            """It may freeze parameters, or lead to the first setting."""
+            assert closure is not None
+            with self.averager.unadjusted():
+                loss = closure()
+            rounds.prepare(optimizer)
+            return loss
 
-        if is_scaled:
-            # As a scaler tells an optimizer that skips steps itself.
-            vars(auto)["found_inf"] = torch.tensor(float(step is None))
-        try:
-            with self._counting(optimizer), self._inner.taking(timed):
-                loss = auto.step(closure)
-        finally:
-            vars(auto).pop("found_inf", None)
-        self.is_step_due, self._last_steps[optimizer] = False, auto.steps
-        if self._has_sync_norm and not self.is_synchronous():
-            say_once("SyncBatchNorm waits for all workers also in local steps: use BatchNorm")
+        if rounds.watch is not None:
+            rounds.watch.before_step()
+        if counts and (not rounds.has_begun or (self.setting.period and closure is None)):
+            self._communicate(rounds.prepare, optimizer)
+        is_first = counts and not figures.steps and not self._replica.is_joined
+        if is_first and not self.setting.period and self._scales.differ(self.averager.comm):
+            say_once("the ranks' GradScalers differ, so they skip a step and take the least scale")
+            self._scales.make_equal(self.averager.comm, in_step=is_scaled)
+            step = None if is_scaled else step
+        if step is not None:
+            with self.averager.adjusting(self._inner):
+                loss = step(None if closure is None else own_closure)
+        if counts:
+            self._communicate(self._count, optimizer)
+        if rounds.watch is not None:
+            rounds.watch.after_step()
+        if optimizer is not None:
+            last_steps[optimizer] = figures.steps
         return loss
 
-    @property
-    def has_unused_gradients(self) -> bool:
-        """Whether the gradients of a pass have been neither used for a step nor discarded."""
-        return self._stage.has_passed
-
     def discard(self) -> None:
-        """Call it before unused gradients are cleared; that may count as a skipped step."""
-        with self._counting(None), warnings.catch_warnings():
-            # The program cannot call skip_step(), which this warning recommends.
-            warnings.filterwarnings("ignore", "gradients were discarded")
-            self._auto.zero_grad()
+        """Call it before gradients are cleared that no step has used."""
+        if self.skips.is_skipped(self.params):
+            self.step(None, None)
 
-    @contextmanager
-    def _counting(self, optimizer: Optimizer | None) -> Iterator[None]:
-        """A block in which a step may be counted, and a round may be held."""
-        # Optimizers that take turns freeze each other's parameters, which rounds must not follow.
-        oldest = self._auto.steps - _TURN_STEPS
-        others = [it for it, n in self._last_steps.items() if it is not optimizer and n > oldest]
-        in_turns = self.params & set().union(*map(params_of, others))
-        auto, steps = self._auto, self._auto.steps
+    def set_step(self, step: int) -> None:
+        """Counts the steps that others have taken while this rank had no data."""
+        self.averager.step = self.figures.steps = step
+
+    def end(self) -> None:
+        """Leaves equal workers to the next training of these parameters. Collective."""
+        if self.setting.period:
+            self.rounds.end()
+            self._scales.make_equal(self.averager.comm, in_step=True)
+            self.figures.merged_step = self.figures.steps
+
+    def _count(self, optimizer: Optimizer | None) -> None:
+        averager, plan, step = self.averager, self._plan, self.figures.steps + 1
+        is_due = averager.group_due(step) is not None
+        if is_due:
+            is_complete = self._replica.all_have_data(step)
+            plan.is_fixed = self.is_replayed or not is_complete
+            is_due = is_complete or self.setting.period is not None
+        if is_due:
+            if not self.setting.period:
+                self.rounds.prepare(optimizer)
+            self.rounds.meet()
+            self._follow()
+            # In join() a rank may have no next step.
+            if self._replica.is_joined:
+                self.rounds.prepare(optimizer)
+        else:
+            averager.count_step()
+        compares = step in _FIRST_RATE_STEPS or not step % _RATE_STEPS
+        if compares and self.setting.period and not averager.uneven:
+            ranks.compare_rates(self.optimizers, averager.comm)
+        self.figures.steps, self.is_step_due = step, False
+        self.skips.record_step()
+
+    def _follow(self) -> None:
+        before, self.setting = self.setting, self._plan.setting
+        self.figures.setting = self.setting
+        self.figures.merged_step = self._plan.streaming.warmup_steps
+        if self.setting != before:
+            if before.period and not self.setting.period:
+                self._scales.make_equal(self.averager.comm, in_step=self._is_scaled)
+            self._replica.follow(self.setting)
+
+    def _communicate(
+        self, work: Callable[[Optimizer | None], None], optimizer: Optimizer | None
+    ) -> None:
+        """Counts work as waiting, and explains its errors."""
+        figures, begin_s = self.figures, time.monotonic()
+        figures.is_in_round = True
         try:
-            with _unfrozen(in_turns), self._figures.stepping(auto):
-                yield
-                if auto.steps > steps and not (self._is_joined or self.is_synchronous()):
-                    ranks.compare_rates(self.optimizers, auto.comm, auto.steps)
+            work(optimizer)
         except MismatchError as error:
-            if self.is_synchronous():
+            if not self.setting.period:
                 raise
             raise RuntimeError(f"{error}. {OWN_DECISIONS}") from error
         except RankFailure as error:
-            if self.is_synchronous():
+            if not self.setting.period:
                 raise
             lost = name_ranks(error.ranks) if error.ranks else "another rank"
             raise RuntimeError(
                 f"{lost} does not answer: it was killed or cut off, or has left the loop. "
                 f"{OWN_DECISIONS}"
             ) from error
-
-    @contextmanager
-    def join(self, *, divides_by_all: bool) -> Iterator[None]:
-        """Like DDP's ``join()``: lets ranks take different numbers of steps. Collective."""
-        auto, params = self._auto, [*self._model.parameters()]
-        if self._has_buffers:
-            say_once("in join(), buffers are copied only at the end, and not before each step")
-        self._is_joined, self._stage.skipped_is_zero = True, divides_by_all
-        try:
-            with auto.uneven():
-                yield
-                # As under DDP, a rank without data takes no steps, and gets the model at the end.
-                own_steps, self._inner.is_idle = auto.steps, True
-                saved = [it.detach().clone() for it in params] if self.is_synchronous() else []
-            if own_steps < auto.steps:
-                self._inner.zero_grad()
         finally:
-            self._is_joined = self._stage.skipped_is_zero = self._inner.is_idle = False
-        if self.is_synchronous():
-            for param, values in zip(params, saved, strict=False):
-                param.data.copy_(values)
-            for module in self._modules:
-                for wrapper in (it for it in self.wrappers if it.module is module):
-                    ddp.copy_last_model(wrapper, is_last=own_steps == auto.steps)
-
-    def end(self) -> None:
-        """Leaves the workers' mean to the next training of these parameters. Collective.
-
-        It is no flush, which would mix the last round with weights that the program has loaded.
-        """
-        is_synchronous = self.is_synchronous()
-        self._auto.abandon()
-        if not is_synchronous:
-            average_parameters(self._model.parameters(), self._auto.comm)
-            self._figures.unmerged_steps = 0
-
-
-def _module_with(groups: Iterable[Mapping[str, nn.Parameter]]) -> nn.Module:
-    """A module that has only these parameters, under names that errors can show."""
-    module = nn.Module()
-    for index, params in enumerate(groups):
-        for name, param in params.items():
-            path = name.replace(".", "/")
-            module.register_parameter(f"{index}/{path}", param)
-    return module
-
-
-@contextmanager
-def _unfrozen(params: Iterable[Tensor]) -> Iterator[None]:
-    with ExitStack() as stack:
-        for param in params:
-            if not param.requires_grad:
-                stack.callback(param.requires_grad_(True).requires_grad_, False)
-        yield
+            figures.is_in_round, figures.end_s = False, time.monotonic()
+        figures.waited_s += figures.end_s - begin_s

@@ -78,10 +78,26 @@ def test_a_process_that_loads_torch_without_pythonpath_is_named(tmp_path):
     assert "is not wrapped, since it has lost PYTHONPATH: add to that variable" in said
 
 
+def test_an_srun_that_drops_the_variables_is_named(tmp_path):
+    """A script stands in for it, and ends when its input does."""
+    (srun := tmp_path / "srun").write_text("#!/bin/sh\nread line\n")
+    srun.chmod(0o755)
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([*COMMAND, "wrap", srun, "--export=PATH,HOME", "x"], **pipes) as job:
+        said = job.stderr.readline()
+        job.communicate("\n")
+    assert "not wrapped, since --export=PATH,HOME drops our variables: begin that list" in said
+
+
 def test_the_line_of_autosgd_is_read_as_its_settings():
     settings = {8: {"period": 10, "bits": 1, "outer_momentum": 0.646, "direct": True}, 90: {}}
     text = "{8: dict(period=10, bits=1, outer_momentum=0.646, direct=True), 90: dict()}"
-    assert settings_in(text) == settings_in(f" {settings}") == settings
+    assert (
+        settings_in(text)
+        == settings_in(f" {settings}")
+        == settings_in(json.dumps(settings))
+        == settings
+    )
     assert str(localsgd.tuning.Setting(**settings[8])) in text
 
 
@@ -93,6 +109,7 @@ def test_the_line_of_autosgd_is_read_as_its_settings():
         (["wrap", "A=1", "python"], "set variables first, as in: A=1 localsgd wrap"),
         (["wrap", "--settings", "{0: dict(period=exit(3))}", "true"], "must be a dict of settings"),
         (["wrap", "--settings", "{**{}}", "true"], "must be a dict of settings"),
+        (["wrap", "--settings", "\u201c{}\u201d", "true"], "invalid character"),
         (["wrap", "--settings", "[", "true"], "must be a dict of settings"),
         (["wrap", "--settings", "dict(period=8)", "true"], "a setting must be a dict with keys"),
         (["wrap", "--settings", "{-1: {}}", "true"], "every step must be at least 0"),

@@ -5,6 +5,7 @@ all models, and writes a line with the name before each, so that messages can be
 """
 
 import copy
+import gc
 import io
 import sys
 from contextlib import nullcontext
@@ -14,7 +15,7 @@ import torch
 import torch.distributed as dist
 from task import X, Y
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
@@ -28,7 +29,10 @@ def habit(function):
 
 
 def batches(epochs, size=32):
-    return task.batches(epochs, size)
+    """The first host never sees the last input, so it can learn its weights only from the other."""
+    seen = torch.tensor([1] * 15 + [not task.is_on_first_host()])
+    size = size * 2 // dist.get_world_size()
+    return ((x * seen, y) for x, y in task.batches(epochs, size))
 
 
 def network(*between):
@@ -185,7 +189,7 @@ def copies_and_pickles():
 @habit
 def communication_hook():
     model = DistributedDataParallel(network())
-    model.register_comm_hook(None, allreduce_hook)
+    model.register_comm_hook(None, fp16_compress_hook)
     return train(model, sgd(model.parameters()))
 
 
@@ -227,6 +231,27 @@ def passes_of_one_rank():
             model.module(X).sum().backward()
             optimizer.zero_grad()
         dist.barrier()
+    return model
+
+
+@habit
+def probe_of_one_rank():
+    """Its optimizer also lists the body, which gets no gradient."""
+    model = DistributedDataParallel(net := network())
+    train(model, optimizer := sgd(model.parameters()))
+    if dist.get_rank() == 0:
+        of_probe = sgd([*net.parameters(), *(head := nn.Linear(4, 4)).parameters()])
+        cross_entropy(head(net(X).detach()), Y).backward()
+        of_probe.step()
+    return train(model, optimizer, epoch=1)
+
+
+@habit
+def early_views():
+    model = DistributedDataParallel(network())
+    views = model.state_dict()
+    train(model, sgd(model.parameters()))
+    assert all(views[name].is_set_to(it) for name, it in model.state_dict().items())
     return model
 
 
@@ -430,6 +455,9 @@ if __name__ == "__main__":
     states = {}
     for name in sys.argv[1:] or HABITS:
         print(f"== {name}", file=sys.stderr, flush=True)
+        # Each new training collects garbage, which takes long after torch.compile.
+        gc.collect(), gc.freeze()
         states[name] = copy.deepcopy(HABITS[name]().state_dict())
+    states["untrained"] = network().state_dict()
     torch.save(states, f"states-{dist.get_rank()}.pt")
     dist.destroy_process_group()

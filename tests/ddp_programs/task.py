@@ -1,5 +1,7 @@
 """The model and data of the programs in this folder."""
 
+import os
+
 import torch
 from torch import nn
 
@@ -9,6 +11,11 @@ Y = (X @ torch.randn(16, 4)).argmax(1)
 DATA = torch.utils.data.TensorDataset(X, Y)
 NET = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
 FIRST = nn.functional.cross_entropy(NET(X), Y).item()
+
+
+def is_on_first_host():
+    """A single node with two ranks stands for two hosts."""
+    return os.environ["GROUP_RANK" if os.environ["WORLD_SIZE"] != "2" else "RANK"] == "0"
 
 
 def batches(epochs, size=16):

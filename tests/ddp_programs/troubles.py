@@ -1,7 +1,10 @@
 """Programs that wrap cannot help, or that go wrong in local steps; the argument names one."""
 
+import os
+import signal
 import sys
 import time
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -44,6 +47,48 @@ def without_optimizer():
         for param in model.parameters():
             param.data -= 0.1 * param.grad
         model.zero_grad()
+    return model
+
+
+def averages_by_hand():
+    model = DistributedDataParallel(net := network())
+    for param in net.parameters():
+        param.register_post_accumulate_grad_hook(lambda it: dist.all_reduce(it.grad))
+    train(net, sgd(net.parameters()))
+    return model
+
+
+def is_killed():
+    model = plain(network())
+    dist.barrier()
+    if RANK:
+        os.kill(os.getpid(), signal.SIGKILL)
+    dist.all_reduce(torch.ones(1))
+    return model
+
+
+def allows_two_hours():
+    plain(network())
+    patience = sys.modules["localsgd.wrap.ranks"].world()._setting.patience
+    print(f"deadline {patience.fail_after_s(0):.0f}")
+
+
+def resumes_with_sgd(rates=(0.1, 0.1)):
+    """SGD does not count its steps."""
+    optimizer = torch.optim.SGD((net := network()).parameters(), rates[RANK], momentum=0.9)
+    return train(DistributedDataParallel(train(net, optimizer)), optimizer)
+
+
+def resumes_with_sgd_at_other_rates():
+    resumes_with_sgd((0.1, 0.05))
+
+
+def resumes_with_other_scales():
+    model, scaler = DistributedDataParallel(network()), torch.amp.GradScaler("cpu", 8.0 + 8 * RANK)
+    optimizer = sgd(model.parameters())
+    for x, y in batches([0]):
+        scaler.scale(cross_entropy(model(x), y)).backward()
+        scaler.step(optimizer), scaler.update(), optimizer.zero_grad()
     return model
 
 
@@ -93,6 +138,7 @@ def lowers_its_own_rate():
     for epoch in range(5):
         train(model, optimizer, epoch=epoch)
         optimizer.param_groups[0]["lr"] /= 1 + (RANK and epoch == 1)
+    print("imported", *(it[9:] for it in sys.modules if it.startswith("localsgd.")))
 
 
 def resumes(steps):
@@ -129,7 +175,7 @@ def pretrained():
     return net
 
 
-dist.init_process_group("gloo")
+dist.init_process_group("gloo", timeout=timedelta(hours=2))
 RANK = dist.get_rank()
 if (trained := globals()[sys.argv[1]]()) is not None:
     torch.save(trained.state_dict(), f"state-{RANK}.pt")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 import torch
 from torch import nn
@@ -15,8 +13,6 @@ import localsgd.torch as ours
 from accelerator import KIND, SIM, on_connected_devices, on_devices, simulated
 from localsgd import every, lr
 from localsgd.torch.training.state import reset_state
-from localsgd.wrap.report import Report
-from localsgd.wrap.training import Training
 
 MODULE = torch.get_device_module(KIND)
 
@@ -174,29 +170,3 @@ def test_fsdp_with_cpu_offload_trains_like_without(registers):
     for plain, offloaded, is_pinned in on_connected_devices(2, body):
         assert offloaded == pytest.approx(plain, rel=1e-4) and plain[-1] < plain[0]
         assert not SIM or is_pinned == (registers == "yes")
-
-
-@simulated
-def test_under_wrap_the_steps_after_a_capture_average_the_replays():
-    """The device only claims to capture, and a replay is a write to the same gradient."""
-
-    def body(comm, device):
-        wrapper = nn.parallel.DistributedDataParallel(nn.Linear(1, 1, bias=False, device=device))
-        weight = nn.init.zeros_(wrapper.module.weight)
-        optimizer, x = SGD([weight], lr=1.0), torch.ones(1, device=device)
-        training = Training({wrapper: {"weight": weight}}, [optimizer], {"settings": {}}, Report())
-        wrapper._lazy_init = lambda: None  # as under the command
-        for is_captured in (False, True):
-            loss, before = wrapper(x).sum(), comm.traffic
-            with pytest.MonkeyPatch.context() as patch:
-                claim = partial(bool, is_captured)
-                patch.setattr(MODULE, "is_current_stream_capturing", claim, raising=False)
-                with training.backward():
-                    loss.backward()
-        assert comm.traffic == before
-        for _ in range(3):
-            weight.grad.fill_(1.0 + 2 * comm.rank)
-            training.step(optimizer, optimizer.step)
-        return weight.item()
-
-    assert on_connected_devices(2, body, "1+1") == [-6.0] * 2

@@ -6,6 +6,7 @@ import pytest
 from localsgd import Arena, AutoSGD, optim, run_threads
 from localsgd.auto import resources
 from localsgd.auto.probes import Size
+from localsgd.auto.rule import Costs
 from localsgd.tuning import Setting
 
 BLOCKING = {"period": 4, "bits": 2, "outer_momentum": 0.5}
@@ -77,3 +78,17 @@ def test_a_running_training_keeps_its_setting_if_another_does_not_fit(caplog):
 
     assert run_threads(2, work, hosts="1+1") == [(Setting(), -2.5)] * 2
     assert caplog.text.count("workers continue with synchronous steps, since the rounds") == 1
+
+
+@pytest.mark.usefixtures("small_hosts")
+def test_so_does_one_whose_first_step_finds_a_hopeless_link(caplog):
+    def work(comm):
+        params = model(comm)
+        training = AutoSGD(optim.SGD(params, 1.0))
+        training.averager.plan.chooser.prober.exact = lambda size: Costs(0, exact_s=1e6)
+        params.grad.flat[:] = comm.rank
+        training.step()
+        return params.flat[0]
+
+    assert run_threads(2, work, hosts="1+1") == [-0.5] * 2
+    assert "workers continue with synchronous steps, since the rounds" in caplog.text

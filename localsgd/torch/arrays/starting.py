@@ -96,7 +96,7 @@ def warn_of_other_rates(comm: Communicator, params: object) -> None:
     lines = [
         f"group {index} with lr {float(group['lr'])}"
         for index, group in enumerate(groups)
-        if isinstance(group, dict) and "lr" in group
+        if isinstance(group, dict) and group.get("lr") is not None
     ]
     advice = "an optimizer's state must be loaded on every rank"
     _warn(comm, lines, "with different learning rates", advice)

@@ -8,12 +8,17 @@ and do not change the names of the program's groups.
 from __future__ import annotations
 
 import os
+import time
+from contextlib import suppress
+from datetime import timedelta
 from typing import Any
+from uuid import uuid4
 
 import torch
 import torch.distributed as dist
 
 from localsgd.comm.addresses import interface_with
+from localsgd.comm.errors import RankFailure
 from localsgd.comm.network import GLOO_INTERFACE
 from localsgd.torch.comm.interfaces import interface_by_store
 from localsgd.torch.comm.rendezvous import TIMEOUT
@@ -21,19 +26,52 @@ from localsgd.torch.versions import method_of
 
 # type: the classes of backends depend on the build of torch
 _DIST: Any = dist
+_PAUSE_S = 0.005
+
+
+def new_keys(store: Any, rank: int, size: int) -> Any:
+    """A part of a store that nothing has used yet. Collective.
+
+    torchrun restarts ranks with the same store, and its hosts may count the attempts differently.
+    So each rank asks with a random name, under which rank 0 answers with its own.
+    """
+    name, end_s = uuid4().hex, time.monotonic() + max(TIMEOUT, store.timeout).total_seconds()
+    if rank:
+        store.set(f"question/{rank}", name)
+        name = store.get(f"answer/{name}").decode()
+        store.add(f"{name}/answered", 1)
+        # Otherwise its next question could get the same answer.
+        store.get(f"{name}/complete")
+        return _DIST.PrefixStore(name, store)
+    while store.add(f"{name}/answered", 0) < size - 1:
+        if time.monotonic() > end_s:
+            raise RankFailure("not all ranks have connected: look for errors on each host", [])
+        for question in store.multi_get([f"question/{it}" for it in range(1, size)]):
+            if not store.check([key := f"answer/{question.decode()}"]):
+                store.set(key, name)
+        time.sleep(_PAUSE_S)
+    store.set(f"{name}/complete", "yes")
+    return _DIST.PrefixStore(name, store)
+
+
+def timeout_of(group: Any) -> timedelta:
+    """How long the collectives of a group may wait."""
+    found: list[timedelta] = []
+    for device in group._device_types:
+        with suppress(AttributeError, RuntimeError):
+            found.append(group._get_backend(device).options._timeout)
+    return max(found, default=TIMEOUT)
 
 
 def gloo_beside(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
     """A gloo group with the ranks of a group that cannot send CPU tensors. Collective."""
     rank, size = process_group.rank(), process_group.size()
     shared = method_of(process_group, "get_group_store")()
-    # A destroyed group of the same name may have left its keys.
-    number = (shared.add("localsgd/arrived", 1) - 1) // size
-    store = _DIST.PrefixStore(f"localsgd/{number}", shared)
+    store = new_keys(_DIST.PrefixStore("localsgd", shared), rank, size)
     interface = interface_by_store(_DIST.PrefixStore("network", store), rank, size, TIMEOUT)
     if interface == "":
         interface = interface_with("127.0.0.1")
-    gloo, timeout = _DIST.ProcessGroupGloo, TIMEOUT
+    gloo, timeout = _DIST.ProcessGroupGloo, max(TIMEOUT, timeout_of(process_group))
     if interface and GLOO_INTERFACE not in os.environ:
         options = gloo._Options()
         options._devices, options._timeout = [gloo.create_device(interface=interface)], timeout

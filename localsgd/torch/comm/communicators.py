@@ -18,7 +18,7 @@ from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.comm.group import Group
 from localsgd.comm.nonmember import NonMember
 from localsgd.comm.transports import current_group
-from localsgd.comm.waiting import end_copy_early, launcher, mark_copy, take_rank
+from localsgd.comm.waiting import Patience, end_copy_early, launcher, mark_copy, take_rank
 from localsgd.torch.comm.ending import wait_for_gloo
 from localsgd.torch.comm.own_backend import OwnGroup
 
@@ -54,7 +54,7 @@ def world() -> Communicator:
         _STARTED.add(dist.group.WORLD)
     if dist.group.WORLD in _INHERITED:
         return communication.world()
-    return _connected(dist.group.WORLD)
+    return connect_group(dist.group.WORLD)
 
 
 def communicator(process_group: ProcessGroup) -> Communicator:
@@ -71,7 +71,7 @@ def communicator(process_group: ProcessGroup) -> Communicator:
     if not has_this_rank(process_group):
         return NON_MEMBER
     if isinstance(process_group, dist.ProcessGroup):
-        return _connected(process_group)
+        return connect_group(process_group)
     return workers_of(world() if process_group is None else cast(Communicator, process_group))
 
 
@@ -124,7 +124,10 @@ def chosen_backend(comm: Communicator, kind: str) -> str | None:
     return None if name in ("gloo", "mpi") else name
 
 
-def _connected(process_group: dist.ProcessGroup | None) -> Group:
+def connect_group(
+    process_group: dist.ProcessGroup | None, deadline_s: float | None = None
+) -> Group:
+    """The communicator of a group; a new one has this deadline, unless the user has set one."""
     from localsgd.torch.comm.process_group import GlooTransport
 
     if process_group is None:
@@ -144,7 +147,9 @@ def _connected(process_group: dist.ProcessGroup | None) -> Group:
         hosts = os.environ.get("LOCALSGD_HOSTS") if process_group is dist.group.WORLD else None
         if launcher() == "torchrun":
             take_rank()
-        known = communication.connect(GlooTransport.over(process_group), hosts=hosts or None)
+        deadline_s = Patience.of(None, None).deadline_s or deadline_s
+        transport = GlooTransport.over(process_group)
+        known = communication.connect(transport, hosts=hosts or None, deadline_s=deadline_s)
         _CONNECTED[process_group] = known
     return known
 

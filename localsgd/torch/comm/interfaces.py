@@ -48,10 +48,17 @@ def use_interface(interface: str | None) -> None:
             os.environ.setdefault(name, value)
 
 
+def needs_interface() -> bool:
+    """Whether the job may have several hosts, and the user has chosen no interface."""
+    first = os.environ.get("MASTER_ADDR") or "localhost"
+    is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "1") == os.environ.get("WORLD_SIZE")
+    is_one_host |= first in ("localhost", "::1") or first.startswith("127.")
+    return not is_one_host and GLOO_INTERFACE not in os.environ
+
+
 def interface_to_first_host() -> str | None:
     """The interface that leads to ``MASTER_ADDR``; None on one host, or if the user has chosen."""
-    is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "1") == os.environ.get("WORLD_SIZE")
-    if is_one_host or GLOO_INTERFACE in os.environ or not os.environ.get("MASTER_ADDR"):
+    if not needs_interface():
         return None
     first = resolved(os.environ["MASTER_ADDR"])
     if not first or first.startswith("127."):

@@ -74,7 +74,7 @@ class TensorArena(Arena):
 
     def free_device_bytes(self) -> float | None:
         devices = {slot.tensor.device for slot in self._slots.values() if not slot.tensor.is_cpu}
-        return min(map(_free_bytes, devices), default=None)
+        return min(map(free_bytes, devices), default=None)
 
     def section(self, names: Sequence[str]) -> Arena:
         slots = {name: self._slots[name] for name in names if name in self._slots}
@@ -117,7 +117,7 @@ class TensorArena(Arena):
         return [self._slots[name] for name, it in part.layout.parts.items() if it.stop > it.start]
 
 
-def _free_bytes(device: torch.device) -> float:
+def free_bytes(device: torch.device) -> float:
     """Infinity if the vendor does not say."""
     module = torch.get_device_module(device)
     if not hasattr(module, "mem_get_info"):

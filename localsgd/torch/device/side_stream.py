@@ -13,27 +13,37 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from localsgd.comm.contract import Array
 from localsgd.torch.comm import outside_modes
-from localsgd.torch.device.access import Slot
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.pinning import pinned
 from localsgd.torch.versions import device_index
+
+
+class Ordered(Protocol):
+    """A tensor's ``memory``, and another tensor with the order of its elements on the ``host``."""
+
+    @property
+    def memory(self) -> Tensor: ...
+
+    @property
+    def host(self) -> Tensor: ...
 
 
 class Outgoing:
     """The current values of parameters of one device, on their way to the host."""
 
     @outside_modes()
-    def __init__(self, slots: Sequence[Slot]) -> None:
+    def __init__(self, slots: Sequence[Ordered]) -> None:
         packed = torch.cat([flat_of(slot.memory, slot.host) for slot in slots])
         with aside(packed.device) as side:
-            self._host = pinned(packed.nbytes)
-            self._host.copy_(packed.view(torch.uint8), non_blocking=True)
+            self._host = _buffer(packed.nbytes)
+            self._host.copy_(packed.view(torch.uint8), non_blocking=self._host.is_pinned())
             self._event = side.record_event()
         packed.record_stream(side)
 
@@ -52,13 +62,13 @@ class Incoming:
         """Starts the copy of the bytes that ``fill`` writes to its argument. Any thread."""
         side = _side_stream(device)
         with using(side):
-            host = pinned(nbytes)
+            host = _buffer(nbytes)
             fill(host.numpy())
-            self._values = host.to(device, non_blocking=True)
+            self._values = host.to(device, non_blocking=host.is_pinned())
             self._event = side.record_event()
 
     @outside_modes()
-    def blend(self, slots: Sequence[Slot], how: Callable[[Tensor, Tensor], object]) -> None:
+    def blend(self, slots: Sequence[Ordered], how: Callable[[Tensor, Tensor], object]) -> None:
         """Calls ``how(parameter, values)`` for each, with flat tensors, on the current stream."""
         stream = torch.accelerator.current_stream(self._values.device)
         stream.wait_event(self._event)
@@ -68,6 +78,14 @@ class Incoming:
             with changing(slot.memory, slot.host) as flat:
                 how(flat, rest[: flat.nbytes].view(flat.dtype))
             rest = rest[flat.nbytes :]
+
+
+def _buffer(nbytes: int) -> Tensor:
+    """Pinned bytes; ordinary ones if the system has too few, as WSL2 may. Their copies block."""
+    try:
+        return pinned(nbytes)
+    except RuntimeError:
+        return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
 
 
 @contextmanager
@@ -99,7 +117,7 @@ def using(stream: torch.Stream) -> Iterator[None]:
             torch.accelerator.set_stream(before)
 
 
-def wait_for_devices(optim: torch.optim.Optimizer) -> None:
+def wait_for_devices(optim: Any) -> None:
     """Waits for the training's stream, but not for the side stream, on the optimizer's devices."""
     for device in {param.device for group in optim.param_groups for param in group["params"]}:
         if device.type != "cpu":

@@ -17,7 +17,11 @@ from localsgd.torch.device.transfers import Download, upload
 class DeviceTasks:
     """The ``Devices`` of an optimizer's parameters, wherever they are now."""
 
-    def __init__(self, comm: Communicator, optim: Any, *, has_gradients: bool) -> None:
+    def __init__(
+        self, comm: Communicator, optim: Any, *, has_gradients: bool = False, group: Any = None
+    ) -> None:
+        """Gradients take localsgd's link with ``has_gradients``, or a ``group`` of torch."""
+        self._group = group
         self._comm, self._optim, self._has_gradients = comm, optim, has_gradients
 
     @property
@@ -49,8 +53,9 @@ class DeviceTasks:
             return waited_for(lambda: (Download(pairs).wait(), upload(pairs)))
 
         def averaging(count: int) -> Callable[[], None]:
-            assert link is not None
             values = [torch.zeros(count, device=device)]
+            if link is None:
+                return waited_for(lambda: torch.distributed.all_reduce(*values, group=self._group))
             return waited_for(lambda: link.average(values, [1.0] * self._comm.size))
 
-        return copying, None if link is None else averaging
+        return copying, None if link is None and self._group is None else averaging

@@ -14,7 +14,7 @@ from torch.nn import Module, SyncBatchNorm
 from torch.optim import LBFGS, Optimizer
 
 from localsgd import methods
-from localsgd.auto import Setting, Size
+from localsgd.auto import Setting
 from localsgd.comm import NON_MEMBER
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.store import Value, weakly
@@ -79,7 +79,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             return
         adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
         if (chooser := averager.plan.chooser) is not None:
-            chooser.expect(Size.of(adopted.params.arenas))
+            chooser.expect(adopted.params.arenas)
             chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=has_gradients)
         if has_gradients:
             after: After = "host" if has_levels(comm, options) else "none"

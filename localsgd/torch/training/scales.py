@@ -64,6 +64,18 @@ class Scales:
         if (scaler := calling_object(GradScaler)) is not None:
             self._scaler = ref(scaler)
 
+    def differ(self, comm: Communicator) -> bool:
+        """Whether the scalers have different scales, or will raise them at different steps."""
+        scaler = self._scaler()
+        state = {} if scaler is None else scaler.state_dict()
+        found = comm.collect_ranks([state.get("scale"), state.get("_growth_tracker")])
+        if len({scale is None for scale, _ in found}) > 1:
+            raise ValueError(
+                "all workers or none must use a GradScaler, since their gradients are averaged: "
+                "enable it on all of them, which also works with bfloat16 and float32"
+            )
+        return any(it != found[0] for it in found)
+
     def make_equal(self, comm: Communicator, *, in_step: bool) -> None:
         """Gives all scalers the smallest scale. Collective.
 

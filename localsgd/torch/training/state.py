@@ -26,6 +26,7 @@ from torch.optim import (
 )
 
 from localsgd.arrays import weight_of_finite
+from localsgd.auto import AutoAverager
 from localsgd.checks import agreed_among
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
@@ -324,7 +325,9 @@ def companions(
     def prepare() -> list[str]:
         check_policy(state, averaged)
         may_reset(state, averager.guard)
-        if is_free and averager.outer is not None:
+        # The direct rounds of AutoSGD have an outer step that only takes the mean.
+        is_plain = isinstance(averager, AutoAverager) and not averager.plan.setting.outer_momentum
+        if is_free and averager.outer is not None and not is_plain:
             raise ValueError(
                 "a schedule-free optimizer must have rounds that take the mean, as LocalSGD's, got "
                 f"{type(optim).__name__} with outer optimizer {averager.outer!r}"

@@ -64,7 +64,8 @@ def _redirect(torch: "Any") -> None:
     _send(optimizer, "__init__", "make_optimizer")
     _send(optimizer, "__setstate__", "make_optimizer")
     _send(torch.autograd, "backward", "backward")
-    _send(torch.distributed, "init_process_group", "start_group")
+    if hasattr(torch.distributed.distributed_c10d, "_new_process_group_helper"):
+        _send(torch.distributed.distributed_c10d, "_new_process_group_helper", "make_group")
 
 
 def _problem(torch: "Any") -> str:

@@ -24,6 +24,36 @@ def test_it_knows_the_kinds():
     assert kind("SGD") == "sgd"
     assert not hasattr(optim, "Muon") or kind("Muon") == "muon"  # torch 2.6 has none
     assert kind("ASGD") == kind("Rprop") == kind("Adam", betas=(0.5, 0.999)) == "other"
+    assert kind("RMSprop", momentum=0.9) == "other"
+
+
+def test_a_rate_that_an_optimizer_writes_itself_stays():
+    class WithWarmup(optim.SGD):
+        def step(self):
+            self.param_groups[0]["lr"] = rates.pop(0)
+
+    model, rates = nn.Linear(1, 1), [0.25, 0.5]
+    inner, settings = WithWarmup(model.parameters()), {0: {"period": 4, "lr_factor": 0.5}}
+    optimizer = AutoSGD(inner, model=model, comm=solo(), settings=settings)
+    for rate in [*rates]:
+        optimizer.step()
+        assert inner.param_groups[0]["lr"] == rate
+
+
+def test_direct_rounds_take_a_schedule_free_optimizer():
+    def body(comm):
+        model = nn.Linear(1, 1, bias=False)
+        inner = ScheduleFreeSGD(model.parameters(), lr=0.5)
+        settings = {0: {"period": 2, "bits": 2, "direct": True, "buffer_period": 2}}
+        optimizer = AutoSGD(inner, model=model, comm=comm, settings=settings)
+        optimizer.train()
+        for _ in range(2):
+            model.weight.grad = torch.full((1, 1), float(comm.rank))
+            optimizer.step()
+        return inner.state[model.weight]["z"].item()
+
+    first, second = run_threads(2, body, hosts="1+1")
+    assert first == second
 
 
 @pytest.mark.parametrize(

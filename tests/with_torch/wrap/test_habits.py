@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import pytest
@@ -9,7 +10,8 @@ import torch
 
 from wrapped_jobs import PROGRAMS, SYNCHRONOUS, Job, fixed, run_forked
 
-pytestmark = pytest.mark.long
+# The first test waits for all jobs.
+pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 
 HABITS = re.findall(r"^@habit\ndef (\w+)", (PROGRAMS / "habits.py").read_text(), re.MULTILINE)
 # The entries that differ between ranks after a last round with exact means, by a part of the name.
@@ -30,6 +32,7 @@ def jobs(tmp_path_factory):
     wrapped = {
         "synchronous": job(SYNCHRONOUS),
         "local": job(fixed(period=4)),
+        "no rounds": job(fixed(period=1000), "accumulation"),
         "background": job(fixed(period=4, bits=8, fragments=2, delay=2), "own_collectives", "gan"),
     }
     run_forked([ddp := job()], wrapped=False)
@@ -49,9 +52,9 @@ def distance(first, second):
 
 
 @pytest.mark.parametrize("habit", HABITS)
-def test_synchronous_steps_give_every_rank_the_state_that_ddp_gives(states, habit):
+def test_synchronous_steps_give_every_rank_the_bits_that_ddp_gives(states, habit):
     for own, of_ddp in zip(states["synchronous"], states["ddp"], strict=True):
-        assert distance(own[habit], of_ddp[habit]) < 1e-5
+        assert distance(own[habit], of_ddp[habit]) == 0
 
 
 @pytest.mark.parametrize("habit", HABITS)
@@ -61,6 +64,34 @@ def test_local_steps_give_another_model_which_the_last_round_gives_to_all(states
     own = {name for name in first if any(it in name for it in OF_EACH_RANK.get(habit, ()))}
     differing = {name for name in first if not torch.equal(first[name], second[name])}
     assert differing == own
+
+
+def learned_from_other_host(states, name, habit):
+    """How far rank 0 has moved the weights of the input that it never sees, relative to DDP."""
+    first = states["ddp"][0]["untrained"]["0.weight"]
+    own, of_ddp = (
+        ([it for it in of[0][habit].values() if it.shape == first.shape][-1] - first)[:, -1]
+        for of in (states[name], states["ddp"])
+    )
+    return own @ of_ddp / of_ddp.square().sum()
+
+
+@pytest.mark.parametrize("habit", HABITS)
+def test_in_local_steps_rank_0_learns_what_only_the_other_host_sees(states, habit):
+    """Adam gives such weights half of its step, and clipping each rank's gradient shortens it."""
+    assert learned_from_other_host(states, "local", habit) > 0.3
+
+
+def test_it_does_not_without_rounds(states):
+    assert learned_from_other_host(states, "no rounds", "accumulation") == 0
+
+
+def test_a_join_of_two_hosts_with_two_ranks_can_switch_and_ends_with_one_model(tmp_path):
+    settings = {"LOCALSGD_WRAP": json.dumps({"settings": {2: {"bits": 8}, 4: {"period": 4}}})}
+    run_forked([job := Job(["habits.py", "join"], tmp_path, settings, "2+2")], wrapped=True)
+    first, *others = (job.result(f"states-{rank}.pt")["join"] for rank in range(4))
+    assert all(distance(first, other) == 0 for other in others)
+    assert "took 32 steps, in the end with a round every 4 steps" in job.said
 
 
 def test_collectives_of_the_program_work_beside_rounds_in_the_background(states):
@@ -74,7 +105,6 @@ def test_every_wrapper_is_replaced_and_only_an_ignored_hook_is_worth_a_message(j
     first, second = jobs[name].errors
     lines = [line for line in first.splitlines() if line.startswith("localsgd:")]
     others = [line for line in lines if not line.startswith("localsgd: AutoSGD ")]
-    assert [line.split(",")[0] for line in others] == [
-        "localsgd: DDP's communication hook is ignored"
-    ]
+    expected = ["localsgd: DDP's communication hook is ignored"] * (name == "local")
+    assert [line.split(",")[0] for line in others] == expected
     assert "localsgd:" not in second

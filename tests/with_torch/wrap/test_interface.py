@@ -15,7 +15,7 @@ from localsgd.torch.comm import interfaces
         ({"LOCALSGD_LISTEN": "eth0"}, "eth0"),
         ({"GLOO_SOCKET_IFNAME": "eth0"}, None),
         ({"LOCAL_WORLD_SIZE": "2"}, None),
-        ({"MASTER_ADDR": "127.0.1.1"}, None),
+        ({"MASTER_ADDR": "localhost"}, None),
         ({"MASTER_ADDR": ""}, None),
     ],
 )

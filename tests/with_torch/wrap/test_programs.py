@@ -24,20 +24,22 @@ from wrapped_jobs import (
     run_forked,
 )
 
-pytestmark = pytest.mark.long
+# The first test waits for all jobs.
+pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 
 MODES = {"ddp": {}, "synchronous": SYNCHRONOUS, "local": SLOW_LINK}
 # wrap says why it leaves these to torch, which trains them as ever.
 LEFT_TO_TORCH = {
     "zero": "a ZeroRedundancyOptimizer sends all parameters in every step: use its",
     "without_optimizer": "no optimizer has its parameters: train them with one of torch.optim",
+    "averages_by_hand": "the program trains without calling it",
     "group_of_one": "its process_group has 1 of 2 ranks",
     "unknown_ddp": "that of torch 3.0.0 lacks _remove_autograd_hooks: upgrade localsgd",
 }
 TROUBLES = (
     *("without_ddp", "fsdp", "one_rank_unwrapped", "stops_early", "waits_in_every_step"),
     *("pretrained", "one_rank_resumes", "ranks_resume_at_different_steps", *LEFT_TO_TORCH),
-    *("lowers_its_own_rate", "fsdp1"),
+    *("lowers_its_own_rate", "fsdp1", "is_killed", "resumes_with_sgd_at_other_rates"),
 )
 
 
@@ -157,12 +159,39 @@ def test_a_rank_that_is_not_wrapped_is_named(jobs):
     [
         ("one_rank_resumes", "with a state on rank 0, but a new one on rank 1"),
         ("ranks_resume_at_different_steps", "at step 2 on rank 1, but at step 1 on rank 0"),
+        ("resumes_with_sgd_at_other_rates", "with another state and rate on rank 1 than on rank 0"),
     ],
 )
 def test_ranks_that_have_loaded_different_checkpoints_are_refused(jobs, name, found):
     assert jobs[name].codes == [1, 1]
     assert all(f"got an optimizer {found}: copy the" in it for it in jobs[name].errors)
     assert "no DDP was replaced" not in jobs[name].said
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("resumes_with_sgd", "all continue from those of rank 0. If they have loaded checkpoints"),
+        ("resumes_with_other_scales", "they skip a step and take the least scale"),
+    ],
+)
+def test_states_that_may_be_of_the_same_local_step_are_made_equal(tmp_path, name, message):
+    run_forked([job := Job(["troubles.py", name], tmp_path, SYNCHRONOUS)], wrapped=True)
+    first, second = (job.result(f"state-{rank}.pt") for rank in "01")
+    assert all(torch.equal(first[name], second[name]) for name in first)
+    assert message in job.said
+
+
+def test_a_killed_rank_is_called_that(jobs):
+    assert jobs["is_killed"].codes == [1, -9]
+    assert "another rank does not answer: it was killed" in jobs["is_killed"].said
+
+
+def test_a_wrapped_job_does_not_import_other_ways_to_train(jobs):
+    (imported,) = re.findall("imported (.*)", jobs["lowers_its_own_rate"].errors[0])
+    assert "wrap" in imported and not {"decoupled", "sites", "gossip", "simulate"} & {
+        *imported.split()
+    }
 
 
 def test_learning_rates_that_drift_apart_are_named(jobs):

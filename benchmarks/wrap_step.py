@@ -1,0 +1,77 @@
+"""What an exact step costs under ``localsgd wrap``, against DDP: python -m benchmarks.wrap_step
+
+Two jobs of two ranks take turns, in blocks of a few steps. AutoSGD times and reviews the steps as
+on a fast link. Loopback is slow for these models, so it may wait for any share of the time.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from statistics import median, quantiles
+from typing import Any
+
+# The steps in a block, and the blocks of each job.
+MODELS = {"small": (4, 200), "LoRA": (1, 40)}
+_WRAP = [sys.executable, "-m", "localsgd.cli", "wrap", "--waiting", "0.99"]
+
+
+def train(kind: str) -> None:
+    """Takes a block of steps for each line of the input, and prints its time."""
+    import torch
+    import torch.distributed as dist
+
+    from benchmarks.two.train import BATCH, CONTEXT, model_of
+
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model_of(kind), gradient_as_bucket_view=True)
+    optimizer = torch.optim.AdamW([it for it in model.parameters() if it.requires_grad], fused=True)
+    while sys.stdin.readline():
+        begin_s = time.perf_counter()
+        for tokens in torch.randint(256, (MODELS[kind][0], BATCH // 2, CONTEXT)):
+            optimizer.zero_grad()
+            model(tokens, labels=tokens).loss.backward()
+            optimizer.step()
+        print(time.perf_counter() - begin_s, flush=True)
+
+
+def _started(stack: ExitStack, prefix: list[str], kind: str) -> list[Any]:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    job.update(WORLD_SIZE="2", LOCALSGD_HOSTS="1+1", GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1")
+    # Otherwise chance decides how often each process returns its memory to the system.
+    job.update(MALLOC_TRIM_THRESHOLD_=str(1 << 32), MALLOC_MMAP_THRESHOLD_=str(32 << 20))
+    command = [*prefix, sys.executable, "-m", "benchmarks.wrap_step", kind]
+    pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    ranks = [subprocess.Popen(command, env={**os.environ, **job, "RANK": n}, **pipes) for n in "01"]
+    for rank in ranks:
+        stack.enter_context(rank)
+    return ranks
+
+
+def _block_s(ranks: list[Any]) -> float:
+    for rank in ranks:
+        print(file=rank.stdin, flush=True)
+    return max(float(rank.stdout.readline()) for rank in ranks)
+
+
+def compare(kind: str) -> None:
+    steps, blocks = MODELS[kind]
+    with ExitStack() as stack:
+        jobs = [_started(stack, prefix, kind) for prefix in ([], _WRAP)]
+        times = [[*map(_block_s, jobs)] for _ in range(blocks)][blocks // 10 :]
+    low, ratio, high = quantiles(own_s / ddp_s for ddp_s, own_s in times)
+    total = sum(own_s for _, own_s in times) / sum(ddp_s for ddp_s, _ in times)
+    print(
+        f"{kind}: DDP takes {1000 * median(it for it, _ in times) / steps:.1f} ms, and wrap "
+        f"{ratio:.3f} times that (quartiles {low:.3f} and {high:.3f}; {total:.3f} in all)"
+    )
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or MODELS:
+        train(name) if "RANK" in os.environ else compare(name)

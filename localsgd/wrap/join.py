@@ -1,0 +1,90 @@
+"""``Joining``: DDP's ``join()``, in which ranks take different numbers of steps.
+
+In synchronous steps it is torch's own. In local steps each rank keeps its gradients, and one that
+is out of data only takes part in rounds. The setting stays once a rank is out of data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.join import Join
+
+from localsgd.wrap.replica import Wrappers
+from localsgd.wrap.training import Training
+
+_LABEL = "the next step in join()"
+
+
+class Joining:
+    """Follows one ``Join`` of a single wrapper, by its private attributes."""
+
+    def __init__(self, join: Any, replica: Wrappers, training: Training) -> None:
+        """Collective."""
+        self._join, self._replica, self._training = join, replica, training
+        replica.joining, join._get_num_nonjoined_procs = self, self._count_ranks_with_data
+        replica.follow(training.setting)
+        # In a pass, ranks without data would be waiting for its gradients.
+        training.look_ahead()
+        training.rounds.prepare(None)
+
+    def follow(self, *, is_local: bool) -> None:
+        self._join._enable = not is_local
+        self._join._set_joinable_configs()
+        self._training.averager.allow_uneven(is_local)
+
+    def all_have_data(self, step: int) -> bool:
+        comm = self._replica.comm
+        if not self._join._enable:
+            return None not in comm.collect(step, label=_LABEL)
+        # Ranks without data are counting those with data. They ignore a negative number.
+        count = torch.full((1,), -1.0, device=self._join._device)
+        dist.all_reduce(count, group=self._replica.group)
+        return count.item() == -comm.size
+
+    def leave(self, leave_join: Callable[[], None], *, has_failed: bool) -> None:
+        """Takes part in what the others do until all are out of data. Collective."""
+        training, comm, is_local = self._training, self._replica.comm, not self._join._enable
+        try:
+            leave_join()
+            if has_failed:
+                return
+            training.averager.plan.is_fixed = True
+            if is_local:
+                self._take_part_in_rounds()
+            training.set_step(max(comm.collect(training.averager.step, label="the end of join()")))
+            if is_local:
+                training.rounds.flush()
+                training.figures.merged_step = training.figures.steps
+        finally:
+            del self._join._get_num_nonjoined_procs
+            training.averager.allow_uneven(False)
+            training.averager.plan.is_fixed, self._replica.joining = False, None
+        self._replica.follow(training.setting)
+
+    def _take_part_in_rounds(self) -> None:
+        training, comm = self._training, self._replica.comm
+        training.averager.engine.counting.ledger.sit_out(training.averager.step)
+        while step := max(it or 0 for it in comm.collect(None, label=_LABEL)):
+            training.set_step(step - 1)
+            training.rounds.meet()
+            if training.rounds.watch is not None:
+                training.rounds.watch.after_step()
+
+    def _count_ranks_with_data(self) -> Any:
+        # type: torch does not annotate it
+        while (count := Join._get_num_nonjoined_procs(self._join)) < 0:  # type: ignore[no-untyped-call]
+            pass
+        return count
+
+
+def joined_objects(join: Any) -> list[Any]:
+    """The objects for which ranks without data must stand in; none if they just stop."""
+    if join._throw_on_early_termination:
+        # All ranks have data, and a reducer for one host must not divide by their number.
+        join._joinables[0]._divide_by_initial_world_size = True
+        return []
+    return join._joinables if join._enable else []

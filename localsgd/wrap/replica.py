@@ -1,0 +1,79 @@
+"""``Wrappers``: DDP wrappers with parameters or optimizers in common, as a ``Replica``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
+
+from torch import Tensor, nn
+
+from localsgd.auto import Setting
+from localsgd.wrap import ranks
+from localsgd.wrap.ddp import Wrapper
+from localsgd.wrap.gradients import Route
+from localsgd.wrap.messages import say_once
+
+if TYPE_CHECKING:
+    from localsgd.wrap.join import Joining
+
+
+class Wrappers:
+    """Chooses the reducers for each setting.
+
+    Attributes:
+        joining: follows the program's ``join()``; None outside of it.
+    """
+
+    joining: Joining | None = None
+
+    def __init__(self, wrappers: Sequence[Wrapper]) -> None:
+        self._wrappers = WeakValueDictionary(enumerate(wrappers))
+        self.comm, self.group = ranks.world(), wrappers[0].ddp.process_group
+        self.params: Mapping[str, Tensor] = {
+            f"{index}/{name.replace('.', '/')}": param
+            for index, wrapper in enumerate(wrappers)
+            for name, param in wrapper.params.items()
+        }
+        self.has_levels = 1 < len(self.comm.topology.hosts) < self.comm.size
+        self._buffered = [wrapper.buffered_module() for wrapper in wrappers]
+        modules = (module for wrapper in wrappers for module in wrapper.ddp.modules())
+        self._has_sync_norm = any(isinstance(it, nn.SyncBatchNorm) for it in modules)
+
+    @property
+    def is_joined(self) -> bool:
+        return self.joining is not None
+
+    def follow(self, setting: Setting) -> None:
+        is_local, comm, group = setting.period is not None, self.comm, self.group
+        route: Route | None = Route(lambda: group, comm, setting.codec)
+        if self.joining is not None:
+            self.joining.follow(is_local=is_local)
+        if is_local:
+            route = None
+            if self.has_levels and self.joining is None:
+                device = next(iter(self.params.values())).device
+                of_host = ranks.host_group(group)
+                if of_host.size() > 1:
+                    route = Route(partial(ranks.connected, of_host, device), comm)
+            if self._has_sync_norm:
+                say_once("SyncBatchNorm waits for all workers also in local steps: use BatchNorm")
+        for wrapper in self._wrappers.values():
+            # Collectives of two NCCL groups at once can deadlock.
+            wrapper.use(route, is_local=is_local, overlaps=not (is_local and self._has_sync_norm))
+
+    def buffers(self, *, with_statistics: bool = False) -> dict[str, Tensor]:
+        """Each worker keeps its caches, and the statistics of its normalizations."""
+        found = {}
+        for index, (model, ignored) in enumerate(self._buffered):
+            for name, buffer in model.named_buffers():
+                path, _, key = name.rpartition(".")
+                owner = model.get_submodule(path)
+                is_own = key in owner._non_persistent_buffers_set or hasattr(owner, "running_var")
+                if name not in ignored and (with_statistics or not is_own):
+                    found[f"{index}/{name}"] = buffer
+        return found
+
+    def all_have_data(self, step: int) -> bool:
+        return self.joining is None or self.joining.all_have_data(step)

@@ -1,0 +1,86 @@
+"""Finds ranks that have loaded different checkpoints, as happens without a shared disk.
+
+Checkpoints that hosts have written in the same local step differ, too, and are fine to resume from.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from numbers import Real
+
+import numpy as np
+from torch import Tensor
+from torch.optim import Optimizer
+
+from localsgd.checks import digest_of
+from localsgd.comm import Communicator, MismatchError, same_part
+from localsgd.wrap.messages import say_once
+from localsgd.wrap.ranks import copy_differing, has_scaler
+from localsgd.wrap.weights import weights_of
+
+_SAMPLES = 16
+
+
+def compare_checkpoints(
+    optimizers: Sequence[Optimizer], params: Mapping[str, Tensor], comm: Communicator
+) -> None:
+    """Checks that new optimizers are at the same step, and copies rank 0's weights. Collective.
+
+    Raises:
+        MismatchError: on every rank, if they are not. It only warns if a ``GradScaler`` may be the
+            cause, which skips other local steps on each rank.
+    """
+    states = {
+        f"{number} {name}": optimizer.state[param]
+        for number, optimizer in enumerate(optimizers)
+        for name, param in params.items()
+        if optimizer.state.get(param)
+    }
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    counts = [int(it["step"]) for it in (*states.values(), *groups) if "step" in it]
+    samples = [it for arena in weights_of(params, comm) for it in arena.sampled(_SAMPLES).values()]
+    own = [
+        max(counts, default=int(bool(states))),
+        bool(counts),
+        [float(group["lr"]) for group in groups if isinstance(group.get("lr"), Real)],
+        digest_of(np.frombuffer(b"".join(it.tobytes() for it in samples), np.uint8))[:16],
+    ]
+    found = same_part(comm).collect(own, label="the state of new optimizers")
+    steps, are_counted, rates, digests = zip(*found, strict=True)
+    if (first := min(steps)) < (last := max(steps)):
+        ahead, behind = steps.index(last), steps.index(first)
+        words = f"at step {last} on rank {ahead}, but at step {first} on rank {behind}"
+        if not first:
+            raise _error(f"with a state on rank {ahead}, but a new one on rank {behind}", ahead)
+        _refuse(_error(words, ahead), comm)
+    differs = len({*digests}) > 1 and copy_differing(params, comm) > 0
+    if any(are_counted):
+        return
+    tensors = {
+        f"{name} {key}": value
+        for name, state in states.items()
+        for key, value in state.items()
+        if isinstance(value, Tensor)
+    }
+    if (last and copy_differing(tensors, comm)) or differs:
+        if other := next((rank for rank, it in enumerate(rates) if it != rates[0]), 0):
+            _refuse(_error(f"with another state and rate on rank {other} than on rank 0", 0), comm)
+        say_once(
+            "the ranks start with different weights or optimizer states, so all continue from "
+            "those of rank 0. If they have loaded checkpoints of different steps, stop the job, "
+            "and copy the newest one to every host"
+        )
+
+
+def _error(found: str, ahead: int) -> MismatchError:
+    return MismatchError(
+        f"all ranks must resume from the same checkpoint, got an optimizer {found}: copy the "
+        f"checkpoint of rank {ahead} to every host. A Trainer of transformers saves on all with "
+        "--save_on_each_node"
+    )
+
+
+def _refuse(error: MismatchError, comm: Communicator) -> None:
+    if not all(same_part(comm).collect(has_scaler())):
+        raise error
+    say_once(f"{error}. Ignore this if the steps differ only by those that GradScaler skipped")
