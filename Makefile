@@ -10,36 +10,37 @@ QUICK_JOBS := 3
 WITH_PROCESSES := $(addprefix tests/,checkpoint cli comm decoupled integration released simulate telemetry)
 # Python compiles a module when it is first imported, which is a small part of what is installed.
 INSTALL := pip install --quiet --no-compile --editable
-# What takes long but is no job to which something happens.
-LONG := -m "long and not faults"
-# About half of the time of test-frameworks.
-TRAINERS := tests/frameworks/test_launched_frameworks.py
-QUICK_FAULTS := tests/elastic tests/comm/test_growing.py tests/cli/test_restarts.py
+# The one environment with torch grows as needed: its stamps are torch, tools, ready, ray and race.
+TORCH := .venv-frameworks
+ADD := $(TORCH)/bin/python -m pip install --quiet --no-compile -c tests/requirements-torch.txt
 
 # Tests start hundreds of processes, each of which would compile all sources anew.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
-.PHONY: help demo demo-torch test test-long test-every lint test-single test-processes test-numbers test-single-long test-threads test-torch test-torch-long test-devices test-bucket bench-sites test-frameworks test-versions test-slurm test-internet test-tools bench-tasks check-gpu $(CONFORMANCE) test-faults test-faults-quick test-faults-share test-trainers test-libraries test-versions-quick soak chaos check bench bench-two bench-race bench-tuning bench-torch bench-frameworks bench-methods bench-recovery bench-hosts bench-simulate docs clean bench-decoupled
+.PHONY: $(CONFORMANCE) $(shell grep -oE '^[a-z][a-z-]*:' Makefile | tr -d :)
 
-help: ## List the targets
-	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
-	@printf 'test-N        Conformance tests on N ranks (N of $(SIZES)) of Open MPI; test-N-mpich of MPICH\n'
+help:
+	@grep -E '^[a-z][a-z-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
+	@echo 'tests/README.md and benchmarks/README.md name the other targets.'
 
-demo: .venv/ready ## Train a language model over a simulated slow link: loss against time, with and without AutoSGD
+demo: .venv/ready ## Train over a simulated slow link, with and without AutoSGD
 	.venv/bin/python examples/slow_link.py
 
-demo-torch: .venv-bench/ready ## Train a GPT in PyTorch on 4 MPI ranks, by every method: loss against steps, bytes and seconds
-	.venv-bench/bin/localsgd run -n 4 --layout 1+1+1+1 examples/gpt.py --method all
+demo-torch: $(TORCH)/torch ## Train a GPT in PyTorch on 4 ranks, by every method
+	$(TORCH)/bin/localsgd run -n 4 --layout 1+1+1+1 examples/gpt.py --method all
 
-test: ## Test every fact once: one process, PyTorch, 2 and 3 MPI ranks
+test: ## Run the quick tests
 	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target test-torch test-processes test-numbers test-2 test-3-mpich
 
-test-long: ## Test what takes longer: whole trainings, 4 and 6 ranks, torchrun, the frameworks
-	$(MAKE) --jobs=$(JOBS) --output-sync=target test-single-long test-frameworks test-torch-long test-threads test-4 test-6
+test-all: ## Run the slow tests too, or continue (root); MINUTES=20 ONLY=wrap
+	$(PYTHON) tests/run_all.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only '$(ONLY)')
 
-test-every: ## Test every combination of parameters, number of ranks and layout of hosts, on both MPIs
+test-long: test-all
+
+# Test every combination of parameters, number of ranks and layout of hosts, on both MPIs.
+test-every:
 	$(MAKE) --jobs=$(JOBS) --output-sync=target LIMIT="timeout --kill-after=10 3600" ALSO="--every -m 'not faults'" test-single test-torch test-threads $(CONFORMANCE)
 
 test-single: .venv/ready .venv-mpich/ready
@@ -51,9 +52,6 @@ test-processes: .venv/ready .venv-mpich/ready
 test-numbers: .venv/ready .venv-mpich/ready
 	.venv/bin/pytest -q $(ALSO) --ignore=tests/conformance $(WITH_PROCESSES:%=--ignore=%)
 
-test-single-long: .venv/ready .venv-mpich/ready
-	.venv/bin/pytest -q $(LONG) --ignore=tests/conformance
-
 test-threads: .venv/ready
 	.venv/bin/pytest -q $(ALSO) tests/conformance
 
@@ -63,125 +61,105 @@ $(SIZES:%=test-%): test-%: .venv/ready
 $(SIZES:%=test-%-mpich): test-%-mpich: .venv-mpich/ready
 	$(LIMIT) .venv-mpich/bin/localsgd run -n $* -- .venv-mpich/bin/pytest -q --with-mpi $(ALSO) tests/conformance
 
-test-torch: .venv-bench/ready ## The adapter, with torch's own classes as the oracle, in an environment that has it
-	.venv-bench/bin/pytest -q $(ALSO) tests/with_torch
+# The adapter, with torch's own classes as the oracle, in an environment that has it.
+test-torch: $(TORCH)/torch
+	$(TORCH)/bin/pytest -q $(ALSO) tests/with_torch
 
-test-devices: .venv-bench/ready ## The adapter on a simulated accelerator (needs g++)
-	LOCALSGD_TEST_DEVICE=sim .venv-bench/bin/pytest -q -m "not faults" $(ALSO) tests/devices
+# The adapter on a simulated accelerator (needs g++).
+test-devices: $(TORCH)/torch
+	LOCALSGD_TEST_DEVICE=sim $(TORCH)/bin/pytest -q -m "not faults" $(ALSO) tests/devices
 
-test-bucket: .venv/ready .venv-seaweedfs/ready ## SharedDiLoCo with a real S3 server on loopback (needs micromamba)
+# SharedDiLoCo with a real S3 server on loopback (needs micromamba).
+test-bucket: .venv/ready .venv-seaweedfs/ready
 	.venv/bin/pytest -q tests/bucket
 
-test-frameworks: test-trainers test-libraries ## transformers, Lightning, accelerate and JAX, on 1 to 4 ranks and under torchrun
+test-frameworks: $(TORCH)/ready
+	$(TORCH)/bin/pytest -q -m "not faults" tests/frameworks
 
-test-trainers: .venv-frameworks/ready
-	.venv-frameworks/bin/pytest -q $(TRAINERS)
-
-test-libraries: .venv-frameworks/ready
-	.venv-frameworks/bin/pytest -q -m "not faults" --ignore=$(TRAINERS) tests/frameworks
-
-test-torch-long: .venv-bench/ready
-	.venv-bench/bin/pytest -q $(LONG) tests/with_torch
-
-test-slurm: .venv/ready .venv-mpich4/ready .venv-frameworks/ready ## Jobs under a real Slurm: launch, signal, requeue (root; installs Debian's packages)
+# Jobs under a real Slurm: launch, signal, requeue (root; installs Debian's packages).
+test-slurm: .venv/ready .venv-mpich4/ready $(TORCH)/ready
 	.venv/bin/python -m testbed.packages
 	LOCALSGD_MPICH_PYTHON=$(CURDIR)/.venv-mpich4/bin/python LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1200 .venv/bin/pytest -q tests/slurm
 
-test-internet: .venv-frameworks/ray .venv-mpich/ready ## Two hosts over a real WireGuard tunnel, and Ray (root; installs Debian's packages)
-	.venv-frameworks/bin/python -m testbed.packages wireguard
-	LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1800 .venv-frameworks/bin/pytest -q tests/internet
+wireguard: .venv/ready
+	.venv/bin/python -m testbed.packages wireguard
 
-test-tools: .venv/ready ## LLaMA-Factory, TRL and ms-swift from PyPI under localsgd wrap, against DDP (root); TOOLS=trl
+test-internet: $(TORCH)/ray .venv-mpich/ready wireguard
+	LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1800 $(TORCH)/bin/pytest -q tests/internet
+
+test-tools: .venv/ready ## Compare wrap with DDP in tools from PyPI (root); TOOLS=trl
 	.venv/bin/python tests/tools/check_tools.py $(TOOLS)
 
-test-versions: .venv/ready .venv-mpich/ready ## The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick
+# The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick.
+test-versions: .venv/ready .venv-mpich/ready
 	.venv/bin/python tests/versions.py $(QUICK) $(VERSIONS)
 
 # For CI: the oldest and the newest Python that are installed, with what depends on versions most.
 test-versions-quick: .venv/ready .venv-mpich/ready
 	.venv/bin/python tests/versions.py --quick 3.10 3.13
 
-check-gpu: .venv-bench/ready ## The same tests on real GPUs, and the time of steps and rounds; DEVICE=sim tries the command
-	.venv-bench/bin/python tests/check_gpu.py $(if $(DEVICE),--device $(DEVICE)) -- -m "not faults" $(ALSO)
+check-gpu: $(TORCH)/torch ## Run the tests of devices on real GPUs
+	$(TORCH)/bin/python tests/check_gpu.py $(if $(DEVICE),--device $(DEVICE)) -- -m "not faults" $(ALSO)
 
-soak: .venv/ready .venv-mpich/ready ## Nothing stays behind: 200 averages of 8 ranks, 50 kills, both MPIs
+# Nothing stays behind: 200 averages of 8 ranks, 50 kills, both MPIs.
+soak: .venv/ready .venv-mpich/ready
 	.venv/bin/python tests/soak.py
 	.venv-mpich/bin/python tests/soak.py
 
-test-faults: .venv/ready .venv-mpich/ready .venv-bench/ready ## Jobs that lose ranks and hosts, and are started again; no part of test
+# Jobs that lose ranks and hosts, and are started again; no part of test.
+test-faults: .venv/ready .venv-mpich/ready $(TORCH)/torch
 	.venv/bin/pytest -q -m faults
-	.venv-bench/bin/pytest -q -m faults tests/with_torch
+	$(TORCH)/bin/pytest -q -m faults tests/with_torch
 
-test-faults-quick: .venv/ready .venv-mpich/ready ## A part of test-faults: lost ranks, their replacements, and restarts
-	LOCALSGD_TEST_SHARE=1 .venv/bin/pytest -q -m faults $(QUICK_FAULTS)
-
-# For CI: an eighth of the others, by name.
-test-faults-share: .venv-bench/ready .venv-mpich/ready
-	LOCALSGD_TEST_SHARE=8 .venv-bench/bin/pytest -v -m faults $(QUICK_FAULTS:%=--ignore=%)
-
-chaos: .venv/ready ## Train under FAULTS=100 faults from SEED=0 in real processes, from job FROM=0
+# Train under FAULTS=100 faults from SEED=0 in real processes, from job FROM=0.
+chaos: .venv/ready
 	.venv/bin/python tests/chaos.py --faults $(or $(FAULTS),100) --seed $(or $(SEED),0) --from $(or $(FROM),0)
 
-lint: .venv-bench/ready ## Check style and types
-	.venv-bench/bin/ruff check .
-	.venv-bench/bin/ruff format --check .
-	.venv-bench/bin/mypy
+lint: $(TORCH)/tools ## Check style and types
+	$(TORCH)/bin/ruff check .
+	$(TORCH)/bin/ruff format --check .
+	$(TORCH)/bin/mypy
 
-check: lint docs test ## Check style, types and links, then run the tests
+check: lint docs test ## Run lint, docs and test
 
-bench: .venv-bench/ready .venv-bench-mpich/ready ## Measure speed, against the peers' and the machine's; rewrites benchmarks/README.md
-	.venv-bench/bin/python -m benchmarks
+bench: $(TORCH)/torch .venv-bench-mpich/ready ## Measure the speed of rounds (root); NAMES=round_cost
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks $(NAMES)
 
 # It continues from the results in out/race. AGAIN=PowerSGD measures the runs with that name again.
-bench-race: .venv-frameworks/race ## Time and bytes to the same loss, against DDP and torchft (needs root; an hour)
-	.venv-frameworks/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
+# Time and bytes to the same loss, against DDP and torchft (needs root; an hour).
+bench-race: $(TORCH)/race
+	$(TORCH)/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
 
 # It continues from the results in out/two; delete that folder after a change to the library.
-bench-two: .venv-frameworks/race ## Fine-tune a real model on one machine and on two: DDP, its peers and localsgd wrap (needs root; 40 to 55 minutes)
-	.venv-frameworks/bin/python -m benchmarks.two
+bench-two: $(TORCH)/race ## Fine-tune a model on one machine and on two (root; an hour)
+	$(TORCH)/bin/python -m benchmarks.two
 
 # It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.
-bench-tuning: .venv-frameworks/ready ## Tune all methods of the race by one search, on simulated trainings
-	PYTHONPATH=examples .venv-frameworks/bin/python -m benchmarks.race.search
+# Tune all methods of the race by one search, on simulated trainings.
+bench-tuning: $(TORCH)/ready
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.race.search
 
 # It continues from out/tasks.jsonl; delete that file after a change to the library.
-bench-tasks: .venv-frameworks/ready ## Measure what AutoSGD's local steps cost on 20 tasks, by workers and bytes
-	PYTHONPATH=examples .venv-frameworks/bin/python -m benchmarks.tasks
+bench-tasks: $(TORCH)/ready ## Measure what local steps cost on 20 tasks
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.tasks
 
-bench-torch: .venv-bench/ready ## Measure the torch adapter against torch's own classes, and a GPT's loss by method
-	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks torch_step torch_sync gpt_loss sharded
+# Compare the methods on digits and characters; rewrites benchmarks/methods/README.md.
+bench-methods: $(TORCH)/torch
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.methods
 
-bench-frameworks: .venv-frameworks/ready ## Measure what transformers, Lightning and accelerate cost with localsgd, and a Trainer's step against its DDP
-	.venv-frameworks/bin/python -m benchmarks.frameworks_cost
-	.venv-frameworks/bin/python -m benchmarks.frameworks_step
-
-bench-methods: .venv-bench/ready ## Compare the methods on digits and characters; rewrites benchmarks/methods/README.md
-	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks.methods
-
-bench-recovery: .venv-bench/ready ## Measure what faults and checkpoints cost; takes 50 minutes
-	.venv-bench/bin/python -m benchmarks checkpoint_stall recovery rejoin relaunch guard_cost telemetry_cost goodput
-
-bench-sites: .venv-sites/ready .venv-frameworks/ready .venv-seaweedfs/ready ## Measure SharedDiLoCo against its goals and GradientMail; takes 12 minutes
+# Measure SharedDiLoCo against its goals and GradientMail; takes 12 minutes.
+bench-sites: .venv-sites/ready $(TORCH)/ready .venv-seaweedfs/ready
 	PYTHONPATH=examples .venv-sites/bin/python -m benchmarks.sites
 
-bench-decoupled: .venv-bench/ready ## Measure rounds without a barrier: waits, the owners' share, quality, replays, guests, faults; takes an hour
-	PYTHONPATH=examples .venv-bench/bin/python -m benchmarks decoupled decoupled_replay decoupled_quality decoupled_budget decoupled_goodput
+docs: $(TORCH)/tools ## Build the website in out/site
+	NO_MKDOCS_2_WARNING=1 $(TORCH)/bin/mkdocs build
 
-bench-simulate: .venv-bench/ready ## Measure simulations: speed, bits, and times against real hosts (needs root)
-	.venv-bench/bin/python -m benchmarks simulate
-
-bench-hosts: .venv-bench/ready .venv-bench-mpich/ready ## Measure what happens between hosts (needs root)
-	.venv-bench/bin/python -m benchmarks hosts_distant hosts_peers overlap
-
-docs: .venv-docs/ready ## Build the pages and the reference as a site: out/site/index.html
-	NO_MKDOCS_2_WARNING=1 .venv-docs/bin/mkdocs build
-
-clean: ## Remove the environments and what the tools left
-	rm -rf .venv .venv-mpich .venv-mpich4 .venv-bench .venv-bench-mpich .venv-docs .venv-frameworks .venv-sites .venv-seaweedfs .venv-of-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis out
+clean: ## Remove the environments and all output
+	rm -rf .venv .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis out
 
 .venv/ready: pyproject.toml
 	$(PYTHON) -m venv .venv
-	.venv/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,test,dev]'
+	.venv/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,test]'
 	touch $@
 
 .venv-mpich/ready: pyproject.toml
@@ -193,11 +171,6 @@ clean: ## Remove the environments and what the tools left
 .venv-mpich4/ready: pyproject.toml
 	$(PYTHON) -m venv .venv-mpich4
 	.venv-mpich4/bin/python -m $(INSTALL) '.[mpich,test]' 'mpich<5'
-	touch $@
-
-.venv-bench/ready: pyproject.toml tests/requirements-torch.txt
-	$(PYTHON) -m venv .venv-bench
-	.venv-bench/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,test,dev]' -r tests/requirements-torch.txt
 	touch $@
 
 .venv-bench-mpich/ready: pyproject.toml
@@ -213,23 +186,27 @@ SITES_PYTHON ?= python3.12
 	touch $@
 
 .venv-seaweedfs/ready:
+	rm -rf .venv-seaweedfs
 	micromamba create --quiet --yes --prefix $(CURDIR)/.venv-seaweedfs --channel conda-forge 'seaweedfs>=4.18'
 	touch $@
 
-.venv-docs/ready: pyproject.toml
-	$(PYTHON) -m venv .venv-docs
-	.venv-docs/bin/python -m $(INSTALL) '.[docs]'
+$(TORCH)/torch: pyproject.toml tests/requirements-torch.txt
+	$(PYTHON) -m venv $(TORCH)
+	$(ADD) --editable '.[openmpi,compiled,examples,test]' -r tests/requirements-torch.txt
 	touch $@
 
-.venv-frameworks/ready: pyproject.toml tests/requirements-frameworks.txt
-	$(PYTHON) -m venv .venv-frameworks
-	.venv-frameworks/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,test]' -r tests/requirements-frameworks.txt
+$(TORCH)/tools: $(TORCH)/torch
+	$(ADD) --editable '.[dev,docs]'
 	touch $@
 
-.venv-frameworks/ray: .venv-frameworks/ready
-	.venv-frameworks/bin/python -m pip install --quiet --no-compile 'ray[train]' -c tests/requirements-torch.txt
+$(TORCH)/ready: $(TORCH)/torch tests/requirements-frameworks.txt
+	$(ADD) --editable '.[compiled]' -r tests/requirements-frameworks.txt
 	touch $@
 
-.venv-frameworks/race: .venv-frameworks/ready benchmarks/race/requirements.txt
-	.venv-frameworks/bin/python -m pip install --quiet --no-compile -r benchmarks/race/requirements.txt -c tests/requirements-torch.txt
+$(TORCH)/ray: $(TORCH)/ready
+	$(ADD) 'ray[train]'
+	touch $@
+
+$(TORCH)/race: $(TORCH)/ready benchmarks/race/requirements.txt
+	$(ADD) -r benchmarks/race/requirements.txt
 	touch $@

@@ -34,7 +34,6 @@ from hypothesis.stateful import (
 
 import localsgd
 from localsgd import Merging, Quorum, RankFailure, ShardSampler, every, run_threads
-from shares import share_of
 from watchdog import WAIT_S
 from workers import compute
 
@@ -319,7 +318,7 @@ class Sequences(RuleBasedStateMachine):
 
 def check_sequences(kind, count):
     how = settings(
-        max_examples=int(os.environ.get("LOCALSGD_SEQUENCES", share_of(count))),
+        max_examples=int(os.environ.get("LOCALSGD_SEQUENCES", count)),
         stateful_step_count=14,
         database=None,
         suppress_health_check=list(HealthCheck),

@@ -19,7 +19,6 @@ from hypothesis import HealthCheck, settings
 
 from backends import under_mpi
 from localsgd.comm import compiled
-from shares import in_share
 from watchdog import TEST_S, watched
 
 # Tests of hosts and clusters use ``testbed``. Last on the path: ``import comm`` must not find the
@@ -99,7 +98,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         tests[item.nodeid.partition("[")[0]].append(item)
     kept = {item for combinations in tests.values() for item in each_value_once(combinations)}
-    kept = set(in_share([item for item in items if item in kept]))
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
 

@@ -1,4 +1,4 @@
-"""Cases of tests that ``make test`` leaves to ``make test-long``, or that need a newer torch."""
+"""Cases of tests that ``make test`` leaves to ``make test-all``, or that need a newer torch."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 
 def long(*cases: Any) -> list[Any]:
-    """Cases for ``make test-long``; a tuple holds the values of several arguments."""
+    """Cases for ``make test-all``; a tuple holds the values of several arguments."""
     return _marked(pytest.mark.long, cases)
 
 

@@ -46,7 +46,7 @@ def released_examples(name: str) -> list[Path]:
 
 
 def is_long(path: Path) -> list[pytest.MarkDecorator]:
-    """The mark of programs that only ``make test-long`` runs: old ones, and slow imports."""
+    """The mark of programs that only ``make test-all`` runs: old ones, and slow imports."""
     return [pytest.mark.long] if "released" in path.parts or path.stem == "libraries" else []
 
 

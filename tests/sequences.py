@@ -29,7 +29,6 @@ from hypothesis.stateful import (
 from by_hand import ASYNCHRONOUS, GOSSIP, METHODS, PERIOD, mean_of_finite
 from live_job import LiveJob, Twins
 from localsgd import Guard, NotFiniteError, every, lr
-from shares import share_of
 from situations import SHAPES, UNEVEN, first_values
 
 SYNCHRONOUS = [method for method in METHODS if method not in ASYNCHRONOUS]
@@ -488,7 +487,7 @@ def assert_close(found, wanted):
 def check_sequences(kind, count, *, twin=None, same=None, first_seed=0):
     """With ``twin``, a third job runs that program, and ``same`` compares the results."""
     how = settings(
-        max_examples=int(os.environ.get("LOCALSGD_SEQUENCES", share_of(count))),
+        max_examples=int(os.environ.get("LOCALSGD_SEQUENCES", count)),
         stateful_step_count=16,
         database=None,
         suppress_health_check=list(HealthCheck),

@@ -515,7 +515,7 @@ SITUATIONS = {
 
 
 def cells(situations):
-    """Parametrizes a test with all cells; `make test-long` runs all but those of two methods."""
+    """Parametrizes a test with all cells; `make test-all` runs all but those of two methods."""
     expected = pytest.mark.filterwarnings(
         "ignore:Loaded state dict does not contain a step", "ignore:the checkpoint was saved by"
     )

@@ -2,7 +2,7 @@
 
 Nothing is fixed by hand, so a change of the rule or of the rounds shows here. To accept it, run
 
-    .venv-bench/bin/python tests/with_torch/methods/test_loss_curves.py
+    .venv-frameworks/bin/python tests/with_torch/methods/test_loss_curves.py
 
 and commit the difference in ``loss_curves.json``.
 """

@@ -1,0 +1,179 @@
+"""Runs all tests (make test-all), or those that fit into CI's time (.ci/run)."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter, defaultdict
+from contextlib import closing
+from hashlib import sha256
+from pathlib import Path
+
+from parts import CUT_OFF, FAILED, GRACE_S, JOBS, NOT_RUN, PASSED, Part, run_parts
+
+ROOT = Path(__file__).resolve().parents[1]
+# The files of wrap and AutoSGD, which CI always runs.
+ALWAYS = re.compile(r"[/_](wrap|auto)[/_.]")
+SLOW, ANY = "-m 'long or faults'", "-m ''"
+PYTEST, WITH_TORCH = ".venv/bin/pytest", ".venv-frameworks/bin/pytest"
+# Each of its tests runs whole files of tests on ranks, and is a part.
+LAUNCHES = "tests/frameworks/test_launched_frameworks.py"
+
+
+def of_files(files, pytest, needs):
+    """A part for each file. Those that always run share a process with others of their folder."""
+    always, parts = defaultdict(list), []
+    for file in sorted({*files}):
+        if ALWAYS.search(file.partition("::")[0]):
+            always[os.path.dirname(file)].append(file)
+        else:
+            parts.append(Part(file, f"{pytest} -v {file}", needs))
+    for folder, own in always.items():
+        command = f"{pytest} -v {' '.join(own)}"
+        parts.append(Part(f"wrap and AutoSGD in {folder}", command, needs, required=True))
+    return parts
+
+
+def plan(chosen):
+    """The parts that prepare, and the ``chosen(parts)`` of those that test."""
+
+    def make(target, *needs, **options):
+        return Part(f"make {target}", f"make {target}", needs, **options)
+
+    def listing(name, pytest, where, *needs):
+        def then(output):
+            files = re.findall(r"^(tests/\S+?\.py)::", output, re.MULTILINE)
+            assert files, output
+            return chosen(of_files(files, f"{pytest} {SLOW}", needs))
+
+        command = f"{pytest} {SLOW} -q --collect-only {where}"
+        return Part(f"list the slow tests {name}", command, needs, required=True, then=then)
+
+    # No test may use an environment while pip changes it.
+    torch = make(".venv-frameworks/tools .venv-frameworks/ray", required=True)
+    plain = make(".venv/ready .venv-mpich/ready", required=True)
+    tunnels = make("wireguard", plain, required=True)
+    both = (plain, torch)
+    preparing = [
+        *(torch, plain, tunnels),
+        listing("without torch", PYTEST, "", plain),
+        listing("with torch", WITH_TORCH, "tests/with_torch", *both),
+    ]
+    tests = [make("test", *both, required=True, jobs=JOBS)]
+    tests += [make(it, torch, required=True) for it in ("lint", "docs")]
+    tests += [make(f"test-{it}", plain) for it in ("threads", "4", "6", "versions-quick")]
+    if shutil.which("micromamba"):
+        tests.append(make("test-bucket", plain))
+    else:
+        print("micromamba is not installed, so make test-bucket does not run.")
+    for folder, needs in {
+        "frameworks": both,
+        "devices": both,
+        "internet": (*both, tunnels),
+    }.items():
+        files = {*map(str, Path("tests", folder).rglob("test_*.py"))} - {LAUNCHES}
+        tests += of_files(files, f"{WITH_TORCH} {ANY}", needs)
+    launches = re.findall(r"^def (test_\w+)", Path(LAUNCHES).read_text(), re.MULTILINE)
+    tests += of_files([f"{LAUNCHES}::{it}" for it in launches], f"{WITH_TORCH} {ANY}", both)
+    return [*preparing, *chosen(tests)]
+
+
+def report(parts, folder):
+    failed = [it for it in parts if it.outcome == FAILED]
+    for part in failed:
+        lines = part.log(folder).read_text(errors="replace").splitlines()
+        print(f"\n=== {part.name}", *[it for it in lines if " PASSED " not in it][-200:], sep="\n")
+    times = (folder / "tests.txt").read_text().splitlines()
+    # Each rank of a job reports its own time.
+    slowest = {it.split()[2]: it for it in sorted(times, key=lambda it: int(it.split()[0]))}
+    lines = sorted(slowest.values(), key=lambda it: -int(it.split()[0]))
+    print("\nThe slowest tests:", *lines[:10], sep="\n")
+    ran = [it for it in parts if it.elapsed_s or it.required]
+    ran.sort(key=lambda it: (not it.required, -it.elapsed_s))
+    print("\nelapsed     CPU", *ran, sep="\n")
+    counts = Counter(it.outcome for it in parts)
+    totals = (f"{counts[it]} {it.lower()}" for it in (PASSED, FAILED, CUT_OFF, NOT_RUN))
+    print(f"\nParts: {', '.join(totals)}. Their output is in {folder}.")
+    for part in failed:
+        print(f"{FAILED}: {part.command}")
+
+
+def run(plan, folder, commit, *, resume, only="", limit_s=math.inf):
+    """Returns whether no part has failed.
+
+    With ``resume`` no test is required, and parts that an unfinished run has passed are left out.
+    """
+    start_s, record, tests = time.monotonic(), folder / "passed.json", []
+    if not (resume and record.exists()):
+        shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "tests.txt").touch()
+    passed = json.loads(record.read_text()) if record.exists() else {}
+    if passed:
+        commits = ", ".join(sorted({it[:8] for it in passed.values()}))
+        print(f"{len(passed)} parts have passed at {commits}; delete {folder} to repeat them.")
+
+    def chosen(parts):
+        parts = [it for it in parts if re.search(only, it.command)]
+        for part in parts:
+            part.required &= not resume
+            part.outcome = PASSED if part.command in passed else NOT_RUN
+        tests.extend(parts)
+        return parts
+
+    def order(part):
+        return b"" if part.required else sha256(f"{commit} {part.name}".encode()).digest()
+
+    def is_late():
+        return time.monotonic() - start_s > limit_s - 3 * GRACE_S
+
+    parts = plan(chosen)
+    try:
+        with closing(run_parts(parts, folder, is_late, order)) as ended:
+            for part in ended:
+                print(part, flush=True)
+                if resume and part in tests and part.outcome == PASSED:
+                    passed[part.command] = commit
+                    record.write_text(json.dumps(passed, indent=0))
+    finally:
+        report(parts, folder)
+        print(f"All took {(time.monotonic() - start_s) / 60:.1f} minutes.")
+    if not only and all(it.outcome == PASSED for it in parts):
+        record.unlink(missing_ok=True)
+    return not any(it.outcome == FAILED for it in parts)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--ci", action="store_true", help="start afresh, with what CI always runs")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="stop after this time")
+    parser.add_argument("--spent-s", type=float, default=0, help="time that is already used")
+    parser.add_argument("--only", default="", help="a pattern for the tests' files or targets")
+    parser.add_argument("--commit", help="the hash that orders the slow files; default: HEAD's")
+    asked = parser.parse_args()
+    os.chdir(ROOT)
+    commit = asked.commit or subprocess.getoutput("git rev-parse HEAD 2>/dev/null")
+    print(f"The slow files run in the order of --commit {commit}", flush=True)
+    folder = Path("out", "ci" if asked.ci else "test-all")
+    os.environ["LOCALSGD_TEST_TIMES"] = str(ROOT / folder / "tests.txt")
+    # Tests between hosts that cannot run must not count as passed.
+    os.environ["LOCALSGD_REQUIRE_HOSTS"] = "1"
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    limit_s = 60 * asked.minutes - asked.spent_s
+    try:
+        return not run(plan, folder, commit, resume=not asked.ci, only=asked.only, limit_s=limit_s)
+    except KeyboardInterrupt:
+        return 130
+
+
+if __name__ == "__main__":
+    sys.exit(main())
