@@ -46,8 +46,9 @@ def released_examples(name: str) -> list[Path]:
 
 
 def is_long(path: Path) -> list[pytest.MarkDecorator]:
-    """The mark of programs that only ``make test-all`` runs: old ones, and slow imports."""
-    return [pytest.mark.long] if "released" in path.parts or path.stem == "libraries" else []
+    """The mark of programs that only ``make test-all`` runs: old ones, and slow ones."""
+    is_slow = "released" in path.parts or path.stem in ("libraries", "architecture")
+    return [pytest.mark.long] * is_slow
 
 
 def name_of(path: Path) -> str:

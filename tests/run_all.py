@@ -130,7 +130,10 @@ def run(plan, folder, commit, *, resume, only="", limit_s=math.inf):
         return parts
 
     def order(part):
-        return b"" if part.required else sha256(f"{commit} {part.name}".encode()).digest()
+        if part.required:
+            # Parts with many files start early, so that none is left to run alone at the end.
+            return not part.then, -part.jobs, -part.command.count(".py")
+        return sha256(f"{commit} {part.name}".encode()).digest()
 
     def is_late():
         return time.monotonic() - start_s > limit_s - 3 * GRACE_S

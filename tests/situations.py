@@ -515,7 +515,8 @@ SITUATIONS = {
 
 
 def cells(situations):
-    """Parametrizes a test with all cells; `make test-all` runs all but those of two methods."""
+    """Parametrizes a test with all cells; `make test` runs each situation with one method."""
+    quick = ("StreamingDiLoCo", "DiLoCo")
     expected = pytest.mark.filterwarnings(
         "ignore:Loaded state dict does not contain a step", "ignore:the checkpoint was saved by"
     )
@@ -523,9 +524,9 @@ def cells(situations):
         pytest.param(
             (situation, method, refused.get(method)),
             id=f"{situation.__name__}-{method}",
-            marks=[expected, *[pytest.mark.long] * (method not in ("DiLoCo", "StreamingDiLoCo"))],
+            marks=[expected, *[pytest.mark.long] * (method != quick[index % 2])],
         )
-        for situation, refused in situations.items()
+        for index, (situation, refused) in enumerate(situations.items())
         for method in METHODS
     ]
     return pytest.mark.parametrize("cell", found)

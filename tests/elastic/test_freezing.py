@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, AutoSGD, DiLoCo, SlowMo, Survival, codecs, optim, run_threads
+from marked import long
 
 ROUNDS = {0: {"period": 2, "bits": 4, "outer_momentum": 0.5, "delay": 1, "direct": True}}
 METHODS = {
@@ -52,7 +53,7 @@ def train(comm, method, resumed_at=None, saves_first=False, order="load"):
     return params.flat.tolist()
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", ["AutoSGD", *long("SlowMo", "DiLoCo")])
 def test_a_run_resumes_bit_for_bit_before_and_after_each_change(method):
     def work(comm):
         wanted, ways = (

@@ -150,6 +150,7 @@ def test_a_model_of_several_dtypes_travels_in_pieces_and_frozen_parameters_stay(
 
 
 @pytest.mark.parametrize("period", [4, "auto"])
+@pytest.mark.long
 @simulated
 def test_compiled_loops_and_threads_give_the_bits_of_numpy(period, monkeypatch):
     def model(threads, compiles):

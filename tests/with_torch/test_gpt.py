@@ -15,6 +15,7 @@ import pytest
 import torch
 from gpt_model import GPT, Shape
 
+from forked import run_job
 from localsgd.torch import adopt, world
 from pages import name_of, released_examples
 from torch_ranks import run_ranks
@@ -166,7 +167,7 @@ def started(*words: str, cwd: Path) -> str:
 @pytest.mark.parametrize("folder", [EXAMPLE.parent, *released_examples("gpt.py")], ids=name_of)
 def test_all_methods_make_a_table_and_a_picture(folder: Path, tmp_path: Path) -> None:
     words = ["--method", "all", "--steps", "4", "--period", "4", *SMALL]
-    output = started(str(folder / "gpt.py"), *words, cwd=tmp_path)
+    output = run_job([folder / "gpt.py", *words], cwd=tmp_path)
     rows = [line.split()[0] for line in output.splitlines() if line.rstrip().endswith(" s")]
     methods = [row for row in rows if row in gpt.METHODS]
     assert methods == list(gpt.METHODS) or (folder != EXAMPLE.parent and methods)
@@ -191,7 +192,7 @@ def test_mpi_and_torchrun_end_with_the_same_bits_and_save_what_is_read(tmp_path:
 @pytest.mark.long
 def test_workers_of_two_ranks_save_a_whole_model(tmp_path: Path) -> None:
     words = ["--shard", "2", "--steps", "5", "--period", "3", *SMALL, "--model", "gpt.pt"]
-    output = started(*MPI[:-1], "4", str(EXAMPLE), *words, cwd=tmp_path)
+    output = run_job([EXAMPLE, *words], 4, cwd=tmp_path)
     assert "equal on all ranks" in output
     GPT(Shape(97, context=12, width=8, layers=1)).load_state_dict(
         torch.load(tmp_path / "gpt.pt", weights_only=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from forked import run_job
 from pages import (
     PAGES,
     ROOT,
@@ -24,7 +25,6 @@ from pages import (
 from watchdog import run_program
 
 MPI = ["-m", "localsgd.cli", "run", "-n", "2"]
-TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
 START = ROOT / "docs/start.md"
 PAGES_WITH_TORCH = [
     pytest.param(page, marks=is_long(page))
@@ -40,25 +40,22 @@ def output(*words: str, cwd: Path) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("launch", [[], MPI], ids=["alone", "two"])
+@pytest.mark.parametrize("ranks", [None, 2], ids=["alone", "two"])
 @pytest.mark.parametrize("page", PAGES_WITH_TORCH, ids=name_of)
-def test_program_runs(page: Path, launch: list[str], tmp_path: Path) -> None:
+def test_program_runs(page: Path, ranks: int | None, tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(program(page))
-    output(*launch, str(script), cwd=tmp_path)
+    run_job([script], ranks, cwd=tmp_path)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
     "folder", [ROOT / "examples", *released_examples("chars_torch.py")], ids=name_of
 )
-@pytest.mark.parametrize("launch", [MPI, TORCHRUN], ids=["mpirun", "torchrun"])
-def test_the_transformer_learns_on_two_workers(
-    launch: list[str], folder: Path, tmp_path: Path
-) -> None:
+def test_the_transformer_learns_on_two_workers(folder: Path, tmp_path: Path) -> None:
     """Equal guessing takes 6.6 bits per character; what moves is told by the period."""
     example = str(folder / "chars_torch.py")
-    lines = output(*launch, example, "--steps", "24", "--periods", "8", cwd=tmp_path).splitlines()
+    lines = run_job([example, "--steps", "24", "--periods", "8"], 2, cwd=tmp_path).splitlines()
     rows = {" ".join(line.split()[:-5]): line.split()[-5:] for line in lines if " MB " in line}
     losses = [float(row[0]) for row in rows.values()]
     megabytes = [float(row[1].replace(",", "")) for row in rows.values()]
@@ -115,7 +112,7 @@ def test_the_diff_for_models_larger_than_one_device_trains_and_saves(tmp_path: P
     changed = "\n".join(line[1:] for line in diff.splitlines() if line[0] != "-")
     script = tmp_path / "train.py"
     script.write_text(SHARDED.format(changed=changed, saving=saving))
-    output(*MPI[:-1], "4", str(script), cwd=tmp_path)
+    run_job([script], 4, cwd=tmp_path)
     saved = torch.load(tmp_path / "model.pt")
     assert {name: tensor.shape for name, tensor in saved.items()} == {"layers.0.weight": (4, 4)}
 
@@ -152,7 +149,7 @@ def test_the_first_diff_resumes_bit_for_bit(method: str, options: str, tmp_path:
     changed = changed.replace("(optimizer, model=model)", f"(optimizer, model=model, {options})")
     (tmp_path / "train.py").write_text(FIRST.format(changed=changed))
     output(*MPI, "train.py", "5", "whole", cwd=tmp_path)
-    output(*TORCHRUN, "train.py", "5", "resumed", cwd=tmp_path)
+    run_job(["train.py", "5", "resumed"], 2, cwd=tmp_path)
     first, *others = (torch.load(path) for path in tmp_path.glob("*.pt"))
     assert len(others) == 3
     for other in others:
