@@ -65,26 +65,34 @@ markdown_extensions:
 
 nav:
   - Overview: index.md
-  - Start:
-      - Quick start: start.md
-      - Wrap a DDP program: wrap.md
+  - Installation: install.md
+  - I have a command:
       - Two machines: two-machines.md
+      - Wrap a DDP program: wrap.md
       - Training tools: tools.md
+      - Your program in local steps: local-steps.md
+      - Resume and restart: resuming.md
+      - Troubleshooting: troubleshooting.md
+  - I write the loop:
+      - Quick start: start.md
       - From DDP: pytorch.md
-      - AutoSGD: autosgd.md
-      - Over the internet: internet.md
       - Checkpoints: checkpoints.md
       - Trainers: frameworks.md
+      - Checkpoints of trainers: trainer-checkpoints.md
+      - Troubleshooting: errors.md
+  - For both:
+      - AutoSGD: autosgd.md
       - What local steps cost: loss.md
-      - Troubleshooting: troubleshooting.md
   - Your model:
       - GPUs: gpus.md
       - Sharded models: sharding.md
       - JAX: jax.md
       - Examples: examples/README.md
   - Your job:
+      - Over the internet: internet.md
       - Clusters: cluster.md
-      - Ray, Kubernetes and SkyPilot: engines.md
+      - Slurm: slurm.md
+      - Kubernetes, SkyPilot and Ray: engines.md
       - Fault tolerance: faults.md
       - Planning: planning.md
       - Monitoring: monitoring.md

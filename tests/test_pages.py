@@ -12,6 +12,7 @@ import click
 import pytest
 
 from localsgd.cli.commands import localsgd
+from localsgd.cli.launcher import AS_ROOT, PLACEMENT
 from pages import (
     PAGES,
     ROOT,
@@ -93,6 +94,16 @@ def test_program_runs_on_ranks(page: Path, ranks: int, tmp_path: Path) -> None:
         env={**os.environ, "MPLBACKEND": "Agg"},
     )
     assert ran.returncode == 0, ran.stderr
+
+
+def test_the_program_of_the_readme_learns_under_mpirun(tmp_path: Path) -> None:
+    page = ROOT / "README.md"
+    (line,) = [line for line in commands(page) if line.startswith("mpirun")]
+    (tmp_path / "train.py").write_text(program(page) + "assert comm.size == 2\n")
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    variables = {**os.environ, **AS_ROOT, **PLACEMENT, "PATH": path}
+    ran = run_program(shlex.split(line), cwd=tmp_path, env=variables)
+    assert (ran.returncode, ran.stdout.count("[1. 2. 3.]")) == (0, 2), ran.stderr
 
 
 def test_every_shell_block_and_program_is_seen() -> None:

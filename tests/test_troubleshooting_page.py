@@ -1,4 +1,4 @@
-"""docs/troubleshooting.md: every message on it is what comes of what it is said to come of."""
+"""docs/errors.md: every message on it is what comes of what it is said to come of."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ PLAIN = [
     "20,000,000,000,000 bytes wanted, 19,577,741,312 available, of which 67,108,864 are left to "
     "the system",
 ]
-MESSAGES = [*blocks(ROOT / "docs/troubleshooting.md", "text"), *PLAIN]
+MESSAGES = [*blocks(ROOT / "docs/errors.md", "text"), *PLAIN]
 # Of other programs, where torch is, or in an order that a busy machine may change: tried by hand.
 ELSEWHERE = (
     "localsgd: the ranks start from different values",

@@ -17,8 +17,8 @@ from pages import ROOT, blocks, commands
 from testbed.internet import RENTED, shell
 
 PAGE = ROOT / "docs/two-machines.md"
-LINES = [line for line in commands(PAGE) if line.startswith("localsgd wrap")]
-IN_LAN, OVER_VPN = LINES[:2], LINES[2:]
+IN_LAN = [line for line in commands(PAGE) if line.startswith("localsgd wrap")]
+OVER_VPN = [line.replace("192.168.1.5", "10.8.0.1") for line in IN_LAN]
 # As on Debian and Ubuntu, a host's name means loopback, where gloo would listen by itself.
 JOIN_LAN = """
 ip addr flush dev eth0; ip addr add $ADDRESS/24 dev eth0

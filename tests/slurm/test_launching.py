@@ -13,7 +13,7 @@ from slurm.cluster import LIBRARIES, LIMIT_S, PLUGINS, TRAINING, environment, su
 from testbed.launch import Library
 from testbed.slurm import Slurm
 
-PAGE = ROOT / "docs/cluster.md"
+PAGE = ROOT / "docs/slurm.md"
 LEARNED = "4 workers on hosts 2+2: [1. 2. 3.]\n"
 DISTURBED = """
 import os, sys
@@ -74,8 +74,7 @@ def test_nodes_are_hosts_however_ranks_are_dealt_to_them(
 
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_batch_script_of_the_page(slurm: Slurm, job: Path, library: Library) -> None:
-    script = next(block for block in blocks(PAGE, "bash") if block.startswith("#!"))
-    assert "--mpi=pmix" in script
+    (script,) = [block for block in blocks(PAGE, "bash") if "--mpi=pmix" in block]
     batch = submit(slurm, job, script.replace("pmix", PLUGINS[library]), library)
     assert batch.ends()["JobState"] == "COMPLETED", batch.output()
     assert batch.output() == LEARNED

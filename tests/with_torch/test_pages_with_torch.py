@@ -154,3 +154,12 @@ def test_the_first_diff_resumes_bit_for_bit(method: str, options: str, tmp_path:
     assert len(others) == 3
     for other in others:
         torch.testing.assert_close(other, first, rtol=0, atol=0)
+
+
+def test_the_import_of_the_readme_replaces_the_classes_of_torch() -> None:
+    (diff,) = blocks(ROOT / "README.md", "diff")
+    before, after = {}, {}
+    for line in diff.splitlines():
+        exec(line[1:], {}, before if line.startswith("-") else after)
+    assert before.keys() == after.keys()
+    assert all(kind.__module__.startswith("localsgd.torch") for kind in after.values())
