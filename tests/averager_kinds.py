@@ -64,7 +64,8 @@ KINDS: dict[str, Kind] = {
     "every": Kind(lambda comm: ModelAverager(every(2), comm)),
     "every, together first": Kind(lambda comm: ModelAverager(every(3, synchronous_steps=2), comm)),
     "quadratic": Kind(lambda comm: ModelAverager(quadratic(2, 1.0, lambda _: 0.9), comm)),
-    "timed": Kind(lambda comm: ModelAverager(Timed(2.0, clock=ticks()), comm)),
+    # Its period doubles. With ``ticks``, saving would take time and so change the period.
+    "timed": Kind(lambda comm: ModelAverager(Timed(2.0, growth=2, clock=lambda: 0.0), comm)),
     "directional": Kind(lambda comm: DirectionalAverager(every(2), comm, outer=nesterov())),
     "dynamic": Kind(lambda comm: DynamicAverager(every(1), 1.0, comm, outer=nesterov())),
     "proportional": Kind(lambda comm: ProportionalAverager(2, comm, clock=ticks())),

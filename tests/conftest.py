@@ -38,6 +38,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # The tests of compiled loops, by the start of their names. Compiling takes a process up to 13 s, so
 # the others compute with numpy, which gives the same bits.
 COMPILED = (
+    "tests/averagers/test_moves.py::test_a_round_needs_memory",
     "tests/comm/codecs/",
     "tests/comm/reduction/",
     "tests/comm/test_compiled.py",
