@@ -16,7 +16,7 @@ from statistics import median, quantiles
 from typing import Any
 
 # The steps in a block, and the blocks of each job.
-MODELS = {"small": (4, 200), "LoRA": (1, 40)}
+MODELS = {"small": (4, 200), "LoRA": (1, 20)}
 _WRAP = [sys.executable, "-m", "localsgd.cli", "wrap", "--waiting", "0.99"]
 
 

@@ -138,11 +138,16 @@ class AutoAverager(ModelAverager):
     def _is_dormant(self) -> bool:
         return self.begins_late and self.plan.keeps_equal
 
+    def record_rates(self, optim: Any) -> None:
+        """All that ``adjusting`` has to do before the first local setting."""
+        self._policy.record_rates(optim)
+
     def count_step(self) -> None:
         """Counts a step without recorded samples, after which the workers do not meet."""
         counting = self.engine.counting
         self.comm.progress[0] = counting.step = counting.step + 1
-        self._policy.end_step(counting.step)
+        if self.plan.chooser is not None:
+            self.plan.chooser.count(counting.step)
 
     def equalize(self, arenas: Sequence[Arena]) -> None:
         """Sets these arenas to the exact mean of the workers, if they differ. Collective."""

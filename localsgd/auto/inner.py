@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cache
 from itertools import chain, repeat
 from numbers import Real
+from operator import itemgetter
 from typing import Any
 
 from localsgd.auto.adam_state import FIRST_MOMENT, SECOND_MOMENT, scale
@@ -74,25 +76,27 @@ def _kind_of(optimizer: Any) -> Inner:
 
 def _has_other_momentum(optim: object, group: Mapping[str, Any]) -> bool:
     """Whether a group has momentum that ``beta1`` of a setting does not limit."""
-    further_betas = (group.get("betas") or ())[len(_betas_of(optim)) :]
+    further_betas = (group.get("betas") or ())[len(_betas_of(type(optim))) :]
     return any((group.get("momentum"), group.get("beta1"), *further_betas))
 
 
+@cache
 def _names_of(kind: type) -> str:
     """Those of a class and of its bases."""
     return " ".join(base.__name__ for base in kind.__mro__)
 
 
-def _betas_of(optim: object) -> tuple[str, ...]:
+@cache
+def _betas_of(kind: type) -> tuple[str, ...]:
     """The meanings of the first entries of "betas"."""
-    names = _names_of(type(optim))
+    names = _names_of(kind)
     others = (meanings for name, meanings in _BETAS.items() if name in names)
     return _ADAMS_BETAS if "Adam" in names else next(others, _ADAMS_BETAS)
 
 
 def _decay_rate(optim: object, group: Mapping[str, Any], meaning: str) -> Any:
     """A group's "beta1", "beta2" or "momentum", wherever it keeps that; None if it has none."""
-    if "betas" in group and meaning in (meanings := _betas_of(optim)):
+    if "betas" in group and meaning in (meanings := _betas_of(type(optim))):
         return group["betas"][meanings.index(meaning)]
     return None if "betas" in group and meaning == "beta2" else group.get(_KEYS.get(meaning, ""))
 
@@ -151,13 +155,16 @@ class Damping:
             if applied is not None:
                 self._apply(*applied)
 
+    def record_rates(self, optim: Any) -> list[tuple[Any, dict[str, Any], float]]:
+        """Updates ``peaks``; returns each group with its optimizer and its rate."""
+        optimizers = getattr(optim, "optimizers", [optim])
+        found = [(each, it, _rate_of(each, it)) for each in optimizers for it in each.param_groups]
+        self.peaks = [*map(max, map(itemgetter(2), found), chain(self.peaks, repeat(0.0)))]
+        return found
+
     def _apply(self, optim: Any, setting: Setting) -> None:
         self._applied = optim, setting
-        optimizers = getattr(optim, "optimizers", [optim])
-        groups = [(each, group) for each in optimizers for group in each.param_groups]
-        rates = [_rate_of(each, group) for each, group in groups]
-        self.peaks = [*map(max, rates, chain(self.peaks, repeat(0.0)))]
-        for (each, group), rate, peak in zip(groups, rates, self.peaks, strict=True):
+        for (each, group, rate), peak in zip(self.record_rates(optim), self.peaks, strict=True):
             self._scale_rate(each, group, setting.lr_factor_at(rate, peak))
             self._change(each, group, setting)
 
@@ -203,7 +210,7 @@ class Damping:
     def _replace_decay_rate(
         self, optim: Any, group: dict[str, Any], meaning: str, value: Any
     ) -> None:
-        if "betas" in group and meaning in (meanings := _betas_of(optim)):
+        if "betas" in group and meaning in (meanings := _betas_of(type(optim))):
             betas = [*group["betas"]]
             betas[meanings.index(meaning)] = value
             self._replace(group, "betas", tuple(betas))
@@ -269,7 +276,7 @@ def _rate_of(optim: object, group: Mapping[str, Any]) -> float:
     """A group's learning rate; 0 if it has none, or reading it may wait for a device."""
     rate = group.get("lr")
     # torchao turns every rate into a tensor on the CPU.
-    is_on_host = isinstance(rate, Real) or "_AdamBase" in _names_of(type(optim))
+    is_on_host = isinstance(rate, (float, Real)) or "_AdamBase" in _names_of(type(optim))
     return float(group["lr"]) if is_on_host else 0.0
 
 

@@ -64,6 +64,9 @@ class AutoPolicy:
         self.bias_correction.follow(optim, self._plan.setting)
         return self._damping.applied(optim, self._plan.setting)
 
+    def record_rates(self, optim: Any) -> None:
+        self._damping.record_rates(optim)
+
     def unadjusted(self) -> AbstractContextManager[None]:
         return self._damping.suspended()
 

@@ -95,10 +95,12 @@ def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
         # DDP would communicate in this pass, so all ranks are here.
         if wrapper.passes is None and wrapper.expects_pass and not _JOB.is_stepping:
             _JOB.start_in_pass(wrapper)
+            wrappers = [*WRAPPERS.values()]
     for wrapper in wrappers:
         if wrapper.passes is not None:
             trained.setdefault(wrapper.passes, []).append(wrapper)
-    _OUTCOME.record_backward(wrappers)
+    if len(trained) < len(wrappers) or not wrappers:
+        _OUTCOME.record_backward(wrappers)
     for passes, own in trained.items():
         passes.begin(own)
     result = original(*arguments, **named)
@@ -138,7 +140,7 @@ def _step(original: Original, optimizer: Optimizer, /, *arguments: Any, **named:
 
 
 def _average_replay(training: Training) -> None:
-    for wrapper in WRAPPERS.values():
+    for wrapper in [*WRAPPERS.values()]:
         if wrapper.passes and wrapper.passes.training is training and not wrapper.is_original:
             wrapper.average_now()
 
@@ -165,9 +167,8 @@ def _step_scaled(
 
 def _zero_grad(original: Original, owner: Any, /, *arguments: Any, **named: Any) -> Any:
     """That of an optimizer or a module."""
-    is_running = dist.is_initialized() and not _JOB.is_stepping
-    for training in _JOB.trainings() if is_running else ():
-        if training.skips.has_gradients:
+    for training in _JOB.trainings():
+        if training.skips.has_gradients and dist.is_initialized() and not _JOB.is_stepping:
             params = owner.parameters() if isinstance(owner, nn.Module) else params_of(owner)
             if not training.params.isdisjoint(params):
                 training.discard()
@@ -176,7 +177,7 @@ def _zero_grad(original: Original, owner: Any, /, *arguments: Any, **named: Any)
 
 def _enter_join(original: Original, join: Join) -> Any:
     joined = joined_objects(join)
-    for wrapper in [WRAPPERS[it] for it in WRAPPERS if it in joined]:
+    for wrapper in [WRAPPERS[id(it)] for it in joined if id(it) in WRAPPERS]:
         if len(joined) > 1:
             _JOB.leave_to_torch(wrapper, "it is one of several objects in a Join: join only one")
         else:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import wraps
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary, finalize, ref
+from weakref import finalize, ref
 
 import torch
 import torch.distributed as dist
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _DIST: Any = dist
 NEWEST_TORCH = "2.14"
 _METHODS = (
-    *("_pre_forward", "will_sync_module_buffers", "_get_ddp_logging_data", "_ddp_init_helper"),
+    *("_pre_forward", "_sync_buffers", "_get_ddp_logging_data", "_ddp_init_helper"),
     *("_remove_autograd_hooks", "register_comm_hook", "_register_builtin_comm_hook"),
     *("_build_params_for_reducer", "_build_debug_param_to_name_mapping"),
 )
@@ -45,8 +45,8 @@ _IGNORED = {
 _IGNORED_HOOK = "DDP's communication hook is ignored, since AutoSGD chooses how to compress"
 
 
-# The program's wrappers, the oldest first.
-WRAPPERS: WeakKeyDictionary[DistributedDataParallel, Wrapper] = WeakKeyDictionary()
+# The program's wrappers by their ids, the oldest first. The garbage collector removes entries.
+WRAPPERS: dict[int, Wrapper] = {}
 
 
 class Wrapper:
@@ -90,7 +90,9 @@ class Wrapper:
 
         params = self.params.values()
         self._hooks = {id(it): it.register_post_accumulate_grad_hook(record) for it in params}
-        finalize(self, _remove_hooks, self._hooks, 0)
+        finalize(ddp, _remove_hooks, self._hooks, 0)
+        finalize(ddp, WRAPPERS.pop, id(ddp)).atexit = False
+        WRAPPERS[id(ddp)] = self
 
     @property
     def ddp(self) -> Any:
@@ -114,7 +116,7 @@ class Wrapper:
         is_same = is_local and self.is_local and (route is None) == (self._route is None)
         is_same |= self.is_original and not is_local and route is not None and not route.codec
         self._route, self.is_local, self._overlaps, ddp = route, is_local, overlaps, self.ddp
-        if is_same:
+        if is_same or ddp is None:
             return
         if self.is_original and (ddp._comm_hooks or ddp._get_ddp_logging_data().get("comm_hook")):
             say_once(_IGNORED_HOOK)
@@ -254,7 +256,7 @@ def intercept() -> None:
         original(params_and_buffers_to_ignore=ignored, **named)
 
     def pre_forward(original: Any, ddp: Any, /, *inputs: Any, **named: Any) -> Any:
-        if torch.is_grad_enabled() and (wrapper := WRAPPERS.get(ddp)) is not None:
+        if torch.is_grad_enabled() and (wrapper := WRAPPERS.get(id(ddp))) is not None:
             wrapper.first_forward_s = wrapper.first_forward_s or time.monotonic()
             if wrapper.passes is not None:
                 wrapper.passes.training.is_step_due = True
@@ -263,14 +265,15 @@ def intercept() -> None:
     def prepare_for_backward(original: Any, reducer: Any, outputs: Any) -> None:
         """Follows a forward pass outside of ``no_sync``; Lightning also calls it itself."""
         original(reducer, outputs)
-        for ddp, wrapper in WRAPPERS.items():
-            wrapper.expects_pass |= ddp.reducer is reducer
+        for wrapper in [*WRAPPERS.values()]:
+            wrapper.expects_pass |= getattr(wrapper.ddp, "reducer", None) is reducer
 
-    def will_sync_buffers(original: Any, ddp: Any) -> Any:
-        return original(ddp) and not (ddp in WRAPPERS and WRAPPERS[ddp].is_local)
+    def sync_buffers(original: Any, ddp: Any) -> None:
+        if id(ddp) not in WRAPPERS or not WRAPPERS[id(ddp)].is_local:
+            original(ddp)
 
     def register_hook(original: Any, ddp: Any, *arguments: Any, **named: Any) -> None:
-        if ddp not in WRAPPERS or WRAPPERS[ddp].is_original:
+        if id(ddp) not in WRAPPERS or WRAPPERS[id(ddp)].is_original:
             original(ddp, *arguments, **named)
         else:
             say_once(_IGNORED_HOOK)
@@ -279,7 +282,7 @@ def intercept() -> None:
         (distributed, "_sync_module_states"): sync_states,
         (_DIST.Reducer, "prepare_for_backward"): prepare_for_backward,
         (DistributedDataParallel, "_pre_forward"): pre_forward,
-        (DistributedDataParallel, "will_sync_module_buffers"): will_sync_buffers,
+        (DistributedDataParallel, "_sync_buffers"): sync_buffers,
         (DistributedDataParallel, "register_comm_hook"): register_hook,
         (DistributedDataParallel, "_register_builtin_comm_hook"): register_hook,
     }

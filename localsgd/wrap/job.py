@@ -49,13 +49,13 @@ class Job:
         self._compared: WeakSet[Optimizer] = WeakSet()
 
     def trainings(self) -> list[Training]:
-        return [*{it.passes.training: None for it in WRAPPERS.values() if it.passes is not None}]
+        return [*{it.passes.training: None for it in [*WRAPPERS.values()] if it.passes is not None}]
 
     def add_wrapper(self, given: DistributedDataParallel) -> None:
         if reason := ddp.obstacle(given):
             _say_not_replaced(given, reason)
         else:
-            WRAPPERS[given] = Wrapper(given)
+            Wrapper(given)
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         self._optimizers.setdefault(optimizer, 0)
@@ -66,7 +66,7 @@ class Job:
         if passes is not None:
             passes.training.end()
             passes.replica.follow(Setting())
-        for other in WRAPPERS.values():
+        for other in [*WRAPPERS.values()]:
             if other is wrapper or (passes is not None and other.passes is passes):
                 other.passes, other.is_left_to_torch = None, True
                 _say_not_replaced(other.ddp, reason)
@@ -80,6 +80,8 @@ class Job:
             return
         # What the program has dropped may have been freed on some ranks only.
         gc.collect()
+        if wrapper.ddp is None:
+            return
         # torch has not checked a wrapper with init_sync=False, or one from a pickle.
         ranks.require_all(have_met=False)
         own = {it: f"{type(it).__name__} {len(params_of(it) & params)}" for it in self._optimizers}
@@ -134,7 +136,7 @@ class Job:
 
         An optimizer whose parameters later ones have, too, is left out, unless it takes turns.
         """
-        usable = (it for it in WRAPPERS.values() if not it.is_left_to_torch)
+        usable = (it for it in [*WRAPPERS.values()] if not it.is_left_to_torch)
         of_wrappers = {it: set[Tensor](it.params.values()) for it in usable}
         left, of_optimizers = set[Tensor]().union(*of_wrappers.values()), {}
         averaged = {*left}

@@ -118,11 +118,11 @@ class Outcome:
 
 
 def _name_unused_wrappers() -> None:
-    for given, wrapper in WRAPPERS.items():
+    for wrapper in [*WRAPPERS.values()]:
         if not (wrapper.is_left_to_torch or wrapper.has_averaged):
             say_once(
-                f"the DDP of {type(given.module).__name__} is not replaced, since the program "
-                "trains without calling it outside of no_sync. If the program averages gradients "
+                f"the DDP of {type(wrapper.ddp.module).__name__} is not replaced, since the "
+                "program trains without calling it outside of no_sync. If it averages gradients "
                 "itself, remove that, and call the wrapper instead of its module"
             )
 

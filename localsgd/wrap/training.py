@@ -33,6 +33,7 @@ Closure = Callable[[], Any]
 # Takes the step that the program has asked for, with this closure instead of its own.
 Step = Callable[[Closure | None], Any]
 _FIRST_RATE_STEPS, _RATE_STEPS = (64, 128), 256
+_STEPS_AHEAD = 32
 
 
 class Replica(Protocol):
@@ -99,6 +100,9 @@ class Training:
         self.figures, self.skips = report.add(comm), Skips(report)
         self.is_step_due = self.is_replayed = self._is_scaled = False
         self.setting = self.figures.setting = self._plan.setting
+        self._was_local = self.setting.period is not None
+        # With these rounds, the averager is not due before this step.
+        self._quiet = self._plan.streaming, 0
         replica.follow(self.setting)
 
     def look_ahead(self, computed_s: float = 0.0) -> None:
@@ -155,7 +159,10 @@ class Training:
             say_once("the ranks' GradScalers differ, so they skip a step and take the least scale")
             self._scales.make_equal(self.averager.comm, in_step=is_scaled)
             step = None if is_scaled else step
-        if step is not None:
+        if step is not None and not self._was_local:
+            self.averager.record_rates(self._inner)
+            loss = step(None if closure is None else own_closure)
+        elif step is not None:
             with self.averager.adjusting(self._inner):
                 loss = step(None if closure is None else own_closure)
         if counts:
@@ -174,6 +181,7 @@ class Training:
     def set_step(self, step: int) -> None:
         """Counts the steps that others have taken while this rank had no data."""
         self.averager.step = self.figures.steps = step
+        self._quiet = self._plan.streaming, 0
 
     def end(self) -> None:
         """Leaves equal workers to the next training of these parameters. Collective."""
@@ -184,7 +192,12 @@ class Training:
 
     def _count(self, optimizer: Optimizer | None) -> None:
         averager, plan, step = self.averager, self._plan, self.figures.steps + 1
-        is_due = averager.group_due(step) is not None
+        is_due = False
+        if plan.streaming is not self._quiet[0] or step >= self._quiet[1]:
+            # After a pass this code has left the processor's caches, so many steps cost as one.
+            ahead = range(step, step + _STEPS_AHEAD)
+            due = next((it for it in ahead if averager.group_due(it) is not None), ahead.stop)
+            self._quiet, is_due = (plan.streaming, due), due == step
         if is_due:
             is_complete = self._replica.all_have_data(step)
             plan.is_fixed = self.is_replayed or not is_complete
@@ -210,6 +223,7 @@ class Training:
         self.figures.setting = self.setting
         self.figures.merged_step = self._plan.streaming.warmup_steps
         if self.setting != before:
+            self._was_local = self._plan.was_local
             if before.period and not self.setting.period:
                 self._scales.make_equal(self.averager.comm, in_step=self._is_scaled)
             self._replica.follow(self.setting)

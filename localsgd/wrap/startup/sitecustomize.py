@@ -12,7 +12,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-_OLDEST_TORCH = (2, 6)
+_OLDEST_TORCH, _CALLS = (2, 6), "localsgd.wrap.calls"
 # ``cli/unwrapped.py`` recognizes a wrapped process by this file among those that it has mapped.
 _MAPPED: "list[object]" = []
 
@@ -88,13 +88,14 @@ def _problem(torch: "Any") -> str:
 def _send(owner: object, name: str, receiver: str) -> None:
     """Makes a function call one of ``calls.py`` instead, which gets it as the first argument."""
     from functools import wraps
+    from importlib import import_module
 
     original = getattr(owner, name)
 
     @wraps(original)
     def send(*arguments: object, **options: object) -> object:
-        from localsgd.wrap import calls
-
+        # An import statement would cost each backward pass some microseconds.
+        calls = sys.modules.get(_CALLS) or import_module(_CALLS)
         return getattr(calls, receiver)(original, *arguments, **options)
 
     setattr(owner, name, send)
