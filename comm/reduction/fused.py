@@ -73,7 +73,7 @@ def prepare(
 @cache
 def _recommend_numba() -> None:
     log.warning(
-        "without numba, compressing this model takes about 3 to 10 times the processor time, for "
+        "without numba, compressing this model takes several times the processor time, for "
         "the same results: pip install numba"
     )
 

@@ -61,7 +61,12 @@ def localsgd() -> None:
 
 @localsgd.command(cls=OneLine, params=[*OPTIONS], context_settings=_COMMAND_LAST)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-def wrap(command: tuple[str, ...], settings: dict[int, Any] | None, waiting: float | None) -> None:
+def wrap(
+    command: tuple[str, ...],
+    settings: dict[int, Any] | None,
+    waiting: float | None,
+    shard_per_host: bool,
+) -> None:
     """Run COMMAND, which trains with DDP, with AutoSGD instead.
 
     \b
@@ -71,7 +76,7 @@ def wrap(command: tuple[str, ...], settings: dict[int, Any] | None, waiting: flo
     The program needs no changes. Put `localsgd wrap` before the command on every machine. Signals,
     terminal and exit code are those of COMMAND.
     """
-    wrapped(command, settings, waiting)
+    wrapped(command, settings, waiting, shard_per_host=shard_per_host)
 
 
 @localsgd.command(cls=OneLine, params=[*PLACEMENT, *JOB, *OPTIONS], context_settings=_COMMAND_LAST)

@@ -68,7 +68,14 @@ def launched(options: JobOptions) -> int:
         own["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     if options.wrap:
         python_path = own.get("PYTHONPATH", os.environ.get("PYTHONPATH"))
-        own.update(wrap_variables(options.settings, options.waiting, python_path))
+        own.update(
+            wrap_variables(
+                options.settings,
+                options.waiting,
+                python_path,
+                shard_per_host=options.shard_per_host,
+            )
+        )
     if options.door is not None:
         own[DOOR] = str(options.door.resolve())
     if options.ports is not None:
@@ -128,8 +135,8 @@ def _check_min_hosts(options: JobOptions, placement: Placement) -> None:
 def _check_wrap(options: JobOptions, *, has_unknown_hosts: bool) -> None:
     """Raises Misused for options that need ``--wrap``, or that do not work with it."""
     if not options.wrap:
-        if options.settings is not None or options.waiting is not None:
-            raise Misused("--settings and --waiting must come with --wrap")
+        if options.settings is not None or options.waiting is not None or options.shard_per_host:
+            raise Misused("--settings, --waiting and --shard-per-host must come with --wrap")
     elif options.fault_tolerant or options.door is not None:
         raise Misused(
             "--wrap cannot lose or add workers, since torch.distributed cannot: use --restarts "

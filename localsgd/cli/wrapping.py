@@ -88,14 +88,23 @@ OPTIONS = [
         callback=_checked,
         help="Share of the time that workers may wait for the network. Default: 0.1.",
     ),
+    click.Option(
+        ["--shard-per-host"],
+        is_flag=True,
+        help="Let FSDP or ZeRO shard within each host, and use AutoSGD between the hosts.",
+    ),
 ]
 
 
 def wrap_variables(
-    settings: Mapping[int, Any] | None, waiting: float | None, python_path: str | None
+    settings: Mapping[int, Any] | None,
+    waiting: float | None,
+    python_path: str | None,
+    *,
+    shard_per_host: bool = False,
 ) -> dict[str, str]:
     """The variables with which every Python replaces DDP, given the ``PYTHONPATH`` so far."""
-    options = {"settings": settings, "waiting": waiting}
+    options = {"settings": settings, "waiting": waiting, "shard_per_host": shard_per_host or None}
     return {
         WRAP: json.dumps({name: value for name, value in options.items() if value is not None}),
         "PYTHONPATH": os.pathsep.join(filter(None, [str(_SITECUSTOMIZE.parent), python_path])),
@@ -116,7 +125,11 @@ def torchrun_variable(placement: Placement, addresses: Mapping[str, str]) -> dic
 
 
 def wrapped(
-    command: Sequence[str], settings: Mapping[int, Any] | None, waiting: float | None
+    command: Sequence[str],
+    settings: Mapping[int, Any] | None,
+    waiting: float | None,
+    *,
+    shard_per_host: bool = False,
 ) -> NoReturn:
     """Replaces this process by a command, in which every Python replaces DDP.
 
@@ -131,7 +144,9 @@ def wrapped(
         if "=" in name:
             remedy = f"set variables first, as in: {name} localsgd wrap …"
         raise LaunchError(f"{name}: no such program; {remedy}")
-    variables = wrap_variables(settings, waiting, os.environ.get("PYTHONPATH"))
+    variables = wrap_variables(
+        settings, waiting, os.environ.get("PYTHONPATH"), shard_per_host=shard_per_host
+    )
     watch_for_unwrapped(_SITECUSTOMIZE)
     # Python ignores these signals, and the command would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):

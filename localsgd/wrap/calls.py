@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from inspect import signature
 from typing import Any
 
@@ -23,6 +25,7 @@ from torch.optim import Optimizer
 
 from localsgd.comm.log import log
 from localsgd.torch.training import PostLocalSGDOptimizer
+from localsgd.torch.training.checkpointing import makes_state
 from localsgd.torch.versions import is_older
 from localsgd.wrap import ddp, ranks
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
@@ -53,6 +56,19 @@ def make_group(original: Original, /, *arguments: Any, **named: Any) -> Any:
         if given.get("backend") != "fake" and given.get("group_size", 0) > 1:
             ranks.choose_network(given["store"], given["group_rank"], given["group_size"])
     return original(*arguments, **named)
+
+
+def _start_job(original: Original, /, *arguments: Any, **named: Any) -> None:
+    original(*arguments, **named)
+    # Hosts may need very different times to load a model, before they shard it.
+    if _JOB.shards is not None and dist.is_initialized():
+        ranks.announce()
+
+
+def follow_deepspeed() -> None:
+    """Call it again when DeepSpeed has been imported."""
+    if _JOB.shards is not None and hasattr(sys.modules.get("deepspeed"), "initialize"):
+        import_module("localsgd.wrap.sharded.zero").intercept(_JOB, _JOB.shards)
 
 
 def make_wrapper(original: Original, wrapper: Any, /, *arguments: Any, **named: Any) -> None:
@@ -109,6 +125,8 @@ def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
     for wrapper in wrappers:
         if wrapper.passes is None and wrapper.expects_pass and wrapper.last_gradient_s:
             wrapper.end_pass()
+    if _JOB.shards is not None:
+        _JOB.shards.end_pass()
     return result
 
 
@@ -126,6 +144,8 @@ def _step(original: Original, optimizer: Optimizer, /, *arguments: Any, **named:
             return original(optimizer, other, *arguments[1:], **named)
         return original(optimizer, *arguments, **{**named, "closure": other})
 
+    if _JOB.shards is not None and makes_state(optimizer.param_groups):
+        return step(None)
     training = _JOB.training_for(optimizer, has_closure=closure is not None)
     is_scaled, _Calls.is_scaled, _JOB.is_stepping = _Calls.is_scaled, False, True
     try:
@@ -215,6 +235,12 @@ def _intercept() -> None:
     for (owner, name), replacement in replacements.items():
         setattr(owner, name, replacement)
     log.addFilter(show_line_as_flag)
+    if _JOB.shards is not None:
+        c10d = vars(dist.distributed_c10d)
+        c10d["_update_default_pg"] = ddp.around(c10d["_update_default_pg"], _start_job)
+        for library in ("fsdp1", "fsdp2"):
+            import_module(f"localsgd.wrap.sharded.{library}").intercept(_JOB.shards)
+        follow_deepspeed()
 
 
 _intercept()

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from torch import Tensor
 from torch.optim import Optimizer
 
-from localsgd.comm import Communicator
+from localsgd.comm import Communicator, same_part
+from localsgd.torch.arrays import local_of
 from localsgd.wrap.ranks import copy_differing
 from localsgd.wrap.weights import weights_of
 
@@ -46,8 +47,8 @@ class ScheduleFreeState:
 
     def join(self, group: Communicator, weight: float | None) -> None:
         states = [self._optimizer.state.get(param, {}) for param in self._params]
-        own = {str(number): it["z"] for number, it in enumerate(states) if "z" in it}
+        own = {str(number): local_of(it["z"]) for number, it in enumerate(states) if "z" in it}
         finite = [name for name, values in own.items() if values.isfinite().all()]
-        common = {*own}.intersection(*group.collect_ranks(finite, label=self.words))
+        common = {*own}.intersection(*same_part(group).collect(finite, label=self.words))
         for arena in weights_of({name: it for name, it in own.items() if name in common}, group):
             arena.average(group, weight=weight, label=self.words)

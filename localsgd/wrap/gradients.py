@@ -36,7 +36,7 @@ class Route:
         for gradient in gradients:
             if gradient.is_sparse:
                 self._average(gradient)
-        for bucket in _buckets([it for it in gradients if not it.is_sparse]):
+        for bucket in buckets_of([it for it in gradients if not it.is_sparse and it.numel()]):
             flat = torch.cat([it.reshape(-1) for it in bucket])
             self._average(flat)
             for it, mean in zip(bucket, flat.split([it.numel() for it in bucket]), strict=True):
@@ -78,7 +78,8 @@ class Route:
             upload([(values, host)])
 
 
-def _buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+def buckets_of(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Tensors of one dtype and device, to send together."""
     buckets: dict[object, list[Tensor]] = {}
     offset = 0
     for it in tensors:

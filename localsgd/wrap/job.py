@@ -24,6 +24,7 @@ from localsgd.wrap.passes import Passes
 from localsgd.wrap.replica import Wrappers
 from localsgd.wrap.report import Report
 from localsgd.wrap.resuming import compare_checkpoints
+from localsgd.wrap.sharded.shards import Shards
 from localsgd.wrap.training import Replica, Training
 
 
@@ -33,12 +34,14 @@ class Job:
     Attributes:
         report: the figures of all trainings so far.
         scales: knows the program's ``GradScaler``.
+        shards: None without ``--shard-per-host``.
         is_stepping: whether an optimizer takes a step, in which it may call others.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
-        """``options`` are those of ``AutoSGD``."""
-        self._options, self.report, self.scales = options, Report(), Scales()
+        """``options`` are those of the command."""
+        self._options, self.report, self.scales = {**options}, Report(), Scales()
+        self.shards = Shards(self) if self._options.pop("shard_per_host", False) else None
         self.is_stepping, self.outcome = False, Outcome(self.report)
         # All optimizers, with the number of times that each has stepped without being expected to.
         # Of those with the same parameters, the last is expected to.
@@ -49,7 +52,14 @@ class Job:
         self._compared: WeakSet[Optimizer] = WeakSet()
 
     def trainings(self) -> list[Training]:
-        return [*{it.passes.training: None for it in [*WRAPPERS.values()] if it.passes is not None}]
+        found = [*{it.passes.training: None for it in [*WRAPPERS.values()] if it.passes}]
+        return [*found, self.shards.training] if self.shards and self.shards.training else found
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """Those that the program still has."""
+        gc.collect()
+        return [*self._optimizers]
 
     def add_wrapper(self, given: DistributedDataParallel) -> None:
         if reason := ddp.obstacle(given):
@@ -113,7 +123,7 @@ class Job:
             if not params.isdisjoint(wrapper.params.values()):
                 self._admit(optimizer, wrapper, has_gradients=not has_closure)
                 return None if wrapper.passes is None else wrapper.passes.training
-        return None
+        return self.shards and self.shards.training_for(optimizer, has_closure=has_closure)
 
     def _admit(self, optimizer: Optimizer, wrapper: Wrapper, *, has_gradients: bool) -> None:
         """Starts a training with an optimizer that is taking a step. Collective."""
@@ -190,11 +200,11 @@ class Job:
         settings = self._options.get("settings")
         is_exact = settings is not None and not any("period" in it for it in settings.values())
         # A trial's steps are not the program's.
-        self.is_stepping = True
+        was_stepping, self.is_stepping = self.is_stepping, True
         try:
             own = obstacle_among(() if is_exact else optimizers, related)
         finally:
-            self.is_stepping = False
+            self.is_stepping = was_stepping
         return str(max(ranks.world().collect(own, label="a trial of the optimizers")))
 
     def new_training(self, replica: Replica, optimizers: Sequence[Optimizer]) -> Training:

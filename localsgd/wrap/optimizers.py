@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from localsgd.torch.arrays import is_sharded
 from localsgd.torch.training.trial import obstacle_in
 
 # An optimizer that has taken one of this many last steps takes turns with the others.
@@ -69,6 +70,11 @@ def obstacle_among(tried: Sequence[Optimizer], related: Sequence[Optimizer]) -> 
             "optimizer_class directly"
         )
     return next(filter(None, map(obstacle_in, tried)), "")
+
+
+def is_shard(param: Tensor) -> bool:
+    """Whether a parameter is one of FSDP2 or FSDP1."""
+    return is_sharded(param) or not {"_is_flat_param", "_fsdp_flattened"}.isdisjoint(vars(param))
 
 
 def params_of(optimizer: Optimizer) -> set[Tensor]:

@@ -13,11 +13,10 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from localsgd.comm.log import log
-from localsgd.torch.arrays import is_sharded
 from localsgd.torch.comm.backends import new_keys
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
 from localsgd.wrap.messages import say_once
-from localsgd.wrap.optimizers import params_of
+from localsgd.wrap.optimizers import is_shard, params_of
 from localsgd.wrap.ranks import own_store
 from localsgd.wrap.report import OWN_DECISIONS, Report
 from localsgd.wrap.stalls import Stalls
@@ -26,6 +25,7 @@ from localsgd.wrap.training import Training
 # Fewer steps or passes may be a trial, as of a batch size, before the program makes its wrapper.
 _TRIAL_STEPS, _TRIAL_PASSES = 2, 20
 _UNUSED_STEPS = 8
+_SHARD_PER_HOST = "on several hosts, pass --shard-per-host if the model fits one, or choose DDP"
 _NO_DDP = (
     "the program trains without DistributedDataParallel: start it on several processes, as for "
     "several machines, and choose its option for DDP"
@@ -105,7 +105,7 @@ class Outcome:
                     "a collective has failed, since another rank does not answer: it was killed or "
                     f"cut off, or has left the loop. {OWN_DECISIONS}"
                 )
-            if report.trainings[0].comm.rank == 0:
+            if report.trainings[0].comm.rank == report.trainings[0].comm.part == 0:
                 log.info(report.summary())
                 if warning := report.unmerged():
                     log.warning(warning)
@@ -131,13 +131,9 @@ def _sharding(optimizer: Optimizer) -> str:
     """What shards the model or the state that is being stepped, and what to do; empty for none."""
     callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
     if any(module.startswith("deepspeed.") for module in callers):
-        return "the program uses DeepSpeed: remove its configuration, so that it uses DDP"
-    for param in params_of(optimizer):
-        if is_sharded(param) or {"_is_flat_param", "_fsdp_flattened"} & vars(param).keys():
-            return (
-                "the program shards its model, as with FSDP: choose DDP, or for FSDP2 pass the "
-                "optimizer to localsgd.torch.AutoSGD in the program"
-            )
+        return f"the program uses DeepSpeed: {_SHARD_PER_HOST}"
+    if any(map(is_shard, params_of(optimizer))):
+        return f"the program shards its model, as with FSDP: {_SHARD_PER_HOST}"
     return ""
 
 

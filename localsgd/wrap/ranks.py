@@ -28,6 +28,7 @@ from localsgd.torch.comm.interfaces import (
     use_interface,
 )
 from localsgd.torch.comm.rendezvous import TIMEOUT
+from localsgd.wrap.gradients import buckets_of
 from localsgd.wrap.messages import say_once
 
 # type: torch does not say what it exports
@@ -156,15 +157,13 @@ def copy_differing(tensors: Mapping[str, Tensor], comm: Communicator, *, gives: 
         if all(name in each and each[name][0] == form for _, each in found)
         if any(each[name][1] != digest for _, each in found)
     ]
-    if not differing:
-        return 0
-    sent = torch.cat([it.cpu().contiguous().view(-1).view(torch.uint8) for it in differing])
-    comm.broadcast(sent.numpy(), root)
-    for tensor, piece in zip(differing, sent.split([it.nbytes for it in differing]), strict=True):
-        values = piece.clone().view(tensor.dtype).view(tensor.shape)
-        if not values.isnan().any():
-            tensor.copy_(values)
-    return sent.numel()
+    for bucket in buckets_of(differing):
+        sent = torch.cat([it.reshape(-1) for it in bucket]).cpu()
+        comm.broadcast(sent.view(torch.uint8).numpy(), root)
+        for tensor, values in zip(bucket, sent.split([it.numel() for it in bucket]), strict=True):
+            if not values.isnan().any():
+                tensor.copy_(values.view(tensor.shape))
+    return sum(tensor.nbytes for tensor in differing)
 
 
 def _digests(tensors: Mapping[str, Tensor]) -> dict[str, list[str]]:

@@ -93,7 +93,8 @@ class Report:
         sent = "All workers are on one host, so nothing was sent"
         if len(topology.hosts) > 1:
             # The ranks of a host send equal parts.
-            own = len(topology.hosts[0]) * sum(comm.traffic.sent for comm in self._comms)
+            ranks = len(topology.hosts[0]) * len(latest.comm.ranks_of(0))
+            own = ranks * sum(comm.traffic.sent for comm in self._comms)
             own += round(sum(it.exact_bytes for it in trainings))
             ddp = sum(it.ddp_bytes for it in trainings)
             sent = f"This host sent {size_in_words(own)}, where DDP sends {size_in_words(ddp)}"

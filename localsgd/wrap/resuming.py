@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from numbers import Real
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -14,6 +15,7 @@ from torch.optim import Optimizer
 
 from localsgd.checks import digest_of
 from localsgd.comm import Communicator, MismatchError, same_part
+from localsgd.torch.arrays import local_of
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.ranks import copy_differing, has_scaler
 from localsgd.wrap.weights import weights_of
@@ -30,12 +32,7 @@ def compare_checkpoints(
         MismatchError: on every rank, if they are not. It only warns if a ``GradScaler`` may be the
             cause, which skips other local steps on each rank.
     """
-    states = {
-        f"{number} {name}": optimizer.state[param]
-        for number, optimizer in enumerate(optimizers)
-        for name, param in params.items()
-        if optimizer.state.get(param)
-    }
+    states = states_of(optimizers, params)
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     counts = [int(it["step"]) for it in (*states.values(), *groups) if "step" in it]
     samples = [it for arena in weights_of(params, comm) for it in arena.sampled(_SAMPLES).values()]
@@ -53,16 +50,10 @@ def compare_checkpoints(
         if not first:
             raise _error(f"with a state on rank {ahead}, but a new one on rank {behind}", ahead)
         _refuse(_error(words, ahead), comm)
-    differs = len({*digests}) > 1 and copy_differing(params, comm) > 0
+    differs = len({*digests}) > 1 and copy_differing(_local(params), comm) > 0
     if any(are_counted):
         return
-    tensors = {
-        f"{name} {key}": value
-        for name, state in states.items()
-        for key, value in state.items()
-        if isinstance(value, Tensor)
-    }
-    if (last and copy_differing(tensors, comm)) or differs:
+    if (last and copy_training(optimizers, params, comm)) or differs:
         if other := next((rank for rank, it in enumerate(rates) if it != rates[0]), 0):
             _refuse(_error(f"with another state and rate on rank {other} than on rank 0", 0), comm)
         say_once(
@@ -70,6 +61,31 @@ def compare_checkpoints(
             "those of rank 0. If they have loaded checkpoints of different steps, stop the job, "
             "and copy the newest one to every host"
         )
+
+
+def copy_training(
+    optimizers: Sequence[Optimizer], params: Mapping[str, Tensor], comm: Communicator
+) -> bool:
+    """Copies weights and state from rank 0; returns whether any differed. Collective."""
+    states = states_of(optimizers, params).items()
+    values = {f"{name} {key}": it for name, state in states for key, it in state.items()}
+    return copy_differing(_local({**params, **values}), comm) > 0
+
+
+def states_of(optimizers: Sequence[Optimizer], params: Mapping[str, Tensor]) -> dict[str, Any]:
+    """The state of these parameters, or of the tensors that they are pieces of."""
+    shared = {local_of(it).untyped_storage().data_ptr() for it in params.values()}
+    groups = ((each, group) for each in optimizers for group in each.param_groups)
+    pairs = ((each, param) for each, group in groups for param in group["params"])
+    return {
+        str(number): each.state[param]
+        for number, (each, param) in enumerate(pairs)
+        if each.state.get(param) and local_of(param).untyped_storage().data_ptr() in shared
+    }
+
+
+def _local(values: Mapping[str, object]) -> dict[str, Tensor]:
+    return {name: local_of(it) for name, it in values.items() if isinstance(it, Tensor)}
 
 
 def _error(found: str, ahead: int) -> MismatchError:

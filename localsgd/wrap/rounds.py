@@ -18,6 +18,7 @@ from localsgd.comm import NotFiniteError, same_part
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.log import log
 from localsgd.engine import Companion
+from localsgd.torch.arrays import local_of
 from localsgd.torch.arrays.places import tied_tensors
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import all_finite, to_host
@@ -122,8 +123,10 @@ class Rounds:
         """
         averager, comm = self._averager, self._averager.comm
         averager.reset()
-        arenas = weights_of({name: self._params[name] for name in self._watched}, comm)
-        is_finite = all(comm.within(all_finite(self._params[it].data for it in self._watched)))
+        frozen = {*averager.engine.trained.frozen}
+        trained = {name: it for name, it in self._params.items() if name not in frozen}
+        arenas = weights_of(trained, comm)
+        is_finite = all(comm.within(all_finite(map(local_of, trained.values()))))
         found = comm.collect_ranks(is_finite, label="finite weights")
         if not any(found):
             say_once("all ranks have NaN or infinity in their weights, so rounds pause")
@@ -180,8 +183,8 @@ class Rounds:
     @outside_modes()
     def _follow(self) -> None:
         """Follows a new setting, or other frozen parameters."""
-        params, protection = self._params, self._protection
-        watched = [name for name, it in params.items() if id(it) in self._trained and it.numel()]
+        params = {n: local_of(it) for n, it in self._params.items() if id(it) in self._trained}
+        watched, protection = [name for name, it in params.items() if it.numel()], self._protection
         if not (self._averager.plan.setting.period and watched):
             self.watch = None
         elif self.watch is None or watched != self._watched:
@@ -196,10 +199,11 @@ class Rounds:
         if self._averager.plan.setting.bits not in (1, 2):
             return
         zeros = to_host([watch.sample])[0].numpy() == 0
+        is_flat = all(self._params[name].dim() == 1 for name in self._watched)
         own = {
             name: digest_of(row)[:8]
             for name, row in zip(self._watched, zeros, strict=True)
-            if self._params[name].dim() > 1 and _PRUNED_SHARE <= row.mean() < 1
+            if (self._params[name].dim() > 1 or is_flat) and _PRUNED_SHARE <= row.mean() < 1
         }
         comm = same_part(self._averager.comm)
         found = comm.collect(own, label="pruned weights")

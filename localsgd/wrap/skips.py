@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from torch import Tensor
 
+from localsgd.torch.arrays import local_of
 from localsgd.torch.device import all_finite
 from localsgd.wrap.ranks import has_scaler
 from localsgd.wrap.report import Report
@@ -41,7 +42,9 @@ class Skips:
         if self._clean >= _CLEAN_STEPS:
             return self._report.last_stepper is self
         # Too early to know the program's habits. Without a scaler, NaN is none of them.
-        dense = (it.grad for it in params if it.grad is not None and not it.grad.is_sparse)
+        dense = (
+            local_of(it.grad) for it in params if it.grad is not None and not it.grad.is_sparse
+        )
         if not self._has_habit and not all_finite(dense) and not has_scaler():
             return True
         self._clean, self._has_habit = -1, True

@@ -26,6 +26,7 @@ from localsgd.wrap import ranks
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import Optimizers
 from localsgd.wrap.report import OWN_DECISIONS, Report
+from localsgd.wrap.resuming import copy_training, states_of
 from localsgd.wrap.rounds import Rounds
 from localsgd.wrap.skips import Skips
 
@@ -86,8 +87,11 @@ class Training:
         self._replica, self._scales, comm = replica, scales, replica.comm
         self.params, self.optimizers = {*replica.params.values()}, tuple(optimizers)
         self._inner = inner = Optimizers(optimizers, self.params)
-        trainee = Trainee(kind_of(optimizers), value_bytes_of(inner), has_levels=replica.has_levels)
-        self.averager = AutoAverager(comm, trainee, moments=SecondMoments(inner), **options)
+        value_bytes = min(comm.within(value_bytes_of(inner)))
+        trainee = Trainee(kind_of(optimizers), value_bytes, has_levels=replica.has_levels)
+        # Shards have no whole rows and columns.
+        moments = SecondMoments(inner) if len(comm.ranks_of(0)) == 1 else None
+        self.averager = AutoAverager(comm, trainee, moments=moments, **options)
         self.averager.arguments, self.averager.begins_late = "optimizer, model=model", True
         self.rounds, self._plan = Rounds(self.averager, replica, inner), self.averager.plan
         self.device = next(iter(replica.params.values())).device
@@ -100,6 +104,7 @@ class Training:
         self.figures, self.skips = report.add(comm), Skips(report)
         self.is_step_due = self.is_replayed = self._is_scaled = False
         self.setting = self.figures.setting = self._plan.setting
+        self._is_resumed = any(comm.collect_ranks(bool(states_of(optimizers, replica.params))))
         self._was_local = self.setting.period is not None
         # With these rounds, the averager is not due before this step.
         self._quiet = self._plan.streaming, 0
@@ -205,6 +210,12 @@ class Training:
         if is_due:
             if not self.setting.period:
                 self.rounds.prepare(optimizer)
+            # Hosts that resume from local steps have different states, which only rounds can bear.
+            is_chosen = plan.chooser.has_chosen if plan.chooser else not plan.given
+            if self._is_resumed and plan.keeps_equal and is_chosen:
+                self._is_resumed = False
+                with averager.stopwatch.paused():
+                    copy_training(self.optimizers, self._replica.params, averager.comm)
             self.rounds.meet()
             self._follow()
             # In join() a rank may have no next step.

@@ -14,6 +14,7 @@ from localsgd.arrays import Arena, FlatArrays, Layout
 from localsgd.checks import digest_of
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.cores import elementwise
+from localsgd.torch.arrays import local_of
 from localsgd.torch.arrays.forms import Form, array_on, tensor_on
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import Download, to_host, upload
@@ -45,18 +46,18 @@ class _Entry:
     """A tensor, whose elements keep their first order in buffers."""
 
     def __init__(self, tensor: Tensor) -> None:
-        self._tensor, self.form = tensor, Form.of(tensor)
+        self._tensor, self.form = tensor, Form.of(local_of(tensor))
         self.host = torch.empty_permuted(self.form.shape, self.form.order, device="meta")
 
     @property
     def memory(self) -> Tensor:
         """Its values; autograd does not notice changes to them."""
-        if not self.form.fits(self._tensor):
+        if not self.form.fits(values := local_of(self._tensor).data):
             raise ValueError(
-                f"a parameter must stay {self.form} during training, got {Form.of(self._tensor)}: "
+                f"a parameter must stay {self.form} during training, got {Form.of(values)}: "
                 "convert the model before you pass it to DistributedDataParallel"
             )
-        return self._tensor.data
+        return values
 
 
 class Weights(Arena):
@@ -204,7 +205,7 @@ def weights_of(
     """An arena for each dtype; not collective."""
     by_dtype: dict[np.dtype[Any], dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
-        by_dtype.setdefault(Form.of(tensor).array_dtype, {})[name] = tensor
+        by_dtype.setdefault(Form.of(local_of(tensor)).array_dtype, {})[name] = tensor
     protection = protection or Protection()
     return tuple(Weights(it, comm, protection, overlaps) for it in by_dtype.values())
 

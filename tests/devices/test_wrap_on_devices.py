@@ -1,10 +1,12 @@
 """Programs for DDP under ``localsgd wrap`` give on devices what they give on the CPU."""
 
+import json
 import re
 
 import pytest
 import torch
 
+import sharded_jobs
 from accelerator import SIM, assert_same
 from wrapped_jobs import SYNCHRONOUS, Job, assert_switches, fixed, run_forked
 
@@ -48,3 +50,14 @@ def test_steps_without_a_round_do_not_involve_the_host(tmp_path):
     assert [costs["replayed"] for costs in of_local] == [1.5, 1.5, 3]
     assert "This host sent 21 MB, where DDP sends 21 MB" in exact.said
     assert re.search(r"program's .*collective.* at \S+device_costs.py:\d+", local.said)
+
+
+@pytest.mark.skipif(torch.accelerator.device_count() < 4, reason="needs 4 devices")
+def test_fsdp2_within_hosts_gives_the_result_of_the_cpu(tmp_path):
+    settings = {2: {"period": 4, "bits": 8, "fragments": 2, "delay": 1}}
+    options = {"LOCALSGD_WRAP": json.dumps({"shard_per_host": True, "settings": settings})}
+    on_cpu, on_devices = (
+        sharded_jobs.figures(tmp_path, "exact", "unsaved", STEPS="8", **options, **where)[0]
+        for where in ({}, {"ON_DEVICES": "1"})
+    )
+    sharded_jobs.assert_close(on_devices["unsaved"], on_cpu["unsaved"])

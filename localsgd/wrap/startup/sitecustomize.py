@@ -23,8 +23,10 @@ class _AfterTorch:
     _is_searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> "Any":
-        if name != "torch" or self._is_searching:
+        is_sharded = "shard_per_host" in os.environ.get("LOCALSGD_WRAP", "")
+        if not (name == "torch" or (name == "deepspeed" and is_sharded)) or self._is_searching:
             return None
+        from importlib import import_module
         from importlib.util import find_spec
 
         self._is_searching = True
@@ -36,11 +38,14 @@ class _AfterTorch:
             return spec
         execute = spec.loader.exec_module
 
-        def execute_and_redirect(torch: "Any") -> None:
+        def execute_and_redirect(module: "Any") -> None:
             del spec.loader.exec_module
             _mark_process()
-            execute(torch)
-            _redirect(torch)
+            execute(module)
+            if name == "torch":
+                _redirect(module)
+            elif not _problem(sys.modules["torch"]):
+                import_module(_CALLS).follow_deepspeed()
 
         spec.loader.exec_module = execute_and_redirect
         return spec
@@ -121,6 +126,5 @@ if "LOCALSGD_WRAP" in os.environ:
     if "torch" in sys.modules:
         _mark_process()
         _redirect(sys.modules["torch"])
-    else:
-        sys.meta_path.insert(0, _AfterTorch())
+    sys.meta_path.insert(0, _AfterTorch())
 _import_hidden()

@@ -1,0 +1,72 @@
+"""``FullyShardedDataParallel`` shards in its hybrid way, without its all-reduce between hosts."""
+
+from __future__ import annotations
+
+from functools import cache
+from inspect import signature
+from math import prod
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, _runtime_utils
+from torch.distributed.fsdp._flat_param import FlatParamHandle
+
+from localsgd.torch.versions import SHARDING_TORCH, current_accelerator, require_version
+from localsgd.wrap.sharded import hosts
+from localsgd.wrap.sharded.fsdp2 import TESTED, save_first_host
+from localsgd.wrap.sharded.shards import Shards
+
+_HYBRID = {"FULL_SHARD": "HYBRID_SHARD", "SHARD_GRAD_OP": "_HYBRID_SHARD_ZERO2"}
+
+
+def intercept(shards: Shards) -> None:
+    def prepare(original: Any, handle: Any) -> None:
+        original(handle)
+        hosts.copy_from_first([handle.flat_param._local_shard])
+        shards.connect(handle.device.type)
+
+    def reduce(original: Any, state: Any, handle: Any) -> None:
+        shards.reduced[id(handle)] = lambda: handle.sharded_grad
+        group, factor = state._inter_node_pg, state._gradient_postdivide_factor
+        state._inter_node_pg, state._gradient_postdivide_factor = _alone(), factor / group.size()
+        try:
+            original(state, handle)
+        finally:
+            state._inter_node_pg, state._gradient_postdivide_factor = group, factor
+
+    replacements: Any = {
+        (FullyShardedDataParallel, "__init__"): _construct,
+        (FlatParamHandle, "init_flat_param_attributes"): prepare,
+        (_runtime_utils, "_reduce_grad"): reduce,
+    }
+    hosts.replace_all(replacements, (FullyShardedDataParallel, "__init__"), TESTED)
+
+
+def _construct(original: Any, /, *arguments: Any, **named: Any) -> None:
+    given = signature(original).bind(*arguments, **named).arguments
+    require_version("torch", SHARDING_TORCH, "--shard-per-host")
+    strategy = (given.get("sharding_strategy") or ShardingStrategy.FULL_SHARD).name
+    if strategy == "NO_SHARD" or len(hosts.workers().ranks_of(0)) == 1:
+        raise hosts.refusal("FSDP1 to shard over several ranks of a host", "use DDP or FSDP2")
+    if getattr(given.get("cpu_offload"), "offload_params", False):
+        raise hosts.refusal("the shards on their devices", "turn off FSDP's CPU offloading")
+    groups = given.get("device_mesh") or given.get("process_group") or dist.group.WORLD
+    hosts.require_all_ranks(prod(it.size() for it in _as_tuple(groups)))
+    device = given.get("device_id")
+    if not isinstance(device, torch.device):
+        device = current_accelerator() or torch.device("cpu")
+    _alone()
+    save_first_host()
+    hybrid, mesh = ShardingStrategy[_HYBRID.get(strategy, strategy)], hosts.mesh_of(device.type)
+    original(**{**given, "process_group": None, "device_mesh": mesh, "sharding_strategy": hybrid})
+
+
+def _as_tuple(groups: Any) -> tuple[Any, ...]:
+    return groups if isinstance(groups, tuple) else (groups,)
+
+
+@cache
+def _alone() -> Any:
+    """A group of only this rank. At first collective."""
+    return dist.new_subgroups(1)[0]

@@ -1,0 +1,87 @@
+"""The ranks of a sharded job: each host is one worker, and each of its ranks has one part."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
+
+from localsgd.comm import Workers, same_part
+from localsgd.wrap import ranks
+from localsgd.wrap.ddp import around
+from localsgd.wrap.messages import say_once
+
+
+def refusal(need: str, remedy: str) -> ValueError:
+    return ValueError(f"--shard-per-host needs {need}: {remedy}, or leave out that flag")
+
+
+def replace_all(
+    replacements: Mapping[tuple[Any, str], Callable[..., Any]], entry: tuple[Any, str], tested: str
+) -> None:
+    """On several hosts, sends a library's calls to functions that get the original first.
+
+    If it lacks one of them, nothing changes, except that its ``entry`` raises ValueError.
+    """
+
+    def refuse(*arguments: Any, **named: Any) -> None:
+        raise refusal(f"a version with {missing[0]}", f"install {tested}")
+
+    def call(replacement: Callable[..., Any], original: Any, /, *given: Any, **named: Any) -> Any:
+        if torch.distributed.is_initialized() and not are_several():
+            return original(*given, **named)
+        return replacement(original, *given, **named)
+
+    missing = [name for owner, name in replacements if not hasattr(owner, name)]
+    for (owner, name), replacement in ({entry: refuse} if missing else replacements).items():
+        setattr(owner, name, around(getattr(owner, name), partial(call, replacement)))
+
+
+@cache
+def are_several() -> bool:
+    """Whether the job has several hosts; on one there is nothing to do. At first collective."""
+    ranks.announce()
+    ranks.require_all(have_met=False)
+    return len(ranks.world().topology.hosts) > 1
+
+
+@cache
+def workers() -> Workers:
+    """At first collective. Raises ValueError unless hosts have equally many, consecutive ranks."""
+    world = ranks.world()
+    hosts = [[*it] for it in world.topology.hosts]
+    count = len(hosts[0])
+    if hosts != [[*range(first, first + count)] for first in range(0, world.size, count)]:
+        need = f"equally many consecutive ranks on each host, got {hosts}"
+        raise refusal(need, "start the same number of processes everywhere")
+    made = Workers.of(count, world)
+    same_part(made)
+    say_once(
+        f"the model is sharded within each of {len(hosts)} hosts, so each rank holds 1/{count} of "
+        f"it: {len(hosts)} times as much as if it were sharded over all {world.size} ranks",
+        logging.INFO,
+    )
+    return made
+
+
+@cache
+def mesh_of(device_type: str) -> DeviceMesh:
+    """Hosts by the ranks of a host. At first collective."""
+    grid = torch.arange(ranks.world().size, device="cpu").view(workers().size, -1)
+    return DeviceMesh(device_type, grid, mesh_dim_names=("dp_replicate", "dp_shard"))
+
+
+def require_all_ranks(count: int) -> None:
+    if count != (size := ranks.world().size):
+        need = f"data parallelism over all {size} ranks, got a model on {count}"
+        raise refusal(need, "turn off tensor, pipeline, context and expert parallelism")
+
+
+def copy_from_first(shards: Iterable[Tensor]) -> None:
+    """Gives all hosts the same model, also if each rank has another seed. Collective."""
+    ranks.copy_differing({str(number): it for number, it in enumerate(shards)}, workers())

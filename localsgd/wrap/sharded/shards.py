@@ -1,0 +1,129 @@
+"""``Shards``: this rank's parts of the program's sharded models, as a ``Replica``."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from localsgd.auto import Setting
+from localsgd.comm import Communicator
+from localsgd.torch.arrays import local_of
+from localsgd.wrap.gradients import Route
+from localsgd.wrap.messages import say_once
+from localsgd.wrap.optimizers import is_shard, params_of
+from localsgd.wrap.sharded import hosts
+from localsgd.wrap.training import Training
+
+if TYPE_CHECKING:
+    from localsgd.wrap.job import Job
+
+
+class Shards:
+    """The library averages gradients within a host; in synchronous steps, this does the rest.
+
+    Attributes:
+        reduced: functions that return the gradients which the current pass has reduced.
+        training: None before there is an optimizer, or if that needs equal gradients.
+    """
+
+    has_levels = is_joined = False
+    params: Mapping[str, Tensor]
+    comm: Communicator
+    group: dist.ProcessGroup
+
+    def __init__(self, job: Job) -> None:
+        self._job, self._begin_s = job, 0.0
+        self.reduced: dict[object, Callable[[], Tensor | None]] = {}
+        self.training: Training | None = None
+        self._route: Route | None = None
+        self._optimizers: Sequence[Optimizer] = ()
+
+    @property
+    def is_connected(self) -> bool:
+        return self._begin_s > 0
+
+    def connect(self, device_type: str) -> None:
+        """Call it when a model is about to take its first pass."""
+        if not self.is_connected:
+            self.comm, self.group = hosts.workers(), hosts.mesh_of(device_type).get_group(0)
+            self._job.outcome.record_wrapper()
+            self.follow(Setting())
+        self._begin_s = time.monotonic()
+
+    def follow(self, setting: Setting) -> None:
+        route = Route(lambda: self.group, self.comm, setting.codec)
+        self._route = None if setting.period else route
+
+    def buffers(self, *, with_statistics: bool = False) -> dict[str, Tensor]:
+        """Sharding leaves each rank its own."""
+        return {}
+
+    def all_have_data(self, step: int) -> bool:
+        return True
+
+    def end_pass(self) -> None:
+        """Call it after each backward pass. Collective if that has reduced gradients."""
+        found, self.reduced = [gradient() for gradient in self.reduced.values()], {}
+        if found:
+            if not self._optimizers and not self._job.is_stepping:
+                self._choose(self._job.optimizers)
+            self.average([gradient for gradient in found if gradient is not None])
+
+    def average(self, gradients: Sequence[Tensor]) -> None:
+        """Averages gradients between the hosts, unless the step is a local one. Collective."""
+        if (training := self.training) is None:
+            assert self._route is not None
+            self._route.average(gradients)
+            return
+        training.look_ahead()
+        training.is_step_due = training.skips.has_gradients = True
+        parts = len(self.comm.ranks_of(0))
+        training.figures.count_pass(parts * sum(gradient.nbytes for gradient in gradients))
+        if self._route is not None:
+            with training.averager.stopwatch.waiting():
+                begin_s = time.monotonic()
+                self._route.average(gradients)
+            training.figures.waited_s += time.monotonic() - begin_s
+
+    def training_for(self, optimizer: Optimizer, *, has_closure: bool) -> Training | None:
+        """The training in which an optimizer is about to step. Collective if it is new."""
+        is_used = has_closure or self.training is not None
+        if self.is_connected and is_used and optimizer not in self._optimizers:
+            was_local = self._route is None
+            self._choose([*self._optimizers, optimizer])
+            if was_local and self._route is not None and not has_closure:
+                params = self.params.values()
+                self.average([local_of(it.grad) for it in params if it.grad is not None])
+        return self.training if optimizer in self._optimizers else None
+
+    def _choose(self, optimizers: Sequence[Optimizer]) -> None:
+        """Trains with the last of these optimizers for each shard. Collective if that is new."""
+        chosen, taken = list[Optimizer](), set[Tensor]()
+        for optimizer in reversed(optimizers):
+            if not (own := {*filter(is_shard, params_of(optimizer))}) <= taken:
+                chosen, taken = [optimizer, *chosen], taken | own
+        if chosen and chosen != [*self._optimizers]:
+            groups = (group["params"] for each in chosen for group in each.param_groups)
+            self.start(chosen, [*dict.fromkeys(it for of in groups for it in of if it in taken)])
+
+    def start(self, optimizers: Sequence[Optimizer], shards: Sequence[Tensor]) -> None:
+        """Starts a training of the tensors that these optimizers change. Collective."""
+        earlier, computed_s = self.training, time.monotonic() - self._begin_s
+        if earlier is not None:
+            earlier.end()
+        self._optimizers, self.training = optimizers, None
+        self.params = {f"shard {number}": it for number, it in enumerate(shards)}
+        if reason := self._job.obstacle(optimizers, ()):
+            self.follow(Setting())
+            say_once(f"the hosts average all gradients, since {reason}")
+            return
+        self.training = self._job.new_training(self, optimizers)
+        self.training.is_step_due = earlier is not None and earlier.is_step_due
+        say_once(f"AutoSGD synchronizes the shards of {self.comm.size} hosts", logging.INFO)
+        self.training.look_ahead(computed_s if earlier is None else 0.0)

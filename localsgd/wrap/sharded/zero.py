@@ -1,0 +1,184 @@
+"""DeepSpeed's ZeRO gets the ranks of one host; rounds average its partitions in float32."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from importlib import import_module
+from inspect import signature
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import torch.distributed as dist
+from torch import Tensor
+
+from localsgd.wrap.job import Job
+from localsgd.wrap.messages import say_once
+from localsgd.wrap.sharded import hosts
+from localsgd.wrap.sharded.shards import Shards
+
+_TESTED = "deepspeed 0.20"
+# Each partition is one flat tensor, which fragments could not divide.
+_PIECES = 8
+# By ZeRO's class: its partitions in float32, and what copies them to the model.
+_NAMES = {
+    "DeepSpeedZeroOptimizer": ("single_partition_of_fp32_groups", "update_lp_params"),
+    "DeepSpeedZeroOptimizer_Stage3": (
+        *("fp32_partitioned_groups_flat", "_partition_all_parameters", "_post_step"),
+        *("_reassign_or_swap_out_partitioned_parameters", "sub_group_to_group_id"),
+    ),
+}
+
+
+@cache
+def intercept(job: Job, shards: Shards) -> None:
+    deepspeed = import_module("deepspeed")
+    engine = deepspeed.DeepSpeedEngine
+
+    def of_host(original: Any = None) -> dist.ProcessGroup:
+        return hosts.mesh_of(deepspeed.get_accelerator().device_name()).get_group(1)
+
+    def partition(original: Any, /, *arguments: Any, **named: Any) -> Any:
+        if not named.get("enabled", True):
+            return original(*arguments, **named)
+        deepspeed.init_distributed()
+        if hosts.are_several():
+            named["data_parallel_group"] = of_host()
+        return original(*arguments, **named)
+
+    def end_gathering(original: Any, gathered: Any, *error: Any) -> None:
+        original(gathered, *error)
+        # Only one rank of the job has changed them. A new engine copies its whole model.
+        if gathered.enabled and gathered.src_rank is not None and shards.is_connected:
+            hosts.copy_from_first(param.ds_tensor for param in gathered.params)
+
+    def configure_model(original: Any, made: Any, model: Any) -> None:
+        original(made, model)
+        if made.mpu is not None or made.mesh_device is not None or made.has_moe_layers:
+            remedy = "turn off tensor, pipeline, sequence and expert parallelism"
+            raise hosts.refusal("DeepSpeed with only data parallelism", remedy)
+        # Its data loader and its batch size must count all ranks.
+        made.dp_world_size = dist.get_world_size()
+        hosts.copy_from_first(getattr(it, "ds_tensor", it) for it in model.parameters())
+        shards.connect(made.device.type)
+
+    def configure_optimizer(original: Any, made: Any, *arguments: Any) -> None:
+        if made.fp16_enabled():
+            raise hosts.refusal("ZeRO without loss scaling", "use bf16 instead of fp16")
+        offloads = made.zero_offload_optimizer(), made.zero_offload_param()
+        if any(it is not None and it.device != "none" for it in offloads):
+            raise hosts.refusal(
+                "ZeRO without offloading", "remove offload_optimizer and offload_param"
+            )
+        original(made, *arguments)
+        made.optimizer.step = _Partitions(job, shards, made.optimizer).step
+        say_once(
+            "DeepSpeed's checkpoints are now those of a job on one host. They resume with "
+            "--shard-per-host, but not in a job that shards over all ranks"
+        )
+
+    replacements: Any = {
+        (deepspeed.utils.groups, "_clone_world_group"): of_host,
+        (deepspeed.zero.Init, "__init__"): partition,
+        (deepspeed.zero.GatheredParameters, "__exit__"): end_gathering,
+        (engine, "_configure_distributed_model"): configure_model,
+        (engine, "_configure_optimizer"): configure_optimizer,
+        (engine, "save_checkpoint"): _save,
+    }
+    hosts.replace_all(replacements, (engine, "__init__"), _TESTED)
+
+
+class _Partitions:
+    """Takes the steps of one ZeRO optimizer."""
+
+    def __init__(self, job: Job, shards: Shards, zero: Any) -> None:
+        self._job, self._shards, self._zero, self._own_step = job, shards, zero, zero.step
+        names = _NAMES.get(type(zero).__name__)
+        if names is None or "Muon" in type(zero.optimizer).__name__:
+            raise hosts.refusal("ZeRO's own optimizer", "choose stage 2 or 3, without Muon")
+        for name in (*names, "averaged_gradients"):
+            if not hasattr(zero, name):
+                raise hosts.refusal(f"a version with {name}", f"install {_TESTED}")
+        self._masters: list[Tensor] = getattr(zero, names[0])
+        self._is_stage_3 = "sub_group_to_group_id" in names
+        # For each group of the inner optimizer: its partitions, and their pieces.
+        self._shown: list[list[Tensor]] = []
+
+    def step(self, closure: None = None) -> None:
+        zero, shards, groups = self._zero, self._shards, self._zero.optimizer.param_groups
+        own = [group["params"] for group in groups]
+        pieces = [] if self._shown else self._divide(len(groups))
+
+        def step(closure: object) -> None:
+            with _with_params(groups, own):
+                self._own_step()
+
+        with _with_params(groups, self._shown), ExitStack() as stack:
+            stack.callback(setattr, self._job, "is_stepping", False)
+            self._job.is_stepping = True
+            if pieces:
+                shards.start([zero.optimizer], pieces)
+            elif shards.training is not None and zero.optimizer not in shards.training.optimizers:
+                raise hosts.refusal("one DeepSpeed engine that trains at a time", "use only one")
+            numbers = range(len(self._masters))
+            shards.average([it for number in numbers for it in zero.averaged_gradients[number]])
+            if (training := shards.training) is None:
+                return step(None)
+            meets = training.averager.is_due()
+            training.step(zero.optimizer, step)
+        if meets:
+            self._update_model()
+        return None
+
+    def _divide(self, groups: int) -> list[Tensor]:
+        self._shown, found = [[] for _ in range(groups)], []
+        for number, master in enumerate(self._masters):
+            pieces = [it.requires_grad_() for it in master.data.tensor_split(_PIECES)]
+            group = self._zero.sub_group_to_group_id[number] if self._is_stage_3 else number
+            self._shown[group] += [master, *pieces]
+            found += pieces
+        return found
+
+    def _update_model(self) -> None:
+        zero = self._zero
+        if not self._is_stage_3:
+            zero.update_lp_params()
+            return
+        zero._partition_all_parameters()
+        for number in range(len(self._masters)):
+            zero._reassign_or_swap_out_partitioned_parameters(number)
+        zero._post_step(set())
+
+
+@contextmanager
+def _with_params(
+    groups: Sequence[dict[str, Any]], params: Sequence[list[Tensor]]
+) -> Iterator[None]:
+    with ExitStack() as stack:
+        for group, own in zip(groups, params, strict=True):
+            stack.callback(group.update, params=group["params"])
+            group["params"] = own
+        yield
+
+
+def _save(original: Any, /, *arguments: Any, **named: Any) -> Any:
+    """All hosts would write files of the same names, so only the first on each disk does."""
+    given = signature(original).bind(*arguments, **named).arguments
+    engine, folder, workers = given["self"], Path(given["save_dir"]), hosts.workers()
+    tag = f"global_step{engine.global_steps}" if given.get("tag") is None else str(given["tag"])
+    folder.mkdir(parents=True, exist_ok=True)
+    (own := folder / f".localsgd-{uuid4().hex}").touch()
+    names = workers.collect_ranks(own.name, label="the folders of a checkpoint")
+    writes = not any((folder / it).exists() for it in names[: workers.ranks_of(workers.rank)[0]])
+    with ExitStack() as stack:
+        stack.callback(own.unlink)
+        if not writes:
+            engine.checkpoint_engine.save = lambda *given, **named: None
+            stack.callback(delattr, engine.checkpoint_engine, "save")
+        result = original(*arguments, **named)
+    if writes and workers.rank and not workers.part and given.get("save_latest", True):
+        (folder / "latest").write_text(tag)
+    workers.barrier()
+    return result

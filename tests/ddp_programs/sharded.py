@@ -1,0 +1,179 @@
+"""Programs that shard over all ranks; the arguments name some. Each resumes if it can.
+
+The first host never sees the last input. Sizes do not divide by the number of ranks, and the last
+step has no round, so that the hosts differ when they save.
+"""
+
+import os
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from task import X, Y, is_on_first_host
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.nn.functional import cross_entropy
+
+STEPS, DEVICE = int(os.environ.get("STEPS", 21)), torch.device("cpu")
+
+
+def network(seed=1):
+    torch.manual_seed(seed)
+    net = nn.Sequential(nn.Linear(16, 33), nn.Tanh(), nn.Linear(33, 31), nn.Linear(31, 4))
+    net[2].requires_grad_(False)
+    return net
+
+
+def losses(model):
+    """Two for each step."""
+    generator = torch.Generator().manual_seed(RANK)
+    seen = torch.tensor([1] * 15 + [not is_on_first_host()])
+    for rows in torch.randint(1024, (2 * STEPS, 16), generator=generator):
+        yield cross_entropy(model((X[rows] * seen).to(DEVICE)).float(), Y[rows].to(DEVICE))
+
+
+def figures(state, norms, loaded):
+    (net := network()).load_state_dict(state)
+    with torch.no_grad():
+        return {
+            "weights": nn.utils.parameters_to_vector(state.values()).cpu(),
+            "loaded": nn.utils.parameters_to_vector(loaded.values()).cpu(),
+            "norms": torch.tensor(norms),
+            "fall": (cross_entropy(network()(X), Y) - cross_entropy(net(X), Y)).item(),
+            "foreign": (net[0].weight - network()[0].weight)[:, -1],
+            "frozen": net[2].weight.data,
+        }
+
+
+def with_fsdp(name, net, whole, clip, no_sync=nullcontext, bad_step=None):
+    optimizer = torch.optim.AdamW([it for it in net.parameters() if it.requires_grad], 1e-2)
+
+    def state():
+        found = get_state_dict(net, optimizer)
+        return {"model_state_dict": found[0], "optim_state_dict": found[1]}
+
+    if resumes := name and os.path.exists(name):
+        dcp.load(found := state(), checkpoint_id=name)
+        set_state_dict(net, optimizer, **found)
+    loaded, norms, passes = whole(), [], losses(net)
+    for step in range(STEPS):
+        with no_sync():
+            next(passes).backward()
+        (next(passes) * (torch.inf if step == bad_step else 1)).backward()
+        if (norm := clip(0.8)).isfinite():
+            norms.append(norm.item()), optimizer.step()
+        optimizer.zero_grad()
+    if name and not resumes:
+        dcp.save(state(), checkpoint_id=name)
+    return figures(whole(), norms, loaded)
+
+
+def fsdp2(name="fsdp2", seed=1, bad_step=None, **options):
+    net = network(seed)
+    options.setdefault("mesh", init_device_mesh(DEVICE.type, (dist.get_world_size(),)))
+    for part in (net[0], net):
+        fsdp.fully_shard(part, **options)
+    return with_fsdp(
+        name,
+        net,
+        lambda: {name: it.full_tensor() for name, it in net.state_dict().items()},
+        lambda most: nn.utils.clip_grad_norm_(net.parameters(), most).full_tensor(),
+        bad_step=bad_step,
+    )
+
+
+def unsaved():
+    return fsdp2(None)
+
+
+def rough():
+    """Mixed precision, a seed for each host, and a step with a round that one of them skips."""
+    policy = fsdp.MixedPrecisionPolicy(param_dtype=torch.bfloat16)
+    seed, bad_step = (1, None) if is_on_first_host() else (2, 7)
+    return fsdp2(None, seed, bad_step, mp_policy=policy, reshard_after_forward=4)
+
+
+def part_of_the_ranks():
+    return fsdp2(mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))["data"])
+
+
+def fsdp1(name="fsdp1", use_orig_params=True):
+    net = fsdp.FullyShardedDataParallel(
+        network(),
+        auto_wrap_policy=ModuleWrapPolicy([nn.Linear]),
+        use_orig_params=use_orig_params,
+        device_id=DEVICE,
+        device_mesh=init_device_mesh("cpu", (4,)),
+    )
+    return with_fsdp(name, net, net.state_dict, net.clip_grad_norm_, net.no_sync)
+
+
+def flat_parameters():
+    return fsdp1(None, use_orig_params=False)
+
+
+def zero(stage, folder):
+    import deepspeed
+
+    def whole():
+        with deepspeed.zero.GatheredParameters([*net.parameters()]):
+            return {name: it.detach().clone() for name, it in net.named_parameters()}
+
+    # Otherwise it compiles an extension for inference on the CPU.
+    deepspeed.ops.__compatible_ops__ = {}
+    deepspeed.init_distributed("gloo", auto_mpi_discovery=False)
+    config = {
+        "train_batch_size": 128,
+        "train_micro_batch_size_per_gpu": 16,
+        "gradient_clipping": 0.4,
+    }
+    options = {"reduce_bucket_size": 5000, "stage3_param_persistence_threshold": 100}
+    config["zero_optimization"] = {"stage": stage, **options}
+    pretrained = network().state_dict()
+    with deepspeed.zero.Init(config_dict_or_path=config, enabled=stage == 3):
+        net = network(seed=2)
+    # As transformers loads a model.
+    with deepspeed.zero.GatheredParameters([*net.parameters()], modifier_rank=0):
+        if RANK == 0:
+            net.load_state_dict(pretrained)
+    optimizer = torch.optim.AdamW([it for it in net.parameters() if it.requires_grad], 1e-2)
+    engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=config)
+    if resumes := os.path.exists(folder):
+        assert engine.load_checkpoint(folder)[0]
+    loaded, norms = whole(), []
+    for number, loss in enumerate(losses(engine)):
+        engine.backward(loss), engine.step()
+        norms += [float(engine.get_global_grad_norm())] if number % 2 else []
+    if not resumes:
+        engine.save_checkpoint(folder)
+    return figures(whole(), norms, loaded)
+
+
+def zero1():
+    return zero(1, "zero1")
+
+
+def zero2():
+    """Wrapped hosts have separate disks."""
+    return zero(2, f"zero2-{os.environ['GROUP_RANK'] * ('LOCALSGD_WRAP' in os.environ)}")
+
+
+def zero3():
+    return zero(3, "zero3")
+
+
+RANK = int(os.environ["RANK"])
+if "ON_DEVICES" in os.environ:
+    sys.path.append(str(Path(__file__).parents[1]))
+    from accelerator import BACKEND, device_of
+
+    torch.accelerator.set_device_index((DEVICE := device_of(RANK)).index)
+dist.init_process_group("gloo" if DEVICE.type == "cpu" else BACKEND)
+torch.save({name: globals()[name]() for name in sys.argv[1:]}, f"figures-{RANK}.pt")
+dist.barrier()
