@@ -102,6 +102,10 @@ class Wrapper:
     def has_averaged(self) -> bool:
         return self._last != 0
 
+    @property
+    def has_hook(self) -> bool:
+        return bool(self.ddp._comm_hooks or self.ddp._get_ddp_logging_data().get("comm_hook"))
+
     def buffered_module(self) -> tuple[nn.Module, Collection[str]]:
         """The module whose buffers DDP copies from rank 0, and the names that it leaves out."""
         ddp = self.ddp
@@ -118,7 +122,7 @@ class Wrapper:
         self._route, self.is_local, self._overlaps, ddp = route, is_local, overlaps, self.ddp
         if is_same or ddp is None:
             return
-        if self.is_original and (ddp._comm_hooks or ddp._get_ddp_logging_data().get("comm_hook")):
+        if self.is_original and self.has_hook:
             say_once(_IGNORED_HOOK)
         if not isinstance(ddp.reducer, _NoReducer):
             ddp._remove_autograd_hooks()

@@ -183,6 +183,7 @@ class Job:
             passes.training.end()
         passes = Passes(replica, self.new_training(replica, optimizers))
         passes.training.is_step_due = any(it.training.is_step_due for it in earlier)
+        passes.training.figures.has_hook = any(it.is_original and it.has_hook for it in wrappers)
         passes.is_latest = any(it.is_latest for it in earlier)
         for wrapper in wrappers:
             wrapper.passes = passes

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from localsgd.comm.log import log
 
 _LINE = re.compile(r"AutoSGD\(optimizer, model=model, settings=(\{.*\})\)")
+_ADVICE = {"pass settings={}": "pass --settings {}", "; or use Checkpoints, which sends it": ""}
 _SAID: set[str] = set()
 
 
@@ -23,7 +24,9 @@ def say_once(message: str, level: int = logging.WARNING) -> None:
 
 
 def show_line_as_flag(record: logging.LogRecord) -> bool:
-    """A filter for the logger: turns the Python line that repeats a run into the command's flag."""
+    """A filter for the logger: turns advice for Python into advice for the command."""
     if isinstance(record.msg, str):
         record.msg = _LINE.sub(r"--settings '\1'", record.msg)
+        for of_python, of_command in _ADVICE.items():
+            record.msg = record.msg.replace(of_python, of_command)
     return True

@@ -28,8 +28,11 @@ class Figures:
         exact_bytes: the part of that which torch has really sent.
         waited_s: the time for averages, rounds and the program's collectives.
         begin_s, end_s: when the first pass began, and when the last step ended.
+        has_hook: whether the program's hook has sent gradients, in a size that only it knows.
         is_in_round: whether the training thread is in the averager.
     """
+
+    has_hook = False
 
     def __init__(self, comm: Communicator) -> None:
         self.comm, self.setting, self.is_in_round = comm, Setting(), False
@@ -98,6 +101,8 @@ class Report:
             own += round(sum(it.exact_bytes for it in trainings))
             ddp = sum(it.ddp_bytes for it in trainings)
             sent = f"This host sent {size_in_words(own)}, where DDP sends {size_in_words(ddp)}"
+            if any(it.has_hook for it in trainings):
+                sent += " (both before any compression by the program's hook)"
         return (
             f"AutoSGD took {steps:,} steps, in the end with {latest.setting.in_words}. {sent}. "
             f"Rank 0 waited for {share:.0%} of the time"

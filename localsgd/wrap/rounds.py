@@ -175,8 +175,8 @@ class Rounds:
         if not self._has_restarted and averager.comm.rank == averager.comm.part == 0:
             log.info(
                 f"after step {averager.step}, rounds start again from the mean of the workers, "
-                "since weights were changed outside of optimizer.step(). Each such change may send "
-                "the whole model"
+                "since weights had NaN or were changed outside of optimizer.step(). Each such "
+                "restart may send the whole model"
             )
         self._has_restarted = True
 

@@ -46,13 +46,13 @@ class _Entry:
     """A tensor, whose elements keep their first order in buffers."""
 
     def __init__(self, tensor: Tensor) -> None:
-        self._tensor, self.form = tensor, Form.of(local_of(tensor))
+        self.tensor, self.form = tensor, Form.of(local_of(tensor))
         self.host = torch.empty_permuted(self.form.shape, self.form.order, device="meta")
 
     @property
     def memory(self) -> Tensor:
         """Its values; autograd does not notice changes to them."""
-        if not self.form.fits(values := local_of(self._tensor).data):
+        if not self.form.fits(values := local_of(self.tensor).data):
             raise ValueError(
                 f"a parameter must stay {self.form} during training, got {Form.of(values)}: "
                 "convert the model before you pass it to DistributedDataParallel"
@@ -107,7 +107,7 @@ class Weights(Arena):
         return dict(zip(entries, map(array_on, found), strict=True))
 
     def free_device_bytes(self) -> float | None:
-        devices = {entry.memory.device for entry in self._entries.values()}
+        devices = {entry.tensor.device for entry in self._entries.values()}
         return min((free_bytes(it) for it in devices if it.type != "cpu"), default=None)
 
     def average(self, group: Communicator, **options: Any) -> None:
@@ -212,5 +212,5 @@ def weights_of(
 
 def _device_of(entries: Collection[_Entry]) -> torch.device | None:
     """The accelerator with all these tensors; None if there is none."""
-    device, *others = {entry.memory.device for entry in entries} or [torch.device("cpu")]
+    device, *others = {entry.tensor.device for entry in entries} or [torch.device("cpu")]
     return None if others or device.type == "cpu" else device

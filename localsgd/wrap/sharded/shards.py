@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
+from weakref import WeakSet
 
 import torch.distributed as dist
 from torch import Tensor
@@ -43,6 +44,7 @@ class Shards:
         self.training: Training | None = None
         self._route: Route | None = None
         self._optimizers: Sequence[Optimizer] = ()
+        self._known: WeakSet[Optimizer] = WeakSet()
 
     @property
     def is_connected(self) -> bool:
@@ -96,7 +98,10 @@ class Shards:
         is_used = has_closure or self.training is not None
         if self.is_connected and is_used and optimizer not in self._optimizers:
             was_local = self._route is None
-            self._choose([*self._optimizers, optimizer])
+            # One that returns takes turns with the others; a new one replaces them.
+            self._choose(
+                [*self._optimizers, optimizer] if optimizer in self._known else [optimizer]
+            )
             if was_local and self._route is not None and not has_closure:
                 params = self.params.values()
                 self.average([local_of(it.grad) for it in params if it.grad is not None])
@@ -118,6 +123,7 @@ class Shards:
         if earlier is not None:
             earlier.end()
         self._optimizers, self.training = optimizers, None
+        self._known.update(optimizers)
         self.params = {f"shard {number}": it for number, it in enumerate(shards)}
         if reason := self._job.obstacle(optimizers, ()):
             self.follow(Setting())
