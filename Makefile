@@ -16,6 +16,8 @@ ADD := $(TORCH)/bin/python -m pip install --quiet --no-compile -c tests/requirem
 
 # Tests start hundreds of processes, each of which would compile all sources anew.
 export PYTHONDONTWRITEBYTECODE :=
+# DeepSpeed is installed without its extensions.
+export DS_BUILD_OPS := 0
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
@@ -87,7 +89,7 @@ wireguard: .venv/ready
 test-internet: $(TORCH)/ray .venv-mpich/ready wireguard
 	LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1800 $(TORCH)/bin/pytest -q tests/internet
 
-test-tools: .venv/ready ## Compare wrap with DDP in tools from PyPI (root); TOOLS=trl
+test-tools: .venv/ready .venv-frameworks/ready ## Compare wrap with DDP in tools from PyPI (root); TOOLS=trl
 	.venv/bin/python tests/tools/check_tools.py $(TOOLS)
 
 # The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick.
@@ -167,7 +169,7 @@ clean: ## Remove the environments and all output
 	.venv-mpich/bin/python -m $(INSTALL) '.[mpich,test]'
 	touch $@
 
-# What MPICH 5.0 sends through Slurm's PMI may be too long for it: docs/cluster.md.
+# What MPICH 5.0 sends through Slurm's PMI may be too long for it: docs/slurm.md.
 .venv-mpich4/ready: pyproject.toml
 	$(PYTHON) -m venv .venv-mpich4
 	.venv-mpich4/bin/python -m $(INSTALL) '.[mpich,test]' 'mpich<5'

@@ -70,6 +70,7 @@ nav:
       - Two machines: two-machines.md
       - Wrap a DDP program: wrap.md
       - Training tools: tools.md
+      - FSDP and DeepSpeed: shard-per-host.md
       - Your program in local steps: local-steps.md
       - Resume and restart: resuming.md
       - Troubleshooting: troubleshooting.md

@@ -66,7 +66,7 @@ def _guarded(plan: Plan) -> int:
     adopt_orphans()
     options, placement = plan.options, plan.placement
     end_s = math.inf if options.timeout_s is None else time.monotonic() + options.timeout_s
-    restarts = Restarts(options.restarts, options.min_hosts)
+    restarts = Restarts(options.restarts, options.min_hosts, sees_saving=not options.wrap)
     attempts: list[Attempt] = []
     # For each host that is left out, the attempt in which it was lost.
     lost_in: dict[str, Attempt] = {}
@@ -153,7 +153,11 @@ class Restarts:
         count: the number of restarts so far.
     """
 
-    def __init__(self, most: int, min_hosts: int | None = None) -> None:
+    def __init__(
+        self, most: int, min_hosts: int | None = None, *, sees_saving: bool = True
+    ) -> None:
+        """``sees_saving`` is False for a program that writes its checkpoints without localsgd."""
+        self._sees_saving = sees_saving
         self._most, self._min_hosts, self.count = most, min_hosts or 0, 0
         self._saved, self._fruitless = -1, 0
 
@@ -172,7 +176,7 @@ class Restarts:
         # The step can be lower than before if the run has returned to an earlier checkpoint.
         if ended.saved >= 0 and ended.saved != self._saved:
             self._saved, self._fruitless = ended.saved, 0
-        elif not ended.lost:
+        elif not ended.lost and self._sees_saving:
             self._fruitless += 1
         left = placement.without(ended.lost)
         what, why_not = _what(ended), self._why_not(ended, left)

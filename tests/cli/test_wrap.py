@@ -89,6 +89,12 @@ def test_an_srun_that_drops_the_variables_is_named(tmp_path):
     assert "not wrapped, since --export=PATH,HOME drops our variables: begin that list" in said
 
 
+@pytest.mark.long
+def test_run_uses_all_restarts_for_a_program_whose_checkpoints_it_cannot_see():
+    ended = run("run", "-n", "1", "--wrap", "--restarts", "2", "sh", "-c", "echo started; exit 3")
+    assert ended.stdout.count("started") == 3 and "all 2 restarts are used" in ended.stderr
+
+
 def test_the_line_of_autosgd_is_read_as_its_settings():
     settings = {8: {"period": 10, "bits": 1, "outer_momentum": 0.646, "direct": True}, 90: {}}
     text = "{8: dict(period=10, bits=1, outer_momentum=0.646, direct=True), 90: dict()}"

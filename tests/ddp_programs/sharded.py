@@ -7,6 +7,7 @@ step has no round, so that the hosts differ when they save.
 import os
 import sys
 from contextlib import nullcontext
+from itertools import islice
 from pathlib import Path
 
 import torch
@@ -97,6 +98,34 @@ def rough():
     policy = fsdp.MixedPrecisionPolicy(param_dtype=torch.bfloat16)
     seed, bad_step = (1, None) if is_on_first_host() else (2, 7)
     return fsdp2(None, seed, bad_step, mp_policy=policy, reshard_after_forward=4)
+
+
+def from_meta_with_buffers():
+    with torch.device("meta"):
+        net = nn.Sequential(nn.Linear(16, 4), nn.BatchNorm1d(4))
+    fsdp.fully_shard(net).to_empty(device="cpu")
+    net[1].reset_parameters()
+    for param in net[0].parameters():
+        nn.init.constant_(param, 0.1)
+    optimizer, norms = torch.optim.SGD(net.parameters(), 0.1), []
+    for loss in islice(losses(net), 4):
+        loss.backward()
+        norms.append(nn.utils.clip_grad_norm_(net.parameters(), 0.4).full_tensor())
+        optimizer.step(), optimizer.zero_grad()
+    state = [net[0].weight.full_tensor().data.flatten(), net[1].running_mean]
+    return {"weights": torch.cat(state), "norms": torch.stack(norms)}
+
+
+def nan_and_reset():
+    """One rank gets NaN, and later all reset their weights."""
+    net = fsdp.fully_shard(nn.Linear(16, 4))
+    optimizer = torch.optim.AdamW(net.parameters(), 1e-2)
+    for step, loss in enumerate(losses(net)):
+        loss.backward()
+        optimizer.step(), optimizer.zero_grad()
+        if (step, RANK) == (2, 1) or step == 14:
+            net.weight.data.fill_(torch.nan if step == 2 else 5.0)
+    return (net.weight.full_tensor() - 5).abs().max().item()
 
 
 def part_of_the_ranks():

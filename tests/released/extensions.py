@@ -1,6 +1,6 @@
 """Classes that users write, as the manual of each release describes them. Never change one.
 
-    PYTHONPATH=tests .venv-bench/bin/python -m released.extensions tests/released/NAME
+    PYTHONPATH=tests .venv-frameworks/bin/python -m released.extensions tests/released/NAME
 
 stores the results of those that work with the imported release, unless an earlier folder has
 them. Each trains on two hosts, is saved in the middle, and continues in new objects.

@@ -1,6 +1,6 @@
 """The trainings of ``trainings.py`` with a parameter that is frozen when their state is saved.
 
-    PYTHONPATH=tests .venv-bench/bin/python -m released.freezing tests/released/NAME
+    PYTHONPATH=tests .venv-frameworks/bin/python -m released.freezing tests/released/NAME
 
 writes the samples of the imported release.
 """

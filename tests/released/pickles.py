@@ -1,6 +1,6 @@
 """Objects that releases could pickle, and what each must do once it is loaded.
 
-    PYTHONPATH=tests .venv-bench/bin/python -m released.pickles tests/released/NAME
+    PYTHONPATH=tests .venv-frameworks/bin/python -m released.pickles tests/released/NAME
 
 writes those that the imported release can pickle, unless an earlier folder has the same bytes.
 """

@@ -1,6 +1,6 @@
 """Write samples of everything that this release stores, for the tests of later releases:
 
-    PYTHONPATH=tests .venv-bench/bin/python -m released.write_samples tests/released/0.2.0
+    PYTHONPATH=tests .venv-frameworks/bin/python -m released.write_samples tests/released/0.2.0
 
 The tests use every folder that they find there. Run it on an idle machine, since it also measures
 the machine as ``localsgd bench`` does.
@@ -8,7 +8,7 @@ the machine as ``localsgd bench`` does.
 To add state dicts of an earlier release, check that release out, and run this there for the
 trainings that it knows, with HERE the folder of this checkout:
 
-    PYTHONPATH=$HERE/tests $HERE/.venv-bench/bin/python -m released.write_samples NEW_FOLDER SlowMo
+    PYTHONPATH=$HERE/tests $HERE/.venv-frameworks/bin/python -m released.write_samples NEW_FOLDER SlowMo
 """
 
 from __future__ import annotations

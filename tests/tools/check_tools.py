@@ -130,6 +130,7 @@ TOOLS = {
     # Its activations have 8 bits, and the last bit of an adapter can change their rounding.
     "swift": Tool(("ms-swift==4.6.0", "torch==2.13.0"), swift, tolerance=2**-8),
 }
+SHARDED = "fsdp2", "zero3"
 
 
 def install(name):
@@ -221,6 +222,44 @@ class Check:
             assert int(steps[-1]) < STEPS and self.share("killed") > 0.75
 
 
+def check_sharded(kind):
+    """A Trainer of the tests' own environment, on two hosts with two ranks each."""
+    folder, programs = ROOT / "out/tools" / kind, ROOT / ".venv-frameworks/bin"
+    shutil.rmtree(folder, ignore_errors=True)
+    python, here = str(programs / "python"), Path(__file__).resolve().parent
+    subprocess.run([python, here / "small_models.py", folder], check=True)
+
+    def run(out, prefix, kill_at=None):
+        """Returns the first step, and the mean time of those that were taken."""
+        path, end_s, jobs = folder / f"{out}-{kill_at}.log", time.monotonic() + LIMIT_S, []
+        words = [*prefix, python, str(here / "sharded_trainer.py"), kind, out, "48"]
+        with Hosts([2, 2], **SLOW) as hosts, path.open("a") as log:
+            for rank in range(4):
+                own = {"RANK": str(rank), "LOCAL_RANK": str(rank % 2), "DS_ACCELERATOR": "cpu"}
+                own |= {"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", **of_nodes(rank // 2)}
+                options = {"cwd": folder, "env": {**os.environ, **VARIABLES, **own}}
+                command = hosts.command_on(rank // 2, words)
+                jobs.append(subprocess.Popen(command, stdout=log, stderr=log, **options))
+            while None in (codes := [job.poll() for job in jobs]) and not any(codes):
+                assert time.monotonic() < end_s, f"{kind} {out} has not ended"
+                if f"after step {kill_at} " in path.read_text():
+                    hosts.kill(1), hosts.kill(0)
+                time.sleep(0.1)
+        found = re.findall(r"after step (\d+) at ([\d.]+)", path.read_text())
+        assert found and int(found[-1][0]) >= (kill_at or 47), f"see {path}"
+        assert any(codes) == bool(kill_at), f"{codes}, see {path}"
+        return int(found[0][0]), (float(found[-1][1]) - float(found[0][1])) / (len(found) - 1)
+
+    wrap = [str(programs / "localsgd"), "wrap", "--shard-per-host"]
+    (_, own_s), (resumed_at, _) = run("wrapped", wrap, kill_at=28), run("wrapped", wrap)
+    _, plain_s = run("plain", [], kill_at=3)
+    state = json.loads((folder / "wrapped/checkpoint-48/trainer_state.json").read_text())
+    losses = [round(entry["loss"], 2) for entry in state["log_history"]]
+    print(f"{kind}: {own_s:.2f} s for a step instead of {plain_s:.1f} s", flush=True)
+    print(f"{kind}: killed, and resumed after step {resumed_at}; losses {losses}", flush=True)
+    assert 5 * own_s < plain_s and resumed_at == 16 and losses[-1] < losses[2] < losses[1]
+
+
 if __name__ == "__main__":
-    for name in sys.argv[1:] or TOOLS:
-        Check(name).all()
+    for name in sys.argv[1:] or [*TOOLS, *SHARDED]:
+        check_sharded(name) if name in SHARDED else Check(name).all()

@@ -1,7 +1,7 @@
 """Keeps a tool that runs with torch's own DDP from hanging after its last step.
 
 If DDP is freed after ``destroy_process_group``, it joins gloo's threads while it holds the
-interpreter, and these may still need that to free a tensor. ``localsgd wrap`` has no such reducer.
+interpreter, and these may still need that to free a tensor. ``localsgd wrap`` keeps the group.
 """
 
 import os

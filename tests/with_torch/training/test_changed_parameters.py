@@ -67,7 +67,14 @@ def train(comm, method, changes, resumed_at=None, *, saves_first=False):
     return torch.cat([*model.values()]).tolist()
 
 
-@pytest.mark.parametrize(("method", "seed"), [(it, seed) for it in METHODS for seed in range(4)])
+@pytest.mark.parametrize(
+    ("method", "seed"),
+    [
+        pytest.param(it, seed, marks=[pytest.mark.long] * (seed != 1))
+        for it in METHODS
+        for seed in range(4)
+    ],
+)
 def test_a_run_resumes_bit_for_bit_before_and_after_each_change(method, seed):
     changes = draw_changes(seed)
 

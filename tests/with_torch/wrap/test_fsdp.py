@@ -5,6 +5,7 @@ import torch
 
 from localsgd.torch.versions import SHARDING_TORCH, is_older
 from sharded_jobs import MODES, assert_close, assert_learns, figures, run
+from wrapped_jobs import SLOW_LINK, Job, run_forked
 
 pytestmark = [
     pytest.mark.long,
@@ -21,7 +22,11 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def found(folder):
-    others = {"plain": [], "exact": ["flat_parameters"], "local": ["flat_parameters", "rough"]}
+    others = {
+        "plain": ["from_meta_with_buffers"],
+        "exact": ["flat_parameters", "from_meta_with_buffers"],
+        "local": ["flat_parameters", "rough", "nan_and_reset"],
+    }
     return {mode: figures(folder / mode, mode, *SAVED, *others[mode]) for mode in MODES}
 
 
@@ -37,6 +42,24 @@ def test_in_local_steps_a_host_learns_what_only_the_other_sees(found, name):
     assert_learns(first, found["plain"][0]["fsdp2"])
     assert first["frozen"].equal(second["frozen"])
     assert len(first["norms"]) - len(second["norms"]) == (name == "rough")
+
+
+def test_a_model_from_the_meta_device_keeps_each_ranks_buffers(found):
+    for own, plain in zip(found["exact"], found["plain"], strict=True):
+        assert_close(own["from_meta_with_buffers"], plain["from_meta_with_buffers"])
+
+
+def test_nan_is_repaired_and_a_reset_is_no_progress(found):
+    """27 steps of 0.01 move a weight by less than 1, also with outer momentum."""
+    assert all(of_host["nan_and_reset"] < 1 for of_host in found["local"])
+
+
+def test_the_flag_changes_nothing_for_ddp(tmp_path):
+    modes = {"with": MODES["local"], "without": SLOW_LINK}
+    jobs = [Job(["habits.py", "early_views"], tmp_path / name, it) for name, it in modes.items()]
+    run_forked(jobs, wrapped=True, imports=["torch.distributed.checkpoint.state_dict"])
+    first, second = (job.result("states-0.pt")["early_views"] for job in jobs)
+    assert all(first[name].equal(second[name]) for name in first)
 
 
 def test_a_checkpoint_has_the_first_hosts_model_and_resumes_with_and_without_wrap(folder, found):
