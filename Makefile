@@ -16,8 +16,6 @@ ADD := $(TORCH)/bin/python -m pip install --quiet --no-compile -c tests/requirem
 
 # Tests start hundreds of processes, each of which would compile all sources anew.
 export PYTHONDONTWRITEBYTECODE :=
-# DeepSpeed is installed without its extensions.
-export DS_BUILD_OPS := 0
 
 .DEFAULT_GOAL := help
 CONFORMANCE := $(SIZES:%=test-%) $(SIZES:%=test-%-mpich)
@@ -89,7 +87,7 @@ wireguard: .venv/ready
 test-internet: $(TORCH)/ray .venv-mpich/ready wireguard
 	LOCALSGD_REQUIRE_HOSTS=1 timeout --kill-after=10 1800 $(TORCH)/bin/pytest -q tests/internet
 
-test-tools: .venv/ready .venv-frameworks/ready ## Compare wrap with DDP in tools from PyPI (root); TOOLS=trl
+test-tools: .venv/ready $(TORCH)/deepspeed/ready ## Compare wrap with DDP in tools from PyPI (root); TOOLS=trl
 	.venv/bin/python tests/tools/check_tools.py $(TOOLS)
 
 # The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick.
@@ -207,6 +205,11 @@ $(TORCH)/ready: $(TORCH)/torch tests/requirements-frameworks.txt
 
 $(TORCH)/ray: $(TORCH)/ready
 	$(ADD) 'ray[train]'
+	touch $@
+
+# In a folder that only its tests have on their path, since trainers import it wherever they can.
+$(TORCH)/deepspeed/ready: $(TORCH)/ready
+	DS_BUILD_OPS=0 $(ADD) --no-deps --upgrade --target $(@D) deepspeed==0.20.4 einops hjson py-cpuinfo
 	touch $@
 
 $(TORCH)/race: $(TORCH)/ready benchmarks/race/requirements.txt

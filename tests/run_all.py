@@ -58,7 +58,10 @@ def plan(chosen):
         return Part(f"list the slow tests {name}", command, needs, required=True, then=then)
 
     # No test may use an environment while pip changes it.
-    torch = make(".venv-frameworks/tools .venv-frameworks/ray", required=True)
+    torch = make(
+        ".venv-frameworks/tools .venv-frameworks/ray .venv-frameworks/deepspeed/ready",
+        required=True,
+    )
     plain = make(".venv/ready .venv-mpich/ready", required=True)
     tunnels = make("wireguard", plain, required=True)
     both = (plain, torch)

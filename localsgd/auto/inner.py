@@ -5,17 +5,19 @@ Closures, schedulers, loggers and checkpoints see the program's own values.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from itertools import chain, repeat
 from numbers import Real
 from operator import itemgetter
-from typing import Any
+from typing import Any, TypeVar
 
 from localsgd.auto.adam_state import FIRST_MOMENT, SECOND_MOMENT, scale
 from localsgd.auto.rule import BETA1, Inner
 from localsgd.auto.setting import Setting
+
+T = TypeVar("T")
 
 # PyTorch's default. A longer memory would not follow the gradients as they shrink.
 _MOST_BETA2 = 0.999
@@ -36,6 +38,11 @@ _OPTAX_NEUTRAL = {
     *("InjectHyperparamsState", "InjectStatefulHyperparamsState", "WrappedScheduleState"),
     *("ApplyIfFiniteState", "WeightDecaySchedule"),
 }
+
+
+def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
+    """``cache``, for which mypy does not take classes as hashable."""
+    return cache(function)
 
 
 def kind_of(optimizers: Sequence[Any]) -> Inner:
@@ -80,13 +87,13 @@ def _has_other_momentum(optim: object, group: Mapping[str, Any]) -> bool:
     return any((group.get("momentum"), group.get("beta1"), *further_betas))
 
 
-@cache
+@_by_class
 def _names_of(kind: type) -> str:
     """Those of a class and of its bases."""
     return " ".join(base.__name__ for base in kind.__mro__)
 
 
-@cache
+@_by_class
 def _betas_of(kind: type) -> tuple[str, ...]:
     """The meanings of the first entries of "betas"."""
     names = _names_of(kind)

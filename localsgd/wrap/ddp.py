@@ -172,7 +172,7 @@ class Wrapper:
         if self._route is None or not self._overlaps:
             return
         ddp = self.ddp
-        with ExitStack() as stack, torch.enable_grad():  # type: ignore[no-untyped-call]
+        with ExitStack() as stack, torch.enable_grad():
             stack.callback(setattr, ddp, "process_group", ddp.process_group)
             ddp.process_group = self._route.group()
             for param in self._reduced:

@@ -39,7 +39,8 @@ class Route:
         for bucket in buckets_of([it for it in gradients if not it.is_sparse and it.numel()]):
             flat = torch.cat([it.reshape(-1) for it in bucket])
             self._average(flat)
-            for it, mean in zip(bucket, flat.split([it.numel() for it in bucket]), strict=True):
+            means = torch.split(flat, [it.numel() for it in bucket])
+            for it, mean in zip(bucket, means, strict=True):
                 it.copy_(mean.view(it.shape))
 
     def start(self, bucket: Any) -> Future[Tensor]:

@@ -123,7 +123,9 @@ class Job:
             if not params.isdisjoint(wrapper.params.values()):
                 self._admit(optimizer, wrapper, has_gradients=not has_closure)
                 return None if wrapper.passes is None else wrapper.passes.training
-        return self.shards and self.shards.training_for(optimizer, has_closure=has_closure)
+        if self.shards is None:
+            return None
+        return self.shards.training_for(optimizer, has_closure=has_closure)
 
     def _admit(self, optimizer: Optimizer, wrapper: Wrapper, *, has_gradients: bool) -> None:
         """Starts a training with an optimizer that is taking a step. Collective."""

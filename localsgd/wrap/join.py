@@ -75,7 +75,6 @@ class Joining:
                 training.rounds.watch.after_step()
 
     def _count_ranks_with_data(self) -> Any:
-        # type: torch does not annotate it
         while (count := Join._get_num_nonjoined_procs(self._join)) < 0:  # type: ignore[no-untyped-call]
             pass
         return count

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from localsgd.comm import RankFailure
 from localsgd.comm.log import log
 from localsgd.torch.comm.backends import new_keys
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
@@ -100,10 +101,10 @@ class Outcome:
         if self._watch is not None:
             self._watch.stop()
         if report.trainings:
-            if report.is_local and _has_failed_in_collective():
+            if _has_lost_rank():
                 log.error(
                     "a collective has failed, since another rank does not answer: it was killed or "
-                    f"cut off, or has left the loop. {OWN_DECISIONS}"
+                    f"cut off, or has left the loop{f'. {OWN_DECISIONS}' * report.is_local}"
                 )
             if report.trainings[0].comm.rank == report.trainings[0].comm.part == 0:
                 log.info(report.summary())
@@ -137,8 +138,7 @@ def _sharding(optimizer: Optimizer) -> str:
     return ""
 
 
-def _has_failed_in_collective() -> bool:
-    """Whether this process ends with an error of torch.distributed."""
-    frames = [frame for frame, _ in traceback.walk_tb(getattr(sys, "last_traceback", None))]
-    last = frames[-1].f_globals.get("__name__", "") if frames else ""
-    return last.startswith(("torch.distributed.", Stalls.__module__))
+def _has_lost_rank() -> bool:
+    """Whether this process ends with an error of a connection; gloo has no class for these."""
+    error = getattr(sys, "last_value", None)
+    return isinstance(error, RankFailure | dist.DistNetworkError) or "gloo/transport" in str(error)

@@ -160,7 +160,8 @@ def copy_differing(tensors: Mapping[str, Tensor], comm: Communicator, *, gives: 
     for bucket in buckets_of(differing):
         sent = torch.cat([it.reshape(-1) for it in bucket]).cpu()
         comm.broadcast(sent.view(torch.uint8).numpy(), root)
-        for tensor, values in zip(bucket, sent.split([it.numel() for it in bucket]), strict=True):
+        pieces = torch.split(sent, [it.numel() for it in bucket])
+        for tensor, values in zip(bucket, pieces, strict=True):
             if not values.isnan().any():
                 tensor.copy_(values.view(tensor.shape))
     return sum(tensor.nbytes for tensor in differing)

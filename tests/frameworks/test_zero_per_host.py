@@ -1,5 +1,7 @@
 """Unchanged programs with DeepSpeed's ZeRO under ``wrap --shard-per-host``."""
 
+import sys
+
 import pytest
 
 from sharded_jobs import MODES, assert_close, assert_learns, figures
@@ -13,6 +15,7 @@ def test_each_stage_equals_the_plain_run_learns_in_local_steps_and_resumes(tmp_p
         return figures(tmp_path / folder, mode, *names, imports=["deepspeed"], **variables)
 
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    monkeypatch.setenv("PYTHONPATH", f"{sys.prefix}/deepspeed", prepend=":")
     plain, exact, local = (run(it, it, *STAGES[: 1 if it == "plain" else 3]) for it in MODES)
     for name in STAGES:
         for of_host in exact:

@@ -237,6 +237,9 @@ def check_sharded(kind):
             for rank in range(4):
                 own = {"RANK": str(rank), "LOCAL_RANK": str(rank % 2), "DS_ACCELERATOR": "cpu"}
                 own |= {"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", **of_nodes(rank // 2)}
+                own |= (
+                    {"PYTHONPATH": str(programs.with_name("deepspeed"))} if kind == "zero3" else {}
+                )
                 options = {"cwd": folder, "env": {**os.environ, **VARIABLES, **own}}
                 command = hosts.command_on(rank // 2, words)
                 jobs.append(subprocess.Popen(command, stdout=log, stderr=log, **options))

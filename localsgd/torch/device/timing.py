@@ -55,7 +55,9 @@ class DeviceTasks:
         def averaging(count: int) -> Callable[[], None]:
             values = [torch.zeros(count, device=device)]
             if link is None:
-                return waited_for(lambda: torch.distributed.all_reduce(*values, group=self._group))
+                return waited_for(
+                    lambda: torch.distributed.all_reduce(values[0], group=self._group)
+                )
             return waited_for(lambda: link.average(values, [1.0] * self._comm.size))
 
         return copying, None if link is None and self._group is None else averaging

@@ -43,7 +43,7 @@ def obstacle_in(optimizer: Optimizer) -> str:
     if kind.__module__.startswith("torch.optim."):
         return ""
     try:
-        with outside_modes(), warnings.catch_warnings(), _NoCollectives():
+        with outside_modes(), warnings.catch_warnings(), _NoCollectives():  # type: ignore[no-untyped-call]
             warnings.simplefilter("ignore")
             plain, shifted = (_Copy(optimizer).trained(shifts=it) for it in (False, True))
             kept = min(after - before for before, after in zip(plain, shifted, strict=True))
@@ -67,7 +67,7 @@ class _Communicates(BaseException):
     """No ``Exception``, so that an optimizer does not catch it."""
 
 
-class _NoCollectives(TorchDispatchMode):
+class _NoCollectives(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if "c10d" in func.namespace:
             raise _Communicates

@@ -69,4 +69,4 @@ def _as_tuple(groups: Any) -> tuple[Any, ...]:
 @cache
 def _alone() -> Any:
     """A group of only this rank. At first collective."""
-    return dist.new_subgroups(1)[0]
+    return dist.new_subgroups(1)[0]  # type: ignore[no-untyped-call]
