@@ -73,7 +73,7 @@ test-devices: $(TORCH)/torch
 test-bucket: .venv/ready .venv-seaweedfs/ready
 	.venv/bin/pytest -q tests/bucket
 
-test-frameworks: $(TORCH)/ready
+test-frameworks: $(TORCH)/deepspeed/ready
 	$(TORCH)/bin/pytest -q -m "not faults" tests/frameworks
 
 # Jobs under a real Slurm: launch, signal, requeue (root; installs Debian's packages).

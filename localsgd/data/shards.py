@@ -504,7 +504,7 @@ class _Loop(Iterator[Indices]):
         if self._coming and self._asked > self._ahead:
             if not self._has_given:
                 sampler._batches.begin_loop()
-            self._has_given = True
+            self._has_given: bool = True
             sampler._advance(self._coming.popleft(), self._sizes.popleft(), self._ahead)
         elif not self._coming:
             sampler._batches.is_exhausted = True

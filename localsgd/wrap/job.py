@@ -205,7 +205,9 @@ class Job:
         # A trial's steps are not the program's.
         was_stepping, self.is_stepping = self.is_stepping, True
         try:
-            own = obstacle_among(() if is_exact else optimizers, related)
+            own = obstacle_among(
+                () if is_exact else optimizers, related, is_strict=settings is None
+            )
         finally:
             self.is_stepping = was_stepping
         return str(max(ranks.world().collect(own, label="a trial of the optimizers")))

@@ -62,14 +62,16 @@ class Optimizers:
         return {id(param) for params in moving for param in params}
 
 
-def obstacle_among(tried: Sequence[Optimizer], related: Sequence[Optimizer]) -> str:
+def obstacle_among(
+    tried: Sequence[Optimizer], related: Sequence[Optimizer], *, is_strict: bool
+) -> str:
     """Why optimizers, or those around them, must have equal gradients; empty if they need not."""
     if any(it.__name__ == "ZeroRedundancyOptimizer" for of in related for it in type(of).__mro__):
         return (
             "a ZeroRedundancyOptimizer sends all parameters in every step: use its "
             "optimizer_class directly"
         )
-    return next(filter(None, map(obstacle_in, tried)), "")
+    return next(filter(None, (obstacle_in(it, is_strict=is_strict) for it in tried)), "")
 
 
 def is_shard(param: Tensor) -> bool:

@@ -8,7 +8,7 @@ the machine as ``localsgd bench`` does.
 To add state dicts of an earlier release, check that release out, and run this there for the
 trainings that it knows, with HERE the folder of this checkout:
 
-    PYTHONPATH=$HERE/tests $HERE/.venv-frameworks/bin/python -m released.write_samples NEW_FOLDER SlowMo
+    PYTHONPATH=$HERE/tests $HERE/.venv-frameworks/bin/python -m released.write_samples FOLDER SlowMo
 """
 
 from __future__ import annotations

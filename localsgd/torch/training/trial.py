@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from copy import copy
 from enum import Enum
 from inspect import ismethod, ismodule, signature, unwrap
-from types import MethodType
+from types import MethodType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -34,26 +34,36 @@ _MOST_VALUES, _SMALL_SIDE = 1 << 20, 64
 _MOST_DEPTH = 8
 
 
-def obstacle_in(optimizer: Optimizer) -> str:
+def obstacle_in(optimizer: Optimizer, *, is_strict: bool = True) -> str:
     """Why an optimizer needs equal gradients on all workers; empty if it does not.
 
-    Changes nothing, and is not collective.
+    Changes nothing, and is not collective. With ``is_strict``, a failed trial is a reason, too.
     """
     kind = type(optimizer)
     if kind.__module__.startswith("torch.optim."):
         return ""
     try:
-        with outside_modes(), warnings.catch_warnings(), _NoCollectives():  # type: ignore[no-untyped-call]
+        with (
+            outside_modes(),
+            warnings.catch_warnings(),
+            torch.compiler.set_stance("force_eager"),
+            _NoCollectives(),  # type: ignore[no-untyped-call]
+        ):
             warnings.simplefilter("ignore")
-            plain, shifted = (_Copy(optimizer).trained(shifts=it) for it in (False, True))
-            kept = min(after - before for before, after in zip(plain, shifted, strict=True))
+            try:
+                kept = _kept(optimizer, has_state=False)
+            except (KeyError, AttributeError):
+                # Some make their state only in their constructor or their first step.
+                kept = _kept(optimizer, has_state=True)
     except _Communicates:
         return f"{kind.__name__} communicates in its step: use its version for a single device"
     # It is someone else's code, outside of its program.
     except Exception as error:
+        if not is_strict:
+            return ""
         return (
             f"a trial of {kind.__name__} with local steps has failed ({error!r}): use an optimizer "
-            "of torch.optim"
+            "of torch.optim, or pass --settings if you know that it only adds updates"
         )
     if kept < _LEAST_KEPT and not is_schedule_free(optimizer):
         return (
@@ -61,6 +71,13 @@ def obstacle_in(optimizer: Optimizer) -> str:
             "round: use an optimizer that adds updates, such as AdamW without master weights"
         )
     return ""
+
+
+def _kept(optimizer: Optimizer, *, has_state: bool) -> float:
+    """The share of a change to the weights that remains after some steps."""
+    copies = _Copy(optimizer, has_state=has_state), _Copy(optimizer, has_state=has_state)
+    ends = zip(copies[0].trained(shifts=False), copies[1].trained(shifts=True), strict=True)
+    return min(shifted - plain for plain, shifted in ends)
 
 
 class _Communicates(BaseException):
@@ -77,7 +94,7 @@ class _NoCollectives(TorchDispatchMode):  # type: ignore[no-untyped-call]
 class _Copy:
     """An optimizer with one parameter of each group, which cannot reach the program's tensors."""
 
-    def __init__(self, optimizer: Optimizer) -> None:
+    def __init__(self, optimizer: Optimizer, *, has_state: bool) -> None:
         groups = [group["params"] for group in optimizer.param_groups]
         # By the id of an object, its copy.
         self._copies: dict[int, Any] = {}
@@ -88,18 +105,18 @@ class _Copy:
             # The rounding of a single value would say little.
             chosen = min(usable, key=lambda it: (it.numel() < 16, it.numel()), default=None)
             if chosen is not None:
-                self._add(chosen, optimizer.state.get(chosen))
+                self._add(chosen)
+                if chosen in optimizer.state and (not has_state or chosen.numel() > _MOST_VALUES):
+                    self._copies[id(optimizer.state[chosen])] = {}
         self._optimizer = self._copied(optimizer, 0)
         for group in self._optimizer.param_groups:
             if group.get("weight_decay"):
                 group["weight_decay"] = 0.0
 
-    def _add(self, param: Tensor, state: object) -> None:
+    def _add(self, param: Tensor) -> None:
         values = local_of(param).detach()
         if values.numel() > _MOST_VALUES:
             values = values[(slice(_SMALL_SIDE),) * values.dim()]
-            if state is not None:
-                self._copies[id(state)] = {}
         self._copies[id(param)] = own = nn.Parameter(values.clone())
         self._left_out.discard(id(param))
         vars(own).update(self._copied(vars(param), _MOST_DEPTH - 1))
@@ -134,11 +151,14 @@ class _Copy:
         step(self._optimizer, *[closure] * ("closure" in signature(step).parameters))
 
     def _copied(self, value: Any, depth: int) -> Any:
-        """A deep copy, with None for modules, large tensors and all that is far away."""
+        """A deep copy, with empty modules, and None for large tensors and all that is far away."""
         if id(value) in self._copies:
             return self._copies[id(value)]
-        if isinstance(value, nn.Module) or depth > _MOST_DEPTH:
+        if depth > _MOST_DEPTH:
             return None
+        if isinstance(value, nn.Module):
+            named = value.named_parameters(recurse=False)
+            return SimpleNamespace(**{name: nn.Parameter(torch.empty(0)) for name, _ in named})
         if isinstance(value, Tensor):
             value = local_of(value)
             return value.detach().clone() if value.numel() <= 2 * _MOST_VALUES else None
