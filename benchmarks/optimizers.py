@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import gc
 import json
+import sys
 from importlib import import_module
 from pathlib import Path
 from statistics import fmean
@@ -78,7 +79,7 @@ def main() -> None:
     dist.init_process_group("gloo")
     import_module("timm.optim")
     gc.freeze()
-    for name in NAMES:
+    for name in sys.argv[1:] or NAMES:
         rate, exact = known[name] = known.get(name) or tuned(name)
         local = fmean(final_loss(name, rate, seed, is_shared=True) for seed in SEEDS)
         if dist.get_rank() == 0:
