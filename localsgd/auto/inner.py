@@ -21,7 +21,8 @@ T = TypeVar("T")
 
 # PyTorch's default. A longer memory would not follow the gradients as they shrink.
 _MOST_BETA2 = 0.999
-_LIKE_ADAM = ("Adam", "RMSprop", "Adafactor")
+# Not Adafactor, whose steps grow with the weights: with outer momentum its loss was a fifth higher.
+_LIKE_ADAM = ("Adam", "RMSprop")
 # These find their own rate or average their steps, and outer momentum would interfere.
 _ON_THEIR_OWN = ("ScheduleFree", "DAdapt", "Prodigy")
 # What the entries of "betas" are, by a part of the class's name. bitsandbytes uses that key for all

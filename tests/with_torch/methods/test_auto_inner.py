@@ -20,11 +20,11 @@ def test_it_knows_the_kinds():
     def kind(name, **options):
         return kind_of([getattr(optim, name)([nn.Parameter(torch.zeros(2, 2))], **options)])
 
-    assert {kind(it) for it in ("Adam", "AdamW", "NAdam", "RMSprop", "Adafactor")} == {"adam"}
+    assert {kind(it) for it in ("Adam", "AdamW", "NAdam", "RMSprop")} == {"adam"}
     assert kind("SGD") == "sgd"
     assert not hasattr(optim, "Muon") or kind("Muon") == "muon"  # torch 2.6 has none
     assert kind("ASGD") == kind("Rprop") == kind("Adam", betas=(0.5, 0.999)) == "other"
-    assert kind("RMSprop", momentum=0.9) == "other"
+    assert kind("RMSprop", momentum=0.9) == kind("Adafactor") == "other"
 
 
 def test_a_rate_that_an_optimizer_writes_itself_stays():
