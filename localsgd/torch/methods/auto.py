@@ -154,6 +154,10 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             return None
         return super()._step(closure, micro_batches, is_traced)
 
+    def flush(self) -> None:
+        self._advise_of_discard()
+        super().flush()
+
     def skip_step(self) -> None:
         if self._was_counted():
             return
