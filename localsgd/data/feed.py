@@ -36,13 +36,13 @@ class Batches:
         is_exhausted: whether the program has asked it for another after that.
         is_left: whether the program has left it.
         is_trained_on: whether the program has taken a step in it.
-        thread: the thread that has received the last batch.
+        thread, latest: the thread that has received the last batch, and the size of that.
     """
 
     def __init__(self, *, is_unequal: bool) -> None:
         self.is_unequal, self._feed = is_unequal, own_feed()
         self._sizes, self.dropped = list[int](), set[int]()
-        self.held_back = self.averaged = self.per_step = self.thread = 0
+        self.held_back = self.averaged = self.per_step = self.thread = self.latest = 0
         self.has_last = self.is_exhausted = self.is_left = False
         self.is_trained_on = self.is_repeated = False
 
@@ -77,7 +77,7 @@ class Batches:
     def give(self, samples: int, *, is_last: bool = False) -> None:
         """Notes that the program has received a batch."""
         self._sizes.append(samples)
-        self.has_last, self.thread = is_last, threading.get_ident()
+        self.has_last, self.thread, self.latest = is_last, threading.get_ident(), samples
         if self not in self._feed.sources:
             self._feed.sources = [*self._feed.sources[-_MOST_SOURCES:], self]
 
@@ -181,7 +181,7 @@ class FeedReader:
             unaveraged: whether to leave out batches whose gradients were averaged already.
         """
         feed = self.feed
-        for new in feed.candidates():
+        for new in self._candidates():
             sizes = self._sizes_of(new)
             own = sizes[new.averaged * unaveraged :] or sizes[-1:]
             return sum(own) if new.is_unequal else None
@@ -200,7 +200,7 @@ class FeedReader:
     def count_step(self, *, needs_weight: bool, is_uneven: bool) -> None:
         """Notes a step, and warns once if its weight is unknown."""
         feed, self._thread = self.feed, threading.get_ident()
-        found = feed.candidates()
+        found = self._candidates()
         doubt = self._doubt_of_new(found) if found else self._doubt_of_earlier()
         if found:
             feed.take(found[0], self._sizes_of(found[0]))
@@ -221,9 +221,14 @@ class FeedReader:
                 stacklevel=caller_level(),
             )
 
+    def _candidates(self) -> list[Batches]:
+        # Another thread may be between two epochs, on this worker only.
+        of_others = [it for it in self.feed.sources if it.thread != self._thread]
+        return self.feed.candidates() or of_others[-1:]
+
     def _sizes_of(self, source: Batches) -> list[int]:
         # How many batches another thread has read differs between workers.
-        return source.sizes if source.thread == self._thread else source.sizes[-1:]
+        return source.sizes if source.thread == self._thread else [source.latest]
 
     def _doubt_of_new(self, found: list[Batches]) -> str:
         """Why the step may not have trained on the first of these; empty if it has."""

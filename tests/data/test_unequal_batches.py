@@ -235,3 +235,14 @@ def test_each_worker_warns_once_if_these_are_unknown_and_not_recorded(name: str)
     assert weights_of(UNKNOWN_LOOPS[name])[2] == 2
     weights, parts, warned = weights_of(UNKNOWN_LOOPS[name], records=True)
     assert weights == pytest.approx(parts) and not warned
+
+
+def test_a_thread_that_has_read_a_whole_epoch_on_one_worker_gives_a_warning() -> None:
+    def loop(sampler: ShardSampler, make: object) -> Iterator[list[Any]]:
+        with ThreadPoolExecutor(1) as pool:
+            first = pool.submit(next, batches := iter(sampler)).result()
+            if len(first) == 4:
+                pool.submit(list, batches).result()
+            yield [first]
+
+    assert weights_of(loop)[2] == 2
