@@ -238,10 +238,10 @@ class FeedReader:
             found = [*{*found, before}]
         if not any(it.is_unequal for it in found):
             return ""
-        if len(found) > 1 or (source.is_left and source.dropped - {source.sizes[0]}):
-            return _SEVERAL
         if source.thread != self._thread:
             return "another thread reads it"
+        if len(found) > 1 or (source.is_left and source.dropped - {source.sizes[0]}):
+            return _SEVERAL
         is_rest = source.has_last and count < source.per_step
         return "" if source.per_step in (0, count) or is_rest else _UNEVEN
 
