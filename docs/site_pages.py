@@ -190,11 +190,14 @@ def documentation(module: str) -> str:
 
 def taken(module: str) -> dict[str, list[str]]:
     """The packages from which a module imports its public names, and these names."""
-    found = {}
-    for node in source_of(module).body:
-        if isinstance(node, ast.ImportFrom) and node.module not in (None, module):
+    found: dict[str, list[str]] = {}
+    # Names that are imported on demand stand under ``if TYPE_CHECKING``.
+    blocks = (it.body if isinstance(it, ast.If) else [it] for it in source_of(module).body)
+    for node in (node for block in blocks for node in block):
+        if isinstance(node, ast.ImportFrom) and node.module not in (None, module, "typing"):
             package = f"{module}.{node.module}" if node.level else node.module
-            found[package] = [it.name for it in node.names if it.name != "codecs" and not it.asname]
+            names = [it.name for it in node.names if it.name != "codecs" and not it.asname]
+            found.setdefault(package, []).extend(names)
     return {package: names for package, names in found.items() if names}
 
 
