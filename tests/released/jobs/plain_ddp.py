@@ -1,6 +1,7 @@
 """A DDP program that starts its two ranks itself, and prints the weights of rank 0.
 
-Its gradients need no matrix products, so that rounding to a bit gives the same on any processor.
+It avoids MKL's matrix products and square roots, whose last bits depend on the processor: a codec
+would turn these into whole rounding steps.
 """
 
 import os
@@ -18,7 +19,10 @@ class Model(nn.Module):
         self.w, self.b = nn.Parameter(torch.zeros(2, 3)), nn.Parameter(torch.ones(2))
 
     def forward(self, target):
-        return (torch.cat([self.w.flatten(), self.b]) - target).square().sum()
+        values = torch.cat([self.w.flatten(), self.b])
+        # The mean of such gradients is exact in any order.
+        values.register_hook(lambda it: (1024 * it).round() / 1024)
+        return (values - target).square().sum()
 
 
 with socket.create_server(("127.0.0.1", 0)) as free:
@@ -27,7 +31,7 @@ rank = int(os.fork() == 0)
 os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
 dist.init_process_group("gloo")
 model = nn.parallel.DistributedDataParallel(Model())
-optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01, fused=True)
 for step in range(200):
     optimizer.zero_grad()
     model(torch.arange(8.0) * (0.37 * rank + step % 3) - 2.1).backward()
