@@ -176,7 +176,7 @@ class Group(Messages):
             self._reduce_small(call, job, buffer)
             return
         local: Sequence[Array] | None = [buffer]
-        if self.topology.most_neighbours > 1:
+        if self.topology.most_neighbours > 1 and not job.is_divided:
             local = None if region is None else region.views(buffer, self._neighbours)
         of_buffer = self.topology, self.rank, buffer.size, buffer.dtype, self._scratch
         if self._one_host:
@@ -238,7 +238,7 @@ class Group(Messages):
     def _count(self, job: Job, read: int, written: int) -> None:
         """Counts bytes that were read and written in the memory of each other rank of this host."""
         ranks = self.topology.neighbours(self.rank)
-        others = [job.weights[rank] for rank in ranks if rank != self.rank]
+        others = [job.weights[rank] for rank in ranks if rank != self.rank and not job.is_divided]
         if job.op is not None:
             self._host_read += read * (len(others) - others.count(0.0))
         if job.spread:

@@ -54,6 +54,9 @@ class PlacedCodec(Protocol):
 
     With a true attribute ``is_relative``, a rank ends with that minus its own values.
 
+    With a true attribute ``is_divided``, the ranks of each host have equal values. So each one
+    reads and writes only the parts that it holds, and only in its own buffer.
+
     If it has the ``codec`` of its messages and a method ``changes(part)`` that returns ``Changes``,
     compiled loops may take its place.
     """

@@ -144,7 +144,7 @@ class _Kind(NamedTuple):
         if (hosts or job.update is not None) and (rule is None or len(rule.kept) > 2):
             return None
         step, kept, numbers = (rule.step, rule.kept, rule.numbers) if rule else (None, (), ())
-        ranks = len(topology.neighbours(rank))
+        ranks = 1 if job.is_divided else len(topology.neighbours(rank))
         return cls(codec.loops, dtype, step, len(kept), len(numbers), ranks, hosts)
 
     def dtype_of(self, way: Way) -> np.dtype[Any]:

@@ -61,6 +61,11 @@ class Job(NamedTuple):
         """Whether a rank ends with the result minus its own values; see ``PlacedCodec``."""
         return getattr(self.codec, "is_relative", False)
 
+    @property
+    def is_divided(self) -> bool:
+        """Whether a rank's values stand for those of its host; see ``PlacedCodec``."""
+        return getattr(self.codec, "is_divided", False)
+
     def check(self, buffer: Array) -> None:
         """Raises TypeError or ValueError if an argument is invalid."""
         require_buffer("buffer", buffer)
@@ -184,7 +189,7 @@ class Pass:
         self.chunks, self.is_finite = 0, True
         self._job, self._dtype, self._scratch = job, dtype, scratch
         self._atoms, self._home = atoms(count, topology), topology.host_of[rank]
-        self._me = topology.hosts[self._home].index(rank)
+        self._me = 0 if job.is_divided else topology.hosts[self._home].index(rank)
         self._held = [(i, a) for i, a in enumerate(self._atoms) if a.holders[self._home] == rank]
         # Whether results stay apart from the buffer until they are written.
         self._apart = bool(job.mix) or job.finite or job.is_relative

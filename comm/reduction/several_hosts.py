@@ -97,6 +97,8 @@ class PassBetweenHosts(Pass):
     def weigh(self, weights: Sequence[float]) -> None:
         """Sets the weight of each rank."""
         self._weights = [weights[r] for r in self._topology.hosts[self._home]]
+        if self._job.is_divided:
+            self._weights = [sum(self._weights)]
         counted = [i for i, weight in enumerate(self._weights) if weight > 0]
         self._alone = counted[0] if len(counted) == 1 else None
         self._host_weights = [sum(weights[r] for r in ranks) for ranks in self._topology.hosts]
@@ -124,7 +126,7 @@ class PassBetweenHosts(Pass):
             NotFiniteError: on every rank, if there is a codec and some values are not finite.
         """
         checks = self._job.codec is not None and self._job.finite
-        is_read = call.weight is None or call.weight > 0
+        is_read = call.weight is None or call.weight > 0 or self._job.is_divided
         found = np.array(self._not_finite(buffer) if checks and is_read else (0, 0))
 
         def of_host() -> Array:
@@ -151,12 +153,18 @@ class PassBetweenHosts(Pass):
         return weights
 
     def _not_finite(self, buffer: Array) -> tuple[int, int]:
-        """``not_finite``, with idle cores."""
+        """``not_finite`` for the values that this rank gives, with idle cores."""
+        held = [slice(atom.start, atom.stop) for _, atom in self._held]
+        for part in held if self._job.is_divided else [slice(0, buffer.size)]:
+            if not self._is_finite(buffer[part]):
+                count, first = not_finite(buffer[part])
+                return count, part.start + first
+        return 0, 0
+
+    def _is_finite(self, values: Array) -> bool:
         if self._fused is not None:
-            is_finite = self._fused.is_finite(buffer)
-        else:
-            is_finite = not any(in_threads(lambda part: not_finite(buffer[part])[0], buffer.size))
-        return (0, 0) if is_finite else not_finite(buffer)
+            return self._fused.is_finite(values)
+        return not any(in_threads(lambda part: not_finite(values[part])[0], values.size))
 
     def _offer_early(self, local: Sequence[Array]) -> Sent:
         """Offers the next batch before ``run``, as long as there is memory for it."""

@@ -99,7 +99,12 @@ class FlatArrays(NamedViews):
     """Named arrays that are shaped views of one flat buffer.
 
     ``arrays["w"] = values`` copies into the view; names and shapes are fixed.
+
+    Attributes:
+        is_divided: for a fragment's buffer, whether it has only the parts that this rank holds.
     """
+
+    is_divided = False
 
     def __init__(self, layout: Layout, flat: Array) -> None:
         super().__init__(layout.views(flat))
@@ -214,6 +219,10 @@ class Arena(FlatArrays):
     """
 
     has_memory = True
+
+    def can_divide(self) -> bool:
+        """Whether a host's ranks have equal values, of which each can read and write a part."""
+        return False
 
     def digest(self) -> str:
         """A text that is equal for equal values."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -167,12 +168,14 @@ class AutoAverager(ModelAverager):
         self, arenas: Sequence[Arena], step: int, group: Communicator, along: Sequence[Companion]
     ) -> bool:
         """Reviews the setting if that is due; then runs the rounds of this step, or switches."""
-        wanted = self.plan.wanted_after(step, arenas)
+        chooser, may_fail = self.plan.chooser, self._rule.streams[0].may_fail
+        wanted = self.plan.wanted_after(step, arenas, may_fail=may_fail)
         if self.plan.keeps_equal and is_compared(step) and not self.uneven:
             with self.stopwatch.paused():
                 self._replicas.compare(arenas, step)
         if wanted is None or wanted == self.plan.setting:
-            with self.stopwatch.waiting():
+            timed = nullcontext() if chooser is None else chooser.around(self.engine.rounds)
+            with self.stopwatch.waiting(), timed:
                 self._rule.synchronize(arenas, "round", step, group, along)
         else:
             with self.stopwatch.paused():
@@ -183,8 +186,8 @@ class AutoAverager(ModelAverager):
                     self.engine.arrays.begin(arenas)
                 for callback in self.on_switch:
                     callback(wanted)
-        if self.plan.chooser is not None and wanted is not None:
-            self.plan.chooser.report(step, wanted, self.line)
+        if chooser is not None and wanted is not None:
+            chooser.report(step, wanted, self.line)
         return True
 
     def _switch_now(self, setting: Setting) -> None:
@@ -204,6 +207,8 @@ class AutoAverager(ModelAverager):
         """Gives the engine the current setting, with periods that count from this step."""
         plan = self.plan
         plan.restart(step)
+        if plan.chooser is not None:
+            plan.chooser.follow(plan.setting)
         self._rule.arrange(phase_of(plan.setting, keeps_equal=plan.keeps_equal), plan.streaming)
 
     # The state

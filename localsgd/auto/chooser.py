@@ -3,24 +3,28 @@
 All ranks compute the choice from the same collected times, so they choose alike. A measurement
 changes no parameter; a run therefore depends only on the settings and their steps.
 
-Every few seconds the workers compare their pace, which takes one small message. If it has changed,
-and otherwise about twice a minute, they time some steps and review the setting, with probes of the
-link if needed. They can only agree on steps, so each meeting turns seconds into steps again.
+Every few seconds the workers compare their pace and the times of their rounds. That takes one small
+message, which follows a round in the background. If the pace has changed or rounds are late, and
+otherwise about twice a minute, they time some steps and review the setting, with probes of the link
+if needed. They can only agree on steps, so each meeting turns seconds into steps again.
 """
 
 from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
-from dataclasses import asdict, astuple, dataclass, replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, astuple, replace
 from statistics import median_low
 from typing import Any
 
 from localsgd.arrays import Arena
+from localsgd.auto.meetings import LABEL, Clock, Message
 from localsgd.auto.probes import Prober, Size
 from localsgd.auto.resources import Room, lack_of_memory
-from localsgd.auto.rule import Costs, Trainee, caution, choose, still_suits
+from localsgd.auto.round_times import RoundTimes
+from localsgd.auto.rule import Costs, Trainee, caution, choose, excess_s, rounds_s, still_suits
 from localsgd.auto.setting import Setting
 from localsgd.auto.siblings import Registration, Siblings
 from localsgd.auto.stopwatch import Laps, Stopwatch
@@ -29,6 +33,7 @@ from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
 from localsgd.comm.units import seconds_in_words
 from localsgd.data.feed import own_feed
+from localsgd.engine.rounds import Rounds
 from localsgd.store import Entries, Value, count
 
 SLOW_LINK = "LOCALSGD_SLOW_LINK"
@@ -51,36 +56,14 @@ _DOUBT_S = 10.0
 # By what factor it must be off. The first steps are slower than later ones, so a first choice is
 # checked soon, and with a smaller margin.
 _FIRST_MARGIN, _MARGIN = 1.3, 2.0
+# A switch takes seconds and loses the outer momentum. So local steps that wait little enough only
+# change to a setting whose period, or whose severity, is lower by more than these factors.
+_PERIOD_GAIN, _SEVERITY_GAIN = 1.25, 1.5
+# See ``Costs.jitter``; simulated rounds need none.
+_JITTER = 0.3
 # A worker is named if its steps take this many times as long as the others': in two reviews in a
 # row, or in one.
 _SLOW_WORKER, _VERY_SLOW_WORKER = 1.3, 2.0
-_LABEL = "the times of the last steps"
-
-
-@dataclass(frozen=True)
-class Clock:
-    """What all ranks know of the time; durations are in seconds.
-
-    Attributes:
-        is_timed: whether the next meeting is a review.
-        pace_s: the expected time per step, with waiting; 0 if it is unknown.
-        left_s: the time until the next review, if the pace stays.
-        doubt_s: for how long the setting has seemed unsuitable; None if it suits.
-        total_s, steps: the time without waits, and the steps, since the last review or change of
-            pace.
-    """
-
-    is_timed: bool = True
-    pace_s: float = 0.0
-    left_s: float = 0.0
-    doubt_s: float | None = None
-    total_s: float = 0.0
-    steps: int = 0
-
-    def after(self, seconds: float, busy_s: float, steps: int) -> Clock:
-        doubt_s = None if self.doubt_s is None else self.doubt_s + seconds
-        total_s, left_s = self.total_s + busy_s, self.left_s - seconds
-        return Clock(self.is_timed, self.pace_s, left_s, doubt_s, total_s, self.steps + steps)
 
 
 def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None:
@@ -92,6 +75,14 @@ def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None
         trainee = trainee.among(comm.size, len(comm.topology.hosts))
     costs = Costs(step_s=1, exact_s=25 * trainee.value_bytes, compressed_s=7, latency_s=0.1)
     return {0: choose(costs, trainee, 0.1)}
+
+
+def _gains_little(current: Setting, best: Setting) -> bool:
+    """Whether local steps need not change to a setting that is milder."""
+    if not (current.period and best.period) or (current.outer_momentum and not best.outer_momentum):
+        return False
+    is_near = current.period <= _PERIOD_GAIN * best.period
+    return is_near and current.severity <= _SEVERITY_GAIN * best.severity
 
 
 class Chooser:
@@ -115,6 +106,8 @@ class Chooser:
     _slow_rank: int | None = None
     # How long a meeting may wait for a round of another optimizer.
     _stall_s = 0.0
+    _message: Message | None = None
+    _round_times = RoundTimes(Setting(), is_simulated=False)
 
     def __init__(
         self, comm: Communicator, stopwatch: Stopwatch, trainee: Trainee, waiting: float
@@ -136,6 +129,24 @@ class Chooser:
         """Shows the model before training has begun."""
         self._size = Size.of(arenas)
         self._registration.nbytes, self._room = self._size.nbytes, Room.of(arenas)
+        self.prober.is_divided = self._room.is_divided
+
+    def follow(self, setting: Setting) -> None:
+        """Call it when the rounds of a setting begin."""
+        self._round_times = RoundTimes(setting, is_simulated=self._comm.simulated)
+
+    @property
+    def awaits_message(self) -> bool:
+        """Whether the next meeting only reads times that have traveled in the background."""
+        return self._message is not None
+
+    @contextmanager
+    def around(self, rounds: Rounds) -> Iterator[None]:
+        """A block with the rounds after a step, which are timed, and which a message may follow."""
+        with self._round_times.recording(rounds):
+            yield
+        if self._message is not None:
+            self._message.start(self._comm)
 
     def add_to_step(self, seconds: float) -> None:
         """Before ``look_ahead``, adds computation that came before this chooser was made."""
@@ -157,7 +168,7 @@ class Chooser:
     def resume(self, step: int) -> None:
         """Plans a review soon after a state was loaded, since the link may be another."""
         self._stopwatch.clear()
-        self._mark, self._clock, self.costs = None, Clock(), None
+        self._mark, self._clock, self.costs, self._message = None, Clock(), None, None
         self.is_provisional &= not self.has_chosen
         self.next_review = min(self.next_review, step + _ENOUGH_STEPS)
 
@@ -183,7 +194,7 @@ class Chooser:
         self._stopwatch.synchronize()
         own = [self._computed_s() - self._began_s, self._size, self._own_siblings()]
         with self._stopwatch.paused():
-            times, sizes, others = zip(*self._comm.collect_ranks(own, label=_LABEL), strict=True)
+            times, sizes, others = zip(*self._comm.collect_ranks(own, label=LABEL), strict=True)
             self._siblings = Siblings.of(others)
             step_s, size = max(1e-6, *times), Size(*max(sizes))
             begin_s = self._comm.now()
@@ -220,22 +231,58 @@ class Chooser:
         """Records that all ranks have completed ``look_ahead`` in this step."""
         self._began_s = None
 
-    def review(self, step: int, current: Setting, arenas: Sequence[Arena]) -> Setting | None:
-        """The setting from now on; None unless this is the first choice or a change. Collective."""
+    def review(
+        self, step: int, current: Setting, arenas: Sequence[Arena], has_round: bool = False
+    ) -> Setting | None:
+        """The setting from now on; None unless this is the first choice or a change. Collective.
+
+        Args:
+            has_round: whether one starts after this step, which a message can follow.
+        """
+        message, self._message, chosen = self._message, None, None
+        if message is None:
+            message = Message(self._own_times(step, arenas))
+            if has_round and not (self._clock.is_timed or self._comm.growable):
+                latency = self.costs.latency_s / self.costs.step_s if self.costs else 0.0
+                self._message, self.next_review = message, step + 1 + int(2 * latency)
+                return None
         with self._stopwatch.paused():
-            laps, size, seconds, busy_s, steps = self._collect(step, arenas)
-            self._clock, chosen = self._clock.after(seconds, busy_s, steps), None
+            of_ranks = message.of_ranks(self._comm)
+        timed, sizes, spans, others, by_speed, rounds = zip(*of_ranks, strict=True)
+        laps, size = Laps.of([*map(dict, timed)]), Size(*max(sizes))
+        steps, seconds, busy_s = map(max, zip(*spans, strict=True))
+        self._siblings, self._is_by_speed = Siblings.of(others), any(by_speed)
+        self._clock = self._clock.after(seconds, busy_s, steps)
+        is_late = self._are_rounds_late(current, size, rounds, steps)
+        with self._stopwatch.paused():
             if not self._clock.is_timed:
-                self._glance(step, seconds / steps if steps else self._clock.pace_s)
+                self._glance(step, seconds / steps if steps else self._clock.pace_s, is_late)
             elif laps.count and (costs := self._measured(laps, size, current)) is not None:
                 self._name_slow_worker(laps)
-                chosen = self._decide(step, current, costs, size, laps)
+                costs = self._corrected(costs, size, rounds)
+                chosen = self._decide(step, current, costs, size, laps, is_late=is_late)
                 self._stopwatch.clear()
             else:
                 self.next_review = step + max(1, laps.count)
-        self._mark = self._marked(step)
         self._stopwatch.start(is_on=self._clock.is_timed)
         return chosen
+
+    def _corrected(self, costs: Costs, size: Size, rounds: Sequence[Any]) -> Costs:
+        """The times of rounds say nothing if those of other optimizers share the link."""
+        if self._siblings.nbytes:
+            return costs
+        return self._round_times.corrected(costs, self._trainee_of(size), rounds)
+
+    def _are_rounds_late(
+        self, current: Setting, size: Size, rounds: Sequence[Any], steps: int
+    ) -> bool:
+        """Adds these steps to the debt; returns whether it is as large as the cost of a switch."""
+        if self.costs is None or not current.period:
+            return False
+        costs, trainee = self._corrected(self.costs, size, rounds), self._trainee_of(size)
+        debt_s = self._clock.debt_s + steps * excess_s(current, costs, trainee, self._waiting)
+        self._clock = replace(self._clock, debt_s=max(0.0, debt_s))
+        return debt_s > max(_CLEAR_S / 2, rounds_s(current, costs, trainee))
 
     def fits(self, chosen: Setting, current: Setting, size: Size, room: Room) -> bool:
         """Whether all hosts have the memory to switch; warns once if not. Collective.
@@ -252,9 +299,9 @@ class Chooser:
             self.prober.prepare_for(chosen, size)
         return lack is None
 
-    def _glance(self, step: int, pace_s: float) -> None:
+    def _glance(self, step: int, pace_s: float, is_late: bool) -> None:
         """Plans the next meeting, which is a review if the pace has changed or one is due."""
-        clock = self._clock
+        clock = replace(self._clock, left_s=0.0) if is_late else self._clock
         if not clock.pace_s / _PACE_MARGIN <= pace_s <= clock.pace_s * _PACE_MARGIN:
             clock = replace(clock, pace_s=pace_s, left_s=0.0, total_s=0.0, steps=0)
         self._plan(step, clock)
@@ -272,7 +319,7 @@ class Chooser:
         self.next_review = step + steps
 
     def _decide(
-        self, step: int, current: Setting, costs: Costs, size: Size, laps: Laps
+        self, step: int, current: Setting, costs: Costs, size: Size, laps: Laps, *, is_late: bool
     ) -> Setting | None:
         """The setting by these costs, if it is the first or a change; plans the next meeting."""
         is_shorter = self.costs is not None and _FIRST_MARGIN * costs.step_s < self.costs.step_s
@@ -281,15 +328,19 @@ class Chooser:
         is_first = not self.has_chosen and not self.is_provisional
         margin = _FIRST_MARGIN if self.is_provisional else _MARGIN
         suits = not is_first and still_suits(current, costs, trainee, self._waiting, margin)
+        best = choose(costs, trainee, self._waiting)
+        waits_long = excess_s(current, costs, trainee, self._waiting) > 0
+        is_late &= waits_long and best != current
+        suits = not is_late and (suits or (_gains_little(current, best) and not waits_long))
         # A choice that was made before the sampler had shortened the steps gets no margin.
         if self.is_provisional and self._is_by_speed and is_shorter:
-            suits = choose(costs, trainee, self._waiting) == current
+            suits = best == current
         has_lasted = clock.doubt_s is not None and clock.doubt_s >= _DOUBT_S
         # Workers that hardly compute need not wait for a second review.
         measured_s = laps.count * laps.pace_s + self.probes_s
         has_lasted |= laps.wait_s > laps.step_s and measured_s >= _DOUBT_S
-        changes = not suits and (is_first or self.is_provisional or has_lasted)
-        chosen = choose(costs, trainee, self._waiting) if changes else current
+        changes = not suits and (is_first or self.is_provisional or has_lasted or is_late)
+        chosen = best if changes else current
         # Unlike workers' steps may become shorter. A sampler needs some steps to find their shares,
         # and its limits may keep them unlike.
         is_unlike = laps.slowdown >= _SLOW_WORKER
@@ -302,7 +353,8 @@ class Chooser:
         left_s = max(_INTERVAL_S, _INTERVAL_IN_PROBES * (self.probes_s + self._stall_s))
         pace_s = costs.step_s + (0.0 if chosen != current else laps.pace_s - laps.step_s)
         left_s = left_s if doubt_s is None else _DOUBT_S - doubt_s
-        self._plan(step, Clock(pace_s=pace_s, left_s=left_s, doubt_s=doubt_s))
+        debt_s = clock.debt_s if waits_long and chosen != best else 0.0
+        self._plan(step, Clock(pace_s=pace_s, left_s=left_s, doubt_s=doubt_s, debt_s=debt_s))
         if self.is_provisional:
             # Synchronous steps show their whole cost at once, and local ones only in a period.
             steps = _MOST_STEPS if chosen.period else math.ceil(2 * _TIMED_S / costs.step_s)
@@ -348,23 +400,17 @@ class Chooser:
         """Ends probes that began at this time with those of compression. Collective."""
         costs = self.prober.with_compression(costs, size)
         own_s = self._comm.now() - begin_s - self.prober.compiling_s
-        self.probes_s = max(self._comm.collect_ranks(own_s, label=_LABEL))
-        return costs
+        self.probes_s = max(self._comm.collect_ranks(own_s, label=LABEL))
+        return replace(costs, jitter=0.0 if self._comm.simulated else _JITTER)
 
-    def _collect(self, step: int, arenas: Sequence[Arena]) -> tuple[Laps, Size, float, float, int]:
-        """The steps that all ranks have timed and the model's size; and since the last meeting the
-        seconds, those without waits, and the steps. Collective.
-        """
+    def _own_times(self, step: int, arenas: Sequence[Arena]) -> list[Any]:
+        """What this rank tells the others; its spans of time begin again."""
         watch, now = self._stopwatch, self._marked(step)
         watch.laps = {it: lap for it, lap in watch.laps.items() if 0 <= step - it < _MOST_STEPS}
         span = [round(max(0, a - b), 6) for a, b in zip(now, self._mark or now, strict=True)]
         siblings = self._own_siblings() if self._clock.is_timed else self._siblings
-        own = [[*watch.laps.items()], Size.of(arenas), span, siblings, bool(own_feed().clock())]
-        of_ranks = self._comm.collect_ranks(own, label=_LABEL)
-        timed, sizes, spans, others, by_speed = zip(*of_ranks, strict=True)
-        steps, seconds, busy_s = map(max, zip(*spans, strict=True))
-        self._siblings, self._is_by_speed = Siblings.of(others), any(by_speed)
-        return Laps.of([*map(dict, timed)]), Size(*max(sizes)), seconds, busy_s, steps
+        self._mark, rounds, by_speed = now, self._round_times.summary(), bool(own_feed().clock())
+        return [[*watch.laps.items()], Size.of(arenas), span, siblings, by_speed, rounds]
 
     def _trainee_of(self, size: Size) -> Trainee:
         value_bytes, largest = size.nbytes / size.values, size.largest / size.values

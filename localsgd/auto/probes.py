@@ -86,12 +86,13 @@ class Prober:
         devices: None if the model is on the host.
         advice: how to make the network faster, if this host's kernel limits it.
         compiling_s: how long this rank has compiled in the last ``with_compression``.
+        is_divided: as in ``Room``.
     """
 
     along: Sequence[Companion] = ()
     devices: Devices | None = None
     advice: str | None = None
-    compiling_s = 0.0
+    compiling_s, is_divided = 0.0, False
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -168,7 +169,15 @@ class Prober:
     def _round_options(self, dtype: np.dtype[Any], count: int) -> tuple[PlacedCodec, Update | None]:
         """Those of the rule's strongest compression, which has 1 bit only in direct rounds."""
         bits, outer = fewest_bits(len(self._comm.topology.hosts)), Ramped(0.5, 1)
-        return trial_round(self._comm, count, dtype, CODECS[bits], outer, is_direct=bits == 1)
+        return trial_round(
+            self._comm,
+            count,
+            dtype,
+            CODECS[bits],
+            outer,
+            is_direct=bits == 1,
+            is_divided=self.is_divided,
+        )
 
     def _values(self, count: int, dtype: np.dtype[Any]) -> Array:
         values = self._comm.allocate(count, dtype)

@@ -11,23 +11,32 @@ from localsgd.auto.setting import Setting
 from localsgd.comm.contract import Communicator
 from localsgd.comm.memory import available_bytes
 from localsgd.comm.units import size_in_words
+from localsgd.engine.fragment import can_divide
 
-# For a float32 on one core, as ``python -m benchmarks.round_cost`` measures it.
+# For a value on one core; processors differ by a factor of 2 (``benchmarks/round_floor.py``).
 _DIRECT_S, _THROUGH_OWNERS_S = 5e-9, 8e-9
 # Needs below this are not worth a collective.
 _SMALL_BYTES = 64 << 20
 
 
 class Room(NamedTuple):
-    """The free bytes on a model's accelerator, and whether rounds can use its arenas' memory."""
+    """Where a model is.
+
+    Attributes:
+        device_bytes: the free bytes of its accelerator; None if there is none.
+        is_in_place: whether rounds can use the memory of its arenas.
+        is_divided: whether the ranks of a host divide the buffers of compressed rounds.
+    """
 
     device_bytes: float | None = None
     is_in_place: bool = True
+    is_divided: bool = False
 
     @classmethod
     def of(cls, arenas: Sequence[Arena]) -> Room:
         on_devices = [free for arena in arenas if (free := arena.free_device_bytes()) is not None]
-        return cls(min(on_devices, default=None), all(arena.has_memory for arena in arenas))
+        is_in_place = all(arena.has_memory for arena in arenas)
+        return cls(min(on_devices, default=None), is_in_place, can_divide(arenas))
 
 
 def core_s(setting: Setting, size: Size) -> float:
@@ -55,14 +64,11 @@ def _buffer_bytes(setting: Setting, size: Size) -> int:
     if setting.period is None or (setting.fragments == 1 and not setting.delay):
         return 0
     fragment = max(1 / setting.fragments, size.largest / size.values)
-    is_serial = setting.fragments * setting.delay <= setting.period
-    return int(size.nbytes * (fragment if is_serial else 1))
+    return int(size.nbytes * (fragment if _is_serial(setting) else 1))
 
 
-def _pinned_bytes(setting: Setting, size: Size) -> int:
-    """For a rank on a device: a buffer each way, which torch rounds up to a power of two."""
-    nbytes = _buffer_bytes(setting, size)
-    return nbytes and 2 << (nbytes - 1).bit_length()
+def _is_serial(setting: Setting) -> bool:
+    return setting.fragments * setting.delay <= (setting.period or 0)
 
 
 def lack_of_memory(
@@ -79,20 +85,24 @@ def lack_of_memory(
     def more(needs: Callable[[Setting, Size], int]) -> int:
         return max(needs(setting, size) for setting in settings) - needs(current, size)
 
-    def on_host(ranks: int, *, is_pinned: bool) -> int:
+    def on_host(ranks: int) -> int:
         def needs(setting: Setting, size: Size) -> int:
             is_copied = setting.period and not (room.is_in_place or _buffer_bytes(setting, size))
-            of_rank = size.nbytes if is_copied else is_pinned * _pinned_bytes(setting, size)
-            return host_bytes(setting, size, len(topology.hosts), ranks) + ranks * of_rank
+            copies = ranks
+            if room.is_divided and setting.bits and _is_serial(setting):
+                # A rank's part of each fragment may lie at another place in its buffer.
+                copies = min(ranks, setting.fragments)
+            kept = host_bytes(setting, size, len(topology.hosts), copies)
+            return kept + (copies * size.nbytes if is_copied else 0)
 
         return more(needs)
 
     # The parts of a sharded model may differ in size.
     parts = len(comm.ranks_of(comm.rank))
-    if parts == 1 and on_host(topology.most_neighbours, is_pinned=True) < _SMALL_BYTES:
+    if parts == 1 and on_host(topology.most_neighbours) < _SMALL_BYTES:
         return None
     is_on_device = room.device_bytes is not None
-    wanted = parts * on_host(len(topology.neighbours(comm.rank)), is_pinned=is_on_device)
+    wanted = parts * on_host(len(topology.neighbours(comm.rank)))
     own = [["host", wanted, available_bytes()]]
     if is_on_device:
         own.append(["device", more(_buffer_bytes), room.device_bytes])

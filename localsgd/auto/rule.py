@@ -69,6 +69,9 @@ class Costs:
         state_s, buffers_s: an exact average of the optimizer state that rounds carry, and of the
             buffers. Training waits for both.
         int8_wait_s: how long steps with gradients in 8 bits have waited; 0 if none were timed.
+        round_factor: how many times as long as predicted real rounds have taken.
+        handling_s: the training thread's own work for the rounds of a period.
+        jitter: a reserve for rounds that are late, as a share of a round, or of a shorter step.
     """
 
     step_s: float
@@ -81,6 +84,9 @@ class Costs:
     state_s: float = 0.0
     buffers_s: float = 0.0
     int8_wait_s: float = 0.0
+    round_factor: float = 1.0
+    handling_s: float = 0.0
+    jitter: float = 0.0
 
     def times(self, load: float) -> Costs:
         """The costs on a link that carries so many times the bytes of this model."""
@@ -188,17 +194,46 @@ def still_suits(
     return mildest <= setting.severity <= severest and not is_harmful
 
 
+def rounds_s(setting: Setting, costs: Costs, trainee: Trainee) -> float:
+    """How long the rounds of a period should take together, by the probes."""
+    return setting.fragments * costs.latency_s + _sending_s(costs, trainee, setting.bits)
+
+
+def excess_s(setting: Setting, costs: Costs, trainee: Trainee, waiting: float) -> float:
+    """By how much a local step waits longer than it may, on average; negative if it waits less."""
+    fragment_s = _fragment_s(replace(costs, jitter=0.0), trainee, setting.bits, setting.fragments)
+    exposed_s = _exposed_s(costs, fragment_s, setting.fragments, setting.delay)
+    return exposed_s / (setting.period or 1) - costs.step_s * waiting / (1 - waiting)
+
+
+def _sending_s(costs: Costs, trainee: Trainee, bits: int | None) -> float:
+    """A round of the whole model without its latency."""
+    copies = (trainee.hosts or 2) / 2 if bits is not None and _is_direct(trainee.hosts) else 1
+    return max(0.0, costs.round_s(bits, trainee.value_bytes, copies=copies) - costs.latency_s)
+
+
+def _fragment_s(costs: Costs, trainee: Trainee, bits: int | None, fragments: int) -> float:
+    """The round of the largest fragment."""
+    sending_s = _sending_s(costs, trainee, bits) * max(1 / fragments, trainee.largest)
+    usual_s = costs.round_factor * (costs.latency_s + sending_s)
+    return usual_s + costs.jitter * min(usual_s, costs.step_s)
+
+
+def _exposed_s(costs: Costs, fragment_s: float, fragments: int, delay: int) -> float:
+    """How long training waits in a period."""
+    late_s = max(0.0, fragment_s - delay * costs.step_s)
+    return costs.state_s + costs.handling_s + fragments * late_s
+
+
 def _local_settings(
     costs: Costs, trainee: Trainee, allowed_s: float, bits: int | None
 ) -> Iterator[Setting]:
     """For some numbers of fragments and delays, the shortest period that waits little enough."""
     step_s, is_direct = costs.step_s, bits is not None and _is_direct(trainee.hosts)
-    copies = (trainee.hosts or 2) / 2 if is_direct else 1
-    sending_s = max(0.0, costs.round_s(bits, trainee.value_bytes, copies=copies) - costs.latency_s)
     for fragments in (1, 2, 4, 8):
-        fragment_s = costs.latency_s + sending_s * max(1 / fragments, trainee.largest)
+        fragment_s = _fragment_s(costs, trainee, bits, fragments)
         for delay in sorted({0, math.floor(fragment_s / step_s), math.ceil(fragment_s / step_s)}):
-            exposed_s = costs.state_s + fragments * max(0.0, fragment_s - delay * step_s)
+            exposed_s = _exposed_s(costs, fragment_s, fragments, delay)
             # The rounds of the fragments share the link, so each ends before the next starts.
             in_turn = max(fragments, max(fragments, PERIOD_IN_DELAYS) * delay)
             for_latency = (fragments - 1) * costs.latency_s / (_MOST_LATENCY * step_s)

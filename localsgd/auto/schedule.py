@@ -77,11 +77,13 @@ class AutoSchedule:
         starts = [start for start in self.given if start <= step]
         return self.given[max(starts)] if starts else Setting()
 
-    def wanted_after(self, step: int, arenas: Sequence[Arena]) -> Setting | None:
+    def wanted_after(self, step: int, arenas: Sequence[Arena], *, may_fail: bool) -> Setting | None:
         """The given setting, or a new choice; None if there is neither. Collective in a review."""
         if self.chooser is None or not self.is_reviewed(step):
             return self.given_after(step)
-        chosen = self.chooser.review(step, self.setting, arenas)
+        # After a loss, only some workers might have a message that went in the background.
+        has_round = bool(self.setting.period and self.streaming.leaving(step)) and not may_fail
+        chosen = self.chooser.review(step, self.setting, arenas, has_round)
         fits = chosen and self.chooser.fits(chosen, self.setting, Size.of(arenas), Room.of(arenas))
         return chosen if fits else None
 
@@ -105,6 +107,7 @@ class AutoSchedule:
         # Otherwise they would wait for a round that runs in the background.
         setting, since = self.setting, step - self.streaming.warmup_steps
         is_idle = setting.period is None or bool(self.streaming.leaving(step))
+        is_idle |= self.chooser.awaits_message and not setting.delay
         # A first guess may have a period that is far too long to wait for.
         return is_idle or since < self.period // setting.fragments
 

@@ -61,7 +61,7 @@ class Stopwatch:
             displaced_s = max(0.0, float((self._contention() - self._contention_s).min()))
             waited_s = self._totals.waited_s - self._waited_s + displaced_s
             waited_s = seconds if self.is_idle else min(seconds, waited_s)
-            self.laps[step] = _rounded(seconds - waited_s), _rounded(waited_s)
+            self.laps[step] = rounded(seconds - waited_s), rounded(waited_s)
         self._since_s, self.is_idle = None, False
 
     @property
@@ -125,7 +125,7 @@ class Stopwatch:
         return self.clock_s
 
 
-def _rounded(seconds: float) -> float:
+def rounded(seconds: float) -> float:
     """With few digits, since laps cross the slow link as text."""
     return float(f"{seconds:.3g}")
 

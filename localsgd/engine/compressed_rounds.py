@@ -141,7 +141,7 @@ def require_equal(
     def prepare() -> list[str]:
         for buffer in buffers:
             check(codec, buffer.dtype, buffer.layout.count)
-        if is_loaded:
+        if is_loaded or any(getattr(it, "is_divided", False) for it in buffers):
             return []
         return [f"parameters with digest {digest_of(b.flat)[:16]}" for b in buffers]
 
@@ -155,10 +155,10 @@ class Compression:
     Attributes:
         name: of the codec.
         codec: that of the messages.
-        is_relative: as in ``PlacedCodec``.
+        is_relative, is_divided: as in ``PlacedCodec``.
     """
 
-    is_relative = False
+    is_relative = is_divided = False
 
     def __init__(
         self, codec: Codec, kept: Mapping[str, Array], held: Sequence[slice], rank: int, rounds: int

@@ -51,7 +51,7 @@ class DirectRounds:
 class Exchange:
     """The codec of one round for one buffer, with the anchors of the parts that this rank holds."""
 
-    is_direct, is_relative = True, False
+    is_direct, is_relative, is_divided = True, False, False
 
     def __init__(self, codec: Codec, anchors: Mapping[int, Anchor]) -> None:
         self.name = f"{codec.name}, direct"

@@ -21,6 +21,7 @@ from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.reduction.fused import prepare
 from localsgd.engine.compressed_rounds import Compression
 from localsgd.engine.engine import Engine
+from localsgd.engine.fragment import can_divide
 from localsgd.engine.stream import Stream
 from localsgd.outer import ANCHOR
 from localsgd.schedules import Streaming
@@ -119,7 +120,7 @@ class CompressedFlushes:
     ) -> None:
         """Averages a fragment, and subtracts its extrapolation 1, 0 or -1 times. Collective."""
         comm, fragment, kept = self._counting.comm, stream.fragment, stream.group.kept
-        fragment.take(arenas)
+        fragment.take(arenas, divides=can_divide(arenas))
         source, name = ("outer", ANCHOR) if options.is_direct else ("compression", "agreed")
         codecs = [
             Compression(
@@ -127,6 +128,8 @@ class CompressedFlushes:
             )
             for part, arrays in zip(fragment.parts, kept[source].arrays, strict=True)
         ]
+        for compression in codecs:
+            compression.is_divided = can_divide(arenas)
         updates = []
         if retractions and options.momentum_in is not None:
             factor = retractions * options.momentum_in(kept["outer"].rounds)

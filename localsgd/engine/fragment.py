@@ -26,6 +26,11 @@ class FragmentPart(FlatArrays):
         return FragmentPart(self.index, self.layout, self.flat.copy())
 
 
+def can_divide(arenas: Sequence[Arena]) -> bool:
+    """Whether each value need only be copied once per host, in rounds with a codec."""
+    return bool(arenas) and all(arena.can_divide() for arena in arenas)
+
+
 class Fragment:
     """A fragment with buffers for its parameters, which may be in several arenas.
 
@@ -90,18 +95,23 @@ class Fragment:
             {(part.index, name): part.slice_of(name) for name in part.names} for part in self.parts
         ]
 
-    def take(self, arenas: Sequence[FlatArrays]) -> None:
+    def take(self, arenas: Sequence[FlatArrays], *, divides: bool = False) -> None:
         """Copies the parameters to the buffers."""
-        self.start_take(arenas)
+        self.start_take(arenas, divides=divides)
         self.finish_take()
 
-    def start_take(self, arenas: Sequence[FlatArrays], *, keep_progress: bool = False) -> bool:
+    def start_take(
+        self, arenas: Sequence[FlatArrays], *, keep_progress: bool = False, divides: bool = False
+    ) -> bool:
         """Starts ``take``; returns whether ``finish_take`` need not wait. Training may continue.
 
         Args:
             keep_progress: whether to save them, so that ``give`` keeps the local steps since then.
+            divides: whether to copy only the parts that this rank holds; see ``can_divide``.
         """
         self._before, self._giving, self.is_change = None, None, False
+        for part in self.parts:
+            part.is_divided = divides
         started = [arenas[part.index].start_read(part) for part in self._to_copy(arenas)]
         self._taking = [wait for wait in started if wait is not None], keep_progress
         return not any(started)

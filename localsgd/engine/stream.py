@@ -20,7 +20,7 @@ from localsgd.comm import NotFiniteError, NoWeight, RankFailure
 from localsgd.comm.contract import Communicator, Request, Traffic
 from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.direct_rounds import DirectRounds
-from localsgd.engine.fragment import Fragment
+from localsgd.engine.fragment import Fragment, can_divide
 from localsgd.engine.merges import Merges
 from localsgd.engine.outer_steps import OuterSteps
 from localsgd.engine.rounds import Due, Rounds
@@ -73,7 +73,8 @@ class Stream:
     def begin(self, fragment: Fragment, arenas: Sequence[Arena]) -> None:
         """Uses the current parameters, or loaded values, as anchor. Collective."""
         self.fragment, self._has_fragment = fragment, True
-        fragment.take(arenas)
+        needs_mean = any(kept.starts_from_mean for kept in self._kept.values())
+        fragment.take(arenas, divides=can_divide(arenas) and not needs_mean)
         self._compressed.begin(fragment.parts)
         self._outer.kept.begin(fragment.parts)
         if self._merges is not None:
@@ -149,10 +150,12 @@ class Stream:
         parts, self._can_cancel = fragment.parts, in_background and self.may_fail
         codecs = self._compressed.codecs(parts)
         is_change = saves_memory and keep_progress and bool(codecs)
-        fragment.start_take(arenas, keep_progress=keep_progress and not is_change)
+        saves_values = keep_progress and not is_change
+        divides = bool(codecs) and not saves_values and can_divide(arenas)
+        fragment.start_take(arenas, keep_progress=saves_values, divides=divides)
         fragment.is_change = is_change
         for codec in codecs:
-            codec.is_relative = is_change
+            codec.is_relative, codec.is_divided = is_change, divides
         self._outer_at_start = outer if self._merges is None else None
         updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)
         # A step that needs whole parameters changes the result when it arrives.

@@ -15,7 +15,7 @@ from localsgd.comm.reduction.fused import prepare
 from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.counting import Counting
 from localsgd.engine.direct_rounds import DirectRounds
-from localsgd.engine.fragment import Fragment
+from localsgd.engine.fragment import Fragment, can_divide
 from localsgd.engine.kept_arrays import KeptArrays, Use
 from localsgd.engine.merges import Merges
 from localsgd.engine.outer_steps import OuterSteps
@@ -120,7 +120,15 @@ class Streams(KeptArrays):
         outer = None if outer is None or outer.by_parameter else outer
         for dtype in {arena.dtype for arena in arenas}:
             count = sum(arena.layout.count for arena in arenas if arena.dtype == dtype)
-            options = trial_round(comm, 0, dtype, codec, outer, is_direct=self._is_direct)
+            options = trial_round(
+                comm,
+                0,
+                dtype,
+                codec,
+                outer,
+                is_direct=self._is_direct,
+                is_divided=can_divide(arenas),
+            )
             prepare(comm, count, dtype, *options)
 
     @property
@@ -135,7 +143,8 @@ class Streams(KeptArrays):
             return [Fragment(names, arenas, pool.allocate) for names in plan]
         if len(plan) == 1 and not self.serial.delay and all(it.has_memory for it in arenas):
             return [Fragment.in_place(arenas)]
-        pool = Pool(self._comm, max(lengths, key=Pool.nbytes))
+        is_private = self._codec is not None and can_divide(arenas)
+        pool = Pool(None if is_private else self._comm, max(lengths, key=Pool.nbytes))
         return [Fragment(names, arenas, copy(pool).allocate) for names in plan]
 
     def begin_alone(self, parameters: Parameters) -> None:

@@ -23,6 +23,7 @@ def trial_round(
     outer: OuterOptimizer | None,
     *,
     is_direct: bool,
+    is_divided: bool = False,
 ) -> tuple[PlacedCodec, Update | None]:
     """The codec and the update of a mean of ``count`` values, from zeros. Not collective."""
     held, wide = comm.held(count), work_dtype(dtype)
@@ -31,9 +32,14 @@ def trial_round(
         return np.zeros(sum(part.stop - part.start for part in held), kind)
 
     arrays = {ANCHOR: zeros(dtype), **{key: zeros(wide) for key in (outer.kept if outer else ())}}
+    placed: Exchange | Compression
+    update: Update | None
     if is_direct:
-        update = InParts(arrays, held, dtype, outer, 1)
-        return Exchange(codec, update.anchors), update
-    kept = {"agreed": zeros(dtype), "values": zeros(wide), "result": zeros(wide)}
-    anchor = Anchor(arrays, dtype, outer, 1, start=comm.shard(count).start) if outer else None
-    return Compression(codec, kept, held, comm.rank, 0), anchor
+        update = parts = InParts(arrays, held, dtype, outer, 1)
+        placed = Exchange(codec, parts.anchors)
+    else:
+        kept = {"agreed": zeros(dtype), "values": zeros(wide), "result": zeros(wide)}
+        update = Anchor(arrays, dtype, outer, 1, start=comm.shard(count).start) if outer else None
+        placed = Compression(codec, kept, held, comm.rank, 0)
+    placed.is_divided = is_divided
+    return placed, update

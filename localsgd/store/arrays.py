@@ -224,9 +224,15 @@ class Pool:
     One collective allocates it, since each takes a latency.
     """
 
-    def __init__(self, comm: Communicator, lengths: Iterable[tuple[int, np.dtype[Any]]]) -> None:
-        """Collective; ``lengths`` are the number of elements and the dtype of each array."""
-        self._free = comm.allocate(self.nbytes(lengths), np.uint8)
+    def __init__(
+        self, comm: Communicator | None, lengths: Iterable[tuple[int, np.dtype[Any]]]
+    ) -> None:
+        """Collective; ``lengths`` are the number of elements and the dtype of each array.
+
+        Without ``comm`` the memory is private, and takes only the pages that are written.
+        """
+        nbytes = self.nbytes(lengths)
+        self._free = np.zeros(nbytes, np.uint8) if comm is None else comm.allocate(nbytes, np.uint8)
 
     @staticmethod
     def nbytes(lengths: Iterable[tuple[int, np.dtype[Any]]]) -> int:

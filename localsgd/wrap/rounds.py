@@ -27,8 +27,8 @@ from localsgd.torch.training.state import is_schedule_free, reset_state
 from localsgd.wrap.companions import CopiedBuffers, ScheduleFreeState
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import Optimizers, params_of
-from localsgd.wrap.ranks import copy_differing
-from localsgd.wrap.weights import Protection, weights_of
+from localsgd.wrap.ranks import connected, copy_differing, host_group
+from localsgd.wrap.weights import Copying, Protection, weights_of
 
 if TYPE_CHECKING:
     from localsgd.wrap.training import Replica
@@ -52,9 +52,13 @@ class Rounds:
         self._averager, self._replica, self._optimizers = averager, replica, optimizers
         self._params = {name: tied[0] for name, tied in tied_tensors(replica.params).items()}
         self._protection, plan = Protection(), averager.plan
-        self.arenas = weights_of(
-            self._params, averager.comm, self._protection, lambda: plan.setting.delay > 0
+        device = next(iter(self._params.values())).device
+        copying = Copying(
+            overlaps=lambda: plan.setting.delay > 0,
+            divides=lambda: replica.has_levels and not replica.is_joined,
+            host_group=lambda: connected(host_group(replica.group), device),
         )
+        self.arenas = weights_of(self._params, averager.comm, self._protection, copying)
         self.along: list[Companion] = []
         for optimizer in filter(is_schedule_free, optimizers.optimizers):
             own = filter(params_of(optimizer).__contains__, self._params.values())

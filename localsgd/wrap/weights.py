@@ -1,19 +1,24 @@
-"""``Weights``: the program's tensors as an arena, without moving them and without a copy."""
+"""``Weights``: the program's tensors as an arena, without moving them and without a copy.
+
+The ranks of a host average their gradients, so they have equal weights. In a compressed round each
+therefore copies only its part of them to the host, and sends the result to the other devices.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from localsgd.arrays import Arena, FlatArrays, Layout
 from localsgd.checks import digest_of
 from localsgd.comm.contract import Array, Communicator
-from localsgd.comm.cores import elementwise
 from localsgd.torch.arrays import local_of
 from localsgd.torch.arrays.forms import Form, array_on, tensor_on
 from localsgd.torch.comm import outside_modes
@@ -23,7 +28,7 @@ from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 
 # Work on the whole model copies about this much of it to the host at a time.
-_PIECE_BYTES = 128 << 20
+_PIECE_BYTES = 32 << 20
 
 
 @dataclass
@@ -40,6 +45,21 @@ class Protection:
     resting: Collection[str] = ()
     pruned: Collection[str] = ()
     is_stale: Tensor | None = None
+
+
+@dataclass(frozen=True)
+class Copying:
+    """How fragments are copied, which depends on the current setting.
+
+    Attributes:
+        overlaps: whether rounds run in the background, so that copies should, too.
+        divides: whether the ranks of each host have equal weights.
+        host_group: returns the ranks of this host.
+    """
+
+    overlaps: Callable[[], bool] = bool
+    divides: Callable[[], bool] = bool
+    host_group: Callable[[], dist.ProcessGroup | None] = lambda: None
 
 
 class _Entry:
@@ -60,12 +80,16 @@ class _Entry:
         return values
 
 
-class Weights(Arena):
-    """Tensors of one dtype, which fragments read and write wherever they are.
+class _Span(NamedTuple):
+    """Consecutive values of a tensor."""
 
-    Attributes:
-        overlaps: whether rounds run in the background, so that copies should, too.
-    """
+    name: str
+    in_tensor: slice
+    in_buffer: slice
+
+
+class Weights(Arena):
+    """Tensors of one dtype, which fragments read and write wherever they are."""
 
     has_memory = False
 
@@ -74,7 +98,7 @@ class Weights(Arena):
         tensors: Mapping[str, Tensor],
         comm: Communicator,
         protection: Protection,
-        overlaps: Callable[[], bool],
+        copying: Copying,
     ) -> None:
         self._entries = {name: _Entry(tensor) for name, tensor in tensors.items()}
         forms = [entry.form for entry in self._entries.values()]
@@ -84,7 +108,10 @@ class Weights(Arena):
         addresses.flags.writeable = False
         FlatArrays.__init__(self, layout, addresses)
         self._comm, self._grad, self.trainers = comm, None, {}
-        self._protection, self.overlaps = protection, overlaps
+        self._protection, self._copying = protection, copying
+
+    def can_divide(self) -> bool:
+        return self._copying.divides()
 
     def section(self, names: Sequence[str]) -> Weights:
         part = Weights.__new__(Weights)
@@ -117,46 +144,82 @@ class Weights(Arena):
             group.allreduce(values.flat, "mean", **options)
             upload(self._pairs(values).values())
 
+    @outside_modes()
     def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
-        entries, is_stale = [*self._filled(into).values()], self._protection.is_stale
-        if not self.overlaps() or _device_of(entries) is None:
-            Download(self._pairs(into).values()).wait()
-            if is_stale:
-                into.flat[:1] = np.nan
+        entries, is_stale = self._filled(into), self._protection.is_stale
+        flats = {name: flat_of(it.memory, it.host) for name, it in entries.items()}
+        spans = self._spans(into, self.comm.rank)
+        sources = [flats[it.name][it.in_tensor] for it in spans]
+        arrays = [into.flat[it.in_buffer] for it in spans]
+        if not spans:
             return None
-        outgoing = Outgoing(entries)
-        flag = None if is_stale is None else Outgoing([_Entry(is_stale)])
+        if not self._copying.overlaps() or _device_of(entries.values()) is None:
+            Download(zip(sources, map(tensor_on, arrays), strict=True)).wait()
+            if is_stale:
+                arrays[0][:1] = np.nan
+            return None
+        copies, flag = [Outgoing(sources, arrays)], np.zeros(1, bool)
+        if is_stale is not None:
+            copies.append(Outgoing([is_stale[None]], [flag]))
 
         def finish() -> None:
-            elementwise(np.copyto, into.flat, outgoing.wait().view(into.dtype))
-            if flag is not None and flag.wait().any():
-                into.flat[:1] = np.nan
+            while copies:
+                copies.pop().wait()
+            if flag[0]:
+                arrays[0][:1] = np.nan
 
         return finish
 
     def start_write(
         self, values: FlatArrays, before: Array | None, *, adds: bool = False
     ) -> Callable[[float], None]:
-        if not adds and before is None:
-            return lambda mixing: self._replace(values)
-        entries = self._filled(values)
-        change = values.flat if before is None else values.flat - before
-        device, incoming = _device_of(entries.values()), None
-        if device is not None:
-            as_bytes = change.view(np.uint8)
-            incoming = Incoming(device, change.nbytes, lambda it: np.copyto(it, as_bytes))
+        entries, spans = self._filled(values), self._spans(values, self.comm.rank)
+        result = values.flat if before is None else values.flat - before
+        arrays, adds = [result[it.in_buffer] for it in spans], adds or before is not None
+        device = _device_of(entries.values()) if adds and spans else None
+        incoming = None if device is None else Incoming(device, arrays)
 
         @outside_modes()
         def finish(mixing: float) -> None:
-            if incoming is not None:
-                names = iter(entries)
-                incoming.blend([*entries.values()], lambda *both: self._add(next(names), *both))
-                return
-            for name, entry in entries.items():
-                with changing(entry.memory, entry.host) as flat:
-                    self._add(name, flat, tensor_on(change[values.slice_of(name)]).to(flat.device))
+            with ExitStack() as stack:
+                flats = {
+                    name: stack.enter_context(changing(entry.memory, entry.host))
+                    for name, entry in entries.items()
+                }
+                own = [
+                    (span.name, flats[span.name][span.in_tensor], tensor_on(array))
+                    for span, array in zip(spans, arrays, strict=True)
+                ]
+                if adds:
+                    for name, flat, new in own:
+                        change = new.to(flat.device) if incoming is None else incoming.take(flat)
+                        self._add(name, flat, change)
+                else:
+                    self._replace(own)
+                if values.is_divided:
+                    self._share(values, flats)
 
         return finish
+
+    def _spans(self, part: FlatArrays, rank: int) -> list[_Span]:
+        """The values that a rank has in its buffer, in order."""
+        count, found = part.layout.count, []
+        for held in self.comm.topology.held(count, rank) if part.is_divided else [slice(0, count)]:
+            for name, place in part.layout.parts.items():
+                start, stop = max(held.start, place.start), min(held.stop, place.stop)
+                if start < stop:
+                    in_tensor = slice(start - place.start, stop - place.start)
+                    found.append(_Span(name, in_tensor, slice(start, stop)))
+        return found
+
+    def _share(self, part: FlatArrays, flats: Mapping[str, Tensor]) -> None:
+        """Gives all ranks of this host the values that each has written. Collective among them."""
+        ranks = self.comm.topology.neighbours(self.comm.rank)
+        if len(ranks) > 1:
+            group = self._copying.host_group()
+            for rank in ranks:
+                for span in self._spans(part, rank):
+                    dist.broadcast(flats[span.name][span.in_tensor], rank, group)
 
     def _add(self, name: str, flat: Tensor, change: Tensor) -> None:
         protection, is_stale = self._protection, self._protection.is_stale
@@ -167,13 +230,14 @@ class Weights(Arena):
         if name not in protection.resting:
             flat.add_(change)
 
-    @outside_modes()
-    def _replace(self, values: FlatArrays) -> None:
-        pairs, protection = self._pairs(values), self._protection
-        for name in pairs.keys() & protection.pruned:
-            tensor, new = pairs[name]
-            pairs[name] = tensor, new.clone().masked_fill_(to_host([tensor == 0])[0], 0)
-        upload(pair for name, pair in pairs.items() if name not in protection.resting)
+    def _replace(self, own: Sequence[tuple[str, Tensor, Tensor]]) -> None:
+        """Gets names, flat parts of their tensors, and new values on the host."""
+        pruned, resting = self._protection.pruned, self._protection.resting
+        upload(
+            (flat, new.masked_fill(to_host([flat == 0])[0], 0) if name in pruned else new)
+            for name, flat, new in own
+            if name not in resting
+        )
 
     def _copy(self) -> FlatArrays:
         values = FlatArrays(self.layout, np.empty(self.layout.count, self.dtype))
@@ -200,14 +264,14 @@ def weights_of(
     tensors: Mapping[str, Tensor],
     comm: Communicator,
     protection: Protection | None = None,
-    overlaps: Callable[[], bool] = bool,
+    copying: Copying | None = None,
 ) -> tuple[Weights, ...]:
     """An arena for each dtype; not collective."""
     by_dtype: dict[np.dtype[Any], dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
         by_dtype.setdefault(Form.of(local_of(tensor)).array_dtype, {})[name] = tensor
     protection = protection or Protection()
-    return tuple(Weights(it, comm, protection, overlaps) for it in by_dtype.values())
+    return tuple(Weights(it, comm, protection, copying or Copying()) for it in by_dtype.values())
 
 
 def _device_of(entries: Collection[_Entry]) -> torch.device | None:

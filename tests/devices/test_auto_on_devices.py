@@ -199,10 +199,10 @@ def test_a_captured_pass_neither_waits_nor_sends_and_steps_average_its_replays(m
 @simulated
 @pytest.mark.parametrize(
     ("host", "device", "lack"),
-    [(9000, 2048, None), (8000, 2048, "8.19 kB .* host"), (9000, 2000, "2.05 kB .* device")],
+    [(4100, 2048, None), (4000, 2048, "4.1 kB .* host"), (4100, 2000, "2.05 kB .* device")],
 )
-def test_the_check_of_memory_counts_pinned_buffers_and_the_device(host, device, lack):
-    """A fragment has 2,048 bytes. The host has two of it, and a pinned buffer for each way."""
+def test_the_check_of_memory_counts_the_host_and_the_device(host, device, lack):
+    """A fragment has 2,048 bytes, and the host has two of it."""
 
     def body(comm, own_device):
         model = nn.ParameterList(torch.zeros(512, device=own_device) for _ in range(2))

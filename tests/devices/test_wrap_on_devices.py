@@ -52,6 +52,19 @@ def test_steps_without_a_round_do_not_involve_the_host(tmp_path):
     assert re.search(r"program's .*collective.* at \S+device_costs.py:\d+", local.said)
 
 
+@pytest.mark.skipif(not SIM, reason="only the simulated device counts its copies")
+@pytest.mark.parametrize(
+    "rounds", [{}, {"fragments": 2, "delay": 1}], ids=["blocking", "background"]
+)
+def test_each_value_leaves_the_devices_of_a_host_once_per_period(tmp_path, rounds):
+    setting = fixed(period=2, bits=2, direct=True, outer_momentum=0.5, **rounds)
+    run_forked([job := Job(["host_costs.py", "512"], tmp_path, setting, "3+1")], wrapped=True)
+    found = [job.result(f"costs-{rank}.pt") for rank in range(4)]
+    for way in ("to_host", "to_device"):
+        assert [it[way] for it in found] == pytest.approx([4 / 3, 4 / 3, 4 / 3, 4], rel=0.01)
+    assert found[0]["digest"] == found[1]["digest"] == found[2]["digest"]
+
+
 @pytest.mark.skipif(torch.accelerator.device_count() < 4, reason="needs 4 devices")
 def test_fsdp2_within_hosts_gives_the_result_of_the_cpu(tmp_path):
     settings = {2: {"period": 4, "bits": 8, "fragments": 2, "delay": 1}}

@@ -220,11 +220,14 @@ def test_a_choice_from_slow_first_steps_is_soon_corrected_without_an_exact_avera
         train(params, training, 3)
         first, sent = training.setting, comm.traffic.sent
         train(params, training, 48)
-        return first.period, training.setting.period, 8 * (comm.traffic.sent - sent) / STEP_BITS
+        exact_steps, begin_s = 8 * (comm.traffic.sent - sent) / STEP_BITS, comm.computed()
+        train(params, training, 96)
+        return first.period, training.setting.period, exact_steps, 48 / (comm.computed() - begin_s)
 
     cold = {(rank, step): 5.0 for rank in range(4) for step in (1, 2)}
-    first, corrected, exact_steps = on_link(100, work, stragglers=cold).results[0]
-    assert first < corrected == on_link(100, work).results[0][0]
+    first, corrected, exact_steps, computing = on_link(100, work, stragglers=cold).results[0]
+    # Probes alone would give 16, but real rounds are faster.
+    assert (first, corrected) == (8, 12) and computing > 0.9
     # Fewer than five rounds of 2.25 bits in 32, with those that end a setting, and their headers.
     assert exact_steps < 0.4
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from unittest.mock import Mock
@@ -94,6 +95,44 @@ def test_it_changes_within_a_minute_if_the_link_becomes_ten_times_slower(exact_s
         0
     ]
     assert is_severer and seconds < 60
+
+
+@pytest.mark.parametrize(("exact_s", "times"), [(20, 2), (60, 2), (150, 3)])
+def test_rounds_that_take_longer_than_the_probes_say_get_another_setting(exact_s, times):
+    def work(comm):
+        (params, training), allreduce = start(comm), comm.allreduce
+
+        def slowly(buffer, op, **options):
+            if options.get("label", "").startswith("round"):
+                count = (times - 1) * options["codec"].encoded_bytes(buffer.size) // 4
+                allreduce(np.zeros(count, np.float32), "sum")
+            allreduce(buffer, op, **options)
+
+        vars(comm)["allreduce"] = slowly
+        for steps in (64, 128):
+            begin_s = comm.computed()
+            for _ in range(steps):
+                step(params, training)
+        return steps / (comm.computed() - begin_s)
+
+    assert min(simulate(work, workers=2, step_time_s=1.0, network=link(exact_s)).results) > 0.9
+
+
+def test_comparing_the_pace_makes_no_local_step_longer_and_survives_a_copy():
+    def work(comm):
+        (params, training), clock = start(comm), []
+        while training.steps < 250:
+            step(params, training)
+            clock.append(comm.computed())
+        while training._auto.plan.chooser._message is None:
+            step(params, training)
+        copied = deepcopy(training._auto.plan.chooser._message)
+        return {*np.diff(clock[50:]).round(1)}, len(copied.of_ranks(None))
+
+    network = f"wan={32 * VALUES / 5}bit/s,750ms"
+    for seconds, ranks in simulate(work, workers=2, step_time_s=1.0, network=network).results:
+        # A round takes 0.75 s and 1.125 bits in 32 of 5 s.
+        assert seconds == {1, 1.9} and ranks == 2
 
 
 def test_a_loader_that_delivers_in_bursts_counts_with_its_mean_time():

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
 
-import numpy as np
 import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.comm.contract import Array
-from localsgd.comm.cores import elementwise
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device.access import Slot, claim_for_device, fetch, is_fetched
-from localsgd.torch.device.flat import flat_of
+from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 from localsgd.torch.device.transfers import to_host
 
@@ -84,8 +81,8 @@ class TensorArena(Arena):
         slots = self._slots_of(into)
         if _device_of(slots) is None or is_fetched(slots):
             return super().start_read(into)
-        outgoing = Outgoing(slots)
-        return lambda: elementwise(np.copyto, into.flat, outgoing.wait().view(into.dtype))
+        with outside_modes():
+            return Outgoing([flat_of(it.memory, it.host) for it in slots], [into.flat]).wait
 
     def start_write(
         self, values: FlatArrays, before: Array | None, *, adds: bool = False
@@ -94,22 +91,19 @@ class TensorArena(Arena):
         device = _device_of(slots)
         if device is None:
             return on_host
+        incoming = Incoming(device, [values.flat if before is None else values.flat - before])
 
-        def fill(room: Array) -> None:
-            if before is None:
-                elementwise(np.copyto, room.view(values.dtype), values.flat)
-            else:
-                elementwise(np.subtract, values.flat, before, room.view(values.dtype))
-
-        incoming = Incoming(device, values.flat.nbytes, fill)
-
+        @outside_modes()
         def finish(mixing: float) -> None:
             if _device_of(slots) != device or not claim_for_device(slots):
                 on_host(mixing)
-            elif adds or before is not None:
-                incoming.blend(slots, Tensor.add_)
-            else:
-                incoming.blend(slots, partial(_mix, float(values.dtype.type(mixing))))
+                return
+            for slot in slots:
+                with changing(slot.memory, slot.host) as flat:
+                    if adds or before is not None:
+                        flat.add_(incoming.take(flat))
+                    else:
+                        _mix(float(values.dtype.type(mixing)), flat, incoming.take(flat))
 
         return finish
 

@@ -1,91 +1,72 @@
 """Copies of a fragment that overlap training, on one side stream for each device.
 
 1. The training's stream packs the fragment into one buffer. The next step may now change it.
-2. The side stream waits for that, and copies the buffer to pinned memory.
-3. A background thread waits for the copy, runs the round, and copies the result to the device.
-4. When the result is due, the training's stream waits for that copy, and blends.
+2. A background thread copies that buffer to the host on the side stream, runs the round, and copies
+   the result to the device.
+3. When the result is due, the training's stream waits for that copy, and blends.
 
 So the thread that trains never waits for the device.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
-from typing import Any, Protocol
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from localsgd.comm.contract import Array
 from localsgd.torch.comm import outside_modes
-from localsgd.torch.device.flat import changing, flat_of
-from localsgd.torch.device.pinning import pinned
+from localsgd.torch.device.transfers import Download, Pair, upload
 from localsgd.torch.versions import device_index
 
 
-class Ordered(Protocol):
-    """A tensor's ``memory``, and another tensor with the order of its elements on the ``host``."""
-
-    @property
-    def memory(self) -> Tensor: ...
-
-    @property
-    def host(self) -> Tensor: ...
-
-
 class Outgoing:
-    """The current values of parameters of one device, on their way to the host."""
+    """The current values of flat tensors of one device, on their way to arrays of the host."""
 
     @outside_modes()
-    def __init__(self, slots: Sequence[Ordered]) -> None:
-        packed = torch.cat([flat_of(slot.memory, slot.host) for slot in slots])
-        with aside(packed.device) as side:
-            self._host = _buffer(packed.nbytes)
-            self._host.copy_(packed.view(torch.uint8), non_blocking=self._host.is_pinned())
-            self._event = side.record_event()
-        packed.record_stream(side)
+    def __init__(self, flats: Sequence[Tensor], arrays: Sequence[Array]) -> None:
+        """Both have the same values one after the other, but may divide them differently."""
+        self._packed, self._arrays = torch.cat([*flats]), arrays
+        with aside(self._packed.device) as side:
+            self._packed.record_stream(side)
 
-    def wait(self) -> Array:
-        """The bytes of the parameters, one after the other, once they are here. Any thread."""
-        self._event.synchronize()
-        found: Array = self._host.numpy()
-        return found
+    @outside_modes()
+    def wait(self) -> None:
+        """Fills the arrays. Any thread."""
+        with using(_side_stream(self._packed.device)):
+            Download(_pairs(self._packed.view(torch.uint8), self._arrays)).wait()
 
 
 class Incoming:
-    """Values for parameters of one device, on their way to it."""
+    """The values of arrays, on their way to a device."""
 
     @outside_modes()
-    def __init__(self, device: torch.device, nbytes: int, fill: Callable[[Array], object]) -> None:
-        """Starts the copy of the bytes that ``fill`` writes to its argument. Any thread."""
-        side = _side_stream(device)
+    def __init__(self, device: torch.device, arrays: Sequence[Array]) -> None:
+        """Any thread."""
+        side, nbytes = _side_stream(device), sum(it.nbytes for it in arrays)
         with using(side):
-            host = _buffer(nbytes)
-            fill(host.numpy())
-            self._values = host.to(device, non_blocking=host.is_pinned())
-            self._event = side.record_event()
+            self._rest = torch.empty(nbytes, dtype=torch.uint8, device=device)
+            upload(_pairs(self._rest, arrays))
+            self._event: torch.Event | None = side.record_event()
 
-    @outside_modes()
-    def blend(self, slots: Sequence[Ordered], how: Callable[[Tensor, Tensor], object]) -> None:
-        """Calls ``how(parameter, values)`` for each, with flat tensors, on the current stream."""
-        stream = torch.accelerator.current_stream(self._values.device)
-        stream.wait_event(self._event)
-        self._values.record_stream(stream)
-        rest = self._values
-        for slot in slots:
-            with changing(slot.memory, slot.host) as flat:
-                how(flat, rest[: flat.nbytes].view(flat.dtype))
-            rest = rest[flat.nbytes :]
+    def take(self, like: Tensor) -> Tensor:
+        """The next values, as many as a flat tensor has, for use on the current stream."""
+        if self._event is not None:
+            stream = torch.accelerator.current_stream(self._rest.device)
+            stream.wait_event(self._event)
+            self._rest.record_stream(stream)
+        taken, self._rest, self._event = self._rest[: like.nbytes], self._rest[like.nbytes :], None
+        return taken.view(like.dtype)
 
 
-def _buffer(nbytes: int) -> Tensor:
-    """Pinned bytes; ordinary ones if the system has too few, as WSL2 may. Their copies block."""
-    try:
-        return pinned(nbytes)
-    except RuntimeError:
-        return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+def _pairs(packed: Tensor, arrays: Sequence[Array]) -> Iterator[Pair]:
+    parts = torch.split(packed, [it.nbytes for it in arrays])
+    return zip(parts, (torch.from_numpy(it.view(np.uint8)) for it in arrays), strict=True)
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """Copies of many tensors between devices and the host, in order with the current stream.
 
-Pinned memory is copied directly. Other memory goes through two pinned buffers of 32 MiB, which
+Pinned memory is copied directly. Other memory goes through two pinned buffers of 8 MiB, which
 costs a pass over it and a wait for each piece. No device is ever given pageable memory, since
 vendors differ in when they read it.
 """
@@ -22,7 +22,7 @@ from localsgd.torch.versions import device_index
 # A tensor, and a dense one on the host with its shape and dtype.
 Pair: TypeAlias = "tuple[Tensor, Tensor]"
 
-PIECE_BYTES = 32 << 20
+PIECE_BYTES = 8 << 20
 
 
 class Download:
@@ -114,7 +114,7 @@ def _download_in_pieces(device: torch.device, pairs: Sequence[Pair]) -> None:
 
     for piece in _pieces(device, pairs):
         for there, staging, _ in piece:
-            staging.copy_(there, non_blocking=True)
+            staging.copy_(there, non_blocking=staging.is_pinned())
         event = torch.accelerator.current_stream(device).record_event()
         running.append((event, [(staging, here) for _, staging, here in piece]))
         if len(running) == 2:
@@ -126,7 +126,7 @@ def _upload_in_pieces(device: torch.device, pairs: Sequence[Pair]) -> None:
     running: list[torch.Event] = []
     for piece in _pieces(device, pairs):
         for there, staging, here in piece:
-            there.copy_(staging.copy_(here), non_blocking=True)
+            there.copy_(staging.copy_(here), non_blocking=staging.is_pinned())
         running.append(torch.accelerator.current_stream(device).record_event())
         if len(running) == 2:
             # Otherwise a busy device would have the whole model in pinned buffers.
@@ -140,7 +140,7 @@ def _pieces(
     rest, left = [*reversed(pairs)], sum(len(here) for _, here in pairs)
     while left:
         with device_index(device.index):
-            room, piece = pinned(min(left, PIECE_BYTES)), []
+            room, piece = _staging(min(left, PIECE_BYTES)), []
         left -= len(room)
         while len(room):
             there, here = rest.pop()
@@ -150,6 +150,14 @@ def _pieces(
             if count < len(here):
                 rest.append((there[count:], here[count:]))
         yield piece
+
+
+def _staging(nbytes: int) -> Tensor:
+    """Pinned bytes; ordinary ones if the system has too few, as WSL2 may. Their copies block."""
+    try:
+        return pinned(nbytes)
+    except RuntimeError:
+        return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
 
 
 def _by_device(pairs: Iterable[Pair]) -> dict[torch.device, list[Pair]]:

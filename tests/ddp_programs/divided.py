@@ -1,0 +1,41 @@
+"""Trains three times: as usual, with rounds that copy each rank's whole model, and with a mishap.
+
+Arguments: the dtype and the width of the model.
+"""
+
+import sys
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+DTYPE, WIDTH = getattr(torch, sys.argv[1]), int(sys.argv[2])
+
+
+def train(mishap=False):
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Conv2d(3, WIDTH, 2), nn.Flatten(), nn.Linear(WIDTH, WIDTH), nn.Tanh())
+    net.append(nn.Linear(WIDTH, 1)).to(DTYPE, memory_format=torch.channels_last)
+    # Fewer values of its dtype than there are ranks.
+    net.scale = nn.Parameter(torch.ones((), dtype=torch.float64))
+    net.register_forward_hook(lambda net, _, out: net.scale * out)
+    model = nn.parallel.DistributedDataParallel(net)
+    late = [*net[0].parameters()]
+    optimizer = torch.optim.AdamW([net.scale, *net[1:].parameters()], 0.01)
+    torch.manual_seed(1 + dist.get_rank())
+    for step in range(1, 25):
+        if step == 7:
+            optimizer.add_param_group({"params": late})
+        if mishap and step == 9 and dist.get_rank() == 1:
+            net[2].weight.data.fill_(torch.nan)
+        net.zero_grad()
+        (model(torch.randn(2, 3, 2, 2).to(DTYPE)) - 1).square().mean().backward()
+        optimizer.step()
+    return torch.cat([it.detach().flatten().double() for it in net.parameters()])
+
+
+dist.init_process_group("gloo")
+found = {"divided": train(), "mishap": train(mishap=True)}
+sys.modules["localsgd.wrap.weights"].Weights.can_divide = lambda _: False
+torch.save({**found, "whole": train()}, f"weights-{dist.get_rank()}.pt")
+dist.barrier()
