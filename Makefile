@@ -122,7 +122,7 @@ lint: $(TORCH)/tools ## Check style and types
 
 check: lint docs test ## Run lint, docs and test
 
-bench: $(TORCH)/torch .venv-bench-mpich/ready ## Measure the speed of rounds (root); NAMES=round_cost
+bench: $(TORCH)/torch .venv-bench-mpich/ready ## Measure the speed of rounds (root); NAMES=host_mpi
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks $(NAMES)
 
 # It continues from the results in out/race. AGAIN=PowerSGD measures the runs with that name again.
@@ -131,8 +131,15 @@ bench-race: $(TORCH)/race
 	$(TORCH)/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
 
 # It continues from the results in out/two; delete that folder after a change to the library.
-bench-two: $(TORCH)/race ## Fine-tune a model on one machine and on two (root; an hour)
+bench-two: $(TORCH)/ready ## Fine-tune a model on one machine and on two (root)
 	$(TORCH)/bin/python -m benchmarks.two
+
+# Both continue from the results in out/pace.
+bench-pace: $(TORCH)/race ## Compare wrap with its peers at the pace of a GPU (root)
+	$(TORCH)/bin/python -m benchmarks.pace
+
+bench-pace-loss: $(TORCH)/ready
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.pace.loss
 
 # It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.
 # Tune all methods of the race by one search, on simulated trainings.

@@ -14,7 +14,7 @@ from benchmarks.jobs import ROOT
 from benchmarks.readme import rewrite
 from benchmarks.report import Report
 
-SCRIPTS = ("host_mpi", "round_cost", "hosts_distant", "hosts_peers")
+SCRIPTS = ("host_mpi", "hosts_distant", "hosts_peers")
 # Whole trainings and simulations, of up to half an hour: only when they are asked for.
 LONG = ("simulate", "gpt_loss", "decoupled", "decoupled_quality")
 

@@ -21,13 +21,21 @@ _TITLES = {
     "host_mpi": "Compared with MPI",
     "hosts_distant": "Distant hosts",
     "hosts_peers": "Compared with MPI and torch",
+    "pace": "Time spent computing",
+    "pace_loss": "Loss with these settings",
     "race_entries": "Time to the same loss",
-    "round_cost": "Cost of a round",
+    "round_floor": "Cost of a round",
     "simulate": "Accuracy and speed",
     "two": "Whole trainings",
-    "two_steps": "Single steps",
     "two_unlike": "A slower second machine",
 }
+
+
+def publish(reports: Sequence[Report]) -> None:
+    """Rewrites these sections, and prints them with their goals."""
+    rewrite(ROOT / "benchmarks/README.md", reports)
+    for report in reports:
+        print(report.markdown(), *report.goals, sep="\n")
 
 
 def rewrite(path: Path, reports: Sequence[Report]) -> None:

@@ -21,6 +21,8 @@ from typing import Any
 import numba
 import numpy as np
 
+from benchmarks.readme import publish
+from benchmarks.report import Report
 from localsgd import Arena, AutoSGD, optim, run_threads
 from localsgd.comm.contract import Array, Communicator
 
@@ -107,17 +109,24 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
     os.environ.update(LOCALSGD_COMPILE="first", LOCALSGD_THREADS="1")
-    os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
+    os.sched_setaffinity(0, [max(cores := os.sched_getaffinity(0))])
     normal = np.resize(np.random.default_rng(0).standard_normal(1_000_003, np.float32), _COUNT)
-    print("dtype     bits  delay  floor, ns  round, ns  ratio  without copies")
+    question = "How many nanoseconds of one core does a direct round take for each parameter?"
+    report = Report(
+        "round_floor", question, notes=[" ".join(str(__doc__).split("\n\n")[2].split())]
+    )
+    report.columns = ["parameters", "bits", "delay", "floor", "round", "ratio", "without copies"]
     for dtype in options.dtypes:
         floor = _floor(values := normal.astype(dtype))
         for bits, delay in product(options.bits, options.delays):
             setting = {**_DIRECT, "bits": bits, "delay": delay, "fragments": 2 if delay else 1}
             work = partial(_times, values=values, floor=floor, setting=setting, runs=options.runs)
             least, whole, copies = run_threads(2, work, hosts="1+1")[0]
-            line = f"{dtype:8}{bits:6}{delay:7}{least:11.2f}{whole:11.2f}{whole / least:7.2f}"
-            print(line + f"{(whole - copies) / least:16.2f}" * bool(delay), flush=True)
+            cells = [f"{it:.2f}" for it in (least, whole, whole / least)]
+            bare = f"{(whole - copies) / least:.2f}" if delay else ""
+            report.rows.append([dtype, str(bits), str(delay), *cells, bare])
+    os.sched_setaffinity(0, cores)
+    publish([report])
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from torch import Tensor
 from benchmarks.two.train import RANK, SIZE, WARMUP, model_of
 from localsgd.torch import AutoSGD, ShardSampler, world
 
-BATCH, CONTEXT, STEPS, LR, SLOWDOWNS = 48, 64, 48, 1e-3, (1, 2, 4)
+BATCH, CONTEXT, STEPS, LR, SLOWDOWNS = 48, 64, 48, 1e-3, (1, 2)
 _HELD_OUT = 64
 
 
