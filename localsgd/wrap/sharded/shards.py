@@ -24,6 +24,8 @@ from localsgd.wrap.training import Training
 if TYPE_CHECKING:
     from localsgd.wrap.job import Job
 
+_COPIES = "the optimizer has master weights: give it the model's own parameters"
+
 
 class Shards:
     """The library averages gradients within a host; in synchronous steps, this does the rest.
@@ -44,11 +46,17 @@ class Shards:
         self.training: Training | None = None
         self._route: Route | None = None
         self._optimizers: Sequence[Optimizer] = ()
+        self._param_count = 0
         self._known: WeakSet[Optimizer] = WeakSet()
 
     @property
     def is_connected(self) -> bool:
         return self._begin_s > 0
+
+    @property
+    def _has_grown(self) -> bool:
+        """Whether an optimizer has new parameters, as from ``add_param_group``."""
+        return _count_params(self._optimizers) > self._param_count
 
     def connect(self, device_type: str) -> None:
         """Call it when a model is about to take its first pass."""
@@ -95,8 +103,11 @@ class Shards:
 
     def training_for(self, optimizer: Optimizer, *, has_closure: bool) -> Training | None:
         """The training in which an optimizer is about to step. Collective if it is new."""
+        if self.reduced and any(map(is_shard, params_of(optimizer))):
+            remedy = "turn off the optimizer in the backward pass"
+            raise hosts.refusal("optimizer.step() after backward()", remedy)
         is_used = has_closure or self.training is not None
-        if self.is_connected and is_used and optimizer not in self._optimizers:
+        if self.is_connected and is_used and (optimizer not in self._optimizers or self._has_grown):
             was_local = self._route is None
             # One that returns takes turns with the others; a new one replaces them.
             self._choose(
@@ -113,7 +124,7 @@ class Shards:
         for optimizer in reversed(optimizers):
             if not (own := {*filter(is_shard, params_of(optimizer))}) <= taken:
                 chosen, taken = [optimizer, *chosen], taken | own
-        if chosen and chosen != [*self._optimizers]:
+        if chosen and (chosen != [*self._optimizers] or self._has_grown):
             groups = (group["params"] for each in chosen for group in each.param_groups)
             self.start(chosen, [*dict.fromkeys(it for of in groups for it in of if it in taken)])
 
@@ -123,9 +134,12 @@ class Shards:
         if earlier is not None:
             earlier.end()
         self._optimizers, self.training = optimizers, None
+        self._param_count = _count_params(optimizers)
         self._known.update(optimizers)
         self.params = {f"shard {number}": it for number, it in enumerate(shards)}
-        if reason := self._job.obstacle(optimizers, ()):
+        # Rounds would take them for frozen.
+        are_copies = not any(shard.requires_grad for shard in shards)
+        if reason := _COPIES if are_copies else self._job.obstacle(optimizers, ()):
             self.follow(Setting())
             say_once(f"the hosts average all gradients, since {reason}")
             return
@@ -133,3 +147,7 @@ class Shards:
         self.training.is_step_due = earlier is not None and earlier.is_step_due
         say_once(f"AutoSGD synchronizes the shards of {self.comm.size} hosts", logging.INFO)
         self.training.look_ahead(computed_s if earlier is None else 0.0)
+
+
+def _count_params(optimizers: Sequence[Optimizer]) -> int:
+    return sum(len(group["params"]) for each in optimizers for group in each.param_groups)
