@@ -49,9 +49,17 @@ def intercept(job: Job, shards: Shards) -> None:
         return original(*arguments, **named)
 
     def end_gathering(original: Any, gathered: Any, *error: Any) -> None:
+        """Only one rank of the job may have changed them. A new engine copies its whole model."""
+        if not (gathered.enabled and gathered.src_rank is not None and shards.is_connected):
+            original(gathered, *error)
+            return
+        # The only rank of a host may have written to its partitions directly.
+        is_alone = of_host().size() == 1
+        before = {it: it.ds_tensor.clone() for it in gathered.params if not is_alone}
         original(gathered, *error)
-        # Only one rank of the job has changed them. A new engine copies its whole model.
-        if gathered.enabled and gathered.src_rank is not None and shards.is_connected:
+        # Code that only reads names a modifier, too; save_16bit_model does for the whole model.
+        is_changed = is_alone or not all(it.ds_tensor.equal(old) for it, old in before.items())
+        if any(hosts.workers().collect_ranks(is_changed, label="gathered parameters")):
             hosts.copy_from_first(param.ds_tensor for param in gathered.params)
 
     def configure_model(original: Any, made: Any, model: Any) -> None:
@@ -59,6 +67,8 @@ def intercept(job: Job, shards: Shards) -> None:
         if made.mpu is not None or made.mesh_device is not None or made.has_moe_layers:
             remedy = "turn off tensor, pipeline, sequence and expert parallelism"
             raise hosts.refusal("DeepSpeed with only data parallelism", remedy)
+        if made.zero_quantized_gradients():
+            raise hosts.refusal("ZeRO's plain reduction", "remove zero_quantized_gradients")
         # Its data loader and its batch size must count all ranks.
         made.dp_world_size = dist.get_world_size()
         hosts.copy_from_first(getattr(it, "ds_tensor", it) for it in model.parameters())
@@ -73,7 +83,9 @@ def intercept(job: Job, shards: Shards) -> None:
                 "ZeRO without offloading", "remove offload_optimizer and offload_param"
             )
         original(made, *arguments)
-        made.optimizer.step = _Partitions(job, shards, made.optimizer).step
+        # Engines may take turns, as an actor and a critic do.
+        (own := Shards(job)).connect(made.device.type)
+        made.optimizer.step = _Partitions(job, own, made.optimizer).step
         say_once(
             "DeepSpeed's checkpoints are now those of a job on one host. They resume with "
             "--shard-per-host, but not in a job that shards over all ranks"
@@ -120,10 +132,12 @@ class _Partitions:
             self._job.is_stepping = True
             if pieces:
                 shards.start([zero.optimizer], pieces)
-            elif shards.training is not None and zero.optimizer not in shards.training.optimizers:
-                raise hosts.refusal("one DeepSpeed engine that trains at a time", "use only one")
             numbers = range(len(self._masters))
-            shards.average([it for number in numbers for it in zero.averaged_gradients[number]])
+            gradients = [it for number in numbers for it in zero.averaged_gradients[number]]
+            shards.average(gradients)
+            if not getattr(zero, "gradient_average", True):
+                for gradient in gradients:
+                    gradient.mul_(shards.comm.size)
             if (training := shards.training) is None:
                 return step(None)
             meets = training.averager.is_due()
