@@ -9,6 +9,8 @@ MODES = {
     "exact": {"LOCALSGD_WRAP": json.dumps({"shard_per_host": True, "settings": {}})},
     "local": {"LOCALSGD_WRAP": json.dumps({"shard_per_host": True}), **SLOW_LINK},
 }
+# Hosts are equal after every second step.
+PERIOD_2 = {"LOCALSGD_WRAP": json.dumps({"shard_per_host": True, "settings": {0: {"period": 2}}})}
 
 
 def run(folder, mode, *names, hosts="2+2", imports=(), **variables):
@@ -28,6 +30,11 @@ def assert_close(own, plain):
     """Means are summed in another order."""
     for name in ("weights", "norms"):
         assert (own[name] - plain[name]).abs().max() < 1e-5, name
+
+
+def assert_refused(errors, remedies):
+    for error, remedy in zip(errors, remedies, strict=True):
+        assert error.startswith("--shard-per-host needs") and remedy in error, errors
 
 
 def assert_learns(own, plain):

@@ -9,6 +9,7 @@ import sys
 from contextlib import nullcontext
 from itertools import islice
 from pathlib import Path
+from runpy import run_path
 
 import torch
 import torch.distributed as dist
@@ -128,17 +129,103 @@ def nan_and_reset():
     return (net.weight.full_tensor() - 5).abs().max().item()
 
 
-def part_of_the_ranks():
-    return fsdp2(mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))["data"])
+def vector(tensors):
+    return torch.cat([it.full_tensor().data.flatten() for it in tensors])
 
 
-def fsdp1(name="fsdp1", use_orig_params=True):
+def added_group():
+    net = fsdp.fully_shard(network())
+    optimizer = torch.optim.AdamW([*net[0].parameters(), *net[3].parameters()], 1e-2)
+    for step, loss in enumerate(islice(losses(net), 4)):
+        loss.backward()
+        optimizer.step(), optimizer.zero_grad()
+        if step == 1:
+            optimizer.add_param_group({"params": net[2].requires_grad_().parameters()})
+    return vector(net.parameters())
+
+
+def master_weights():
+    net = fsdp.fully_shard(nn.Linear(16, 4, bias=False))
+    optimizer = torch.optim.AdamW([master := net.weight.detach().clone()], 1e-2)
+    for loss in islice(losses(net), 2):
+        loss.backward()
+        master.grad, net.weight.grad = net.weight.grad, None
+        optimizer.step(), net.weight.data.copy_(master)
+    return vector(net.parameters())
+
+
+def error_of(function, *arguments, **named):
+    try:
+        function(*arguments, **named)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def step_in_backward():
+    net = fsdp.fully_shard(nn.Linear(16, 4))
+    optimizer = torch.optim.SGD([net.weight], 0.1)
+    net.weight.register_post_accumulate_grad_hook(lambda _: optimizer.step())
+    next(losses(net)).backward()
+
+
+def fsdp_errors():
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
+    return [
+        error_of(fsdp2, None, mesh=mesh["data"]),
+        error_of(fsdp2, None, offload_policy=fsdp.CPUOffloadPolicy(pin_memory=False)),
+        error_of(fsdp1, None, cpu_offload=fsdp.CPUOffload(offload_params=True)),
+        error_of(fsdp1, None, sharding_strategy=fsdp.ShardingStrategy.NO_SHARD),
+        error_of(step_in_backward),
+    ]
+
+
+def with_lora():
+    from peft import LoraConfig, inject_adapter_in_model
+
+    return inject_adapter_in_model(LoraConfig(r=3, target_modules=["0", "3"]), network())
+
+
+def trainer():
+    """A Trainer with FSDP2 and LoRA, which accumulates, clips, evaluates and saves."""
+    from accelerate import DistributedType, PartialState
+    from transformers import Trainer, TrainingArguments
+
+    class Model(nn.ModuleDict):
+        def forward(self, x, labels):
+            return {"loss": cross_entropy(self["net"](x), labels)}
+
+    # accelerate shards only on what it takes for GPUs.
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
+    PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_GPU)
+    data = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]
+    args = TrainingArguments(
+        "out",
+        max_steps=4,
+        gradient_accumulation_steps=2,
+        learning_rate=1e-2,
+        max_grad_norm=0.1,
+        fsdp=True,
+        fsdp_config={"version": 2, "transformer_layer_cls_to_wrap": ["Sequential"]},
+        eval_strategy="steps",
+        eval_steps=3,
+        logging_steps=1,
+        report_to=[],
+    )
+    made = Trainer(Model({"net": with_lora()}), args, train_dataset=data, eval_dataset=data[:32])
+    made.train()
+    norms = [it["grad_norm"] for it in made.state.log_history if "grad_norm" in it]
+    return {"weights": vector(made.model.state_dict().values()), "norms": torch.tensor(norms)}
+
+
+def fsdp1(name="fsdp1", use_orig_params=True, **options):
     net = fsdp.FullyShardedDataParallel(
         network(),
         auto_wrap_policy=ModuleWrapPolicy([nn.Linear]),
         use_orig_params=use_orig_params,
         device_id=DEVICE,
         device_mesh=init_device_mesh("cpu", (4,)),
+        **options,
     )
     return with_fsdp(name, net, net.state_dict, net.clip_grad_norm_, net.no_sync)
 
@@ -147,23 +234,24 @@ def flat_parameters():
     return fsdp1(None, use_orig_params=False)
 
 
+def config_of(stage, **options):
+    options.update(stage=stage, reduce_bucket_size=5000, stage3_param_persistence_threshold=100)
+    sizes = {"train_batch_size": 128, "train_micro_batch_size_per_gpu": 16}
+    return {**sizes, "gradient_clipping": 0.4, "zero_optimization": options}
+
+
+def engine_of(net, config):
+    optimizer = torch.optim.AdamW([it for it in net.parameters() if it.requires_grad], 1e-2)
+    return deepspeed.initialize(model=net, optimizer=optimizer, config=config)[0]
+
+
+def gathered(net):
+    with deepspeed.zero.GatheredParameters([*net.parameters()]):
+        return {name: it.detach().clone() for name, it in net.named_parameters()}
+
+
 def zero(stage, folder):
-    import deepspeed
-
-    def whole():
-        with deepspeed.zero.GatheredParameters([*net.parameters()]):
-            return {name: it.detach().clone() for name, it in net.named_parameters()}
-
-    # Otherwise it compiles an extension for inference on the CPU.
-    deepspeed.ops.__compatible_ops__ = {}
-    deepspeed.init_distributed("gloo", auto_mpi_discovery=False)
-    config = {
-        "train_batch_size": 128,
-        "train_micro_batch_size_per_gpu": 16,
-        "gradient_clipping": 0.4,
-    }
-    options = {"reduce_bucket_size": 5000, "stage3_param_persistence_threshold": 100}
-    config["zero_optimization"] = {"stage": stage, **options}
+    config = config_of(stage, stage3_gather_16bit_weights_on_model_save=True)
     pretrained = network().state_dict()
     with deepspeed.zero.Init(config_dict_or_path=config, enabled=stage == 3):
         net = network(seed=2)
@@ -171,17 +259,68 @@ def zero(stage, folder):
     with deepspeed.zero.GatheredParameters([*net.parameters()], modifier_rank=0):
         if RANK == 0:
             net.load_state_dict(pretrained)
-    optimizer = torch.optim.AdamW([it for it in net.parameters() if it.requires_grad], 1e-2)
-    engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=config)
+    engine = engine_of(net, config)
     if resumes := os.path.exists(folder):
         assert engine.load_checkpoint(folder)[0]
-    loaded, norms = whole(), []
+    loaded, norms = gathered(net), []
     for number, loss in enumerate(losses(engine)):
         engine.backward(loss), engine.step()
         norms += [float(engine.get_global_grad_norm())] if number % 2 else []
     if not resumes:
-        engine.save_checkpoint(folder)
-    return figures(whole(), norms, loaded)
+        engine.save_checkpoint(folder), engine.save_16bit_model(folder)
+    found = figures(gathered(net), norms, loaded)
+    # In stage 1 the converter leaves out frozen weights.
+    if RANK == 0 and stage > 1:
+        converter = run_path(f"{folder}/zero_to_fp32.py")
+        state = converter["get_fp32_state_dict_from_zero_checkpoint"](folder)
+        found["converted"] = torch.cat([state[name].flatten() for name in loaded])
+    with deepspeed.zero.GatheredParameters([net[2].bias], modifier_rank=0):
+        if RANK == 0:
+            net[2].bias.data.fill_(5)
+    return {**found, "written": gathered(net)["2.bias"]}
+
+
+def engines():
+    """They take turns, for two steps."""
+    made = {
+        "lora": engine_of(with_lora(), config_of(3)),
+        "sum": engine_of(network(), {**config_of(2), "gradient_allreduce_op": "sum"}),
+    }
+    for stage in (2, 3):
+        (net := network()).register_forward_pre_hook(lambda _, given: given[0].bfloat16())
+        made[f"bf16 {stage}"] = engine_of(net, {**config_of(stage), "bf16": {"enabled": True}})
+    passes = {engine: losses(engine) for engine in made.values()}
+    for engine in [*passes] * 4:
+        engine.backward(next(passes[engine])), engine.step()
+    return {
+        name: {
+            "weights": nn.utils.parameters_to_vector(gathered(engine).values()).float(),
+            "norms": torch.tensor(float(engine.get_global_grad_norm())),
+        }
+        for name, engine in made.items()
+    }
+
+
+def zero_errors():
+    from transformers import LlamaConfig, LlamaModel
+
+    # DeepSpeed itself refuses fp16 on most CPUs.
+    deepspeed.get_accelerator().is_fp16_supported = lambda: True
+    configs = [
+        {**config_of(2), "fp16": {"enabled": True}},
+        config_of(2, offload_optimizer={"device": "cpu"}),
+        config_of(3, zero_quantized_gradients=True),
+        config_of(0),
+    ]
+    experts = deepspeed.moe.layer.MoE(4, nn.Linear(4, 4), num_experts=2, ep_size=2)
+    stages = deepspeed.PipelineModule([nn.Linear(4, 4), nn.Linear(4, 4)], num_stages=2)
+    sizes = {"vocab_size": 8, "hidden_size": 8, "intermediate_size": 8}
+    llama = LlamaModel(LlamaConfig(num_hidden_layers=1, num_attention_heads=2, **sizes))
+    return [
+        *(error_of(engine_of, network(), config) for config in configs),
+        *(error_of(engine_of, net, config_of(1)) for net in (experts, stages)),
+        error_of(engine_of, llama, {**config_of(1), "tensor_parallel": {"autotp_size": 2}}),
+    ]
 
 
 def zero1():
@@ -204,5 +343,8 @@ if "ON_DEVICES" in os.environ:
 
     torch.accelerator.set_device_index((DEVICE := device_of(RANK)).index)
 dist.init_process_group("gloo" if DEVICE.type == "cpu" else BACKEND)
+# Only the tests that need it have imported it.
+if deepspeed := sys.modules.get("deepspeed"):
+    deepspeed.init_distributed("gloo", auto_mpi_discovery=False)
 torch.save({name: globals()[name]() for name in sys.argv[1:]}, f"figures-{RANK}.pt")
 dist.barrier()

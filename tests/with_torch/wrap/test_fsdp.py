@@ -1,11 +1,14 @@
 """Unchanged programs with FSDP2 and FSDP1 under ``wrap --shard-per-host``."""
 
+import json
+
 import pytest
 import torch
 
 from localsgd.torch.versions import SHARDING_TORCH, is_older
-from sharded_jobs import MODES, assert_close, assert_learns, figures, run
-from wrapped_jobs import SLOW_LINK, Job, run_forked
+from sharded_jobs import MODES, PERIOD_2, assert_close, assert_learns, assert_refused, figures, run
+from watchdog import run_program
+from wrapped_jobs import SLOW_LINK, WRAP, Job, run_forked
 
 pytestmark = [
     pytest.mark.long,
@@ -74,13 +77,42 @@ def test_a_checkpoint_has_the_first_hosts_model_and_resumes_with_and_without_wra
         assert of_plain[name]["loaded"].equal(found["plain"][0][name]["weights"])
 
 
-@pytest.mark.parametrize(
-    ("name", "hosts", "need"),
-    [
-        ("fsdp2", "2+1", "equally many consecutive ranks on each host, got [[0, 1], [2]]: start"),
-        ("part_of_the_ranks", "2+2", "data parallelism over all 4 ranks, got a model on 2: turn"),
-    ],
-)
-def test_what_cannot_work_is_refused(tmp_path, name, hosts, need):
-    job = run(tmp_path, "local", name, hosts=hosts)
+@pytest.fixture(scope="module")
+def unusual(folder):
+    names = "added_group", "master_weights", "fsdp_errors"
+    return figures(folder / "unusual", "local", *names, **PERIOD_2)
+
+
+@pytest.mark.parametrize("name", ["added_group", "master_weights"])
+def test_hosts_share_weights_that_the_optimizer_did_not_have_at_first(unusual, name):
+    assert unusual[0][name].equal(unusual[1][name])
+
+
+def test_what_cannot_work_is_refused(unusual):
+    remedies = "turn off tensor", "offloading", "offloading", "use DDP", "in the backward pass"
+    for of_host in unusual:
+        assert_refused(of_host["fsdp_errors"], remedies)
+
+
+def test_unequal_hosts_are_refused(tmp_path):
+    job = run(tmp_path, "local", "fsdp2", hosts="2+1")
+    need = "equally many consecutive ranks on each host, got [[0, 1], [2]]: start"
     assert {*job.codes} == {1} and f"--shard-per-host needs {need}" in job.said
+
+
+def test_a_version_without_a_private_name_is_refused(monkeypatch):
+    from localsgd.wrap.sharded import fsdp1
+
+    wrapper = fsdp1.FullyShardedDataParallel
+    # So that it is restored.
+    monkeypatch.setattr(wrapper, "__init__", wrapper.__init__)
+    monkeypatch.delattr(fsdp1._runtime_utils, "_reduce_grad")
+    fsdp1.intercept(None)
+    with pytest.raises(ValueError, match="needs a version with _reduce_grad: install torch"):
+        wrapper(torch.nn.Linear(1, 1))
+
+
+def test_localsgd_run_passes_the_flag_to_its_ranks():
+    flags = "--wrap", "--shard-per-host", "--settings", "{}"
+    ended = run_program([*WRAP[:-1], "run", "-n", "1", *flags, "printenv", "LOCALSGD_WRAP"])
+    assert json.loads(ended.stdout) == json.loads(MODES["exact"]["LOCALSGD_WRAP"])

@@ -1,0 +1,12 @@
+"""Imports DeepSpeed for the CPU, from its folder in the environment."""
+
+import os
+import sys
+from importlib import import_module
+
+os.environ["DS_ACCELERATOR"] = "cpu"
+sys.path.append(f"{sys.prefix}/deepspeed")
+# It tries a module of this name, and the one in this folder would build the simulated device.
+sys.modules["accelerator"] = None
+# Otherwise it compiles an extension for inference.
+import_module("deepspeed").ops.__compatible_ops__ = {}
