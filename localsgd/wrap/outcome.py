@@ -54,7 +54,7 @@ class Outcome:
         if self._watch is not None:
             self._watch.stop()
         store = new_keys(own_store(), dist.get_rank(), dist.get_world_size())
-        self._watch = Stalls(self._report, store, is_on_devices=training.device.type != "cpu")
+        self._watch = Stalls(self._report, store, training.device)
 
     def record_backward(self, wrappers: Sequence[Wrapper]) -> None:
         """Records a backward pass."""

@@ -11,16 +11,19 @@ import os
 import sys
 import threading
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
+import torch
 import torch.distributed as dist
 
 from localsgd.comm.log import log
 from localsgd.torch.comm.collectives import caller, watching
+from localsgd.torch.device import is_capturing
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.report import OWN_DECISIONS, Report
 
@@ -63,14 +66,45 @@ def stuck_ranks(waits: Sequence[Wait]) -> tuple[int, int] | None:
     return None
 
 
+class _DeviceWaits:
+    """Times how long a device waits for calls that return at once, without waiting for it."""
+
+    def __init__(self, device: torch.device, add: Callable[[Wait, float], None]) -> None:
+        self._device, self._add, self._can_time = device, add, device.type != "cpu"
+        self._pending: deque[tuple[Wait, float, Any, Any]] = deque()
+
+    @contextmanager
+    def timing(self, wait: Wait) -> Iterator[None]:
+        """A later block adds the time by which this one took longer on the device than here."""
+        if not self._can_time or is_capturing(self._device):
+            yield
+            return
+        begin, begin_s = self._mark(), time.monotonic()
+        yield
+        self._pending.append((wait, time.monotonic() - begin_s, begin, self._mark()))
+
+    def _mark(self) -> Any:
+        try:
+            while self._can_time and self._pending and self._pending[0][-1].query():
+                wait, host_s, begin, end = self._pending.popleft()
+                self._add(wait, max(0.0, begin.elapsed_time(end) / 1000 - host_s))
+            event = torch.Event(self._device, enable_timing=True)
+            event.record(torch.accelerator.current_stream(self._device))
+        except (RuntimeError, ValueError):  # the events of some devices have no clock
+            self._can_time = False
+            return None
+        return event
+
+
 class Stalls:
     """Watches the collectives of all ranks until ``stop``."""
 
-    def __init__(self, report: Report, store: Any, *, is_on_devices: bool) -> None:
-        self._report, self._store, self._is_on_devices = report, store, is_on_devices
+    def __init__(self, report: Report, store: Any, device: torch.device) -> None:
+        self._report, self._store, self._is_on_devices = report, store, device.type != "cpu"
+        self._device_waits = _DeviceWaits(device, self._add)
         self._rank, self._size = dist.get_rank(), dist.get_world_size()
-        # The id of the last collective's work, where that was started, and what is being awaited.
-        self._work_id, self._last = 0, Wait(0)
+        # Where collectives were started, and what is being awaited.
+        self._started: WeakKeyDictionary[dist.Work, Wait] = WeakKeyDictionary()
         self._current: tuple[Wait, float] | None = None
         # By line, in local steps: the time in collectives, the steps with these, the last step, and
         # how many in a row led to it.
@@ -92,10 +126,11 @@ class Stalls:
         plain = kind.wait
 
         def wait(work: Any, *arguments: Any, **options: Any) -> Any:
-            if id(work) != self._work_id:
-                return plain(work, *arguments, **options)
-            self._work_id = 0
-            return self._timed(partial(plain, work, *arguments, **options))
+            finish, started = (
+                partial(plain, work, *arguments, **options),
+                self._started.pop(work, None),
+            )
+            return finish() if started is None else self._timed(started, finish)
 
         self._patches.callback(setattr, kind, "wait", vars(kind)["wait"])
         kind.wait = wait
@@ -104,29 +139,32 @@ class Stalls:
         if (frame := caller()) is None:
             return collective()
         name, line = sys._getframe(2).f_code.co_name, f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        self._last = Wait(self._report.steps, name, line)
-        work = self._timed(collective)
-        self._work_id = id(work)
-        return work
-
-    def _timed(self, work: Callable[[], Any]) -> Any:
-        self._current = wait, begin_s = self._last, time.monotonic()
-        try:
-            return work()
-        finally:
-            self._current, seconds = None, time.monotonic() - begin_s
-            self._report.add_wait(seconds)
-            if self._report.is_local and not self._has_warned:
-                self._since_s = self._since_s or begin_s
-                self._count(wait, seconds)
-
-    def _count(self, wait: Wait, seconds: float) -> None:
-        """Records a wait in local steps, and warns once if a line causes many."""
-        line, local_s = wait.line, time.monotonic() - self._since_s
+        wait = Wait(self._report.steps, name, line)
         last, run = self._runs.get(line, (-1, 0))
-        if last != wait.steps:
+        if self._report.is_local and last != wait.steps:
             self._steps[line] += 1
             self._runs[line] = wait.steps, run + 1 if last == wait.steps - 1 else 1
+        if (work := self._timed(wait, collective)) is not None:
+            self._started[work] = wait
+        return work
+
+    def _timed(self, wait: Wait, work: Callable[[], Any]) -> Any:
+        with self._device_waits.timing(wait):
+            self._current = wait, (begin_s := time.monotonic())
+            try:
+                return work()
+            finally:
+                self._current = None
+                self._add(wait, time.monotonic() - begin_s)
+
+    def _add(self, wait: Wait, seconds: float) -> None:
+        """Records a wait, and warns once if a line causes many in local steps."""
+        self._report.add_wait(seconds)
+        if self._has_warned or not self._report.is_local:
+            return
+        self._since_s = self._since_s or time.monotonic() - seconds
+        line, local_s = wait.line, time.monotonic() - self._since_s
+        _, run = self._runs.get(line, (-1, 0))
         self._seconds[line] += seconds
         frequent = {it: taken for it, taken in self._seconds.items() if self._steps[it] >= _STEPS}
         if (total_s := sum(frequent.values())) > max(_LONG_S, _SHARE * local_s):

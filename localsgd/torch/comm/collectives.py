@@ -14,6 +14,8 @@ import torch.distributed as dist
 _COLLECTIVES = (
     *("allreduce", "allgather", "_allgather_base", "all_gather_single"),
     *("broadcast", "barrier", "reduce", "gather", "scatter"),
+    *("alltoall", "alltoall_base", "all_to_all_single", "allreduce_coalesced"),
+    *("reduce_scatter", "_reduce_scatter_base", "reduce_scatter_single"),
 )
 # Modules that only pass a collective on.
 _BETWEEN = (
