@@ -35,7 +35,6 @@ from localsgd.frameworks.rank_state import load_rank_state, rank_state
 from localsgd.frameworks.samplers import has_length_of_share, yields_own_share
 from localsgd.frameworks.shared_runs import SiteBatches
 from localsgd.frameworks.stamps import new_stamp, stamp_in, write_stamp
-from localsgd.frameworks.statistics import Gather, Statistics
 from localsgd.frameworks.stopping import Stopping
 from localsgd.frameworks.streams import dividing_by_batch
 from localsgd.frameworks.trainer_checkpoints import (
@@ -48,6 +47,7 @@ from localsgd.frameworks.trainer_checkpoints import (
 from localsgd.frameworks.trainer_shares import MAY_DIFFER, Shares, shares_of
 from localsgd.frameworks.trainings import Averaging, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
+from localsgd.torch.statistics import Gather, Statistics
 from localsgd.torch.versions import keeping_epoch, require_members, require_version
 
 # Ranks that differ in these would wait for each other in different places.
@@ -332,7 +332,8 @@ class TrainerHooks(Trainer):
 
     def store_flos(self) -> None:
         """Also combines the workers' statistics, since every log and checkpoint calls this."""
-        self._statistics.combine(self, self.comm)
+        label = f"the log or checkpoint of step {self.state.global_step}"
+        self._statistics.combine(self, lambda text: self.comm.collect(text, label=label))
         super().store_flos()
 
     def _is_divided(self, loader: Any) -> bool:

@@ -25,6 +25,7 @@ from localsgd.wrap.replica import Wrappers
 from localsgd.wrap.report import Report
 from localsgd.wrap.resuming import compare_checkpoints
 from localsgd.wrap.sharded.shards import Shards
+from localsgd.wrap.trainers import following_trainer
 from localsgd.wrap.training import Replica, Training
 
 
@@ -217,9 +218,16 @@ class Job:
         new = [optimizer for optimizer in optimizers if optimizer not in self._compared]
         compare_checkpoints(new, replica.params, replica.comm)
         self._compared.update(new)
-        training = Training(replica, optimizers, self._options, self.report, self.scales)
+        has_hosts = replica.has_levels or replica is self.shards
+        with following_trainer(len(self.report.trainings), self._is_local, has_hosts=has_hosts):
+            training = Training(replica, optimizers, self._options, self.report, self.scales)
         self.outcome.record_training(training)
         return training
+
+    def _is_local(self) -> bool:
+        """Whether the newest training takes local steps; older ones are freed at any time."""
+        newest = self.report.trainings[-1]
+        return any(it.figures is newest and it.setting.period for it in self.trainings())
 
 
 def _say_not_replaced(given: DistributedDataParallel, reason: str) -> None:

@@ -40,7 +40,7 @@ if kind == "zero3":
 arguments = TrainingArguments(
     out, max_steps=int(steps), per_device_train_batch_size=4, learning_rate=1e-3, save_steps=16,
     logging_steps=8, report_to=[], disable_tqdm=True, dataloader_pin_memory=False,
-    average_tokens_across_devices=False, **options,
+    **options,
 )  # fmt: skip
 torch.manual_seed(0)
 model = AutoModelForCausalLM.from_pretrained("model")
