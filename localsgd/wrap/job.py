@@ -219,15 +219,16 @@ class Job:
         compare_checkpoints(new, replica.params, replica.comm)
         self._compared.update(new)
         has_hosts = replica.has_levels or replica is self.shards
-        with following_trainer(len(self.report.trainings), self._is_local, has_hosts=has_hosts):
+        with following_trainer(len(self.report.trainings), self._newest, has_hosts=has_hosts):
             training = Training(replica, optimizers, self._options, self.report, self.scales)
         self.outcome.record_training(training)
         return training
 
-    def _is_local(self) -> bool:
-        """Whether the newest training takes local steps; older ones are freed at any time."""
-        newest = self.report.trainings[-1]
-        return any(it.figures is newest and it.setting.period for it in self.trainings())
+    def _newest(self) -> Training | None:
+        """The last training, unless it has ended; ranks free older ones at different times."""
+        return next(
+            (it for it in self.trainings() if it.figures is self.report.trainings[-1]), None
+        )
 
 
 def _say_not_replaced(given: DistributedDataParallel, reason: str) -> None:

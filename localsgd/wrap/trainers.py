@@ -22,23 +22,26 @@ from torch import Tensor
 from localsgd.torch.statistics import COUNTING, METRICS, SEEN, Statistics, gatherer, repeated
 from localsgd.wrap import ranks
 from localsgd.wrap.messages import say_once
+from localsgd.wrap.training import Training
 
 _MODULE = "transformers.trainer"
 _LIBRARIES = ("transformers", "accelerate", "trl")
 _EVALUATING = {"evaluate", "predict", "prediction_step"}
+# Each message begins with its length.
+_DIGITS = 12
 # By accelerator.
 _GATHERS: WeakKeyDictionary[Any, _Gathers] = WeakKeyDictionary()
 
 
 @contextmanager
 def following_trainer(
-    number: int, is_local: Callable[[], bool], *, has_hosts: bool
+    number: int, training: Callable[[], Training | None], *, has_hosts: bool
 ) -> Iterator[None]:
     """Follows the calling trainer, if any, after a block in which all ranks start a training.
 
     Args:
         number: that of the training.
-        is_local: whether the current step is a local one.
+        training: returns the current one.
         has_hosts: whether the ranks of a host average their gradients in local steps.
     """
     if (trainer := _calling_trainer()) is None:
@@ -55,7 +58,7 @@ def following_trainer(
     yield
     if ranks.own_store().check(keys):
         _intercept()
-        _GATHERS.setdefault(trainer.accelerator, _Gathers(trainer, is_local, has_hosts))
+        _GATHERS.setdefault(trainer.accelerator, _Gathers(trainer, training, has_hosts))
     else:
         say_once(
             "the trainer's statistics cross the link also in local steps, since the hosts have "
@@ -77,16 +80,20 @@ def _calling_trainer() -> Any:
 class _Gathers:
     """Those of one trainer. Each method gets the call that it stands in for."""
 
-    def __init__(self, trainer: Any, is_local: Callable[[], bool], has_hosts: bool) -> None:
+    def __init__(
+        self, trainer: Any, training: Callable[[], Training | None], has_hosts: bool
+    ) -> None:
         self._trainer: Callable[[], Any] = ref(trainer)
-        self._is_local, self._has_hosts = is_local, has_hosts
+        self._training, self._has_hosts, self._width = training, has_hosts, _DIGITS
         self._statistics, self._seen = Statistics("auto"), _SeenTokens()
 
     def gather(self, real: Callable[[], Any], own: Any) -> Any:
         caller, size = gatherer()[0], dist.get_world_size()
-        is_local = isinstance(own, Tensor) and self._is_local() and self._is_training(caller)
-        if not (is_local and self._statistics.stays_local()):
+        is_known = isinstance(own, Tensor) and caller in {COUNTING, *SEEN, *METRICS}
+        if not (is_known and self._is_training(caller)):
             return real()
+        if not (self._is_local() and self._statistics.stays_local()):
+            return self._untimed(real)
         if caller == COUNTING:
             return self._count_for_loss(own)
         if caller in SEEN:
@@ -112,6 +119,21 @@ class _Gathers:
         self._statistics = Statistics("auto")
         return real()
 
+    def _untimed(self, real: Callable[[], Any]) -> Any:
+        """Otherwise the chooser would expect local steps to take this time, too."""
+        if (training := self._training()) is None:
+            return real()
+        stopwatch = training.averager.stopwatch
+        synchronize = stopwatch.synchronize if stopwatch.is_on else lambda: None
+        synchronize()
+        with stopwatch.paused():
+            found = real()
+            synchronize()
+        return found
+
+    def _is_local(self) -> bool:
+        return (training := self._training()) is not None and training.setting.period is not None
+
     def _is_training(self, caller: tuple[str, str]) -> bool:
         trainer = self._trainer()
         if trainer is None or not trainer.is_in_train:
@@ -133,11 +155,16 @@ class _Gathers:
 
     def _collect(self, text: str) -> list[str]:
         """Uses the program's group, since ours would first finish the rounds in the background."""
-        accelerator = self._trainer().accelerator
-        own = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8).to(accelerator.device)
-        own = accelerator.pad_across_processes(own, pad_index=ord(" "))
-        found = sys.modules["accelerate.utils"].gather(own[None])
-        return [row.tobytes().decode() for row in found.cpu().numpy()]
+        message = f"{len(text):{_DIGITS}}{text}".ljust(self._width)[: self._width]
+        own = torch.frombuffer(bytearray(message.encode()), dtype=torch.uint8)[None]
+        found = sys.modules["accelerate.utils"].gather(own.to(self._trainer().accelerator.device))
+        rows = [row.tobytes().decode() for row in found.cpu().numpy()]
+        needed = _DIGITS + max(int(row[:_DIGITS]) for row in rows)
+        if needed <= self._width:
+            return [row[_DIGITS:] for row in rows]
+        # With room to spare, later logs need only one round trip.
+        self._width = needed * 5 // 4
+        return self._collect(text)
 
 
 class _SeenTokens:
