@@ -52,9 +52,13 @@ _JOINS: dict[Join, Joining] = {}
 
 def make_group(original: Original, /, *arguments: Any, **named: Any) -> Any:
     if not dist.is_initialized():
-        given = signature(original).bind(*arguments, **named).arguments
+        call = signature(original).bind(*arguments, **named)
+        given = call.arguments
         if given.get("backend") != "fake" and given.get("group_size", 0) > 1:
-            ranks.choose_network(given["store"], given["group_rank"], given["group_size"])
+            place = given["group_rank"], given["group_size"]
+            given["store"] = ranks.store_of_attempt(given["store"], *place)
+            ranks.choose_network(given["store"], *place)
+            return original(*call.args, **call.kwargs)
     return original(*arguments, **named)
 
 

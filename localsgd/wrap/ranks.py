@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterable, Mapping
 from functools import cache
@@ -41,19 +42,31 @@ _DEADLINE_S, _PAUSE_S = 60.0, 0.05
 
 def choose_network(store: Any, rank: int, size: int) -> None:
     """Tests the network before torch connects, and gives gloo and NCCL its interface."""
-    store, end_s = _DIST.PrefixStore("localsgd/network", store), time.monotonic() + _DEADLINE_S
-    # The test needs all ranks, and some may have been given an interface, or not be wrapped.
-    if not (is_needed := needs_interface()):
+    store, is_needed = _DIST.PrefixStore("localsgd/network", store), needs_interface()
+    if _all_want(store, rank, size, wants=is_needed):
+        use_interface(interface_by_store(new_keys(store, rank, size), rank, size, TIMEOUT))
+    if is_needed:
+        use_interface(interface_to_first_host())
+
+
+def store_of_attempt(store: Any, rank: int, size: int) -> Any:
+    """One without the addresses of ranks from before a restart, to which torch would connect."""
+    own = _DIST.PrefixStore("localsgd/attempt", store)
+    may_restart = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+    return new_keys(own, rank, size) if _all_want(own, rank, size, wants=may_restart) else store
+
+
+def _all_want(store: Any, rank: int, size: int, *, wants: bool) -> bool:
+    """A vote, in which ranks that are not wrapped count as against."""
+    if not wants:
         store.compare_set("all", "", "False")
     store.add(f"rank/{rank}", 1)
-    if not is_needed:
-        return
-    keys = [f"rank/{it}" for it in range(size)]
+    if not wants:
+        return False
+    keys, end_s = [f"rank/{it}" for it in range(size)], time.monotonic() + _DEADLINE_S
     while not (are_all := store.check(keys)) and time.monotonic() < end_s:
         time.sleep(_PAUSE_S)
-    if store.compare_set("all", "", str(are_all)) == b"True":
-        use_interface(interface_by_store(new_keys(store, rank, size), rank, size, TIMEOUT))
-    use_interface(interface_to_first_host())
+    return bool(store.compare_set("all", "", str(are_all)) == b"True")
 
 
 def world() -> Communicator:
