@@ -59,8 +59,8 @@ _FIRST_MARGIN, _MARGIN = 1.3, 2.0
 # A switch takes seconds and loses the outer momentum. So local steps that wait little enough only
 # change to a setting whose period, or whose severity, is lower by more than these factors.
 _PERIOD_GAIN, _SEVERITY_GAIN = 1.25, 1.5
-# See ``Costs.jitter``; simulated rounds need none.
-_JITTER = 0.3
+# See ``Costs.reserve``; simulated rounds need none.
+_RESERVE = 0.3
 # A worker is named if its steps take this many times as long as the others': in two reviews in a
 # row, or in one.
 _SLOW_WORKER, _VERY_SLOW_WORKER = 1.3, 2.0
@@ -329,8 +329,8 @@ class Chooser:
         margin = _FIRST_MARGIN if self.is_provisional else _MARGIN
         suits = not is_first and still_suits(current, costs, trainee, self._waiting, margin)
         best = choose(costs, trainee, self._waiting)
-        waits_long = excess_s(current, costs, trainee, self._waiting) > 0
-        is_late &= waits_long and best != current
+        waits_long = bool(current.period) and excess_s(current, costs, trainee, self._waiting) > 0
+        is_late = (is_late or self.is_provisional) and waits_long and best != current
         suits = not is_late and (suits or (_gains_little(current, best) and not waits_long))
         # A choice that was made before the sampler had shortened the steps gets no margin.
         if self.is_provisional and self._is_by_speed and is_shorter:
@@ -401,7 +401,7 @@ class Chooser:
         costs = self.prober.with_compression(costs, size)
         own_s = self._comm.now() - begin_s - self.prober.compiling_s
         self.probes_s = max(self._comm.collect_ranks(own_s, label=LABEL))
-        return replace(costs, jitter=0.0 if self._comm.simulated else _JITTER)
+        return replace(costs, reserve=0.0 if self._comm.simulated else _RESERVE)
 
     def _own_times(self, step: int, arenas: Sequence[Arena]) -> list[Any]:
         """What this rank tells the others; its spans of time begin again."""

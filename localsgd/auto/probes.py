@@ -28,7 +28,7 @@ _MOST_VALUES = 1 << 24
 _ENOUGH_S, _ENOUGH_LATENCIES = 0.02, 4
 # A pause of a busy machine counts as often as the model is larger than the probe. So a probe of
 # less than this share must take this long.
-_SMALL_SHARE, _ENOUGH_IF_SMALL_S = 1 / 32, 0.1
+_SMALL_SHARE, _ENOUGH_IF_SMALL_S = 1 / 8, 0.1
 _GROWTH = 4
 # If the smallest takes this long, noise matters little, and repeating probes costs much.
 _SLOW_S = 0.25

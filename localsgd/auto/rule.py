@@ -71,7 +71,8 @@ class Costs:
         int8_wait_s: how long steps with gradients in 8 bits have waited; 0 if none were timed.
         round_factor: how many times as long as predicted real rounds have taken.
         handling_s: the training thread's own work for the rounds of a period.
-        jitter: a reserve for rounds that are late, as a share of a round, or of a shorter step.
+        reserve: for all that varies or is not timed. Rounds are planned to be longer by this share,
+            at most of a step, and local steps to wait less by it.
     """
 
     step_s: float
@@ -86,7 +87,7 @@ class Costs:
     int8_wait_s: float = 0.0
     round_factor: float = 1.0
     handling_s: float = 0.0
-    jitter: float = 0.0
+    reserve: float = 0.0
 
     def times(self, load: float) -> Costs:
         """The costs on a link that carries so many times the bytes of this model."""
@@ -172,7 +173,7 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
     found = (
         setting
         for bits in ((8, 2, fewest_bits(trainee.hosts)) if compresses else (None,))
-        for setting in _local_settings(costs, trainee, allowed_s, bits)
+        for setting in _local_settings(costs, trainee, (1 - costs.reserve) * allowed_s, bits)
     )
     best = min(found, key=lambda setting: (setting.severity, setting.fragments))
     # Buffers may take half of the time that workers may wait.
@@ -200,10 +201,12 @@ def rounds_s(setting: Setting, costs: Costs, trainee: Trainee) -> float:
 
 
 def excess_s(setting: Setting, costs: Costs, trainee: Trainee, waiting: float) -> float:
-    """By how much a local step waits longer than it may, on average; negative if it waits less."""
-    fragment_s = _fragment_s(replace(costs, jitter=0.0), trainee, setting.bits, setting.fragments)
+    """By how much a local step waits longer than it may, if half of the reserve is to remain."""
+    costs = replace(costs, reserve=costs.reserve / 2)
+    fragment_s = _fragment_s(costs, trainee, setting.bits, setting.fragments)
     exposed_s = _exposed_s(costs, fragment_s, setting.fragments, setting.delay)
-    return exposed_s / (setting.period or 1) - costs.step_s * waiting / (1 - waiting)
+    allowed_s = (1 - costs.reserve) * costs.step_s * waiting / (1 - waiting)
+    return exposed_s / (setting.period or 1) - allowed_s
 
 
 def _sending_s(costs: Costs, trainee: Trainee, bits: int | None) -> float:
@@ -216,7 +219,7 @@ def _fragment_s(costs: Costs, trainee: Trainee, bits: int | None, fragments: int
     """The round of the largest fragment."""
     sending_s = _sending_s(costs, trainee, bits) * max(1 / fragments, trainee.largest)
     usual_s = costs.round_factor * (costs.latency_s + sending_s)
-    return usual_s + costs.jitter * min(usual_s, costs.step_s)
+    return usual_s + costs.reserve * min(usual_s, costs.step_s)
 
 
 def _exposed_s(costs: Costs, fragment_s: float, fragments: int, delay: int) -> float:

@@ -51,6 +51,8 @@ class Job:
         self._common: WeakSet[Optimizer] = WeakSet()
         # Those that have been in a training, in which ranks may have skipped different steps.
         self._compared: WeakSet[Optimizer] = WeakSet()
+        # Each engine of DeepSpeed has its own.
+        self._all_shards: WeakSet[Shards] = WeakSet()
 
     def trainings(self) -> list[Training]:
         found = [*{it.passes.training: None for it in [*WRAPPERS.values()] if it.passes}]
@@ -218,7 +220,9 @@ class Job:
         new = [optimizer for optimizer in optimizers if optimizer not in self._compared]
         compare_checkpoints(new, replica.params, replica.comm)
         self._compared.update(new)
-        has_hosts = replica.has_levels or replica is self.shards
+        if isinstance(replica, Shards):
+            self._all_shards.add(replica)
+        has_hosts = replica.has_levels or isinstance(replica, Shards)
         with following_trainer(len(self.report.trainings), self._newest, has_hosts=has_hosts):
             training = Training(replica, optimizers, self._options, self.report, self.scales)
         self.outcome.record_training(training)
@@ -226,9 +230,8 @@ class Job:
 
     def _newest(self) -> Training | None:
         """The last training, unless it has ended; ranks free older ones at different times."""
-        return next(
-            (it for it in self.trainings() if it.figures is self.report.trainings[-1]), None
-        )
+        found = *self.trainings(), *(it.training for it in self._all_shards)
+        return next((it for it in found if it and it.figures is self.report.trainings[-1]), None)
 
 
 def _say_not_replaced(given: DistributedDataParallel, reason: str) -> None:

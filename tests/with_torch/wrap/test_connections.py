@@ -46,6 +46,22 @@ def test_restarted_ranks_do_not_see_the_keys_of_earlier_attempts():
             store.set("question/2", "lost")
 
 
+def test_restarted_ranks_do_not_connect_to_the_addresses_of_earlier_attempts(tmp_path):
+    """As under torchrun, the store outlives them. One rank after the other is late."""
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    variables = {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
+    variables |= {"TORCHELASTIC_MAX_RESTARTS": "3", "TORCHELASTIC_RESTART_COUNT": "0"}
+    (program := tmp_path / "late.py").write_text(
+        "import datetime, os, sys, time, torch.distributed as dist\n"
+        "time.sleep(0.5 * (os.environ['RANK'] == sys.argv[1]))\n"
+        "dist.init_process_group('gloo', timeout=datetime.timedelta(seconds=30))\n"
+        "dist.barrier(dist.new_group())\n"
+    )
+    for late in "010101":
+        run_forked([job := Job([program, late], tmp_path, variables)], wrapped=True)
+        assert job.codes == [0, 0], job.said
+
+
 def test_on_a_slow_link_to_a_named_host_only_long_steps_send_exact_gradients(tmp_path):
     """The first machine's name means 127.0.1.1 there, as on Debian."""
 
