@@ -13,6 +13,7 @@ import argparse
 import itertools
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -31,6 +32,7 @@ from rich.progress import Progress
 
 import localsgd
 from localsgd.cli.launcher import SEGMENTS
+from localsgd.cli.processes import ranks_among
 
 VICTIMS = ("a rank", "mpirun", "the launcher")
 SHARED = Path("/dev/shm")
@@ -111,7 +113,8 @@ class Soaked:
         found = self.processes()
         ranks = [pid for pid, env in found.items() if any(name in env for name in _RANK_NAMES)]
         if kind == "a rank":
-            return [pid for pid in ranks if "python" in _name(pid)]
+            # The children of a rank inherit its variables, and the job survives their end.
+            return [pid for pid in ranks_among(ranks) if "python" in _name(pid)]
         return [pid for pid in found if pid not in ranks and _name(pid).startswith(("mpi", "prt"))]
 
     def left(self) -> list[str]:
@@ -136,12 +139,9 @@ class Soaked:
         segments = {str(path) for path in set(SHARED.iterdir()) - self.segments} - mapped
         # Hydra's description of the machine bears no name of the job, and stays if it is killed.
         # What a job that has failed said is kept.
-        meant = ("hwloc", "localsgd-failed-")
-        files = [
-            str(path)
-            for path in self.temporary.iterdir()
-            if not any(name in path.name for name in meant)
-        ]
+        # Python tries the folder out with a file of 8 random letters, and may be killed just then.
+        meant = re.compile(r"hwloc|localsgd-failed-|^\w{8}$")
+        files = [str(path) for path in self.temporary.iterdir() if not meant.search(path.name)]
         return [*found, *sorted(segments), *files]
 
     def _named_by_others(self) -> set[str]:

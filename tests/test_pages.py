@@ -172,12 +172,9 @@ def test_no_program_of_a_page_is_left_out() -> None:
 
 
 def test_the_speed_of_the_readme_was_measured() -> None:
-    """Every time of its table stands in the table of that link that bench-two has written."""
+    """Each row of its table is one that bench-pace has written, without the setting."""
     text = (ROOT / "benchmarks/README.md").read_text()
-    tables = dict(re.findall(r"^<!-- (\w+) -->$(.*?)^<!-- end", text, re.M | re.S))
-    rows = re.findall(r"^\| (\d+ \wbit/s) (\|.*)$", (ROOT / "README.md").read_text(), re.M)
-    assert len(rows) == 3
-    for link, cells in rows:
-        times = re.findall(r"\d+\*? \([\d.]+\)", cells)
-        measured = "".join(re.findall(f"^. {link} .*$", tables["two"], re.M))
-        assert len(times) == 3 and all(f"| {it} |" in measured for it in times)
+    table = dict(re.findall(r"^<!-- (\w+) -->$(.*?)^<!-- end", text, re.M | re.S))["pace"]
+    measured = re.sub(r"\| period [^|]*", "", table).splitlines()
+    rows = re.findall(r"^\| .*bit/s.*$", (ROOT / "README.md").read_text(), re.M)
+    assert len(rows) == 4 and {*rows} <= {*measured}

@@ -7,7 +7,8 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from statistics import median_low
+from itertools import pairwise
+from statistics import fmean, median_low
 
 from localsgd.auto.rule import Costs, Trainee, rounds_s
 from localsgd.auto.setting import Setting
@@ -39,9 +40,13 @@ class RoundTimes:
 
     def summary(self) -> list[float]:
         """The ``handling_s`` of ``Costs``, and the rounds from the latest on; empty if too few."""
-        if len(self._last) < _FEWEST_PERIODS * self._setting.fragments:
+        taken, handled = ([it[i] for it in reversed(self._last)] for i in (0, 1))
+        if not self._setting.delay:
+            # Two hosts can overtake each other in turn. The late one finds the other's values and
+            # goes on, while the early one waits for twice the time of a round.
+            taken = [*map(fmean, pairwise(taken))]
+        if len(taken) < _FEWEST_PERIODS * self._setting.fragments:
             return []
-        taken, handled = zip(*reversed(self._last), strict=True)
         return [*map(rounded, [self._per_period(handled), *taken])]
 
     def corrected(

@@ -125,7 +125,7 @@ class LocalSGDTrainer(TrainerHooks):
 
     def _share_statistics(self) -> None:
         """Adds up what the workers have counted. Collective."""
-        self._statistics.combine(self, self.comm)
+        self._statistics.combine(self, self.comm.collect)
         self.state.total_flos += sum(self.comm.collect(self.current_flos))
         self.current_flos = 0
 
