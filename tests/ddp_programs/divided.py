@@ -4,6 +4,7 @@ Arguments: the dtype and the width of the model.
 """
 
 import sys
+from contextlib import nullcontext
 
 import torch
 import torch.distributed as dist
@@ -29,8 +30,12 @@ def train(mishap=False):
         if mishap and step == 9 and dist.get_rank() == 1:
             net[2].weight.data.fill_(torch.nan)
         net.zero_grad()
-        (model(torch.randn(2, 3, 2, 2).to(DTYPE)) - 1).square().mean().backward()
-        optimizer.step()
+        # Rounds in join() are not divided. Only equal batches keep a host's ranks equal in it.
+        joins = step in (10, 19, 20) and WIDTH < 400
+        batch = torch.ones(2, 3, 2, 2) if joins else torch.randn(2, 3, 2, 2)
+        with model.join() if joins else nullcontext():
+            (model(batch.to(DTYPE)) - 1).square().mean().backward()
+            optimizer.step()
     return torch.cat([it.detach().flatten().double() for it in net.parameters()])
 
 
