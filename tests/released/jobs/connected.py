@@ -14,6 +14,7 @@ from localsgd.torch import AutoSGD
 from released.jobs.parts import AVERAGING, DATA, Model, arguments, sum_of_16
 
 COMM = connect()
+STAMP = "localsgd_stamp.json"
 
 
 def _result(trainer):
@@ -21,7 +22,8 @@ def _result(trainer):
     COMM.barrier()
     losses = [line["loss"] for line in trainer.state.log_history if "loss" in line]
     files = sorted(os.listdir(trainer.args.output_dir))
-    files += sorted(os.listdir(f"{trainer.args.output_dir}/checkpoint-2"))
+    # Earlier releases wrote all files but the stamp.
+    files += sorted({*os.listdir(f"{trainer.args.output_dir}/checkpoint-2")} - {STAMP})
     model = trainer.model
     return [model.weight.item(), model.seen, losses, trainer.evaluate()["eval_loss"], files]
 
