@@ -22,11 +22,11 @@ from localsgd.frameworks.accelerate_states import load_state, prepare_saving, sa
 from localsgd.frameworks.batch_sizes import USE_SAMPLER, BatchSizes, advising
 from localsgd.frameworks.job import JOB, private_world, show
 from localsgd.frameworks.patching import extend, patched
+from localsgd.frameworks.statistics import repeated
 from localsgd.frameworks.streams import count_samples, warn_of_padding
 from localsgd.frameworks.tensors import gathered, reduced
 from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, world
-from localsgd.torch.statistics import repeated
 from localsgd.torch.versions import require_members
 
 __all__ = ["LocalSGDAccelerator", "private_world"]

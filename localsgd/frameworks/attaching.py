@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from localsgd.frameworks import lightning_hooks
 from localsgd.frameworks.fabric import attach_fabric
+from localsgd.frameworks.statistics import Gather
 from localsgd.frameworks.trainings import Averaging
-from localsgd.torch.statistics import Gather
 
 T = TypeVar("T")
 

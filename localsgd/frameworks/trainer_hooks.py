@@ -35,6 +35,7 @@ from localsgd.frameworks.rank_state import load_rank_state, rank_state
 from localsgd.frameworks.samplers import has_length_of_share, yields_own_share
 from localsgd.frameworks.shared_runs import SiteBatches
 from localsgd.frameworks.stamps import new_stamp, stamp_in, write_stamp
+from localsgd.frameworks.statistics import Gather, Statistics
 from localsgd.frameworks.stopping import Stopping
 from localsgd.frameworks.streams import dividing_by_batch
 from localsgd.frameworks.trainer_checkpoints import (
@@ -47,7 +48,6 @@ from localsgd.frameworks.trainer_checkpoints import (
 from localsgd.frameworks.trainer_shares import MAY_DIFFER, Shares, shares_of
 from localsgd.frameworks.trainings import Averaging, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
-from localsgd.torch.statistics import Gather, Statistics
 from localsgd.torch.versions import keeping_epoch, require_members, require_version
 
 # Ranks that differ in these would wait for each other in different places.

@@ -21,10 +21,10 @@ from localsgd.frameworks.accelerate import AcceleratorHooks, check_job, look_aga
 from localsgd.frameworks.accelerate_states import alone
 from localsgd.frameworks.job import JOB, hide_after_loss, private_world, show
 from localsgd.frameworks.patching import extend, patched
+from localsgd.frameworks.statistics import Statistics
 from localsgd.frameworks.trainer_hooks import TrainerHooks, check_trainer, show_to
 from localsgd.frameworks.trainings import Averaging, Trainings
 from localsgd.torch import local_device, world
-from localsgd.torch.statistics import Statistics
 
 __all__ = ["LocalSGDTrainer", "private_world"]
 

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from localsgd.torch.statistics import COUNTING, METRICS, SEEN, Statistics, gatherer, repeated
+from localsgd.frameworks.statistics import COUNTING, METRICS, SEEN, Statistics, gatherer, repeated
 from localsgd.wrap import ranks
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.training import Training
