@@ -20,11 +20,25 @@ until a class, ``attach`` or ``connect()`` needs the job. ``LocalSGDTrainer`` ne
 Programs that a rank starts see the job only after ``connect()``, or ``attach`` with Lightning.
 """
 
-from localsgd.frameworks.attaching import attach
-from localsgd.frameworks.job import connect, private_world
+from typing import TYPE_CHECKING, Any
+
+from localsgd.on_demand import find as _find
+
+# On demand, since wrap needs only the module statistics.
+if TYPE_CHECKING:
+    from localsgd.frameworks.attaching import attach
+    from localsgd.frameworks.job import connect, private_world
 
 __all__ = [
     "attach",
     "connect",
     "private_world",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    return _find(__name__, name, ("job", "attaching"))
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
