@@ -43,7 +43,7 @@ class RoundTimes:
         taken, handled = ([it[i] for it in reversed(self._last)] for i in (0, 1))
         if not self._setting.delay:
             # Two hosts can overtake each other in turn. The late one finds the other's values and
-            # goes on, while the early one waits for twice the time of a round.
+            # continues, while the early one waits for twice the time of a round.
             taken = [*map(fmean, pairwise(taken))]
         if len(taken) < _FEWEST_PERIODS * self._setting.fragments:
             return []
