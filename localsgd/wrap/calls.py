@@ -47,7 +47,7 @@ class _Calls:
 
 _JOB = Job(json.loads(os.environ["LOCALSGD_WRAP"]))
 _OUTCOME = _JOB.outcome
-_JOINS: dict[Join, Joining] = {}
+_JOINS: dict[Join, tuple[Wrapper, Joining]] = {}
 
 
 def make_group(original: Original, /, *arguments: Any, **named: Any) -> Any:
@@ -208,17 +208,22 @@ def _enter_join(original: Original, join: Join) -> Any:
             # Later, a rank without data could not take part in starting a training.
             _JOB.start(wrapper)
         if wrapper.passes is not None:
-            _JOINS[join] = Joining(join, wrapper.passes.replica, wrapper.passes.training)
+            _JOINS[join] = wrapper, Joining(join, wrapper.passes.replica, wrapper.passes.training)
         elif not wrapper.is_left_to_torch:
             _JOB.leave_to_torch(wrapper, "it has no optimizer in join(): make that first")
     return original(join)
 
 
 def _exit_join(original: Original, join: Join, *error: Any) -> None:
-    if join in _JOINS:
-        _JOINS.pop(join).leave(partial(original, join, *error), has_failed=error[0] is not None)
-    else:
+    if join not in _JOINS:
         original(join, *error)
+        return
+    wrapper, joining = _JOINS.pop(join)
+    has_failed = error[0] is not None
+    joining.leave(partial(original, join, *error), has_failed=has_failed)
+    if joining.has_missed_optimizer and not has_failed:
+        reason = "only some ranks have a new optimizer: make it between two join() blocks"
+        _JOB.leave_to_torch(wrapper, reason)
 
 
 def _intercept() -> None:

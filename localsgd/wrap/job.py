@@ -124,6 +124,9 @@ class Job:
                 continue
             params = params or params_of(optimizer)
             if not params.isdisjoint(wrapper.params.values()):
+                joining = None if passes is None else passes.replica.joining
+                if joining is not None and not joining.admits_optimizer():
+                    return None
                 self._admit(optimizer, wrapper, has_gradients=not has_closure)
                 return None if wrapper.passes is None else wrapper.passes.training
         if self.shards is None:
@@ -173,10 +176,6 @@ class Job:
         replica = Wrappers(wrappers)
         comm, params = replica.comm, {*replica.params.values()}
         earlier = [*dict.fromkeys(it.passes for it in wrappers if it.passes is not None)]
-        if any(it.replica.joining is not None for it in earlier):
-            raise RuntimeError(
-                "localsgd wrap cannot follow a new optimizer inside join(): make it before join()"
-            )
         reasons = [ddp.obstacle(wrapper.ddp) for wrapper in wrappers]
         # An optimizer around the chosen one may be the obstacle.
         related = [it for it in self._common if not params.isdisjoint(params_of(it))]
@@ -192,6 +191,8 @@ class Job:
         passes.is_latest = any(it.is_latest for it in earlier)
         for wrapper in wrappers:
             wrapper.passes = passes
+        for joining in filter(None, (it.replica.joining for it in earlier)):
+            joining.continue_with(replica, passes.training)
         hosts = len(comm.topology.hosts)
         names = " and ".join(dict.fromkeys(type(it.ddp.module).__name__ for it in wrappers))
         say_once(

@@ -20,16 +20,45 @@ _LABEL = "the next step in join()"
 
 
 class Joining:
-    """Follows one ``Join`` of a single wrapper, by its private attributes."""
+    """Follows one ``Join`` of a single wrapper, by its private attributes.
+
+    Attributes:
+        has_missed_optimizer: whether a new one has stepped after a rank was out of data. After
+            ``leave`` it is the same on all ranks.
+    """
 
     def __init__(self, join: Any, replica: Wrappers, training: Training) -> None:
         """Collective."""
-        self._join, self._replica, self._training = join, replica, training
-        replica.joining, join._get_num_nonjoined_procs = self, self._count_ranks_with_data
+        self._join = join
+        self.has_missed_optimizer = False
+        join._get_num_nonjoined_procs = self._count_ranks_with_data
+        self.continue_with(replica, training)
+
+    def continue_with(self, replica: Wrappers, training: Training) -> None:
+        """Follows this training from now on. Collective."""
+        self._replica = replica
+        self._training = training
+        replica.joining = self
         replica.follow(training.setting)
         # In a pass, ranks without data would be waiting for its gradients.
         training.look_ahead()
         training.rounds.prepare(None)
+
+    def admits_optimizer(self) -> bool:
+        """Whether all ranks are there to start a training with a new optimizer. Collective.
+
+        Raises:
+            RuntimeError: if they are not, and the optimizer would take local steps without rounds.
+        """
+        if not self.has_missed_optimizer and self.all_have_data(self._training.averager.step + 1):
+            return True
+        if self._training.setting.period:
+            raise RuntimeError(
+                "in local steps, a new optimizer inside join() needs all ranks, but one is out of "
+                "data: make the optimizer between two join() blocks, or pass --settings {}"
+            )
+        self.has_missed_optimizer = True
+        return False
 
     def follow(self, *, is_local: bool) -> None:
         self._join._enable = not is_local
@@ -55,7 +84,10 @@ class Joining:
             training.averager.plan.is_fixed = True
             if is_local:
                 self._take_part_in_rounds()
-            training.set_step(max(comm.collect(training.averager.step, label="the end of join()")))
+            own = training.averager.step, self.has_missed_optimizer
+            steps, have_missed = zip(*comm.collect(own, label="the end of join()"), strict=True)
+            training.set_step(max(steps))
+            self.has_missed_optimizer = any(have_missed)
             if is_local:
                 training.rounds.flush()
                 training.figures.merged_step = training.figures.steps

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Collection, Mapping, Sequence
+from numbers import Real
 from typing import Any
 
 from torch import Tensor
@@ -56,10 +57,15 @@ class Optimizers:
     def moving(self) -> set[int]:
         """The ids of the parameters whose rate is not known to be 0."""
         groups = (group for each in self.optimizers for group in each.param_groups)
-        rates = ((group.get("lr"), group["params"]) for group in groups)
+        moving = (group for group in groups if not _is_zero(group.get("lr")))
+        return {id(param) for group in moving for param in group["params"]}
+
+
+def _is_zero(rate: object) -> bool:
+    if isinstance(rate, Tensor):
         # Reading a rate on a device would wait for it.
-        moving = (it for rate, it in rates if not getattr(rate, "is_cpu", True) or rate != 0)
-        return {id(param) for params in moving for param in params}
+        return rate.is_cpu and not rate.any()
+    return isinstance(rate, Real) and rate == 0
 
 
 def obstacle_among(

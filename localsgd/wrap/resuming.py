@@ -5,6 +5,7 @@ Checkpoints that hosts have written in the same local step differ, too, and are 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from numbers import Real
 from typing import Any
@@ -34,7 +35,7 @@ def compare_checkpoints(
     """
     states = states_of(optimizers, params)
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    counts = [int(it["step"]) for it in (*states.values(), *groups) if "step" in it]
+    counts = [count for it in (*states.values(), *groups) if (count := _steps_in(it)) is not None]
     samples = [it for arena in weights_of(params, comm) for it in arena.sampled(_SAMPLES).values()]
     own = [
         max(counts, default=int(bool(states))),
@@ -77,11 +78,22 @@ def states_of(optimizers: Sequence[Optimizer], params: Mapping[str, Tensor]) -> 
     shared = {local_of(it).untyped_storage().data_ptr() for it in params.values()}
     groups = ((each, group) for each in optimizers for group in each.param_groups)
     pairs = ((each, param) for each, group in groups for param in group["params"])
-    return {
-        str(number): each.state[param]
-        for number, (each, param) in enumerate(pairs)
-        if each.state.get(param) and local_of(param).untyped_storage().data_ptr() in shared
-    }
+    found = {}
+    for number, (each, param) in enumerate(pairs):
+        state = each.state.get(param, {})
+        # An optimizer may store a tensor instead of a dict.
+        entries = state if isinstance(state, Mapping) else {"": state}
+        if entries and local_of(param).untyped_storage().data_ptr() in shared:
+            found[str(number)] = entries
+    return found
+
+
+def _steps_in(entries: Mapping[str, Any]) -> int | None:
+    """The step count in a state or a group; None if its "step" is anything else, or missing."""
+    step = entries.get("step")
+    if isinstance(step, Tensor | np.ndarray) and math.prod(step.shape) == 1:
+        step = step.item()
+    return math.floor(step) if isinstance(step, Real) and math.isfinite(step) else None
 
 
 def _local(values: Mapping[str, object]) -> dict[str, Tensor]:

@@ -194,6 +194,7 @@ class Training:
             self.rounds.end()
             self._scales.make_equal(self.averager.comm, in_step=True)
             self.figures.merged_step = self.figures.steps
+        self.setting = Setting()
 
     def _count(self, optimizer: Optimizer | None) -> None:
         averager, plan, step = self.averager, self._plan, self.figures.steps + 1
