@@ -30,7 +30,7 @@ import localsgd
 import localsgd.torch as ours
 import simulated_device
 from localsgd.torch.device import link_for
-from wrapped_jobs import PROGRAMS, SLOW_LINK, WRAP, assert_like_ddp, environment
+from wrapped_jobs import PROGRAMS, SLOW_LINK, WRAP, assert_like_ddp, environment, results_in
 
 NO_GPU = 77
 HERE = Path(__file__).resolve().parent
@@ -111,7 +111,7 @@ def wrap_is_like_ddp(kind):
         torchrun += ["--master-addr", "127.0.0.1", "--master-port", variables["MASTER_PORT"]]
         with TemporaryDirectory() as folder:
             subprocess.run([*prefix, *torchrun, *script], cwd=folder, env=variables, check=True)
-            return torch.load(Path(folder, "result.pt"))
+            return results_in(folder)
 
     try:
         assert_like_ddp(result(), result(*WRAP, "--settings", "{}"), result(*WRAP, **SLOW_LINK))

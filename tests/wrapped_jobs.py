@@ -61,6 +61,10 @@ class Job:
         assert {*self.codes} == {0}, self.said
         return import_module("torch").load(self.folder / name)
 
+    def results(self):
+        assert {*self.codes} == {0}, self.said
+        return results_in(self.folder)
+
 
 def run_forked(jobs, *, wrapped, imports=()):
     """Runs jobs one after the other; ``imports`` are further modules that they all need."""
@@ -92,9 +96,23 @@ def assert_switches(folder, hosts, *arguments):
             assert found == [[it, it] for it in means for _ in range(3)], (name, rank, found)
 
 
+def results_in(folder):
+    """What ``task.save`` has written on the two ranks."""
+    load = import_module("torch").load
+    return [load(Path(folder, name)) for name in ("result.pt", "result-1.pt")]
+
+
+def taught_share(own, ddp):
+    """How far a rank has moved the weights that only the other can teach it, relative to DDP."""
+    return float(own["foreign"] @ ddp["foreign"] / ddp["foreign"].square().sum())
+
+
 def assert_like_ddp(ddp, synchronous, local):
-    """For what ``task.save`` has written: DDP's weights, and others that have learned as much."""
-    assert synchronous["weights"].equal(ddp["weights"])
-    assert (local["weights"] - ddp["weights"]).abs().max() > 1e-3
-    # Local steps cost some loss, here most of all because there are few.
-    assert local["fall"] > 0.75 * ddp["fall"]
+    """Gets the results of both ranks in each mode."""
+    for of_ddp, of_synchronous, of_local in zip(ddp, synchronous, local, strict=True):
+        assert of_synchronous["weights"].equal(of_ddp["weights"])
+        assert (of_local["weights"] - of_ddp["weights"]).abs().max() > 1e-3
+        # Local steps cost some loss, here most of all because there are few.
+        assert of_local["fall"] > 0.75 * of_ddp["fall"]
+        # Only one of the two workers moves these weights, and Adam's steps do not make up for it.
+        assert taught_share(of_local, of_ddp) > 0.3

@@ -39,8 +39,20 @@ def train(mishap=False):
     return torch.cat([it.detach().flatten().double() for it in net.parameters()])
 
 
+def count_reads(weights, into):
+    """Records which share of a fragment this rank copies for a round."""
+    spans = weights._spans(into, dist.get_rank())
+    shares.append(sum(it.in_buffer.stop - it.in_buffer.start for it in spans) / into.flat.size)
+    return start_read(weights, into)
+
+
 dist.init_process_group("gloo")
-found = {"divided": train(), "mishap": train(mishap=True)}
-sys.modules["localsgd.wrap.weights"].Weights.can_divide = lambda _: False
-torch.save({**found, "whole": train()}, f"weights-{dist.get_rank()}.pt")
+found = {"mishap": train(mishap=True)}
+Weights = sys.modules["localsgd.wrap.weights"].Weights
+start_read, Weights.start_read = Weights.start_read, count_reads
+for name in ("divided", "whole"):
+    found[f"shares of {name}"] = shares = []
+    found[name] = train()
+    Weights.can_divide = lambda _: False
+torch.save(found, f"weights-{dist.get_rank()}.pt")
 dist.barrier()

@@ -1,6 +1,7 @@
 """Optimizers, dtypes and adapters as public fine-tuning projects combine them, for a tiny Llama.
 
-It trains those that are named, or all, and saves the held-out loss before and after each.
+It trains those that are named, or all, and saves held-out losses before and after each: on texts
+that both ranks have, and on those that only rank 1 has.
 """
 
 import sys
@@ -49,6 +50,16 @@ def texts(seed, count):
     )
 
 
+def own_text(rank):
+    """Each rank repeats eight tokens that the other never sees."""
+    return 64 + 8 * rank + torch.arange(16)[None] % 8
+
+
+@torch.no_grad()
+def held_out_losses(model):
+    return [model(tokens, labels=tokens).loss.item() for tokens in (texts(0, 64), own_text(1))]
+
+
 def train(inner, dtype, adapters, quantization):
     torch.manual_seed(0)
     quantization = quantization and BitsAndBytesConfig(**quantization)
@@ -65,16 +76,14 @@ def train(inner, dtype, adapters, quantization):
     else:
         optimizer = inner([it for it in model.parameters() if it.requires_grad], lr=2e-3)
     scheduler = transformers.get_cosine_schedule_with_warmup(optimizer, 6, STEPS)
-    wrapper, held_out = torch.nn.parallel.DistributedDataParallel(model), texts(0, 64)
-    with torch.no_grad():
-        first = model(held_out, labels=held_out).loss.item()
+    wrapper = torch.nn.parallel.DistributedDataParallel(model)
+    first = held_out_losses(model)
     for step in range(1, STEPS + 1):
-        tokens = texts(2 * step + RANK, 4)
+        tokens = torch.cat([texts(2 * step + RANK, 4), own_text(RANK)])
         wrapper(tokens, labels=tokens).loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step(), scheduler.step(), optimizer.zero_grad()
-    with torch.no_grad():
-        return first, model(held_out, labels=held_out).loss.item()
+    return first, held_out_losses(model)
 
 
 dist.init_process_group("gloo")
@@ -83,7 +92,7 @@ torch.compiler.set_stance("force_eager")
 torch.manual_seed(0)
 SHAPE = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1}
 BASE = LlamaForCausalLM(
-    LlamaConfig(vocab_size=64, **SHAPE, num_attention_heads=2, initializer_range=0.1)
+    LlamaConfig(vocab_size=80, **SHAPE, num_attention_heads=2, initializer_range=0.1)
 )
 BASE.config.save_pretrained(f"base-{RANK}")
 torch.save(BASE.state_dict(), f"base-{RANK}/pytorch_model.bin")

@@ -21,7 +21,8 @@ for x, y in batches(range(2)):
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     dist.all_reduce(loss.detach())
-save(rank, NET.cpu())
+NET.cpu()
+save(rank)
 # torch's reducer can deadlock if it is the last to hold a gloo group.
 del model
 dist.destroy_process_group()

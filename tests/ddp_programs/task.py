@@ -9,8 +9,27 @@ torch.manual_seed(0)
 X = torch.randn(1024, 16)
 Y = (X @ torch.randn(16, 4)).argmax(1)
 DATA = torch.utils.data.TensorDataset(X, Y)
-NET = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
-FIRST = nn.functional.cross_entropy(NET(X), Y).item()
+
+
+class FirstLayer(nn.Linear):
+    """Rank r never trains with input r, so only the other rank can teach it those weights."""
+
+    def forward(self, x):
+        if torch.is_grad_enabled():
+            x = x * (torch.arange(16) != torch.distributed.get_rank()).to(x)
+        return super().forward(x)
+
+
+NET = nn.Sequential(FirstLayer(16, 32), nn.Tanh(), nn.Linear(32, 4))
+FIRST_WEIGHTS = NET[0].weight.detach().clone()
+
+
+@torch.no_grad()
+def whole_loss():
+    return nn.functional.cross_entropy(NET(X), Y).item()
+
+
+FIRST = whole_loss()
 
 
 def is_on_first_host():
@@ -25,10 +44,10 @@ def batches(epochs, size=16):
         yield from torch.utils.data.DataLoader(DATA, size, sampler=sampler)
 
 
-def save(rank, net=NET):
-    if rank == 0:
-        weights = nn.utils.parameters_to_vector(net.parameters()).detach()
-        torch.save(
-            {"weights": weights, "fall": FIRST - nn.functional.cross_entropy(net(X), Y).item()},
-            "result.pt",
-        )
+def save(rank):
+    result = {
+        "weights": nn.utils.parameters_to_vector(NET.parameters()).detach(),
+        "fall": FIRST - whole_loss(),
+        "foreign": (NET[0].weight.detach() - FIRST_WEIGHTS)[:, rank],
+    }
+    torch.save(result, f"result-{rank}.pt" if rank else "result.pt")

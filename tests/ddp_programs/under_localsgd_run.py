@@ -4,7 +4,7 @@ import os
 
 import torch
 import torch.distributed as dist
-from task import FIRST, NET, X, Y, batches
+from task import FIRST, NET, batches, whole_loss
 
 dist.init_process_group("gloo")
 assert (int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])) == (dist.get_rank(), 2)
@@ -14,6 +14,6 @@ for x, y in batches(range(2)):
     optimizer.zero_grad()
     torch.nn.functional.cross_entropy(model(x), y).backward()
     optimizer.step()
-assert torch.nn.functional.cross_entropy(NET(X), Y) < FIRST / 2
+assert whole_loss() < FIRST / 2
 print("rank", dist.get_rank(), "is local rank", os.environ["LOCAL_RANK"])
 dist.destroy_process_group()

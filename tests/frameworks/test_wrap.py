@@ -8,7 +8,7 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
-from tools.small_models import write_language_model, write_texts
+from tools.small_models import WORDS, foreign_loss, write_language_model, write_texts
 from watchdog import run_program
 from wrapped_jobs import (
     PROGRAMS,
@@ -41,20 +41,22 @@ def test_trainers_give_the_weights_of_ddp_and_learn_in_local_steps(tmp_path):
     ended = run_program(command, cwd=last.folder, env=environment(**SLOW_LINK))
     last.codes, last.errors = [ended.returncode] * 2, [ended.stderr]
     for of_program in zip(*jobs.values(), strict=True):
-        assert_like_ddp(*(job.result() for job in of_program))
+        assert_like_ddp(*(job.results() for job in of_program))
 
 
 def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(tmp_path):
     """It starts torchrun itself. The checkpoint of step 8 has only seen synchronous steps."""
     write_language_model(tmp_path / "model", width=16)
-    write_texts(tmp_path / "data" / "train.jsonl")
+    # Rank 1 gets every second batch of 4. Its word appears only after the synchronous steps.
+    write_texts(tmp_path / "data" / "train.jsonl", lambda text: WORDS[text >= 64 and text // 4 % 2])
 
     def train(name, *prefix, **variables):
         options = (
             f"--nproc_per_node 2 --master_addr 127.0.0.1 --master_port {free_port()} "
             f"--model_name_or_path model --dataset_name data --output_dir {name} --use_cpu "
             "--bf16 false --max_steps 24 --save_steps 8 --logging_steps 8 --learning_rate 0.01 "
-            "--per_device_train_batch_size 4 --max_length 32 --report_to none"
+            "--per_device_train_batch_size 4 --max_length 32 --report_to none "
+            "--train_sampling_strategy sequential"
         )
         command = [*prefix, Path(sys.executable).with_name("trl"), "sft", *options.split()]
         offline = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "cache")}
@@ -72,6 +74,11 @@ def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(
     )
     assert early < 1e-5 and late > 1e-3
     assert losses[0] - losses[-1] > 0.75 * (ddp_losses[0] - ddp_losses[-1]) > 0
+    before, with_ddp, wrapped = (
+        foreign_loss(tmp_path / it)
+        for it in ("ddp/checkpoint-8", "ddp/checkpoint-24", "wrapped/checkpoint-24")
+    )
+    assert before - wrapped > 0.3 * (before - with_ddp) > 0
 
 
 def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path):
@@ -80,8 +87,9 @@ def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path):
     imports = ["peft", "bitsandbytes", "torchao.optim", "transformers.models.llama.modeling_llama"]
     run_forked([ddp], wrapped=False, imports=imports)
     run_forked(wrapped, wrapped=True, imports=imports)
-    for name, (first, last) in ddp.result().items():
-        synchronous, local = (job.result()[name][1] for job in wrapped)
+    for name, ((first, first_foreign), (last, last_foreign)) in ddp.result().items():
+        (synchronous, _), (local, foreign) = (job.result()[name][1] for job in wrapped)
+        assert first_foreign - foreign > 0.5 * (first_foreign - last_foreign) > 0
         # bfloat16 has 8 bits.
         assert abs(synchronous - last) < 2**-8 and local != synchronous
         assert first - local > 0.9 * (first - last) > 0

@@ -22,9 +22,9 @@ PREFIXES = {
 }
 # The tests' own Python has no torch.
 COMPARE = """
-import sys, torch
-from wrapped_jobs import assert_like_ddp
-assert_like_ddp(*(torch.load(f"{folder}/result.pt") for folder in sys.argv[1:]))
+import sys
+from wrapped_jobs import assert_like_ddp, results_in
+assert_like_ddp(*map(results_in, sys.argv[1:]))
 """
 
 

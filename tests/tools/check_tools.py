@@ -72,7 +72,7 @@ def of_nodes(host):
 
 def llamafactory(folder, host, out):
     """LoRA with an 8-bit optimizer; it resumes by itself from a checkpoint in ``out``."""
-    (folder / "data/dataset_info.json").write_text(
+    (folder / f"data-{host}/dataset_info.json").write_text(
         json.dumps({"boxes": {"file_name": "train.jsonl", "columns": {"prompt": "text"}}})
     )
     options = {
@@ -82,19 +82,20 @@ def llamafactory(folder, host, out):
         "model_name_or_path": "model",
         "cutoff_len": 48,
         "dataset": "boxes",
-        "dataset_dir": "data",
+        "dataset_dir": f"data-{host}",
         "output_dir": out,
         "save_steps": 32,
         "finetuning_type": "lora",
         "lora_rank": 64,
         "optim": "adamw_8bit",
     }
-    (folder / f"{out}.yaml").write_text("".join(f"{k}: {it}\n" for k, it in options.items()))
-    return ["llamafactory-cli", "train", f"{out}.yaml"], {"FORCE_TORCHRUN": "1", **of_nodes(host)}
+    name = f"{out}-{host}.yaml"
+    (folder / name).write_text("".join(f"{k}: {it}\n" for k, it in options.items()))
+    return ["llamafactory-cli", "train", name], {"FORCE_TORCHRUN": "1", **of_nodes(host)}
 
 
 def trl(folder, host, out):
-    options = {"model_name_or_path": "model", "dataset_name": "data", "output_dir": out}
+    options = {"model_name_or_path": "model", "dataset_name": f"data-{host}", "output_dir": out}
     # Its launcher parses them, too, and fails for this one.
     options |= {name: it for name, it in OF_TRAINER.items() if name != "ddp_backend"}
     return ["trl", "sft", *nodes(host), *flags(options)], {}
@@ -105,7 +106,7 @@ def swift(folder, host, out):
     options = {
         **OF_TRAINER,
         "model": "model", "model_type": "llama", "template": "default", "max_length": 48,
-        "dataset": "data/train.jsonl", "output_dir": out, "add_version": "false",
+        "dataset": f"data-{host}/train.jsonl", "output_dir": out, "add_version": "false",
         "torch_dtype": "bfloat16", "lora_rank": 64, "check_model": "false",
     }  # fmt: skip
     return ["swift", "pt", *flags(options)], of_nodes(host)
@@ -199,6 +200,16 @@ class Check:
         ddp = self.losses("ddp")
         return (ddp[0] - self.losses(out)[-1]) / (ddp[0] - ddp[-1])
 
+    def foreign_share(self, out):
+        """The same for the word that only host 1 sees, by the checkpoint of host 0."""
+        script = [self.programs / "python", Path(__file__).resolve().with_name("small_models.py")]
+        first, own, of_ddp = (
+            float(subprocess.check_output([*script, "--loss", model], cwd=self.folder))
+            for model in ("model", f"{out}/checkpoint-{STEPS}", f"ddp/checkpoint-{STEPS}")
+        )
+        assert of_ddp < first
+        return (first - own) / (first - of_ddp)
+
     def say(self, text):
         print(f"{self.name}: {text}", flush=True)
 
@@ -213,6 +224,8 @@ class Check:
         self.say(f"{self.share('wrapped'):.0%} of DDP's fall in the loss")
         self.say(re.findall("AutoSGD took .*", self.log("wrapped"))[-1])
         assert off < self.tool.tolerance and 3 * own_s < ddp_s and self.share("wrapped") > 0.75
+        self.say(f"{(taught := self.foreign_share('wrapped')):.0%} on the other host's word")
+        assert taught > 0.3
         if self.tool.resumes:
             self.run("killed", wrap, SLOW, kill_at=40)
             assert not (self.folder / f"killed/checkpoint-{STEPS}").exists()

@@ -48,7 +48,8 @@ if kind == "zero3":
     from peft import LoraConfig, get_peft_model
 
     model = get_peft_model(model, LoraConfig(r=16, target_modules="all-linear"))
-texts = [json.loads(it)["text"] for it in Path("data/train.jsonl").read_text().splitlines()]
+lines = Path(f"data-{os.environ['NODE_RANK']}/train.jsonl").read_text().splitlines()
+texts = [json.loads(line)["text"] for line in lines]
 tokens = AutoTokenizer.from_pretrained("model")(texts)["input_ids"]
 data = [{"input_ids": it[:30], "labels": it[:30]} for it in tokens]
 trainer = Trainer(model, arguments, train_dataset=data, callbacks=[Times])

@@ -1,6 +1,7 @@
 """A small model and data in the formats that training tools read, made without any download.
 
-small_models.py FOLDER
+small_models.py FOLDER           writes the model, and the data of two hosts
+small_models.py --loss FOLDER    prints the loss of a model on the word of host 1
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from pathlib import Path
 
 COLORS = ["red", "green", "blue", "gray"]
 PLACES = ["top left", "top right", "low left", "low right"]
+# The texts of each host begin with letters that the other host never sees.
+WORDS = ["WVKU", "QXZJ"]
 
 
 def write_language_model(folder, width):
@@ -38,13 +41,26 @@ def write_language_model(folder, width):
     LlamaForCausalLM(config).save_pretrained(folder)
 
 
-def write_texts(path):
+def write_texts(path, word_of):
+    """``word_of`` gives the first word of a text from its number."""
     draw = random.Random(0).choice
-    texts = (f"The {draw(COLORS)} box is at the {draw(PLACES)}." for _ in range(1024))
+    texts = (f"{word_of(it)} {draw(COLORS)} box is at the {draw(PLACES)}." for it in range(1024))
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
 
 
+def foreign_loss(folder):
+    """The loss of a saved model, or of an adapter, on the word that host 0 never sees."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    tokens = AutoTokenizer.from_pretrained(folder)(WORDS[1], return_tensors="pt")["input_ids"]
+    return AutoModelForCausalLM.from_pretrained(folder)(tokens, labels=tokens).loss.item()
+
+
 if __name__ == "__main__":
-    write_language_model(Path(sys.argv[1], "model"), width=256)
-    write_texts(Path(sys.argv[1], "data", "train.jsonl"))
+    if sys.argv[1] == "--loss":
+        print(foreign_loss(sys.argv[2]))
+    else:
+        write_language_model(Path(sys.argv[1], "model"), width=256)
+        for host, word in enumerate(WORDS):
+            write_texts(Path(sys.argv[1], f"data-{host}", "train.jsonl"), lambda _, own=word: own)

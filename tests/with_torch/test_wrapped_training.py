@@ -1,11 +1,42 @@
-"""The training under ``localsgd wrap`` of ``make test``; ``wrap/`` has the slow ones."""
+"""The trainings under ``localsgd wrap`` of ``make test``; ``wrap/`` has the slow ones."""
 
-from wrapped_jobs import SYNCHRONOUS, Job, assert_like_ddp, fixed, run_forked
+import pytest
+
+from wrapped_jobs import (
+    SLOW_LINK,
+    SYNCHRONOUS,
+    Job,
+    assert_like_ddp,
+    assert_switches,
+    fixed,
+    run_forked,
+    taught_share,
+)
+
+LOCAL = {"blocking": fixed(period=4, bits=8), "by the rule": SLOW_LINK}
+WRAPPED = {"synchronous": SYNCHRONOUS, "no rounds": fixed(period=1000), **LOCAL}
 
 
-def test_an_unchanged_script_gives_the_weights_of_ddp_and_learns_in_local_steps(tmp_path):
-    modes = {"ddp": {}, "synchronous": SYNCHRONOUS, "local": fixed(period=4, bits=8)}
-    jobs = [Job(["own_loop_resumes.py", "2"], tmp_path / it, modes[it], "1+1") for it in modes]
-    run_forked(jobs[:1], wrapped=False)
-    run_forked(jobs[1:], wrapped=True)
-    assert_like_ddp(*(job.result() for job in jobs))
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    def run(variables):
+        job = Job(["own_loop_resumes.py", "2"], tmp_path_factory.mktemp("job"), variables, "1+1")
+        run_forked([job], wrapped=bool(variables))
+        return job.results()
+
+    return {mode: run(variables) for mode, variables in {"ddp": {}, **WRAPPED}.items()}
+
+
+@pytest.mark.parametrize("mode", LOCAL)
+def test_an_unchanged_script_gives_the_weights_of_ddp_and_learns_in_local_steps(results, mode):
+    assert_like_ddp(results["ddp"], results["synchronous"], results[mode])
+
+
+def test_without_rounds_it_learns_nothing_from_the_other_host(results):
+    """Only weight decay moves those weights."""
+    for own, of_ddp in zip(results["no rounds"], results["ddp"], strict=True):
+        assert abs(taught_share(own, of_ddp)) < 0.01
+
+
+def test_each_setting_averages_the_gradients_of_its_ranks(tmp_path):
+    assert_switches(tmp_path, "2+1")

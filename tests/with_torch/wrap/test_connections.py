@@ -16,8 +16,9 @@ from wrapped_jobs import PROGRAMS, WRAP, Job, assert_switches, fixed, run_forked
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("hosts", ["1+1", "2+1", "2+2"])
+@pytest.mark.parametrize("hosts", ["1+1", "2+2"])
 def test_each_setting_averages_the_gradients_of_its_ranks(tmp_path, hosts):
+    """``test_wrapped_training.py`` has uneven hosts."""
     assert_switches(tmp_path, hosts)
 
 

@@ -31,5 +31,10 @@ def test_divided_rounds_have_the_bits_of_whole_ones_and_repair_nan(tmp_path, hos
     run_forked([job], wrapped=True)
     ranks = [job.result(f"weights-{it}.pt") for it in range(len(job.codes))]
     assert all(it["divided"].equal(it["whole"]) for it in ranks)
+    first_host = ranks[: int(hosts[0])]
+    of_rounds = [*zip(*(it["shares of divided"] for it in first_host), strict=True)]
+    divided = [shares for shares in of_rounds if sum(shares) == pytest.approx(1)]
+    assert any(max(shares) < 1.1 / len(first_host) for shares in divided)
+    assert {share for it in ranks for share in it["shares of whole"]} == {1}
     assert all(it["mishap"].isfinite().all() for it in ranks)
     assert ranks[0]["mishap"].equal(ranks[1]["mishap"]) and "had NaN" in job.said

@@ -21,6 +21,7 @@ from wrapped_jobs import (
     assert_like_ddp,
     environment,
     fixed,
+    results_in,
     run_forked,
 )
 
@@ -78,7 +79,7 @@ def line_of(comment):
 
 @pytest.mark.parametrize("program", ["scaler", "resumed"])
 def test_a_program_gives_the_weights_of_ddp_and_learns_in_local_steps(jobs, program):
-    assert_like_ddp(*(jobs[f"{program} {mode}"].result() for mode in MODES))
+    assert_like_ddp(*(jobs[f"{program} {mode}"].results() for mode in MODES))
 
 
 def test_so_does_a_subclass_in_spawned_processes(tmp_path):
@@ -88,7 +89,7 @@ def test_so_does_a_subclass_in_spawned_processes(tmp_path):
         ended = run_program(command, cwd=tmp_path, env=environment(**variables))
         assert ended.returncode == 0, ended.stderr
         assert ended.stderr.count("AutoSGD took 128 steps") == bool(prefix)
-        return torch.load(tmp_path / "result.pt")
+        return results_in(tmp_path)
 
     assert_like_ddp(result(), result(*WRAP, "--settings", "{}"), result(*WRAP, **SLOW_LINK))
 
