@@ -16,6 +16,7 @@ from localsgd import Checkpoints, run_threads
 from released import (
     extensions,
     freezing,
+    histories,
     measuring,
     pickles,
     programs,
@@ -57,6 +58,15 @@ def test_separate_disks_continue_as_they_did_also_if_swapped_or_lost(release: st
         for found, wanted in zip(separate_disks.continued(folder, job), ends, strict=True):
             for name in wanted:
                 require_same(release, name, found[name], wanted[name])
+
+
+@pytest.mark.parametrize("release", releases_with(histories.FOLDER))
+def test_checkpoints_that_record_their_run_are_resumed_kept_and_refused_as_they_were(
+    release: str,
+) -> None:
+    folder = RELEASED / release / histories.FOLDER
+    outcomes = json.loads((folder / "outcomes.json").read_text())
+    assert {name: histories.outcome(folder / name) for name in outcomes} == outcomes
 
 
 @pytest.mark.parametrize("release", releases_with(freezing.FILE))

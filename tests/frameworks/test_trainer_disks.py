@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import os
 import shutil
 import sys
@@ -26,6 +27,10 @@ def run(root: Path, hosts: str, situation: str) -> str:
 
 def test_a_trainer_neither_resumes_nor_deletes_another_run_on_a_second_disk(tmp_path: Path) -> None:
     assert "checkpoint-20 of another job to" in run(tmp_path, "1+1", "stale")
+
+
+def test_stamped_checkpoints_of_earlier_releases_resume_as_they_did(tmp_path: Path) -> None:
+    assert "continue with the model and optimizer of rank 0" not in run(tmp_path, "1+1", "released")
 
 
 def test_the_disk_of_rank_0_is_enough(tmp_path: Path) -> None:
@@ -58,6 +63,9 @@ def main(root: str, situation: str) -> None:
     comm, seen = localsgd.frameworks.connect(), []
     (disk := Path(root, str(comm.rank))).mkdir(exist_ok=True)
     os.chdir(disk)
+    if situation == "released":
+        with_released_stamps(comm)
+        return
 
     class Model(torch.nn.Linear):
         def forward(self, x, labels):
@@ -117,6 +125,28 @@ def main(root: str, situation: str) -> None:
             train("killed", methods["diloco"], 20, "killed/checkpoint-12" if comm.rank else None)
         with_lightning(comm, methods["diloco"])
         with_accelerate(comm, partial(AutoSGD, settings={}))
+
+
+def with_released_stamps(comm) -> None:
+    from released.framework_runs import values
+    from released.stamped_runs import FOLDER, RUNS
+
+    samples = sorted(Path(__file__).parents[1].glob(f"released/*/{FOLDER}"))
+    assert samples
+    for sample in samples:
+        results = json.loads((sample / "results.json").read_text())
+        for name, train in RUNS.items():
+            shutil.rmtree(name, ignore_errors=True)
+            shutil.copytree(sample / str(comm.rank) / name, name)
+            # Another processor may round differently.
+            assert values(train(resume=True)) == pytest.approx(results[name], abs=1e-6), name
+            # The stored stamp tells this run from a new one on the first disk.
+            train(resume=False)
+            if comm.rank:
+                shutil.rmtree(name)
+                shutil.copytree(sample / "1" / name, name)
+            with pytest.raises(CheckpointError, match="different runs|not saved together"):
+                train(resume=True)
 
 
 def with_stale_disk(comm, train) -> None:
@@ -266,4 +296,5 @@ def with_lightning(comm, method) -> None:
 
 
 if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[1]))
     main(*sys.argv[1:])
