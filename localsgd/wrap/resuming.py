@@ -93,7 +93,7 @@ def _steps_in(entries: Mapping[str, Any]) -> int | None:
     step = entries.get("step")
     if isinstance(step, Tensor | np.ndarray) and math.prod(step.shape) == 1:
         step = step.item()
-    return math.floor(step) if isinstance(step, Real) and math.isfinite(step) else None
+    return int(float(step)) if isinstance(step, Real) and math.isfinite(step) else None
 
 
 def _local(values: Mapping[str, object]) -> dict[str, Tensor]:
