@@ -3,8 +3,8 @@
 Without it, numpy computes the same bits, since neither reorders or fuses operations. Loading and
 compiling take some seconds, so it is done only for much work, and in the background while numpy
 continues; a caller that knows of much work ahead can ``request`` its loops.
-``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements. Each process compiles
-again, because numba would store the loops as pickles.
+``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements. Later processes read
+the loops from the files of ``loop_cache.py``.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 
 from .log import log
+from .loop_cache import LoopCache, UnknownValueError, digest_of, renamed
 
 LARGE_BYTES = 1 << 20
 # Longer than it takes to replace a lost worker: loops for one worker less would be useless then.
@@ -48,9 +49,22 @@ def compiled(loop: Loop, *, any_order: bool = False, is_inner: bool = False) -> 
     """
     if (numba := _numba()) is None:
         return None
-    fastmath = {"reassoc"} if any_order else False
-    wrappers = {"no_cpython_wrapper": is_inner, "no_cfunc_wrapper": True}
-    return numba.njit(loop, nogil=True, error_model="numpy", fastmath=fastmath, **wrappers)  # type: ignore[no-any-return]
+    options = {
+        "nogil": True,
+        "error_model": "numpy",
+        "fastmath": {"reassoc"} if any_order else False,
+        "no_cpython_wrapper": is_inner,
+        "no_cfunc_wrapper": True,
+    }
+    try:
+        digest = digest_of(loop, options)
+    except UnknownValueError:
+        return numba.njit(loop, **options)  # type: ignore[no-any-return]
+    dispatcher = numba.njit(renamed(loop, digest), **options)
+    # The file of a loop has the code of the functions that it calls.
+    if not is_inner:
+        dispatcher._cache = LoopCache(digest)
+    return dispatcher  # type: ignore[no-any-return]
 
 
 def use_wide_vectors() -> None:
@@ -95,7 +109,8 @@ def _load_numba() -> Any:
         def on_end(self, event: object) -> None:
             Compiler.ended += 1
 
-    event.register("numba:compile", Listener())  # type: ignore[no-untyped-call]
+    # It holds this lock also while it reads a loop from disk.
+    event.register("numba:compiler_lock", Listener())  # type: ignore[no-untyped-call]
     return numba
 
 

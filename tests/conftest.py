@@ -28,6 +28,9 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 # Tests start many processes, each of which would compile all sources anew; `make` does the same.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+# Compiled loops are kept in the checkout instead of the user's home.
+os.environ["LOCALSGD_CACHE"] = str(Path(__file__).resolve().parents[1] / "out" / "loops")
+
 # With it, `print` writes each of its values by itself, and the lines of several ranks mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
 
