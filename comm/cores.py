@@ -1,21 +1,25 @@
 """Divides long work among the cores of a rank that do not train.
 
-A rank has the cores that it may run on, but no more than its share of the machine. Work in the
-background leaves ``OMP_NUM_THREADS`` of them, or one, to the training. ``LOCALSGD_THREADS`` sets
-the number of threads instead.
+A rank has the cores that it may run on, but no more than its share of the job's cores, and of a
+container's quota. Work in the background leaves ``OMP_NUM_THREADS`` of them, or one, to the
+training. ``LOCALSGD_THREADS`` sets the number of threads instead.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from contextvars import copy_context
 from functools import cache
 from itertools import pairwise
+from pathlib import Path
 from typing import TypeVar
 
 from .contract import Array
+from .control_groups import ENTRIES, MOUNTED, groups_of
 from .waiting.waiter import is_in_background
 
 T = TypeVar("T")
@@ -26,6 +30,7 @@ LEAST_VALUES = 1 << 17
 _MOST_THREADS = 8
 _MACHINE = os.cpu_count() or 1
 _RANKS_HERE = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "LOCAL_WORLD_SIZE")
+_QUOTA_FILES = {2: ("cpu.max",), 1: ("cpu.cfs_quota_us", "cpu.cfs_period_us")}
 
 
 def in_threads(work: Callable[[slice], T], count: int, *, least: int = LEAST_VALUES) -> list[T]:
@@ -59,12 +64,48 @@ def thread_count() -> int:
         if not given.isdecimal() or int(given) < 1:
             raise ValueError(f"LOCALSGD_THREADS must be a whole number above 0, got {given!r}")
         return int(given)
-    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else _MACHINE
+    allowed = _cores_of(0)
     ranks = max(map(_number, _RANKS_HERE))
     # A launcher that binds each rank to its own cores has divided them already.
-    cores = allowed if allowed * ranks <= _MACHINE else allowed // ranks
+    is_bound = allowed * ranks <= _cores_of_launcher()
+    cores = min(allowed if is_bound else allowed // ranks, _quota() // ranks)
     training = _number("OMP_NUM_THREADS") if is_in_background() else 0
     return max(1, min(cores - training, _MOST_THREADS))
+
+
+def _cores_of(process: int) -> int:
+    return len(os.sched_getaffinity(process)) if hasattr(os, "sched_getaffinity") else _MACHINE
+
+
+@cache
+def _cores_of_launcher() -> int:
+    """The cores of the nearest ancestor that is not a rank; scripts may lie between the two."""
+    process = os.getppid()
+    try:
+        while _is_rank(process):
+            process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
+        return _cores_of(process)
+    except OSError:
+        return _MACHINE
+
+
+def _is_rank(process: int) -> bool:
+    variables = Path(f"/proc/{process}/environ").read_bytes().split(b"\0")
+    return any(os.fsdecode(line.partition(b"=")[0]) in _RANKS_HERE for line in variables)
+
+
+@cache
+def _quota(entries: Path = ENTRIES, mounted: Path = MOUNTED) -> int:
+    """How many cores the control groups of this process can keep busy."""
+    cores = _MACHINE
+    for version, folder in groups_of("cpu", entries, mounted):
+        # A group without a quota has "max" or -1.
+        with suppress(OSError, ValueError):
+            text = " ".join((folder / name).read_text() for name in _QUOTA_FILES[version])
+            quota, period = map(int, text.split())
+            if quota > 0:
+                cores = min(cores, math.ceil(quota / period))
+    return cores
 
 
 def _number(variable: str) -> int:

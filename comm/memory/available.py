@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from ..control_groups import ENTRIES, MOUNTED, groups_of
+
 _RESERVE_BYTES = 64 << 20
-_CGROUPS = Path("/sys/fs/cgroup")
 # For each version of control groups: the files with limit and use, and the part of the use that the
 # kernel can free, because it caches files.
 _FILES = {
@@ -47,34 +48,15 @@ def _system_available() -> int:
         return sys.maxsize
 
 
-def _left_in_groups(
-    entries: Path = Path("/proc/self/cgroup"), mounted: Path = _CGROUPS
-) -> Iterator[int]:
+def _left_in_groups(entries: Path = ENTRIES, mounted: Path = MOUNTED) -> Iterator[int]:
     """The free memory in each control group with a limit that contains this process."""
-    try:
-        lines = entries.read_text().splitlines()
-    except OSError:
-        return
-    for line in lines:
-        number, controllers, path = line.split(":", 2)
-        if number == "0":
-            version, root = 2, mounted
-        elif "memory" in controllers.split(","):
-            version, root = 1, mounted / "memory"
-        else:
-            continue
+    for version, folder in groups_of("memory", entries, mounted):
         limit, use, reclaimable = _FILES[version]
-        group = root / path.lstrip("/")
-        # In a container, the path may be that of the machine, while the container's group is the
-        # root.
-        for folder in (group, *group.parents):
-            # There may be no such group, or no limit.
-            with suppress(OSError, ValueError):
-                most, used = (int((folder / name).read_text()) for name in (limit, use))
-                stat = _numbers(folder / "memory.stat")
-                yield max(most - used + sum(stat.get(name, 0) for name in reclaimable), 0)
-            if folder == root:
-                break
+        # There may be no such group, or no limit.
+        with suppress(OSError, ValueError):
+            most, used = (int((folder / name).read_text()) for name in (limit, use))
+            stat = _numbers(folder / "memory.stat")
+            yield max(most - used + sum(stat.get(name, 0) for name in reclaimable), 0)
 
 
 def _numbers(file: Path) -> dict[str, int]:

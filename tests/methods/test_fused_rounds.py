@@ -302,7 +302,8 @@ def test_a_round_makes_no_array_of_a_fragments_size(setting):
 def test_rounds_take_a_ranks_share_of_the_cores_but_not_those_that_train(
     monkeypatch, allowed, ranks, training, blocking, in_background
 ):
-    monkeypatch.setattr(cores, "_MACHINE", 64)
+    monkeypatch.setattr(cores, "_cores_of_launcher", lambda: 64)
+    monkeypatch.setattr(cores, "_quota", lambda: 64)
     monkeypatch.setattr(cores.os, "sched_getaffinity", lambda _: range(allowed), raising=False)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", str(ranks))
     monkeypatch.setenv("OMP_NUM_THREADS", training)
