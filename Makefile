@@ -6,6 +6,23 @@ LIMIT := timeout --kill-after=10 600
 JOBS := 2
 # Quick tests often wait for processes, so a third job keeps two cores busy.
 QUICK_JOBS := 3
+# What `make test` runs besides the MPI suites: the main path, and a training of each other package.
+MAIN_PATH := $(addprefix tests/,arrays/ averagers/ comm/ outer/ training/ cli/test_wrap.py \
+	methods/test_fused_rounds.py released/test_interface.py \
+	test_pages.py::test_the_program_of_the_readme_learns_under_mpirun) \
+	$(wildcard tests/methods/test_auto*.py)
+OTHER_PACKAGES := $(addprefix tests/,checkpoint/test_checkpoints.py data/test_shards.py \
+	decoupled/test_decoupled_averager.py elastic/test_survival.py \
+	gossip/test_closed_forms_of_gossip.py gradients/test_trajectories.py \
+	methods/test_front_doors.py optim/test_adamw.py schedules/test_fixed.py \
+	simulate/test_wall_clock.py telemetry/test_telemetry.py \
+	sites/test_training.py::test_rounds_take_nesterov_steps_with_the_mean_weighted_by_samples)
+MAIN_PATH_OF_TORCH := $(addprefix tests/with_torch/,averagers/ wrap/ test_wrapped_training.py \
+	test_framework_tensors.py training/test_state.py \
+	training/test_wrapper.py \
+	test_pages_with_torch.py::test_the_import_of_the_readme_replaces_the_classes_of_torch) \
+	$(wildcard tests/with_torch/methods/test_auto*.py)
+WITHOUT_QUICK := $(addprefix --deselect=,$(MAIN_PATH) $(OTHER_PACKAGES) $(MAIN_PATH_OF_TORCH))
 # About half of the time of test-single.
 WITH_PROCESSES := $(addprefix tests/,checkpoint cli comm decoupled integration released simulate telemetry)
 # Python compiles a module when it is first imported, which is a small part of what is installed.
@@ -31,8 +48,20 @@ demo: .venv/ready ## Train over a simulated slow link, with and without AutoSGD
 demo-torch: $(TORCH)/torch ## Train a GPT in PyTorch on 4 ranks, by every method
 	$(TORCH)/bin/localsgd run -n 4 --layout 1+1+1+1 examples/gpt.py --method all
 
-test: ## Run the quick tests
-	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target test-torch test-processes test-numbers test-2 test-3-mpich
+test: ## Run the tests of the main path
+	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target test-main-torch test-main test-2 test-3-mpich
+
+test-main: .venv/ready .venv-mpich/ready
+	.venv/bin/pytest -q $(ALSO) $(MAIN_PATH) $(OTHER_PACKAGES)
+
+test-main-torch: $(TORCH)/torch
+	$(TORCH)/bin/pytest -q $(ALSO) $(MAIN_PATH_OF_TORCH)
+
+test-wide: test ## Run all tests that are not marked as slow
+	$(MAKE) test-others
+
+test-others:
+	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target ALSO="$(ALSO) $(WITHOUT_QUICK)" test-torch test-processes test-numbers
 
 test-all: ## Run the slow tests too, or continue (root); MINUTES=20 ONLY=wrap
 	$(PYTHON) tests/run_all.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only '$(ONLY)')
@@ -134,12 +163,13 @@ bench-race: $(TORCH)/race
 bench-two: $(TORCH)/ready ## Fine-tune a model on one machine and on two (root)
 	$(TORCH)/bin/python -m benchmarks.two
 
-# Both continue from the results in out/pace.
+# It continues from the results in out/pace.
 bench-pace: $(TORCH)/race ## Compare wrap with its peers at the pace of a GPU (root)
 	$(TORCH)/bin/python -m benchmarks.pace
 
-bench-pace-loss: $(TORCH)/ready
-	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.pace.loss
+# It continues from its results in out/; delete those of local steps after a change to the library.
+bench-loss: $(TORCH)/ready ## Measure what local steps cost on pretrained models
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.loss
 
 # It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.
 # Tune all methods of the race by one search, on simulated trainings.

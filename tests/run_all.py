@@ -70,7 +70,8 @@ def plan(chosen):
         listing("without torch", PYTEST, "", plain),
         listing("with torch", WITH_TORCH, "tests/with_torch", *both),
     ]
-    tests = [make("test", *both, required=True, jobs=JOBS)]
+    # Together they are `make test-wide`.
+    tests = [make(it, *both, required=True, jobs=JOBS) for it in ("test", "test-others")]
     tests += [make(it, torch, required=True) for it in ("lint", "docs")]
     tests += [make(f"test-{it}", plain) for it in ("threads", "4", "6", "versions-quick")]
     if shutil.which("micromamba"):

@@ -2,8 +2,8 @@
 
     python tests/versions.py [--quick] [3.10 3.13 torch newest-torch frameworks]
 
-On the interpreters that are installed, by their names on the path or under pyenv: what `make test`
-runs in one process, and the conformance suites on 3 ranks of Open MPI. The first has the oldest
+On the interpreters that are installed, by their names on the path or under pyenv: the tests of
+`make test-single`, and the conformance suites on 3 ranks of Open MPI. The first has the oldest
 release that is claimed of every package it needs, the others the newest that pip finds. `torch` and
 `frameworks` are the suites of the adapter and of the frameworks, with the oldest of these, on that
 interpreter. `newest-torch` is the adapter, also on the simulated accelerator, with the release that
