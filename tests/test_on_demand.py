@@ -1,0 +1,21 @@
+"""A package has its modules as attributes, although it imports them only on demand."""
+
+from __future__ import annotations
+
+import sys
+
+from watchdog import run_program
+
+PROGRAM = """
+import sys
+sys.modules["jax"] = None
+import localsgd
+assert "localsgd.checkpoint" not in sys.modules
+assert localsgd.checkpoint.Part and localsgd.folder_lock.FolderLock and localsgd.sites.__all__
+assert not any(hasattr(localsgd, name) for name in ("jax", "nothing", "a.b", "", "__main__"))
+"""
+
+
+def test_a_program_reaches_modules_that_it_has_not_imported() -> None:
+    ended = run_program([sys.executable, "-c", PROGRAM])
+    assert ended.returncode == 0, ended.stderr
