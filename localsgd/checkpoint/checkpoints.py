@@ -24,7 +24,6 @@ from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.checkpoint.disks import disks_of, why_unwritable
 from localsgd.checkpoint.files import Manifest, as_json, in_words
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
-from localsgd.checkpoint.lineage import branched, progress_of
 from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
 from localsgd.checkpoint.savable import Part, part_of
@@ -124,7 +123,6 @@ class Checkpoints:
         self._keep, self._is_claimed = int(keep), self._comm.joining
         # The step that this training has last saved or loaded.
         self._reached: int | None = None
-        self._progress = progress_of(self._folder.path, parts.values())
         self._has_joined = self._comm.joining
         self._is_free = self._prepare_folder()
         # No error yet, since the program may only load.
@@ -198,7 +196,7 @@ class Checkpoints:
                 )
             self._take_over(found, names)
             self._reached = found.manifest.step
-            self._progress.history = branched(found.manifest.lineage.history, self._reached)
+            self._folder.continue_from(found.manifest, is_whole=len(both) == len(saved))
         if self._comm.rank == 0:
             for text in self._warnings(found):
                 warnings.warn(text, stacklevel=caller_level())
@@ -293,9 +291,7 @@ class Checkpoints:
 
         def write(comm: Communicator) -> None:
             try:
-                history, has_joined = self._progress.history, self._has_joined
-                placed = self._folder.with_lineage(comm, manifest, history, has_joined=has_joined)
-                self._progress.history = placed.history
+                placed = self._folder.with_lineage(comm, manifest, has_joined=self._has_joined)
                 self._folder.write(comm, placed, value, arrays, self._reached, self._keep)
             except CheckpointError as error:
                 if comm.rank == 0:

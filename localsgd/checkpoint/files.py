@@ -185,7 +185,7 @@ class Manifest:
     @property
     def lineage(self) -> Lineage:
         name = UNKNOWN + digest_of([self.step, *(file.digest for file in self.files)])[:12]
-        return Lineage(self.history or {name: self.step}, self.superseded, bool(self.disks))
+        return Lineage(self.history or {name: self.step}, self.superseded)
 
     def text(self) -> str:
         """The manifest as JSON."""

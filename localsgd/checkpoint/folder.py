@@ -11,7 +11,10 @@ that it continues.
 A checkpoint is written to a hidden folder, which is then renamed. If a job is killed, the next one
 that saves here removes its hidden folders.
 
-If hosts do not share the folder, each has the manifest and the files of its own ranks.
+If hosts do not share the folder, each has the manifest and the files of its own ranks. No disk
+renames anything until all have both. From then on the checkpoint counts, also where it is still
+*pending* under its hidden name: ``load`` finds it there, and the next save gives it its name. So a
+kill never leaves the disks without a complete checkpoint.
 """
 
 from __future__ import annotations
@@ -19,15 +22,23 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from localsgd.checkpoint.files import MANIFEST, Manifest, RankFile, name_of, sync_folder, write
+from localsgd.checkpoint.files import (
+    MANIFEST,
+    Manifest,
+    RankFile,
+    digest_of,
+    name_of,
+    sync_folder,
+    write,
+)
 from localsgd.checkpoint.lineage import History, Lineage, advanced, branched, merged
 from localsgd.comm.contract import Communicator, Json
 from localsgd.comm.log import log
@@ -38,9 +49,21 @@ _NAME = re.compile(r"step-(\d{9,})")
 _UNFINISHED, _GONE, _REPLACED = ".unfinished-", ".gone-", ".replaced-"
 _SET_ASIDE = ".set-aside"
 
+# By folder, the history that this process has last saved or loaded: a program may make a
+# ``Checkpoints`` for each save.
+_LAST_HISTORY: dict[Path, History] = {}
+
 
 class CheckpointError(RuntimeError):
     """A checkpoint could not be written or read; the message names the rank and the cause."""
+
+
+@dataclass(frozen=True)
+class Pending:
+    """A checkpoint of separate disks that has its manifest on this one, but not yet its name."""
+
+    path: Path
+    manifest: Manifest
 
 
 class CheckpointFolder:
@@ -56,6 +79,8 @@ class CheckpointFolder:
         self.path = folder_at(path)
         self._lock = FolderLock(self.path / ".lock")
         self._has_named_others = False
+        # That of the checkpoint which this object has last saved or loaded.
+        self._history: History = {}
 
     def prepare(self) -> bool:
         """Makes the folder if it does not exist.
@@ -78,7 +103,8 @@ class CheckpointFolder:
             return
         for left in self.path.iterdir():
             if left.name.startswith((_UNFINISHED, _GONE, ".lock-")):
-                _remove(left)
+                if _pending_at(left) is None:
+                    _remove(left)
             elif left.name.startswith(_REPLACED):
                 path = self.path / left.name.removeprefix(_REPLACED)
                 if os.path.lexists(path):
@@ -104,35 +130,97 @@ class CheckpointFolder:
         replaced = self.path / f"{_REPLACED}{path.name}"
         return replaced if replaced.exists() and not path.exists() else path
 
+    def paths(self, pending: Pending | None = None) -> dict[int, Path]:
+        """The checkpoints by step, the newest first, as they are once ``pending`` has its name."""
+        paths = {step: self.at(step) for step in self.steps()}
+        if pending is None:
+            return paths
+        newest = pending.manifest.step
+        earlier = {step: path for step, path in paths.items() if step < newest}
+        return {newest: pending.path, **earlier}
+
     def lineages(self) -> dict[int, Lineage]:
         """Those of the checkpoints whose manifest can be read, by step, the newest first."""
-        found = {}
-        for step in self.steps():
-            with suppress(OSError, ValueError):
-                if (manifest := Manifest.read(self.at(step))).step == step:
-                    found[step] = manifest.lineage
-        return found
+        return {step: manifest.lineage for step, manifest in manifests_in(self.paths()).items()}
 
-    def with_lineage(
-        self, comm: Communicator, manifest: Manifest, history: History, *, has_joined: bool
-    ) -> Manifest:
-        """The manifest of the checkpoint that follows a history. Collective.
+    def complete_pending(self, comm: Communicator) -> Pending | None:
+        """This disk's pending checkpoint, if each of its files is on some disk. Collective."""
+        pending = self._pending() if comm.local_rank == 0 else None
+        found = comm.collect(pending and [pending.path.name, _version(pending.manifest)])
+        if not any(found):
+            return None
+        # Other disks may have given it its name already.
+        paths = self.paths(pending) if comm.local_rank == 0 else {}
+        files = [
+            [_version(manifest), ranks_in(paths[step], manifest)]
+            for step, manifest in manifests_in(paths).items()
+        ]
+        files_by_rank = comm.collect(files)
+        name, version = found[comm.topology.neighbours(comm.rank)[0]] or ("", "")
+        pending = _pending_at(self.path / name) if name else None
+        present = {rank for files in files_by_rank for rank in dict(files).get(version, ())}
+        return pending if pending and len(present) == len(pending.manifest.files) else None
+
+    def continue_from(self, manifest: Manifest, *, is_whole: bool) -> None:
+        """Lets the next checkpoint continue one that was loaded.
+
+        Args:
+            is_whole: whether all its parts were loaded. If not, the program may only evaluate it,
+                so other objects for this folder stay with the run that they have.
+        """
+        self._history = branched(manifest.lineage.history, manifest.step)
+        if is_whole or self.path not in _LAST_HISTORY:
+            _LAST_HISTORY[self.path] = self._history
+
+    def with_lineage(self, comm: Communicator, manifest: Manifest, *, has_joined: bool) -> Manifest:
+        """The manifest of the next checkpoint; first deals with a pending one. Collective.
 
         Args:
             has_joined: whether this rank has its state from the job that saved here last.
         """
+        step, complete = manifest.step, self.complete_pending(comm)
+        is_first = comm.rank in (manifest.disks or (0,))
 
         def offered() -> Json:
-            here = [*self.lineages().values()] if comm.local_rank == 0 else []
-            before = history
-            if has_joined and here and not history:
-                before = branched(here[0].history, here[0].step)
-            seen = merged(each for it in here for each in (it.history, it.superseded))
-            return [bool(history), [*advanced(before, manifest.step).items()], seen]
+            given_up = self._settle(complete) if is_first else []
+            here = [*self.lineages().values()] if is_first else []
+            before = self._history or self._inherited(here, step, has_joined=has_joined)
+            known = [*here, *given_up]
+            seen = merged(part for each in known for part in (each.history, each.superseded))
+            return [bool(self._history), [*before.items()], seen]
 
-        found = on_all(comm, _not_written(manifest.step), offered)
-        _, chosen, _ = max(found, key=lambda it: bool(it[0]))
-        return replace(manifest, history=dict(chosen), superseded=merged(it[2] for it in found))
+        found = on_all(comm, _not_written(step), offered)
+        own = [dict(history) for is_own, history, _ in found if is_own]
+        inherited = [dict(history) for _, history, _ in found if history]
+        is_one_run = len({Lineage(history).run for history in inherited}) == 1
+        before = own[0] if own else inherited[0] if is_one_run else {}
+        self._history = dict(comm.collect([*advanced(before, step).items()])[0])
+        _LAST_HISTORY[self.path] = self._history
+        superseded = merged(seen for _, _, seen in found)
+        return replace(manifest, history=self._history, superseded=superseded)
+
+    def _inherited(self, here: list[Lineage], step: int, *, has_joined: bool) -> History:
+        """What an object continues that has neither saved nor loaded; empty for a new run."""
+        if has_joined and here:
+            return branched(here[0].history, here[0].step)
+        last = _LAST_HISTORY.get(self.path, {})
+        is_here = any(lineage.is_in(last) for lineage in here)
+        return last if is_here and step >= Lineage(last).step else {}
+
+    def _pending(self) -> Pending | None:
+        """There is at most one, since each save begins with ``_settle``."""
+        found = map(_pending_at, self.path.glob(f"{_UNFINISHED}*"))
+        return next(filter(None, found), None)
+
+    def _settle(self, complete: Pending | None) -> list[Lineage]:
+        """Names a pending checkpoint if it is complete; otherwise removes and returns it."""
+        self.claim()
+        if complete is not None:
+            self._commit(complete.path, complete.manifest, None)
+        elif (pending := self._pending()) is not None:
+            discard(pending.path)
+            return [pending.manifest.lineage]
+        return []
 
     def misnamed(self) -> list[str]:
         """The names of checkpoints that are ignored because they were renamed or set aside."""
@@ -179,27 +267,41 @@ class CheckpointFolder:
             file = write(unfinished / name_of(comm.rank), value, arrays)
             return [file.nbytes, file.digest]
 
+        def sealed() -> None:
+            if first:
+                self._seal(unfinished, manifest, disk)
+
         def committed() -> None:
             if first:
-                self._commit(unfinished, replace(manifest, files=files), reached, disk)
-            if not manifest.disks:
-                pruned()
+                self._commit(unfinished, manifest, reached)
+            if "LOCALSGD_RESTART" in os.environ and comm.rank == 0:
+                # Tells the launcher, which may be on another host.
+                log.info(f"saved step {step}")
 
         def pruned() -> None:
             if first:
                 self._prune(manifest.history, keep)
 
+        def completed() -> None:
+            sealed()
+            committed()
+            pruned()
+
         try:
             files = tuple(RankFile(*entry) for entry in on_all(comm, what, written))
-            on_all(comm, what, committed)
-            if manifest.disks:
-                # Until all disks have this checkpoint, the previous one is the last complete one.
-                on_all(comm, what, pruned)
-        except BaseException as error:
-            # If a rank was lost, rank 0 may not know yet, and be completing the checkpoint.
-            if first or isinstance(error, CheckpointError):
+            manifest = replace(manifest, files=files)
+            on_all(comm, what, sealed if manifest.disks else completed)
+        except CheckpointError:
+            _remove(unfinished)
+            raise
+        except BaseException:
+            # If a rank was lost, others may not know yet, and be completing the checkpoint.
+            if first and _pending_at(unfinished) is None:
                 _remove(unfinished)
             raise
+        if manifest.disks:
+            on_all(comm, what, committed)
+            on_all(comm, what, pruned)
 
     def _prune(self, history: History, keep: int) -> None:
         """Removes the older checkpoints that are certain to be in this history."""
@@ -208,7 +310,7 @@ class CheckpointFolder:
         for old in own[keep:]:
             # The next job removes what cannot be removed now.
             with suppress(OSError):
-                self._discard(self.at(old))
+                discard(self.at(old))
         if others and not self._has_named_others:
             self._has_named_others = True
             log.warning(
@@ -216,11 +318,8 @@ class CheckpointFolder:
                 "another run or an earlier release wrote: remove them when you no longer need them"
             )
 
-    def _commit(self, unfinished: Path, manifest: Manifest, reached: int | None, disk: int) -> None:
-        """Writes the manifest, and renames the complete checkpoint to its final name.
-
-        Later checkpoints, and those of this run that it does not continue, are set aside.
-        """
+    def _seal(self, unfinished: Path, manifest: Manifest, disk: int) -> None:
+        """Checks that this disk has the files of its ranks, and writes the manifest."""
         self.claim()
         for rank, file in enumerate(manifest.files):
             found = unfinished / name_of(rank)
@@ -232,6 +331,15 @@ class CheckpointFolder:
             out.flush()
             os.fsync(out.fileno())
         sync_folder(unfinished)
+        if manifest.disks:
+            # Other disks will rely on the hidden name.
+            sync_folder(self.path)
+
+    def _commit(self, unfinished: Path, manifest: Manifest, reached: int | None) -> None:
+        """Renames a complete checkpoint to its final name.
+
+        Later checkpoints, and those of this run that it does not continue, are set aside.
+        """
         step = manifest.step
         path = self.path / _name_of(step)
         # If this run saves a step again, it replaces the checkpoint instead.
@@ -247,14 +355,11 @@ class CheckpointFolder:
             set_aside(self.at(old), self.path / f"{_name_of(old)}{_SET_ASIDE}")
         replaced = self.path / f"{_REPLACED}{path.name}"
         if os.path.lexists(path):
-            self._discard(replaced)
+            discard(replaced)
             path.rename(replaced)
         unfinished.rename(path)
         sync_folder(self.path)
-        self._discard(replaced)
-        if "LOCALSGD_RESTART" in os.environ and disk == 0:
-            # Tells the launcher, which may be on another host.
-            log.info(f"saved step {step}")
+        discard(replaced)
         if abandoned:
             log.warning(
                 f"set aside the checkpoints of step {', '.join(map(str, abandoned))} in "
@@ -262,12 +367,39 @@ class CheckpointFolder:
                 "step-….set-aside"
             )
 
-    def _discard(self, path: Path) -> None:
-        """Hides a folder, then removes it, so that it is never visible in part."""
-        if os.path.lexists(path):
-            gone = self.path / f"{_GONE}{path.name}-{uuid4().hex[:8]}"
-            path.rename(gone)
-            _remove(gone)
+
+def discard(path: Path) -> None:
+    """Hides a folder, then removes it, so that it is never visible in part."""
+    if os.path.lexists(path):
+        gone = path.with_name(f"{_GONE}{path.name}-{uuid4().hex[:8]}")
+        path.rename(gone)
+        _remove(gone)
+
+
+def manifests_in(paths: Mapping[int, Path]) -> dict[int, Manifest]:
+    """The manifests of those checkpoints that have one that can be read, by step."""
+    manifests = {}
+    for step, path in paths.items():
+        with suppress(OSError, ValueError):
+            if (manifest := Manifest.read(path)).step == step:
+                manifests[step] = manifest
+    return manifests
+
+
+def ranks_in(path: Path, manifest: Manifest) -> list[int]:
+    """The ranks whose files of a checkpoint are on this disk."""
+    return [rank for rank in range(len(manifest.files)) if os.path.exists(path / name_of(rank))]
+
+
+def _pending_at(path: Path) -> Pending | None:
+    with suppress(OSError, ValueError):
+        if path.name.startswith(_UNFINISHED) and (manifest := Manifest.read(path)).disks:
+            return Pending(path, manifest)
+    return None
+
+
+def _version(manifest: Manifest) -> str:
+    return digest_of(manifest.text())
 
 
 def set_aside(path: Path, aside: Path) -> None:

@@ -6,10 +6,9 @@ checkpoint lists the branches that led to it, each with its last step; the first
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
+from enum import IntEnum
 from typing import TypeAlias
 from uuid import uuid4
 
@@ -26,12 +25,10 @@ class Lineage:
     Attributes:
         history: the last step of each branch that led to it; its own branch comes last.
         superseded: the last step of each branch that was on the disks when its run saved.
-        is_spread: whether its files are on several disks.
     """
 
     history: History
     superseded: History = field(default_factory=dict)
-    is_spread: bool = False
 
     @property
     def run(self) -> str:
@@ -76,34 +73,44 @@ def merged(histories: Iterable[History]) -> History:
     return dict(sorted(entry for history in histories for entry in history.items()))
 
 
-def is_outdated(disk: Sequence[Lineage], other: Sequence[Lineage]) -> bool:
-    """Whether the other disk has all progress that counts; both list their newest first."""
-    own, theirs = disk[0], other[0]
-    if own.may_precede(theirs) or own in other:
-        return True
-    # The user has renamed a checkpoint back that was set aside.
-    if theirs in disk:
-        return False
-    # A job that is killed while it saves may leave its last checkpoint on only some disks.
-    return any(it.is_in(theirs.superseded) for it in disk[: 1 + own.is_spread])
+class Cover(IntEnum):
+    """What one disk knows of the newest checkpoint of another; the higher, the more certain."""
+
+    NONE = 0
+    # It knows only the one before, and the newest lacks files, so its job may have been killed.
+    INTERRUPTED = 1
+    # Its own newest checkpoint was saved later, by a job that could have resumed from that one.
+    SUPERSEDES = 2
+    # It has that one too, or continues it.
+    CONTAINS = 3
 
 
-@dataclass
-class Progress:
-    """The history that a training has saved or loaded last; empty before."""
+@dataclass(frozen=True)
+class Disk:
+    """The checkpoints of one host.
 
-    history: History = field(default_factory=dict)
+    Attributes:
+        lineages: theirs, the newest first.
+        is_whole: whether each file of the newest is on some disk of the job.
+    """
 
+    lineages: Sequence[Lineage]
+    is_whole: bool
 
-_PROGRESS: dict[tuple[object, ...], Progress] = {}
+    @property
+    def head(self) -> Lineage:
+        return self.lineages[0]
 
+    def cover_of(self, other: Disk) -> Cover:
+        if other.head.may_precede(self.head) or other.head in self.lineages:
+            return Cover.CONTAINS
+        if other.head.is_in(self.head.superseded):
+            return Cover.SUPERSEDES
+        previous = () if other.is_whole else other.lineages[1:2]
+        if any(lineage.is_in(self.head.superseded) for lineage in previous):
+            return Cover.INTERRUPTED
+        return Cover.NONE
 
-def progress_of(folder: Path, parts: Iterable[object]) -> Progress:
-    """That of these objects in a folder, since a program may make a ``Checkpoints`` per save."""
-    values = [it for part in parts for it in (part.values() if isinstance(part, dict) else [part])]
-    # Numbers and lists have no weak references.
-    objects = [it for it in values if type(it).__weakrefoffset__]
-    key = folder, *map(id, objects)
-    for value in () if key in _PROGRESS else objects:
-        weakref.finalize(value, _PROGRESS.pop, key, None)
-    return _PROGRESS.setdefault(key, Progress()) if objects else Progress()
+    def can_replace(self, other: Disk) -> bool:
+        """Whether a job loses nothing of the other disk if it continues from this one."""
+        return other.head.may_precede(self.head) or self.cover_of(other) > other.cover_of(self)

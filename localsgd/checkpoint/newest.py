@@ -24,8 +24,8 @@ from localsgd.checkpoint.files import (
     read,
     read_bytes,
 )
-from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder
-from localsgd.checkpoint.lineage import Lineage, is_outdated
+from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, manifests_in, ranks_in
+from localsgd.checkpoint.lineage import Disk, Lineage
 from localsgd.comm import Topology, Workers
 from localsgd.comm.contract import Communicator
 from localsgd.comm.errors import name_ranks
@@ -89,8 +89,8 @@ def newest(
 ) -> Found | None:
     """Reads the newest checkpoint that is complete on every rank. Collective.
 
-    One that lacks the files of some disks is used unless the one before it is complete: a job that
-    is killed while it saves leaves at most one such checkpoint.
+    One that lacks the files of some disks is used unless the one before it is complete: a job of
+    an earlier release that was killed while it saved has left at most one such checkpoint.
 
     Args:
         wanted: the step of the checkpoint; None for any.
@@ -109,7 +109,8 @@ def newest(
     in_part: list[_Located] = []
     while True:
         # List them again each time, since a job that saves here may have removed some meanwhile.
-        listed, foreign = _survey(folder, comm)
+        paths = folder.paths(folder.complete_pending(comm))
+        listed, foreign = _survey(folder.path, paths, comm)
         continued = {it for own, out in zip(listed, foreign, strict=True) for it in {*own} - out}
         steps = sorted(continued if wanted is None else {*chain(*listed)}, reverse=True)
         ignored = foreign[comm.topology.neighbours(comm.rank)[0]] & continued
@@ -128,10 +129,10 @@ def newest(
                 step = located.manifest.step
             elif step is None:
                 break
-            elif (located := _locate(folder.at(step), step, comm, ignored)).lost:
+            elif (located := _locate(paths.get(step, folder.at(step)), step, comm, ignored)).lost:
                 in_part.append(located)
                 raise _Unusable(f"step {step}: no host has the file of {name_ranks(located.lost)}")
-            found = _read(folder.at(step), located, comm, parts, workers)
+            found = _read(paths.get(step, folder.at(step)), located, comm, parts, workers)
         except _Unusable as error:
             assert step is not None
             problems[step] = str(error)
@@ -145,41 +146,59 @@ def newest(
     return None
 
 
-def _survey(folder: CheckpointFolder, comm: Communicator) -> tuple[list[list[int]], list[set[int]]]:
+def _survey(
+    folder: Path, paths: Mapping[int, Path], comm: Communicator
+) -> tuple[list[list[int]], list[set[int]]]:
     """By the first rank of each host: its steps, and those that the run does not continue.
 
     Collective. Raises CheckpointError unless one disk is known to be ahead of all others.
     """
-    steps, lineages = (folder.steps(), folder.lineages()) if comm.local_rank == 0 else ([], {})
-    own = [[[*it.history.items()], it.superseded, it.is_spread] for it in lineages.values()]
-    paths, listed, sent = zip(*comm.collect([str(folder.path), steps, own]), strict=True)
-    disks = [[Lineage(dict(history), *rest) for history, *rest in disk] for disk in sent]
-    ranks = [rank for rank, disk in enumerate(disks) if disk]
-    if not ranks:
-        return [*listed], [set() for _ in disks]
+    own = paths if comm.local_rank == 0 else {}
+    folders, listed = zip(*comm.collect([str(folder), [*own]]), strict=True)
+    disks = _disks(own, comm)
+    foreign: list[set[int]] = [set() for _ in listed]
+    if not disks:
+        return [*listed], foreign
 
     def rivals(rank: int) -> list[int]:
         """The ranks with progress that would be lost if the job continued from this one's."""
-        return [
-            other
-            for other in ranks
-            if not disks[other][0].may_precede(disks[rank][0])
-            and (
-                is_outdated(disks[rank], disks[other]) or not is_outdated(disks[other], disks[rank])
-            )
-        ]
+        return [other for other, disk in disks.items() if not disks[rank].can_replace(disk)]
 
-    best = min(ranks, key=lambda rank: len(rivals(rank)))
-    head = disks[best][0]
+    best = min(disks, key=lambda rank: len(rivals(rank)))
+    head = disks[best].head
     for other in rivals(best):
-        theirs = disks[other][0]
+        theirs = disks[other].head
         what = "continued one run separately" if theirs.run == head.run else "different runs"
         raise CheckpointError(
-            f"the hosts have {what}: {paths[best]} of rank {best} is at step {head.step}, and "
-            f"{paths[other]} of rank {other} at step {theirs.step}. Rename the folder that you do "
-            "not want to continue, and start again; that host then gets the state from the other"
+            f"the hosts have {what}: {folders[best]} of rank {best} is at step {head.step}, and "
+            f"{folders[other]} of rank {other} at step {theirs.step}. Rename the folder that you "
+            "do not want to continue, and start again; that host then gets the state from the other"
         )
-    return [*listed], [{it.step for it in disk if not it.may_precede(head)} for disk in disks]
+    for rank, disk in disks.items():
+        foreign[rank] = {each.step for each in disk.lineages if not each.may_precede(head)}
+    return [*listed], foreign
+
+
+def _disks(paths: Mapping[int, Path], comm: Communicator) -> dict[int, Disk]:
+    """What each rank has at its paths, unless it has no manifest. Collective."""
+    manifests = [*manifests_in(paths).values()]
+    own = [[[*each.lineage.history.items()], each.superseded] for each in manifests]
+    own_missing: set[int] = set()
+    if manifests:
+        head = manifests[0]
+        own_missing = {*range(len(head.files))} - {*ranks_in(paths[head.step], head)}
+    sent, missing = zip(*comm.collect([own, sorted(own_missing)]), strict=True)
+    lineages = {
+        rank: [Lineage(dict(history), superseded) for history, superseded in entries]
+        for rank, entries in enumerate(sent)
+        if entries
+    }
+
+    def is_whole(head: Lineage) -> bool:
+        holders = [rank for rank, theirs in lineages.items() if theirs[0] == head]
+        return not set.intersection(*({*missing[rank]} for rank in holders))
+
+    return {rank: Disk(theirs, is_whole(theirs[0])) for rank, theirs in lineages.items()}
 
 
 def _attempt(comm: Communicator, step: int, work: Callable[[], T]) -> T:
@@ -244,7 +263,7 @@ def _holders(path: Path, manifest: Manifest, comm: Communicator) -> list[list[in
     """For each file, a rank of every host on which it is undamaged. Collective."""
 
     def undamaged() -> list[int]:
-        here = [rank for rank in range(len(manifest.files)) if (path / name_of(rank)).exists()]
+        here = ranks_in(path, manifest)
         found = []
         for rank in here[comm.local_rank :: len(comm.topology.neighbours(comm.rank))]:
             with suppress(ValueError):

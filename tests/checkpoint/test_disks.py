@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import sys
 import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -34,6 +35,8 @@ from localsgd import (
 from localsgd.checkpoint import disks, files
 from localsgd.checkpoint.folder import CheckpointFolder
 from localsgd.data import RandomStreams
+from marked import long
+from watchdog import run_program
 
 METHODS: dict[str, Callable[..., Any]] = {
     "auto": partial(AutoSGD, settings={0: {"period": 4, "bits": 4, "fragments": 2, "delay": 1}}),
@@ -140,10 +143,24 @@ def test_more_ranks_start_from_the_mean_of_all_disks(job: Job) -> None:
     assert job.load("cbad") == pytest.approx([1.005] * 4)
 
 
-def test_a_job_that_is_killed_between_two_disks_keeps_the_previous_checkpoint(
+@pytest.mark.limit_s(1800)
+@pytest.mark.parametrize(
+    "options",
+    ["--depth 1", *long("--depth 2", "--depth 2 --as-released", "--depth 1 --disks 3")],
+)
+def test_a_job_resumes_after_any_saves_kills_and_loads_of_older_steps(options: str) -> None:
+    ended = run_program(
+        [sys.executable, "-m", "checkpoint.killed_saves", *options.split()],
+        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])},
+        timeout=1700,
+    )
+    assert ended.stdout.endswith(" sequences\n"), ended.stderr
+
+
+def test_a_checkpoint_that_one_disk_has_not_named_is_loaded_and_named_later(
     job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job.save("ab", 1, keep=1)
+    job.save("abb", 1, keep=1)
     commit = CheckpointFolder._commit
 
     def only_first(folder: CheckpointFolder, *arguments: Any) -> None:
@@ -153,9 +170,28 @@ def test_a_job_that_is_killed_between_two_disks_keeps_the_previous_checkpoint(
 
     monkeypatch.setattr(CheckpointFolder, "_commit", only_first)
     with pytest.raises(CheckpointError, match="switched off"):
-        job.save("ab", 2, keep=1)
-    assert job.load("ab") == [1.0, 1.01]
-    assert job.said == ["skipped a checkpoint:  step 2: no host has the file of rank 1"]
+        job.save("abb", 2, keep=1)
+    monkeypatch.undo()
+    assert job.load("abb") == job.load("bba") == [2.0, 2.01, 2.02]
+    job.save("abb", 3)
+    assert names(job.root / "a") == names(job.root / "b") == ["2", "3"]
+
+
+@pytest.mark.parametrize("late", ["a", "b"])
+def test_a_kill_of_an_earlier_release_after_going_back_leads_to_the_loaded_step(
+    job: Job, late: str
+) -> None:
+    job.save("ab", 20)
+    # With other values than the second time.
+    job.save("ba", 30)
+    before = shutil.copytree(job.root / late, job.root / "before")
+    job.save("ab", 30, start=20)
+    shutil.rmtree(job.root / late)
+    before.rename(job.root / late)
+    assert job.load("ab") == [20.0, 20.01]
+    assert job.said == [
+        f"skipped a checkpoint:  step 30: no host has the file of rank {'ab'.index(late)}"
+    ]
 
 
 def test_a_damaged_file_on_one_disk_leads_to_the_previous_checkpoint(job: Job) -> None:
@@ -202,6 +238,14 @@ def test_disks_that_have_continued_separately_are_refused(job: Job, apart: Seque
     job.save(apart[1], 3)
     with pytest.raises(CheckpointError, match="continued one run separately"):
         job.load("ab")
+
+
+def test_a_stale_disk_does_not_replace_a_single_checkpoint_that_is_complete(job: Job) -> None:
+    job.save("ab", 1)
+    job.save("a", 2)
+    job.save("bc", 3)
+    with pytest.raises(CheckpointError, match="continued one run separately"):
+        job.load("abc")
 
 
 @pytest.mark.parametrize("step", [15, 20, 35])

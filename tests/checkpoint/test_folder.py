@@ -58,11 +58,68 @@ def test_a_run_may_go_back_while_it_runs(tmp_path: Path) -> None:
     saving.saves.close()
 
 
-def test_every_save_may_have_an_object_of_its_own(tmp_path: Path) -> None:
-    value = np.zeros(1)
-    for step in (1, 2, 3):
-        with Checkpoints(tmp_path, {"value": {"x": value}}, solo(), when=every(1)) as saves:
-            saves.save(step)
+def save_once(folder: Path, step: int, comm: Communicator | None = None) -> None:
+    """With a new ``Checkpoints`` of new arrays, and a new object among its parts."""
+    parts = {"value": {"x": np.full(1, float(step))}, "random": np.random.default_rng(step)}
+    with Checkpoints(folder, parts, comm or solo(), when=every(1)) as saves:
+        saves.save(step)
+
+
+def load_once(folder: Path, step: int | None = None, **how: list[str]) -> int | None:
+    parts = {"value": {"x": np.zeros(1)}, "random": np.random.default_rng()}
+    with Checkpoints(folder, parts, solo(), when=every(1)) as saves:
+        return saves.load(step, **how)
+
+
+@pytest.mark.parametrize("disks", ["a", "aa", "aab"])
+def test_objects_that_are_made_for_each_save_delete_old_checkpoints(
+    tmp_path: Path, disks: str
+) -> None:
+    def body(comm: Communicator) -> None:
+        for step in (1, 2, 3, 4):
+            save_once(tmp_path / disks[comm.rank], step, comm)
+
+    run_threads(len(disks), body, hosts="2+1" if "b" in disks else None)
+    assert names(tmp_path / disks[0]) == names(tmp_path / disks[-1]) == ["3", "4"]
+
+
+def test_objects_that_are_made_for_each_save_fall_back_to_each_other(tmp_path: Path) -> None:
+    for step in (1, 2, 3, 3):
+        save_once(tmp_path, step)
+    damage(tmp_path, 3)
+    with pytest.warns(UserWarning, match="skipped a checkpoint:  step 3"):
+        assert load_once(tmp_path) == 2
+
+
+def test_objects_that_are_made_for_each_save_continue_what_another_has_loaded(
+    tmp_path: Path,
+) -> None:
+    """Unless it has loaded only some parts, as for an evaluation."""
+    for step in (1, 2):
+        save_once(tmp_path, step)
+    load_once(tmp_path, 1, parts=["value"])
+    save_once(tmp_path, 3)
+    assert names(tmp_path) == ["2", "3"]
+    load_once(tmp_path, 2)
+    for step in (4, 5):
+        save_once(tmp_path, step)
+    assert names(tmp_path) == ["3.set-aside", "4", "5"]
+
+
+def test_a_second_training_of_a_process_is_another_run_if_it_saves_an_earlier_step(
+    tmp_path: Path,
+) -> None:
+    for step in (10, 20, 15, 30, 45):
+        save_once(tmp_path, step)
+    assert names(tmp_path) == ["10", "20.set-aside", "30", "45"]
+
+
+def test_an_object_stays_with_its_run_while_another_loads(tmp_path: Path) -> None:
+    saving = Saving(tmp_path)
+    saving.save(1, 2)
+    assert loaded(tmp_path, 1) == 1.0
+    saving.save(3)
+    saving.saves.close()
     assert names(tmp_path) == ["2", "3"]
 
 

@@ -116,7 +116,7 @@ def test_a_job_that_was_suspended_for_long_does_not_write_to_what_is_anothers(
         suspended.setattr(lock, "_RENEWED_S", 1000.0)
         first = Saving(tmp_path)
         first.save(1)
-    second = Saving(tmp_path)
+    second = Saving(tmp_path, keep=3)
     second.save(2)
     with pytest.raises(CheckpointError, match=f"step 3 could not be written.*{TAKEN}"):
         first.save(3)
