@@ -107,7 +107,7 @@ class Sequences:
             saved, states = self._kills_of(job, resumed)
             for state in states:
                 restore(self.disk, state)
-                sequence = f"{told}{job} left {sorted({name.split('/')[0] for name in state})}; "
+                sequence = f"{told}{job} left {sorted(it for it in state if state[it] is None)}; "
                 try:
                     now = self.check(resumed, saved, state is states[-1])
                 except Exception as error:

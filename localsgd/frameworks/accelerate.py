@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -94,6 +95,8 @@ class AcceleratorHooks(Accelerator):
 
     def _attach(self, trainings: Trainings) -> None:
         self.comm, self.trainings = trainings.comm, trainings
+        # How often this rank has saved to each folder under that stamp.
+        self._save_counts: Counter[str] = Counter()
         self.stays_local: Callable[[], bool] = lambda: False
         self.is_divided: Callable[[Any], bool] = lambda loader: False
         self.batch_sizes: BatchSizes | None = BatchSizes(self.comm)

@@ -7,6 +7,7 @@ If a host with its own disk lacks a state, all ranks continue from that of rank 
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -24,10 +25,12 @@ from localsgd.frameworks.first_state import state_of_first, without_own_part
 from localsgd.frameworks.patching import patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
 from localsgd.frameworks.stamps import (
+    INTERRUPTED,
     new_stamp,
     require_same_run,
-    require_same_stamp,
     stamp_in,
+    variant,
+    was_interrupted,
     write_stamp,
 )
 
@@ -38,7 +41,7 @@ def prepare_saving(accelerator: Any) -> None:
     # A worker that joins prepares its objects while the others train.
     if accelerator._stamp or comm.growable or comm.joining:
         return
-    accelerator._stamp = new_stamp(comm)
+    accelerator._stamp = new_stamp(comm, None, Path.cwd())
     if project.automatic_checkpoint_naming and project.project_dir:
         problem = why_unwritable(Path(project.project_dir, "checkpoints"), comm)
         if problem and comm.rank == 0:
@@ -61,8 +64,15 @@ def save_state(accelerator: Any, folder: Any, save: Callable[[Any], Any]) -> Any
         return folder
 
     def save_stamped(place: Any) -> Any:
+        if not project.automatic_checkpoint_naming:
+            # Until it is complete, this state fits no other rank's.
+            Path(place).mkdir(parents=True, exist_ok=True)
+            write_stamp(Path(place), variant(accelerator._stamp, f"unfinished{comm.rank}"))
         saved = save(place)
-        write_stamp(Path(saved), accelerator._stamp)
+        # Ranks need not communicate to tell the saves of a job apart.
+        key = os.path.abspath(saved)
+        accelerator._save_counts[key] += 1
+        write_stamp(Path(saved), variant(accelerator._stamp, accelerator._save_counts[key]))
         return saved
 
     with alone(accelerator, index=0):
@@ -93,15 +103,21 @@ def load_state(accelerator: Any, folder: Any, load: Callable[[Any], None]) -> No
     have = list[bool]()
     if not accelerator.is_fsdp2:
         sees_first = any(given.glob("*.bin")) or any(given.glob("*.safetensors"))
-        have = comm.collect(sees_first or (given / f"rank-{comm.rank}").is_dir())
+        own = _own_folder(given, comm.rank)
+        has_own = comm.rank > 0 and (bool(stamp_in(own)) or _is_finished(given, comm.rank))
+        have = comm.collect(sees_first or has_own)
         if folder is None:
             stamps = (stamp_in(_own_folder(it, comm.rank), it) for it in _numbered(accelerator))
             require_same_run(comm, given, stamps)
-        own = _own_folder(given, comm.rank)
         stamp = stamp_in(own) if own.is_dir() and have[comm.rank] else None
-        require_same_stamp(comm, own.absolute(), stamp)
+        is_mixed = was_interrupted(comm, own.absolute(), stamp, Path.cwd())
         # A worker that joins later would not know a stamp.
-        accelerator._stamp = "" if comm.growable or comm.joining else new_stamp(comm, stamp or "")
+        may_grow = comm.growable or comm.joining
+        accelerator._stamp = "" if may_grow else new_stamp(comm, stamp or "", Path.cwd())
+        accelerator._save_counts.clear()
+        if is_mixed:
+            _load_from_first(accelerator, given, load, f"{given} {INTERRUPTED}")
+            return
         if have[0] and (lacking := [rank for rank, has in enumerate(have) if not has]):
             why = f"{given} is missing for {name_ranks(lacking)}"
             _load_from_first(accelerator, given, load, why)
@@ -201,7 +217,21 @@ def _latest(accelerator: Any) -> Path:
     """The last state of rank 0, or the one before it if only that is on all disks. Collective."""
     if not accelerator.project_configuration.automatic_checkpoint_naming:
         raise ValueError("input_dir must be a folder, unless automatic_checkpoint_naming is set")
-    found = accelerator.comm.collect([it.name for it in _numbered(accelerator)])
-    newest = next(filter(None, found), ["checkpoint_0"])[-2:]
-    common = [name for name in newest if all(name in names for names in found)]
-    return Path(accelerator.project_dir, "checkpoints", (common or newest)[-1])
+    comm = accelerator.comm
+    finished = [
+        [folder.name, stamp_in(_own_folder(folder, comm.rank))]
+        for folder in _numbered(accelerator)
+        if _is_finished(folder, comm.rank)
+    ]
+    found = comm.collect(finished)
+    newest = next(filter(None, found), [["checkpoint_0", ""]])[-2:]
+    common = [state for state in newest if all(state in states for states in found)]
+    name, _ = (common or newest)[-1]
+    return Path(accelerator.project_dir, "checkpoints", name)
+
+
+def _is_finished(folder: Path, rank: int) -> bool:
+    """Whether a state has the file of this rank that accelerate writes last."""
+    # Sharded workers and DDP save all ranks' in one folder.
+    is_common = (folder / f"random_states_{rank}.pkl").is_file()
+    return is_common or any(_own_folder(folder, rank).glob("random_states_*.pkl"))

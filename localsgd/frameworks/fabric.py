@@ -9,11 +9,12 @@ import torch.distributed as dist
 
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
+from localsgd.frameworks.first_state import state_of_first, without_own_part
 from localsgd.frameworks.job import connect
 from localsgd.frameworks.lightning_checkpoints import RankFiles
 from localsgd.frameworks.lightning_job import JobHooks, check_launched, connected_environment
-from localsgd.frameworks.patching import extend
-from localsgd.frameworks.stamps import STAMP, new_stamp, require_same_stamp
+from localsgd.frameworks.patching import extend, patched
+from localsgd.frameworks.stamps import INTERRUPTED, STAMP
 from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
 from localsgd.torch.versions import require_members
 
@@ -96,9 +97,9 @@ class _Hooks(JobHooks):
         """Saves the state of each rank, under the name that rank 0 has chosen. Collective."""
         path = self._files.agree_on(path, self.checkpoint_io)
         own = self._convert_stateful_objects_in_state(state, filter=filter or {})
-        stamp = new_stamp(self.comm)
+        stamp = self._files.next_stamp(path)
         # A file without an optimizer may be a plain state dict, which allows no further key.
-        if any(isinstance(it, dict) and "param_groups" in it for it in own.values()):
+        if _optimizers_in(own):
             own[STAMP] = stamp
         file = self._files.own(path) if self.comm.rank else path
         self.checkpoint_io.save_checkpoint(own, file, storage_options)
@@ -106,6 +107,19 @@ class _Hooks(JobHooks):
     def load_checkpoint(self, path: Any, *others: Any, **by_name: Any) -> Any:
         """Loads this worker's state, or that of rank 0 if there is no other. Collective."""
         path, own = self._files.find(path)
-        rest = super().load_checkpoint(own or path, *others, **by_name)
-        require_same_stamp(self.comm, own or path, rest.pop(STAMP, ""))
-        return rest
+        read = self.checkpoint_io.load_checkpoint
+
+        def read_checked(file: str, *arguments: Any, **options: Any) -> Any:
+            checkpoint = read(file, *arguments, **options)
+            if not self._files.is_mixed(file, checkpoint.pop(STAMP, "")):
+                return checkpoint
+            without_own_part({"optimizers": _optimizers_in(checkpoint)})
+            return state_of_first(self.comm, lambda: checkpoint, f"{path} {INTERRUPTED}")
+
+        with patched(self.checkpoint_io, load_checkpoint=read_checked):
+            return super().load_checkpoint(own or path, *others, **by_name)
+
+
+def _optimizers_in(checkpoint: dict[str, Any]) -> list[dict[str, Any]]:
+    states = checkpoint.values()
+    return [state for state in states if isinstance(state, dict) and "param_groups" in state]

@@ -5,7 +5,9 @@ Names may contain a metric, which differs between workers, so all follow the cho
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,7 @@ from localsgd.comm import Communicator, MismatchError
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.log import log
 from localsgd.frameworks.first_state import state_of_first
+from localsgd.frameworks.stamps import STAMP, new_stamp, was_interrupted
 
 _ARGUMENTS = ("hyper_parameters", "hparams_type")
 
@@ -29,6 +32,8 @@ class RankFiles:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._removed: list[str] = []
+        # That of the checkpoint which this job has saved or loaded last.
+        self._stamp: str | None = None
 
     def own(self, path: str) -> str:
         """The file of this rank for a checkpoint."""
@@ -43,6 +48,25 @@ class RankFiles:
         """The name that rank 0 has for a new checkpoint. Collective."""
         self.remove(io, label="a checkpoint")
         return str(self._comm.collect(_resolved(path, follows_links=False))[0])
+
+    def next_stamp(self, path: str) -> str:
+        """The stamp for a checkpoint with the name from ``agree_on``. Collective."""
+        parent = os.path.dirname(path) or "."
+        if self._comm.rank == 0 and "://" not in path:
+            # A folder has its origin only once it exists. If it cannot be made, saving says so.
+            with suppress(OSError):
+                os.makedirs(parent, exist_ok=True)
+        self._stamp = new_stamp(self._comm, self._stamp, parent)
+        return self._stamp
+
+    def is_mixed(self, file: str, stamp: str) -> bool:
+        """Whether only some ranks have overwritten the checkpoint that is loaded. Collective.
+
+        Raises:
+            CheckpointError: on every rank, if the files differ for another reason than a kill.
+        """
+        self._stamp = stamp
+        return was_interrupted(self._comm, file, stamp, os.path.dirname(file) or ".")
 
     def remove_later(self, path: Any) -> None:
         """Records that Lightning has removed a checkpoint; it need not do so on all ranks."""
@@ -99,13 +123,19 @@ class RankFiles:
         have = self._comm.collect(any(map(_exists, files)))
         if all(have) or not have[0]:
             return None
+        lacking = name_ranks([rank for rank, has in enumerate(have) if not has])
+        return self.send_first(path, load, f"{given} is missing for {lacking}")
+
+    def send_first(self, path: str, load: Callable[[str], Any], why: str) -> dict[str, Any]:
+        """Rank 0's checkpoint, on every rank. Collective."""
 
         def common() -> dict[str, Any]:
             # They may be any objects, and a program that resumes has its own.
             return {k: it for k, it in for_all(load(path)).items() if not k.endswith(_ARGUMENTS)}
 
-        lacking = name_ranks([rank for rank, has in enumerate(have) if not has])
-        return dict(state_of_first(self._comm, common, f"{given} is missing for {lacking}"))
+        checkpoint = dict(state_of_first(self._comm, common, why))
+        self._stamp = checkpoint.get(STAMP, "")
+        return checkpoint
 
     def find(self, given: Any) -> tuple[str, str | None]:
         """A checkpoint, and this rank's file of it if there is one. Collective.

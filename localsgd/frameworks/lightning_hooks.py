@@ -21,7 +21,7 @@ from localsgd.frameworks.lightning_job import JobHooks, check_launched, connecte
 from localsgd.frameworks.lightning_signals import Signals
 from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
-from localsgd.frameworks.stamps import STAMP, new_stamp, require_same_stamp
+from localsgd.frameworks.stamps import INTERRUPTED, STAMP
 from localsgd.frameworks.stopping import Saver
 from localsgd.frameworks.tensors import gathered, reduced
 from localsgd.frameworks.trainings import Averaging, Trainings, check_whole
@@ -384,25 +384,27 @@ class WholeHooks(_Hooks):
                 self.checkpoint_io.save_checkpoint(for_all(checkpoint), filepath, storage_options)
             return
         path = self._files.agree_on(filepath, self.checkpoint_io)
-        checkpoint = {**checkpoint, STAMP: new_stamp(self.comm)}
+        checkpoint = {**checkpoint, STAMP: self._files.next_stamp(path)}
         keys = checkpoint.keys() & {"state_dict", "current_model_state", "optimizer_states"}
         # The flush changes the tensors of the checkpoint in place.
         before = self._flush_if_last(lambda: {key: checkpoint[key] for key in keys})
-        if before is not None and before.keys() >= keys:
+        is_flushed = before is not None and before.keys() >= keys
+        if before is not None and is_flushed:
             own = {**checkpoint, **{key: before[key] for key in keys}}
             self.checkpoint_io.save_checkpoint(own, self._files.own(path), storage_options)
         elif self.comm.rank:
             self.checkpoint_io.save_checkpoint(checkpoint, self._files.own(path), storage_options)
-        else:
-            self.checkpoint_io.remove_checkpoint(self._files.own(path))
         super().save_checkpoint(checkpoint, path, storage_options)
+        # Only now, since the overwritten checkpoint needed it.
+        if self.comm.rank == 0 and not is_flushed:
+            self.checkpoint_io.remove_checkpoint(self._files.own(path))
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
         """Loads this worker's checkpoint, or that of rank 0 if there is no other. Collective.
 
         Raises:
             MismatchError: on every rank, if only some of the other ranks have one.
-            CheckpointError: on every rank, if their files were not saved together.
+            CheckpointError: on every rank, if their files are from different runs.
         """
         load = partial(super().load_checkpoint, weights_only=weights_only)
         if (sent := self._files.from_first(checkpoint_path, load)) is not None:
@@ -413,7 +415,8 @@ class WholeHooks(_Hooks):
         if module is not None and module.trainer.state.fn != "fit":
             return load(own if own and self.comm.rank else path)
         checkpoint = load(own or path)
-        require_same_stamp(self.comm, own or path, checkpoint.get(STAMP, ""))
+        if self._files.is_mixed(own or path, checkpoint.get(STAMP, "")):
+            return self._files.send_first(path, load, f"{checkpoint_path} {INTERRUPTED}")
         return checkpoint
 
 

@@ -11,7 +11,6 @@ host gets the model's files in ``checkpoint-10/from-rank-0``, and never a pickle
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,20 +20,35 @@ from typing import Any, Literal
 
 import torch
 
-from localsgd.checkpoint.disks import disks_of, read_piece, send_bytes
-from localsgd.checkpoint.folder import CheckpointError, on_all, set_aside
+from localsgd.checkpoint.disks import read_piece, send_bytes
+from localsgd.checkpoint.folder import CheckpointError, on_all
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.log import log
 from localsgd.frameworks.first_state import savers_of, state_of_first, without_own_part
-from localsgd.frameworks.stamps import require_same_run, require_same_stamp, run_of, stamp_in
+from localsgd.frameworks.stamps import (
+    is_same_run,
+    origin_at,
+    origin_of,
+    require_same_run,
+    require_same_stamp,
+    stamp_in,
+)
+from localsgd.frameworks.trainer_folders import (
+    RECEIVED,
+    STATE,
+    finished_stamp,
+    is_finished,
+    names_in,
+    rank_file,
+    recover,
+    replaced_in,
+    step_of,
+)
 
 # "common" is a checkpoint without the ranks' own states, as from DDP or with ``save_only_model``.
 Layout = Literal["files", "folders", "common"]
-
-_STATE = "trainer_state.json"
-_RECEIVED = "from-rank-0"
 
 
 class NoCheckpoint(FileNotFoundError, ValueError):
@@ -66,11 +80,6 @@ def _load(folder: Path, rank: int, *, mmap: bool) -> Any:
     return torch.load(rank_file(folder, rank), map_location="cpu", weights_only=True, mmap=mmap)
 
 
-def rank_file(folder: Path, rank: int) -> Path:
-    """The file with the state of a rank."""
-    return folder / f"localsgd_rank_{rank}.pt"
-
-
 def find_checkpoint(
     comm: Communicator, given: object, output_dir: str, *, is_sharded: bool = False
 ) -> Checkpoint | None:
@@ -92,6 +101,7 @@ def find_checkpoint(
     )
     if not given:
         return None
+    recover(comm, Path(output_dir))
     if given is True:
         folder = _latest(comm, Path(output_dir), is_sharded=is_sharded)
     else:
@@ -130,95 +140,96 @@ def find_checkpoint(
 
 def _require_one_run(comm: Communicator, folder: Path, *, is_latest: bool) -> None:
     """Raises CheckpointError unless the other disks fit rank 0's checkpoint. Collective."""
-    own = [folder.parent / name for name in _names_in(folder.parent)]
-    own = [it for it in own if (it / _STATE).is_file()]
     if is_latest:
-        require_same_run(comm, folder, map(stamp_in, own))
+        # Even an unfinished checkpoint shows that a host has taken part in a run.
+        paths = [folder.with_name(name) for name in names_in(folder.parent)]
+        require_same_run(comm, folder, (stamp_in(path, path / RECEIVED) for path in paths))
     names = comm.collect([folder.name, _best(folder)])
     # If the names differ, the caller says so.
     for name in filter(None, names[0]) if len({name for name, _ in names}) == 1 else ():
         path = folder.with_name(name).absolute()
-        require_same_stamp(comm, path, stamp_in(path) if (path / _STATE).is_file() else None)
-    if not is_latest:
-        return
-    # A checkpoint with the file of rank 0 on another disk is from a job without this rank 0.
-    led = {it.name: run_of(stamp_in(it)) for it in own if rank_file(it, 0).is_file()}
-    first, *others = comm.collect(led)
-    for rank, theirs in enumerate(others, 1):
-        for name, run in reversed(theirs.items()):
-            is_later = name not in first and _step_of(name) > _step_of(folder.name)
-            if is_later and run and run == first.get(folder.name):
-                raise CheckpointError(
-                    f"rank 0 has {folder}, but the host of rank {rank} has continued this run to "
-                    f"{folder.with_name(name)}: move that folder to the host of rank 0, or pass "
-                    "the one that you want as resume_from_checkpoint on all hosts"
-                )
+        require_same_stamp(comm, path, finished_stamp(path))
+    if is_latest:
+        _require_not_continued(comm, folder)
 
 
-def prepare_folder(comm: Communicator, folder: Path) -> bool:
-    """Makes a checkpoint's folder; returns whether this rank is the first on its disk. Collective.
-
-    ``Trainer`` overwrites a checkpoint of this name. Other disks do so only if theirs is the same.
-    """
-    is_first = disks_of(folder.parent, comm)[comm.rank] == comm.rank
-    own = stamp_in(folder) if (folder / _STATE).is_file() else None
-    overwritten = comm.collect(own)[0]
-
-    def make() -> None:
-        if is_first and own not in (None, overwritten):
-            aside = folder.with_name(f"set-aside-{folder.name}")
-            set_aside(folder, aside)
-            log.warning(f"rank {comm.rank} has renamed {folder} of another job to {aside}")
-
-    on_all(comm, f"{folder} cannot be written", make)
-    folder.mkdir(parents=True, exist_ok=True)
-    return is_first
-
-
-def follow_deletions(comm: Communicator, saved: Path, *, deletes: bool) -> None:
-    """Deletes this run's earlier checkpoints that rank 0 no longer has. Collective."""
-    kept = comm.collect(None if comm.rank else _names_in(saved.parent))[0]
-    for name in {*_names_in(saved.parent)} - {*kept} if deletes else ():
-        old = saved.with_name(name)
-        is_own = run_of(stamp_in(old, old / _RECEIVED)) == run_of(stamp_in(saved))
-        if is_own and _step_of(name) < _step_of(saved.name):
-            shutil.rmtree(old, ignore_errors=True)
+def _require_not_continued(comm: Communicator, folder: Path) -> None:
+    """Raises CheckpointError if another host has continued the run without rank 0. Collective."""
+    stamps = _stamps_in(folder.parent)
+    led = [name for name in stamps if rank_file(folder.with_name(name), 0).is_file()]
+    (first, _, here), *others = comm.collect([stamps, led, origin_at(folder.parent)])
+    known = {here, *map(origin_of, first.values())} - {""}
+    for rank, (theirs, led, _) in enumerate(others, 1) if folder.name in first else ():
+        later = [
+            name
+            for name, stamp in theirs.items()
+            if step_of(name) > step_of(folder.name)
+            and stamp not in ("", first.get(name))
+            and is_same_run(stamp, first[folder.name])
+            and origin_of(stamp) not in known
+        ]
+        # A kill may leave one from a host that had another name then, but not rank 0's file.
+        elsewhere = [name for name in later if origin_of(theirs[name])]
+        if {*later} & {*led} or len(elsewhere) > 1 or first.keys() & elsewhere:
+            raise CheckpointError(
+                f"rank 0 has {folder}, but the host of rank {rank} has continued this run to "
+                f"{folder.with_name(max(later, key=step_of))}: move that folder to the host of "
+                "rank 0, or pass the one that you want as resume_from_checkpoint on all hosts"
+            )
 
 
-def _step_of(name: str) -> int:
-    return int(name.partition("-")[2])
-
-
-def _names_in(*places: Path) -> list[str]:
-    """The names of the checkpoints in these folders, complete or not; the oldest comes first."""
-    names = {it.name for place in places for it in place.glob("checkpoint-*")}
-    return sorted((name for name in names if name.partition("-")[2].isdigit()), key=_step_of)
+def _stamps_in(parent: Path) -> dict[str, str]:
+    """Those of the finished checkpoints, by name."""
+    names = [name for name in names_in(parent) if is_finished(parent / name)]
+    return {name: stamp_in(parent / name) for name in names}
 
 
 def _are_last_of_each_disk(comm: Communicator, given: object, parent: Path) -> bool:
-    """Whether ranks differ only since each has called ``get_last_checkpoint``. Collective."""
-    last = "".join(_names_in(parent)[-1:])
+    """Whether each rank has called ``get_last_checkpoint``, and that is no checkpoint of all.
+
+    Collective.
+    """
+    last = "".join(names_in(parent)[-1:])
     if given and last:
         is_last = Path(str(given)).expanduser().resolve() == (parent / last).resolve()
     else:
         is_last = not (given or last)
-    names = comm.collect(last if is_last else None, label="resume_from_checkpoint")
-    return None not in names and len({*names}) > 1
+    # One that was being overwritten may be later than the last by name.
+    stamp = last and (None if replaced_in(parent) else finished_stamp(parent / last))
+    own = [last, stamp] if is_last else None
+    first, *others = comm.collect(own, label="resume_from_checkpoint")
+    if None in (first, *others):
+        return False
+    name, stamp = first
+    is_common = stamp is not None and all(theirs == first for theirs in others)
+    if not is_common and name and comm.rank == 0:
+        log.info(f"{parent / name} may be incomplete: resuming from the last complete checkpoint")
+    return not is_common
 
 
 def _latest(comm: Communicator, parent: Path, *, is_sharded: bool) -> Path:
-    names = _names_in(parent, parent / f"rank-{comm.rank}")
+    names = names_in(parent, parent / f"rank-{comm.rank}")
     complete = comm.collect([name for name in names if _of_rank(parent / name, comm.rank)])
     common, of_first = set.intersection(*map(set, complete)), complete[0]
+    # A job of 0.4.0 that was killed may have overwritten a checkpoint on only some disks.
+    first, *others = comm.collect(_stamps_in(parent))
+    mixed = {
+        name
+        for theirs in others
+        for name in first.keys() & theirs.keys()
+        if theirs[name] != first[name] and is_same_run(theirs[name], first[name])
+    }
+    if not (common - mixed).isdisjoint(of_first[-2:]):
+        common -= mixed
     # A job that is killed while it saves leaves at most one checkpoint that only some disks have.
     is_ahead = bool(of_first) and common.isdisjoint(of_first[-2:])
     if is_ahead and not is_sharded and _new_ranks(comm, parent / of_first[-1]):
         return parent / str(of_first[-1])
-    if not of_first and (others := [rank for rank, own in enumerate(complete) if own]):
+    if not of_first and (ranks := [rank for rank, own in enumerate(complete) if own]):
         raise NoCheckpoint(
             f"resume_from_checkpoint needs a checkpoint of rank 0, got none in {parent} on its "
-            f"host, but {complete[others[0]][-1]} on that of rank {others[0]}: move that folder to "
-            f"the host of rank 0, and rename its {rank_file(parent, others[0]).name} to "
+            f"host, but {complete[ranks[0]][-1]} on that of rank {ranks[0]}: move that folder to "
+            f"the host of rank 0, and rename its {rank_file(parent, ranks[0]).name} to "
             f"{rank_file(parent, 0).name}"
         )
     if not common:
@@ -226,7 +237,7 @@ def _latest(comm: Communicator, parent: Path, *, is_sharded: bool) -> Path:
             f"resume_from_checkpoint=True needs a checkpoint with the state of all {comm.size} "
             f"ranks, got none in {parent}"
         )
-    return parent / str(max(common, key=_step_of))
+    return parent / str(max(common, key=step_of))
 
 
 def _new_ranks(comm: Communicator, folder: Path) -> list[int]:
@@ -243,7 +254,7 @@ def _from_first(comm: Communicator, folder: Path, lacking: Sequence[int], why: s
     """Gives all ranks the state of rank 0, and the lacking ones its model. Collective."""
     comm.agree(folder.name, "checkpoints")
     state = state_of_first(comm, lambda: without_own_part(_load(folder, 0, mmap=False)), why)
-    own = folder / _RECEIVED if comm.rank in lacking else folder
+    own = folder / RECEIVED if comm.rank in lacking else folder
     if lacking:
         _send_model(comm, folder, own, lacking, with_state=True)
         # ``load_best_model_at_end`` loads it on every rank.
@@ -257,7 +268,7 @@ def _best(folder: Path) -> str:
     """The name of the best checkpoint so far; empty if there is none."""
     with suppress(OSError, ValueError):
         name = Path(
-            json.loads((folder / _STATE).read_text()).get("best_model_checkpoint") or ""
+            json.loads((folder / STATE).read_text()).get("best_model_checkpoint") or ""
         ).name
         if name and folder.with_name(name).is_dir():
             return name
@@ -266,7 +277,7 @@ def _best(folder: Path) -> str:
 
 def _without_model(comm: Communicator, folder: Path) -> list[int]:
     """The ranks that have no complete checkpoint in this folder. Collective."""
-    found = comm.collect((folder / _STATE).is_file())
+    found = comm.collect(is_finished(folder))
     return [rank for rank, has in enumerate(found) if rank and not has]
 
 
@@ -286,8 +297,8 @@ def _send_model(
         weights = [*source.rglob("*.safetensors")]
         if not weights:
             raise ValueError("its model is not in safetensors: copy the folder to the other hosts")
-        others = [it for it in source.rglob("*.json") if with_state or it.name != _STATE]
-        files = [it for it in sorted([*weights, *others]) if _RECEIVED not in it.parts[-3:]]
+        others = [it for it in source.rglob("*.json") if with_state or it.name != STATE]
+        files = [it for it in sorted([*weights, *others]) if RECEIVED not in it.parts[-3:]]
         return [(str(it.relative_to(source)), it.stat().st_size) for it in files]
 
     what = f"{source} cannot be sent"
@@ -319,11 +330,9 @@ def _of_rank(folder: Path, rank: int) -> Checkpoint | None:
     """What a rank could load from a checkpoint; None if that is incomplete."""
     earlier = folder.parent / f"rank-{rank}"
     if any(folder.glob("localsgd_rank_*.pt")):
-        is_complete = rank_file(folder, rank).is_file() and (folder / _STATE).is_file()
+        is_complete = rank_file(folder, rank).is_file() and is_finished(folder)
         return Checkpoint(folder, "files") if is_complete else None
-    if rank and (earlier / folder.name / _STATE).is_file():
+    if rank and is_finished(earlier / folder.name):
         return Checkpoint(earlier / folder.name, "folders")
     lacks_folder = rank and earlier.is_dir() and (folder / "rng_state.pth").is_file()
-    return (
-        Checkpoint(folder, "common") if (folder / _STATE).is_file() and not lacks_folder else None
-    )
+    return Checkpoint(folder, "common") if is_finished(folder) and not lacks_folder else None

@@ -34,17 +34,12 @@ from localsgd.frameworks.patching import extend, patched
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
 from localsgd.frameworks.samplers import has_length_of_share, yields_own_share
 from localsgd.frameworks.shared_runs import SiteBatches
-from localsgd.frameworks.stamps import new_stamp, stamp_in, write_stamp
+from localsgd.frameworks.stamps import stamp_in
 from localsgd.frameworks.statistics import Gather, Statistics
 from localsgd.frameworks.stopping import Stopping
 from localsgd.frameworks.streams import dividing_by_batch
-from localsgd.frameworks.trainer_checkpoints import (
-    Checkpoint,
-    find_checkpoint,
-    follow_deletions,
-    prepare_folder,
-    rank_file,
-)
+from localsgd.frameworks.trainer_checkpoints import Checkpoint, find_checkpoint
+from localsgd.frameworks.trainer_folders import finish_folder, prepare_folder, rank_file
 from localsgd.frameworks.trainer_shares import MAY_DIFFER, Shares, shares_of
 from localsgd.frameworks.trainings import Averaging, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
@@ -140,7 +135,7 @@ class TrainerHooks(Trainer):
     _interleaves = False
     _resumed: Checkpoint | None = None
     # That of the checkpoint which this training has loaded or saved last.
-    _stamp = ""
+    _stamp: str | None = None
     _takes_steps = False
     # Whether a training is making its loader, and whether the last one's sampler had divided it.
     _compares_samplers, _has_shares = False, True
@@ -232,7 +227,7 @@ class TrainerHooks(Trainer):
         given, is_sharded = resume_from_checkpoint, self.accelerator.is_fsdp2
         found = find_checkpoint(self.comm, given, self.args.output_dir, is_sharded=is_sharded)
         self._resumed, self._flushed_step = found, None
-        self._stamp = "" if found is None else stamp_in(found.folder)
+        self._stamp = None if found is None else stamp_in(found.folder)
         problem = why_unwritable(self.args.output_dir, self.comm)
         if problem and self.args.save_strategy != "no":
             raise CheckpointError(f"output_dir cannot be used: {problem}")
@@ -473,12 +468,9 @@ class TrainerHooks(Trainer):
         label = f"the checkpoint of step {self.state.global_step}"
         stops = self.comm.collect(self.control.should_training_stop, label=label)
         # Without a shared file system, the first rank of each disk saves the model there.
-        is_first = prepare_folder(self.comm, folder)
+        self._stamp, is_first = prepare_folder(self.comm, folder, self._stamp)
         if not self.args.save_only_model:
             self._save_rank_state(rank_file(folder, self.comm.rank))
-        self._stamp = new_stamp(self.comm, self._stamp)
-        if is_first:
-            write_stamp(folder, self._stamp)
         # The last checkpoint has the trained model. The ranks' files are from before this flush, so
         # that a resumed run continues as if it had not stopped. After a signal, time is too short.
         if any(stops) and not self._is_preempted:
@@ -486,7 +478,8 @@ class TrainerHooks(Trainer):
         saves_too = is_first and self.comm.rank > 0 and not self.accelerator.is_fsdp2
         with self._as_main_process() if saves_too else nullcontext():
             super()._save_checkpoint(model, trial)
-        follow_deletions(self.comm, folder, deletes=saves_too and bool(self.args.save_total_limit))
+        deletes = saves_too and bool(self.args.save_total_limit)
+        finish_folder(self.comm, folder, is_first=is_first, deletes=deletes)
 
     @contextmanager
     def _as_main_process(self) -> Iterator[None]:

@@ -96,9 +96,12 @@ def main(root: str, situation: str) -> None:
         "diloco": partial(DiLoCo, period=4),
     }
     if situation == "stale":
-        with_stale_disk(
-            comm, lambda name, *how, **more: train(name, methods["diloco"], *how, **more)
-        )
+
+        def steps_taken(name, *how, **more):
+            train(name, methods["diloco"], *how, **more)
+            return len(seen)
+
+        with_stale_disk(comm, steps_taken)
         return
     for name, method in methods.items():
         step = 20 if situation == "replaced" else 30
@@ -169,12 +172,44 @@ def with_stale_disk(comm, train) -> None:
     others = {"checkpoint-21", "set-aside-checkpoint-20"} if comm.rank else set()
     assert {*os.listdir("run")} == {"checkpoint-10", "checkpoint-30", *others}
 
-    # As if the second host had continued alone.
+    # The user copies the first host's folder to the second, and goes back on the first only.
+    train("run", 40, True)
     if not comm.rank:
-        shutil.copytree("run/checkpoint-30", "../1/run/checkpoint-50")
+        shutil.copytree("run", "../1/run", dirs_exist_ok=True)
+        shutil.rmtree("run/checkpoint-40")
     comm.barrier()
-    with pytest.raises(CheckpointError, match="has continued this run to run/checkpoint-50"):
+    assert train("run", 32, True) == 2
+
+    # The second host continues as rank 0, without the first host's disk.
+    disk = Path.cwd()
+    if not comm.rank:
+        shutil.rmtree("../1/run/checkpoint-40")
+        shutil.copytree("run", "../1/run", dirs_exist_ok=True)
+    comm.barrier()
+    os.chdir("../1")
+    train("run", 35, True)
+    os.chdir(disk)
+    with pytest.raises(CheckpointError, match="has continued this run to run/checkpoint-35"):
         train("run", 60, True)
+
+    # Without stamps, as from 0.3.0. The second disk is new, and the user goes back on the first.
+    train("unstamped", 10, None)
+    Path("unstamped/checkpoint-10/localsgd_stamp.json").unlink()
+    if comm.rank:
+        shutil.rmtree("unstamped")
+    train("unstamped", 12, True)
+    shutil.rmtree("unstamped/checkpoint-10" if comm.rank else "unstamped/checkpoint-12")
+    assert train("unstamped", 11, True) == 1
+
+    # As if 0.4.0 had been killed after one disk had overwritten a checkpoint.
+    train("mixed", 20, None)
+    shutil.copytree("mixed/checkpoint-20", "first-20")
+    Path("mixed/checkpoint-20/notes.txt").write_text("mine")
+    train("mixed", 20, "mixed/checkpoint-10")
+    assert Path("mixed/checkpoint-20/notes.txt").read_text() == "mine"
+    if comm.rank:
+        shutil.copytree("first-20", "mixed/checkpoint-20", dirs_exist_ok=True)
+    assert train("mixed", 13, True) == 3
 
     if comm.rank:
         Path("taken").touch()
@@ -210,6 +245,7 @@ def with_accelerate(comm, method) -> None:
     if comm.rank:
         os.rename("state", "earlier")
     assert train(2, ["state"])[1] == train(4)[1]
+    # That state is from another run.
     if comm.rank:
         shutil.copytree("earlier", "state", dirs_exist_ok=True)
     with pytest.raises(CheckpointError, match="state/rank-1 of rank 1 were not saved together"):
@@ -218,8 +254,9 @@ def with_accelerate(comm, method) -> None:
     numbered = {"automatic_checkpoint_naming": True, "total_limit": 2}
     train(3, **numbered)
     assert sorted(os.listdir("checkpoints")) == ["checkpoint_1", "checkpoint_2"]
+    # As if rank 1 had been killed while it saved.
     if comm.rank:
-        shutil.rmtree("checkpoints/checkpoint_2")
+        os.remove("checkpoints/checkpoint_2/rank-1/random_states_1.pkl")
     Path("checkpoints/checkpoint_1.tar.bz2").touch()
     accelerator, weight = train(0, [], **numbered)
     assert weight == after_two
@@ -269,16 +306,24 @@ def with_lightning(comm, method) -> None:
     # As with ckpt_path="last": only the disk of rank 0 has a file of this name.
     assert os.path.exists("saved/last.ckpt") == (comm.rank == 0)
     assert fit(2, None if comm.rank else "saved/last.ckpt").global_step == 10 and len(seen) == 5
-    trainer.save_checkpoint("saved/other.ckpt")
+    fit(1, None).save_checkpoint("saved/other.ckpt")
     if comm.rank:
         os.replace("saved/other.ckpt.rank-1", "saved/last.ckpt.rank-1")
     with pytest.raises(CheckpointError, match="last.ckpt.rank-1 of rank 1 were not saved together"):
         fit(2, "saved/last.ckpt")
     with pytest.raises(CheckpointError, match="dirpath .* cannot write checkpoints"):
         fit(1, None, lightning.pytorch.callbacks.ModelCheckpoint("saved/last.ckpt/below"))
-    fabric = localsgd.frameworks.attach(lightning.Fabric(accelerator="cpu"), method)
+    # The same run, but the second host has continued it with another first host.
+    elsewhere = fit(1, None)
+    for folder in ("saved", "elsewhere"):
+        elsewhere.save_checkpoint(f"{folder}/same.ckpt")
+    if comm.rank:
+        os.replace("elsewhere/same.ckpt.rank-1", "saved/same.ckpt.rank-1")
+    with pytest.raises(CheckpointError, match="same.ckpt.rank-1 of rank 1 were not saved together"):
+        fit(2, "saved/same.ckpt")
     state = {"optimizer": torch.optim.SGD(Module().parameters())}
     for name in ("saved/a", "saved/b"):
+        fabric = localsgd.frameworks.attach(lightning.Fabric(accelerator="cpu"), method)
         fabric.save(name, state)
     assert fabric.load("saved/a", state) == {}
     if comm.rank:
