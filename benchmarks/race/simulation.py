@@ -29,6 +29,7 @@ _BLOCK, _STEPS_PER_CALL = 256, 100
 _SIZE = -(-_ENDS[-1] // _BLOCK) * _BLOCK
 _DEFAULTS = {"period": 1, "fragments": 1, "delay": 0, "bits": 32, "alpha": 0.0}
 _DEFAULTS |= {"outer_lr": 1.0, "outer_momentum": 0.0, "lr_factor": 1.0, "beta1": 1.0}
+_DEFAULTS |= {"beta_power": float("inf")}
 _DEFAULTS |= {"direct": 0, "outer_ramp": 0, "beta2_root": 1, "decay_factor": 1, "moment_period": 0}
 _DEFAULTS |= {"lr_recovery": 0.0}
 
@@ -164,7 +165,8 @@ def _inner_step(
     decayed = 0.525 + 0.475 * jnp.cos(jnp.pi * (step - rise) / (numbers["steps"] - rise))
     decayed *= jnp.minimum(1 / numbers["lr_factor"], decayed ** -numbers["lr_recovery"])
     lr = numbers["lr"] * numbers["lr_factor"] * jnp.where(step < rise, (step + 1) / rise, decayed)
-    beta = jnp.minimum(numbers["beta"], numbers["beta1"])
+    limit = jnp.maximum(numbers["beta1"], numbers["beta"] ** numbers["beta_power"])
+    beta = jnp.minimum(numbers["beta"], limit)
     beta2 = 0.95 ** (1 / numbers["beta2_root"])
     mean = beta * state.mean + (1 - beta) * grads
     square = beta2 * state.square + (1 - beta2) * grads**2

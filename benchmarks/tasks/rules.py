@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.tasks.task import Task
-from localsgd.auto.rule import BETA1, fewest_bits
+from localsgd.auto.rule import BETA1, SHORTEST_PERIOD, fewest_bits
 from localsgd.tuning import Inner, Setting, with_momentum
 
 _KINDS: dict[str, Inner] = {"adam": "adam", "rmsprop": "adam", "muon": "muon", "sgd": "sgd"}
@@ -26,12 +26,18 @@ def fixed(task: Task, workers: int, period: int) -> Setting:
 def automatic(task: Task, workers: int, period: int) -> Setting:
     """What AutoSGD uses, with blocking rounds."""
     kind = _KINDS.get(task.inner, "other") if task.beta1 > BETA1 else "other"
-    return with_momentum(at_equal_bytes(workers, period), kind, workers=workers)
+    momentum = 0.0 if task.inner == "rmsprop" else task.beta1
+    rounds = at_equal_bytes(workers, period, kind)
+    return with_momentum(rounds, kind, workers=workers, momentum=momentum)
 
 
-def at_equal_bytes(hosts: int, period: int) -> Setting:
-    """The rounds of AutoSGD with at most those bytes, and at least 8 steps apart."""
-    if fewest_bits(hosts) == 2:
-        return Setting(period, 2)
-    shorter = period * hosts // 4
-    return Setting(shorter, 1, direct=True) if shorter >= 8 else Setting(period, 2, direct=True)
+def at_equal_bytes(hosts: int, period: int, kind: Inner) -> Setting:
+    """The rounds that AutoSGD prefers among those with at most these bytes."""
+    is_direct = fewest_bits(hosts) == 1
+    if kind == "sgd":
+        return Setting(2 * period, 4, direct=is_direct)
+    two_bits = Setting(period, 2, direct=is_direct)
+    if not is_direct:
+        return two_bits
+    one_bit = Setting(max(SHORTEST_PERIOD, period * hosts // 4), 1, direct=True)
+    return min(two_bits, one_bit, key=lambda setting: setting.severity)

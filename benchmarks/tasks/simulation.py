@@ -14,6 +14,7 @@ import numpy as np
 from benchmarks.tasks.data import Array
 from benchmarks.tasks.task import Task
 from benchmarks.tasks.workers import Numbers, Workers
+from localsgd.auto.setting import lowered
 from localsgd.tuning import Setting
 
 
@@ -45,7 +46,8 @@ def _rate_factors(task: Task, setting: Setting) -> Array:
 
 
 def _numbers(task: Task, setting: Setting) -> Numbers:
-    beta1 = min(task.beta1, (setting.sgd_momentum if task.inner == "sgd" else setting.beta1) or 1)
+    limit = setting.sgd_momentum if task.inner == "sgd" else setting.beta1
+    beta1 = lowered(task.beta1, limit or 1, setting.beta_power)
     beta2 = max(task.beta2, min(task.beta2 ** (1 / setting.beta2_root), 0.999))
     decay = task.decay * (setting.decay_factor if task.inner in ("adam", "muon") else 1)
     return Numbers(beta1, beta2, decay)

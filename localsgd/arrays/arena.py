@@ -165,7 +165,8 @@ class FlatArrays(NamedViews):
 
         Returns:
             A function of ``mixing`` for the thread that trains, which sets these arrays to ``values
-            + mixing (arrays - values)``; with ``before``, to ``arrays + (values - before)``.
+            + mixing (arrays - values)``; with ``before``, to ``arrays + (1 - mixing) (values -
+            before)``.
         """
 
         def apply(mixing: float) -> None:
@@ -176,7 +177,7 @@ class FlatArrays(NamedViews):
             for name, place in values.layout.parts.items():
                 own, new = flat[self.slice_of(name)], given[place]
                 if adds or before is not None:
-                    add(own, new)
+                    add(own, new * own.dtype.type(1 - mixing) if mixing else new)
                 elif mixing:
                     own -= new
                     own *= own.dtype.type(mixing)

@@ -60,6 +60,9 @@ class AutoAverager(ModelAverager):
         moments: Companion | None = None,
     ) -> None:
         """Collective; ``moments`` shares the inner optimizer's, for ``moment_period``."""
+        may_grow = comm is not NON_MEMBER and (comm.growable or comm.joining)
+        if comm is not NON_MEMBER and not may_grow:
+            trainee = _most_careful(trainee, comm)
 
         def prepare() -> tuple[float, dict[int, Setting] | None]:
             share = checked_number("waiting", waiting, above=0, below=1)
@@ -71,7 +74,6 @@ class AutoAverager(ModelAverager):
         # The stages of a pipeline may have different dtypes.
         kinds = repr(replace(trainee, value_bytes=4))
         share, given = agreed_among(comm, "settings", prepare, lambda it: [repr(it), kinds])
-        may_grow = comm is not NON_MEMBER and (comm.growable or comm.joining)
         chooses = given is None and comm is not NON_MEMBER and (comm.size > 1 or may_grow)
         self.stopwatch, self.on_switch = Stopwatch(comm), list[Callable[[Setting], None]]()
         chooser = Chooser(comm, self.stopwatch, trainee, share) if chooses else None
@@ -84,6 +86,7 @@ class AutoAverager(ModelAverager):
         self._rule = InPhases(self, engine.arrays, plan.companions_due)
         self._policy = AutoPolicy(engine, plan, self.stopwatch, weakly(self._switch_now))
         state.declare("settings", Value(plan, "saved"))
+        state.declare("reset after", Value(plan, "reset_after", missing=0))
         state.declare("reviews", {} if chooser is None else chooser.entries())
         state.arrange_for, state.after_loading = weakly(self._arrange_for), weakly(self._resume)
         self._arrange(0)
@@ -153,6 +156,10 @@ class AutoAverager(ModelAverager):
     def equalize(self, arenas: Sequence[Arena]) -> None:
         """Sets these arenas to the exact mean of the workers, if they differ. Collective."""
         self._rule.equalize(arenas)
+
+    def reset(self) -> None:
+        self.plan.reset_after = self.step
+        super().reset()
 
     def restart(self, params: Arenas) -> None:
         """After ``reset``, begins the current setting again from equal parameters. Collective."""
@@ -234,6 +241,7 @@ class AutoAverager(ModelAverager):
             self._adopt(self.step, wanted)
             self.reset()
         self.plan.restart(self.step)
+        self.plan.reset_after = 0
         self._rule.streaming = self.plan.streaming
         # A state without steps is that of a plain optimizer, with the program's betas.
         self._policy.bias_correction.last = None if self.step else [None, 1]
@@ -241,3 +249,12 @@ class AutoAverager(ModelAverager):
 
     def words(self) -> list[str]:
         return [f"AutoSGD with settings {self.plan.given!r} and {self.guard!r}"]
+
+
+def _most_careful(trainee: Trainee, comm: Communicator) -> Trainee:
+    """The same limits on all ranks, whose optimizers may have different groups. Collective."""
+    own = [trainee.momentum, trainee.has_fixed_momentum, trainee.has_mixed_groups]
+    momenta, fixed, mixed = zip(*comm.collect_ranks(own, label="the optimizers"), strict=True)
+    return replace(
+        trainee, momentum=max(momenta), has_fixed_momentum=any(fixed), has_mixed_groups=any(mixed)
+    )

@@ -24,7 +24,16 @@ from localsgd.auto.meetings import LABEL, Clock, Message
 from localsgd.auto.probes import Prober, Size
 from localsgd.auto.resources import Room, lack_of_memory
 from localsgd.auto.round_times import RoundTimes
-from localsgd.auto.rule import Costs, Trainee, caution, choose, excess_s, rounds_s, still_suits
+from localsgd.auto.rule import (
+    Costs,
+    Trainee,
+    caution,
+    choose,
+    excess_s,
+    rounds_s,
+    slow_link,
+    still_suits,
+)
 from localsgd.auto.setting import Setting
 from localsgd.auto.siblings import Registration, Siblings
 from localsgd.auto.stopwatch import Laps, Stopwatch
@@ -73,8 +82,7 @@ def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None
     # A worker that joins must find the same settings as the others.
     if comm is not NON_MEMBER and not (comm.growable or comm.joining):
         trainee = trainee.among(comm.size, len(comm.topology.hosts))
-    costs = Costs(step_s=1, exact_s=25 * trainee.value_bytes, compressed_s=7, latency_s=0.1)
-    return {0: choose(costs, trainee, 0.1)}
+    return {0: choose(slow_link(trainee), trainee, 0.1)}
 
 
 def _gains_little(current: Setting, best: Setting) -> bool:

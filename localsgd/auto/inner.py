@@ -5,22 +5,25 @@ Closures, schedulers, loggers and checkpoints see the program's own values.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from itertools import chain, repeat
 from numbers import Real
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from localsgd.auto.adam_state import FIRST_MOMENT, SECOND_MOMENT, scale
-from localsgd.auto.rule import BETA1, Inner
-from localsgd.auto.setting import Setting
+from localsgd.auto.rule import BETA1, USUAL_MOMENTUM, Inner, Trainee
+from localsgd.auto.setting import Setting, lowered
 
 T = TypeVar("T")
 
 # PyTorch's default. A longer memory would not follow the gradients as they shrink.
 _MOST_BETA2 = 0.999
+# The rule needs a momentum that fades.
+_MOST_MOMENTUM = 0.9999
 # Not Adafactor, whose steps grow with the weights: with outer momentum its loss was a fifth higher.
 _LIKE_ADAM = ("Adam", "RMSprop")
 # These find their own rate or average their steps, and outer momentum would interfere.
@@ -52,6 +55,39 @@ def kind_of(optimizers: Sequence[Any]) -> Inner:
     if kinds == {"muon", "adam"}:
         return "muon"
     return kinds.pop() if len(kinds) == 1 else "other"
+
+
+def trainee_of(optimizers: Sequence[Any], *, may_take_turns: bool = False) -> Trainee:
+    """What the rule needs to know of these optimizers.
+
+    Args:
+        may_take_turns: whether the program steps each on its own. Several may then be opponents, as
+            in a GAN, unless one is Muon. Outer momentum would make them circle.
+    """
+    groups = [(each, group) for each in optimizers for group in each.param_groups]
+    momentum = max((_momentum_of(each, group) for each, group in groups), default=USUAL_MOMENTUM)
+    kind = kind_of(optimizers)
+    if may_take_turns and len(optimizers) > 1 and kind != "muon":
+        kind = "other"
+    # optax hides its momentum, and groups with different momenta may share a rate that is a tensor.
+    is_fixed = kind == "sgd" and not all(isinstance(group.get("lr"), Real) for _, group in groups)
+    has_sgd = "sgd" in map(_kind_of, optimizers)
+    return Trainee(kind, momentum=momentum, has_fixed_momentum=is_fixed, has_sgd=has_sgd)
+
+
+def _momentum_of(optim: object, group: Mapping[str, Any]) -> float:
+    """At least the usual one, to which a schedule may raise it, unless it is known to be low."""
+    found = (_decay_rate(optim, group, meaning) for meaning in ("beta1", "momentum"))
+    known = [float(value) for value in found if isinstance(value, Real) or hasattr(value, "item")]
+    names = _names_of(type(optim))
+    # Muon's steps have a fixed length, so its own momentum cannot make them grow.
+    if "Muon" in names or "Optax" in names:
+        return USUAL_MOMENTUM
+    if not known:
+        may_have_one = any(re.search("momentum|beta(?!2)", str(key)) for key in group)
+        return USUAL_MOMENTUM if may_have_one else 0.0
+    momentum = min(max(known), _MOST_MOMENTUM)
+    return momentum if momentum <= BETA1 else max(momentum, USUAL_MOMENTUM)
 
 
 def value_bytes_of(optim: Any) -> int:
@@ -173,6 +209,8 @@ class Damping:
     def _apply(self, optim: Any, setting: Setting) -> None:
         self._applied = optim, setting
         for (each, group, rate), peak in zip(self.record_rates(optim), self.peaks, strict=True):
+            if setting.compensated and _is_private(optim, group):
+                continue
             self._scale_rate(each, group, setting.lr_factor_at(rate, peak))
             self._change(each, group, setting)
 
@@ -193,11 +231,12 @@ class Damping:
         momentum = 0 if limit is None else _decay_rate(optim, group, "momentum") or 0
         # A rate that is a tensor may be shared by groups with different momenta.
         if limit is not None and limit < momentum < 1 and isinstance(group["lr"], Real):
-            self._replace_decay_rate(optim, group, "momentum", limit)
-            self._replace(group, "lr", float(group["lr"]) * (1 - limit) / (1 - momentum))
+            lower = lowered(float(momentum), limit, setting.beta_power)
+            self._replace_decay_rate(optim, group, "momentum", lower)
+            self._replace(group, "lr", float(group["lr"]) * (1 - lower) / (1 - momentum))
         if setting.beta1 is not None and (first := _decay_rate(optim, group, "beta1")) is not None:
-            # ``0 * first`` keeps the type: torch refuses a float beside a tensor.
-            self._replace_decay_rate(optim, group, "beta1", min(first, setting.beta1 + 0 * first))
+            lower = lowered(first, setting.beta1, setting.beta_power)
+            self._replace_decay_rate(optim, group, "beta1", lower)
         if setting.beta2_root != 1 and (second := _decay_rate(optim, group, "beta2")) is not None:
             self._replace_decay_rate(optim, group, "beta2", _root(second, setting.beta2_root))
         if setting.decay_factor != 1 and group.get("weight_decay") and _is_decoupled(optim, group):
@@ -238,7 +277,8 @@ class BiasCorrection:
     So the moment is multiplied by (1 - new^t) / (1 - old^t).
 
     Attributes:
-        last: ``beta1`` and ``beta2_root`` of the last step's setting; None if they are unknown.
+        last: the first two, or all, of the ``_BetaChanges`` of the last step's setting; None if
+            they are unknown.
     """
 
     def __init__(self) -> None:
@@ -247,13 +287,16 @@ class BiasCorrection:
     def follow(self, optim: Any, setting: Setting) -> None:
         """Call it before each step, while the optimizer has the program's betas."""
         last, self.last = self.last, [setting.beta1, setting.beta2_root]
+        if setting.beta_power is not None or setting.compensated:
+            self.last += [setting.beta_power, setting.compensated]
         # The error of another beta1 alone fades in a few steps, and printed lines repeat it.
         if last is None or last[1] == setting.beta2_root:
             return
         for each in getattr(optim, "optimizers", [optim]):
             for group in each.param_groups:
                 if _corrects_bias(each, group):
-                    old, new = (_changed(group["betas"], *it) for it in (last, self.last))
+                    old = _BetaChanges(*last).betas_of(optim, group)
+                    new = _BetaChanges(*self.last).betas_of(optim, group)
                     for param in group["params"]:
                         _rescale(each.state.get(param, {}), group, old, new)
 
@@ -263,15 +306,33 @@ def _corrects_bias(optim: Any, group: Mapping[str, Any]) -> bool:
     return is_adam and bool(group.get("bias_correction", group.get("correct_bias", True)))
 
 
-def _changed(betas: Sequence[Any], beta1: float | None, beta2_root: int) -> tuple[float, float]:
-    """Adam's betas with these keys of a setting."""
-    first, second = float(betas[0]), float(betas[1])
-    return first if beta1 is None else min(first, beta1), _root(second, beta2_root)
+class _BetaChanges(NamedTuple):
+    """The attributes of a setting that decide Adam's betas."""
+
+    beta1: float | None
+    beta2_root: int
+    beta_power: float | None = None
+    compensated: bool = False
+
+    def betas_of(self, optim: Any, group: Mapping[str, Any]) -> tuple[float, float]:
+        first, second = map(float, group["betas"][:2])
+        if self.compensated and _is_private(optim, group):
+            return first, second
+        if self.beta1 is not None:
+            first = lowered(first, self.beta1, self.beta_power)
+        return first, _root(second, self.beta2_root)
+
+
+def _is_private(optim: Any, group: Mapping[str, Any]) -> bool:
+    """Whether rounds share none of a group's parameters, which only happens under ``wrap``."""
+    return hasattr(optim, "shares") and not any(map(optim.shares, group["params"]))
 
 
 def _rescale(
     state: dict[str, Any], group: Mapping[str, Any], old: Sequence[float], new: Sequence[float]
 ) -> None:
+    if not state:
+        return
     # apex counts steps by group.
     steps = float(state.get("step", group.get("step", 0)))
     for keys, before, after in zip((FIRST_MOMENT, SECOND_MOMENT), old, new, strict=True):

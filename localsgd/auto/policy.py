@@ -61,8 +61,9 @@ class AutoPolicy:
         return self._stopwatch.waiting()
 
     def adjusting(self, optim: Any) -> AbstractContextManager[None]:
-        self.bias_correction.follow(optim, self._plan.setting)
-        return self._damping.applied(optim, self._plan.setting)
+        setting = self._plan.inner_setting(self._counting.step)
+        self.bias_correction.follow(optim, setting)
+        return self._damping.applied(optim, setting)
 
     def record_rates(self, optim: Any) -> None:
         self._damping.record_rates(optim)

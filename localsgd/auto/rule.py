@@ -7,10 +7,12 @@ It takes the mildest setting with which workers wait for at most a given share o
 3. local steps with compressed rounds, which run in the background if that allows a shorter period.
 
 A step of delay costs about as much loss as three more steps in the period, and each fragment's
-rounds take processor time. So the rule minimizes ``period + 3 · delay + fragments``.
+rounds take processor time. So the rule minimizes ``period + 3 · delay + fragments``, plus a penalty
+for 1 bit.
 
 With local steps, outer momentum and the inner optimizer's numbers follow from the number of workers
-and the kind of that optimizer. ``make bench-tasks`` measures what they cost (docs/loss.md).
+and the kind of that optimizer, within limits that keep a stable training stable.
+``make bench-loss`` and ``make bench-tasks`` measure what they cost (docs/loss.md).
 """
 
 from __future__ import annotations
@@ -20,15 +22,20 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
-from localsgd.auto.setting import Setting
+from localsgd.auto.setting import Setting, lowered
 
 # "optax" stands for its Adam and Muon, of which only the rate can be changed.
 Inner: TypeAlias = Literal["adam", "muon", "optax", "sgd", "other"]
 
 # Local steps cost some loss and processor time, so a small saving is not worth them.
 _TOLERANCE_OF_GRADIENTS = 2
-# Shorter periods do not lower the loss, and each round takes processor time that no probe shows.
+# Shorter periods bear almost no outer momentum, and so do not lower the loss.
 SHORTEST_PERIOD = 8
+USUAL_MOMENTUM = 0.9
+# Blocking rounds have no mixing, so without the margin of Adam's noise they need this period.
+_SHORTEST_BLOCKING_PERIOD = 11
+# A higher momentum fades more slowly, and lengthens these periods up to this many times.
+_MOST_STRETCH = 16
 # Every further fragment costs a latency; together these may take this share of a period.
 _MOST_LATENCY = 0.25
 # Outer momentum oscillates if results arrive later than this part of a period.
@@ -39,6 +46,20 @@ _MOST_DIRECT_HOSTS = 3
 # oscillate, so Adam and SGD, whose own can be lowered to ``BETA1``, take the most.
 _GAINS = {"adam": 2.0, "sgd": 1.4, "muon": 1.0, "optax": 1.0}
 BETA1 = 0.5
+# Below this period, two workers gain too little from changes of any optimizer but SGD.
+_PERIOD_OF_CHANGES = 16
+# The rate is only lowered if stable outer momentum restores this share of the progress.
+_LEAST_SPEED = 0.85
+# The coefficients of ``_stabilized``, for outer momentum and for the share of a delayed round that
+# workers apply. tests/methods/test_auto_stability.py computes what they bear.
+_OUTER_MOMENTUM = 0.24
+_APPLIED_AFTER_ONE_STEP = 1.3
+_APPLIED_LATER = 0.45
+# A momentum that has fallen by e to this power limits nothing.
+_FADED = 10.0
+_LEAST_APPLIED = 0.1
+# Shorter steps with the same momentum raise that share by at most this factor.
+_MOST_MARGIN = math.sqrt(2)
 # Outer momentum is a half in this round. It needs no length of the training to suit a short one.
 _RAMP = 4
 # A schedule lowers the rate to remove noise, as the workers' mean does, too. So local steps follow
@@ -135,6 +156,11 @@ class Trainee:
         workers: how many replicas take local steps; workers that average gradients count as one.
         hosts: their number; None if it is unknown.
         has_levels: whether the workers of a host average their gradients in local steps.
+        momentum: the highest of the inner optimizer.
+        has_fixed_momentum: whether a setting cannot lower that, although the kind would allow it.
+        has_sgd: whether one of several optimizers is SGD, whatever their kind is together.
+        has_mixed_groups: whether parameters that rounds do not share have their rate in common with
+            others. Outer momentum cannot make up for changes of their steps.
     """
 
     inner: Inner = "adam"
@@ -144,6 +170,10 @@ class Trainee:
     workers: int = 4
     hosts: int | None = None
     has_levels: bool = False
+    momentum: float = USUAL_MOMENTUM
+    has_fixed_momentum: bool = False
+    has_mixed_groups: bool = False
+    has_sgd: bool = False
 
     def among(self, workers: int, hosts: int) -> Trainee:
         """This trainee in a job of this size."""
@@ -172,15 +202,20 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
                 return Setting(bits=bits)
     found = (
         setting
-        for bits in ((8, 2, fewest_bits(trainee.hosts)) if compresses else (None,))
+        for bits in (_bits_of_rounds(trainee) if compresses else (None,))
         for setting in _local_settings(costs, trainee, (1 - costs.reserve) * allowed_s, bits)
     )
     best = min(found, key=lambda setting: (setting.severity, setting.fragments))
     # Buffers may take half of the time that workers may wait.
     buffer_period = max(best.buffer_period, math.ceil(2 * costs.buffers_s / allowed_s))
     best = replace(best, short_flush=compresses, buffer_period=buffer_period)
-    best = _with_momentum(best, trainee.inner, trainee.workers)
-    return _at_full_rate(best) if trainee.value_bytes < _HALF_PRECISION_BYTES else best
+    return _with_numbers(best, trainee)
+
+
+def slow_link(trainee: Trainee) -> Costs:
+    """Costs for which the rule chooses a round every 8 steps, with a delay of 2."""
+    steps_per_byte = 12.5 if min(_bits_of_rounds(trainee)) == 4 else 25
+    return Costs(1, steps_per_byte * trainee.value_bytes, compressed_s=7, latency_s=0.1)
 
 
 def still_suits(
@@ -240,31 +275,134 @@ def _local_settings(
             # The rounds of the fragments share the link, so each ends before the next starts.
             in_turn = max(fragments, max(fragments, PERIOD_IN_DELAYS) * delay)
             for_latency = (fragments - 1) * costs.latency_s / (_MOST_LATENCY * step_s)
-            period = math.ceil(max(SHORTEST_PERIOD, in_turn, for_latency, exposed_s / allowed_s))
+            shortest = _shortest_period(trainee, delay)
+            period = math.ceil(max(shortest, in_turn, for_latency, exposed_s / allowed_s))
             yield Setting(period, bits, fragments, delay, direct=is_direct)
 
 
-def with_momentum(setting: Setting, inner: Inner, *, workers: int = 4) -> Setting:
+def _bits_of_rounds(trainee: Trainee) -> tuple[int, ...]:
+    """The compressions to consider, from the mildest.
+
+    SGD moves some weights far less than their neighbors, and 1 or 2 bits give both about
+    the same change. A pretrained ResNet with frozen BatchNorm then ends in NaN.
+    """
+    if trainee.inner == "sgd" or trainee.has_sgd:
+        return 8, 4
+    return 8, 2, fewest_bits(trainee.hosts)
+
+
+def _shortest_period(trainee: Trainee, delay: int) -> int:
+    """That in which the inner momentum fades enough for stable rounds."""
+    if trainee.momentum <= BETA1:
+        return SHORTEST_PERIOD
+    has_margin = bool(delay) or trainee.inner not in ("sgd", "other")
+    usual = SHORTEST_PERIOD if has_margin else _SHORTEST_BLOCKING_PERIOD
+    return math.ceil(usual * min(_stretch(trainee.momentum), _MOST_STRETCH))
+
+
+def _stretch(momentum: float) -> float:
+    """How many times as long as the usual one a momentum takes to fade; at least 1."""
+    return math.log(USUAL_MOMENTUM) / math.log(max(momentum, USUAL_MOMENTUM))
+
+
+def with_momentum(
+    setting: Setting, inner: Inner, *, workers: int = 4, momentum: float = USUAL_MOMENTUM
+) -> Setting:
     """The setting with the outer momentum, and the changes of the inner optimizer, that suit it.
 
     It is ``cautious``, since the kind does not show an Adam with the low beta1 of a GAN.
+
+    Args:
+        momentum: that of the inner optimizer.
 
     >>> found = with_momentum(Setting(8, 2), "adam", workers=16)
     >>> found.outer_momentum, found.lr_factor, found.decay_factor
     (0.875, 0.397, 0.25)
     """
-    found = _with_momentum(setting, inner, workers)
+    found = _with_numbers(setting, Trainee(inner, workers=workers, momentum=momentum))
     return found if found == setting else replace(found, cautious=True)
 
 
-def _with_momentum(setting: Setting, inner: Inner, workers: int) -> Setting:
-    """The numbers for so many workers.
+def _with_numbers(setting: Setting, trainee: Trainee) -> Setting:
+    """The best numbers, as far as they are stable and worth a change of the inner optimizer."""
+    if setting.period is None:
+        return setting
+    best = with_best_numbers(setting, trainee.inner, trainee.workers)
+    full_rate = _at_full_rate(best)
+    gains_little = trainee.workers <= 2 and setting.period < _PERIOD_OF_CHANGES
+    # After a longer delay, the program's own momentum needs much mixing.
+    gains_little &= trainee.inner != "sgd" and setting.delay <= 1
+    if not (gains_little or trainee.has_mixed_groups or trainee.inner == "other"):
+        wanted = full_rate if trainee.value_bytes < _HALF_PRECISION_BYTES else best
+        changed = _stabilized(wanted, trainee)
+        if _speed(changed) >= _LEAST_SPEED:
+            return replace(changed, compensated=True)
+    outer_only = replace(
+        setting,
+        outer_momentum=full_rate.outer_momentum,
+        outer_ramp=full_rate.outer_ramp,
+        moment_period=best.moment_period,
+    )
+    return _stabilized(outer_only, trainee)
+
+
+def _stabilized(setting: Setting, trainee: Trainee) -> Setting:
+    """Limits the setting, so that local steps bear 70 % of the curvature that the program's do.
+
+    With a momentum β, steps are stable up to a curvature of 2 (1 + β) / (1 - β) over the distance
+    that a constant gradient moves the weights. So steps that are k times shorter allow β^k.
+
+    An oscillation of the weights then fades by β^(period / 2) between rounds. Outer momentum
+    repeats it, and so does a round whose correction arrives in the opposite phase. Both must add
+    less than what fades.
+    """
+    assert setting.period is not None
+    # Noise makes the steps of an optimizer that normalizes them √workers times shorter.
+    noise = 1.0 if trainee.inner in ("sgd", "other") else math.sqrt(trainee.workers)
+    shortening = noise / setting.lr_factor
+    momentum = trainee.momentum
+    limit = setting.beta1 or setting.sgd_momentum
+    if limit is None or trainee.has_fixed_momentum:
+        margin = min(shortening, _MOST_MARGIN)
+    else:
+        setting = replace(setting, beta_power=round(shortening, 2))
+        momentum = lowered(momentum, limit, setting.beta_power)
+        margin = 1.0
+    assert setting.period is not None
+    fading = min(-setting.period * math.log(max(momentum, 1e-9)), _FADED)
+    applied = 1.0
+    if setting.delay:
+        room = margin * (math.exp(fading / 2) - 1)
+        applied = room * (_APPLIED_AFTER_ONE_STEP if setting.delay == 1 else _APPLIED_LATER)
+        applied = round(min(1.0, max(applied, _LEAST_APPLIED)), 2)
+    most_momentum = _OUTER_MOMENTUM * fading
+    if setting.delay > 1:
+        most_momentum *= 1 + setting.delay / setting.period
+    if trainee.momentum > USUAL_MOMENTUM:
+        most_momentum /= _stretch(trainee.momentum)
+    # Workers also leave out a part of the outer step, which a higher momentum makes up for.
+    outer_momentum = min(setting.outer_momentum, most_momentum) / applied
+    return replace(
+        setting,
+        mixing=round(1 - applied, 2),
+        outer_momentum=round(outer_momentum, 3),
+        outer_ramp=setting.outer_ramp if outer_momentum else 0,
+    )
+
+
+def _speed(setting: Setting) -> float:
+    """How far a constant gradient moves the weights, relative to the program's optimizer."""
+    return setting.lr_factor / (1 - (1 - setting.mixing) * setting.outer_momentum)
+
+
+def with_best_numbers(setting: Setting, inner: Inner, workers: int) -> Setting:
+    """The numbers that gave the lowest loss with so many workers, before limits for stability.
 
     Each of n workers has n times the noise in its gradients. An optimizer that normalizes its steps
     turns that into √n times less progress, while the workers drift apart. So local steps get
     smaller, and outer momentum m makes up for both: it multiplies the progress by 1 / (1 - m).
     """
-    if inner == "other" or setting.period is None:
+    if inner == "other":
         return setting
     noise = math.sqrt(workers)
     momentum = round(max(0.0, 1 - 1 / (_GAINS[inner] * noise)), 3)
@@ -300,8 +438,13 @@ def _at_full_rate(setting: Setting) -> Setting:
     return replace(setting, outer_momentum=round(momentum, 3), lr_factor=1.0, lr_recovery=0.0)
 
 
-def caution(setting: Setting, workers: int) -> str | None:
-    """A warning if a training of ordinary length loses most of its computation."""
+def caution(setting: Setting, workers: int, momentum: float = USUAL_MOMENTUM) -> str | None:
+    """A warning if training may diverge, or would lose most of its computation."""
+    if setting.period and setting.period < SHORTEST_PERIOD * _stretch(momentum):
+        return (
+            f"with a momentum of {momentum:g} and {setting.in_words}, training may diverge "
+            "at a far lower learning rate than with DDP. A momentum of at most 0.99 avoids that."
+        )
     steps = _ROUNDS_PER_WORKER * workers * (setting.period or 0)
     if workers < _MANY_WORKERS or steps < _SHORT_TRAINING:
         return None

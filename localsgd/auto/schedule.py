@@ -32,12 +32,14 @@ class AutoSchedule:
         streaming: the rounds of the current setting.
         meets_anyway: whether workers also meet now and then in synchronous training.
         is_fixed: whether the current setting stays for now.
+        reset_after: the last step after which rounds have lost their outer momentum; 0 for none.
         verify: the steps after which they compare their parameters, if they must be equal.
         moments: shares the inner optimizer's second moments; None if that is not possible.
     """
 
     streaming: Streaming
     meets_anyway = is_fixed = False
+    reset_after = 0
     verify: Schedule | None = None
     moments: Companion | None = None
 
@@ -69,6 +71,12 @@ class AutoSchedule:
     def keeps_equal(self) -> bool:
         """Whether all workers have the same parameters after every step."""
         return self.averages_gradients and not self.was_local
+
+    def inner_setting(self, step: int) -> Setting:
+        """The setting for the inner optimizer after this step, which follows restarts of rounds."""
+        if not max(self.past) < self.reset_after <= step:
+            return self.setting
+        return self.setting.after_restart((step - self.reset_after) // self.period)
 
     def given_after(self, step: int) -> Setting | None:
         """The setting that the program wants after this step, if it has passed any."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from localsgd.checks import checked_count, checked_flag, checked_number, make_fields_plain
@@ -21,14 +21,19 @@ CODECS: Mapping[int, Codec] = {
 }
 # Gradients have no error feedback, so small ones must not be rounded to zero.
 _OF_GRADIENTS = codecs.E5M2()
-_COMMUNICATION = ("period", "bits", "fragments", "delay", "direct", "short_flush", "buffer_period")
+_COMMUNICATION = (
+    *("period", "bits", "fragments", "delay"),
+    *("mixing", "direct", "short_flush", "buffer_period"),
+)
+# Rounds in 1 bit cost about as much loss as this many more steps in the period.
+_STEPS_OF_ONE_BIT = 16
 
 
 @dataclass(frozen=True)
 class Setting:
     """How workers synchronize; by default they average exact gradients in every step.
 
-    The first seven attributes say how to communicate, the next two describe the outer step, and the
+    The first eight attributes say how to communicate, the next two describe the outer step, and the
     rest change the inner optimizer.
 
     Attributes:
@@ -36,6 +41,8 @@ class Setting:
         bits: per value that hosts send: 8, or with a period also 4, 2 or 1; None is exact.
         fragments: the number of parts of the model whose rounds take turns, at most ``period``.
         delay: the steps during which a round runs in the background, at most ``period``.
+        mixing: the share of a round's change that workers leave out, which a later round sends
+            again; needs a delay. It also multiplies the effect of outer momentum by ``1 - mixing``.
         direct: whether every host sends its change to all others, and keeps what ``bits`` have lost
             in its parameters. For few hosts.
         short_flush: whether ``flush()`` sends compressed changes instead of the exact model.
@@ -50,6 +57,10 @@ class Setting:
         decay_factor: a factor for decoupled weight decay.
         beta2_root: Adam's second moment remembers so many times as many steps, up to 1,000.
         sgd_momentum: a limit for the momentum of SGD, whose rate rises to make up for it.
+        beta_power: ``beta1`` and ``sgd_momentum`` lower a momentum at most to this power of it.
+        compensated: whether the inner optimizer changes only where outer momentum makes up for it.
+            Groups of parameters that rounds do not share keep their values. When rounds restart,
+            ``lr_factor`` and ``beta_power`` begin at 1, and return as that momentum builds up.
         moment_period: the steps between exchanges of the second moment's rows and columns.
         cautious: whether to use ``plain`` instead with an optimizer that the rule leaves alone.
 
@@ -75,6 +86,9 @@ class Setting:
     buffer_period: int = 100  # communication
     lr_recovery: float = 0.0  # inner optimizer
     sgd_momentum: float | None = None  # inner optimizer
+    mixing: float = 0.0  # communication
+    beta_power: float | None = None  # inner optimizer
+    compensated: bool = False  # inner optimizer
 
     def __post_init__(self) -> None:
         make_fields_plain(self)
@@ -94,6 +108,8 @@ class Setting:
         checked_count("delay", self.delay, at_least=0, at_most=period)
         if checked_flag("direct", self.direct) and self.bits is None:
             raise ValueError(f"a setting with direct=True must have bits, got {self}")
+        if checked_number("mixing", self.mixing, below=1) and not self.delay:
+            raise ValueError(f"a setting with mixing must have a delay, got {self}")
         checked_flag("short_flush", self.short_flush)
         checked_count("buffer_period", self.buffer_period, at_least=1)
 
@@ -113,6 +129,9 @@ class Setting:
         checked_flag("cautious", self.cautious)
         if self.sgd_momentum is not None:
             checked_number("sgd_momentum", self.sgd_momentum, above=0, below=1)
+        if self.beta_power is not None:
+            checked_number("beta_power", self.beta_power, above=0)
+        checked_flag("compensated", self.compensated)
 
     @classmethod
     def of(cls, options: object) -> Setting:
@@ -151,6 +170,15 @@ class Setting:
         """The outer momentum in the round with this number, from 1."""
         return min(self.outer_momentum, number / max(1, number + self.outer_ramp))
 
+    def after_restart(self, rounds: int) -> Setting:
+        """The setting for the inner optimizer, this many rounds after outer momentum was lost."""
+        momentum = self.momentum_in(rounds)
+        if not self.compensated or momentum == self.outer_momentum:
+            return self
+        built = math.log(1 - momentum) / math.log(1 - self.outer_momentum)
+        beta_power = None if self.beta_power is None else self.beta_power**built
+        return replace(self, lr_factor=self.lr_factor**built, beta_power=beta_power)
+
     def lr_factor_at(self, rate: float, peak: float) -> float:
         """The factor for this learning rate, if ``peak`` was the highest."""
         if not 0 < rate < peak or self.lr_factor >= 1:
@@ -162,7 +190,8 @@ class Setting:
         """Orders settings by how much they change training; exact gradients have the least."""
         if self.period is None:
             return bool(self.bits) / 4
-        return self.period + 3 * self.delay + self.fragments - 1
+        of_bits = _STEPS_OF_ONE_BIT if self.bits == 1 else 0
+        return self.period + 3 * self.delay + self.fragments - 1 + of_bits
 
     def __str__(self) -> str:
         """As Python code."""
@@ -177,6 +206,15 @@ class Setting:
         return f"a round{size} every {every}{' in the background' * (self.delay > 0)}"
 
 
+def lowered(momentum: Any, limit: float, power: float | None) -> Any:
+    """A momentum under a setting's ``beta1`` or ``sgd_momentum``, and its ``beta_power``.
+
+    The result has the momentum's type, since torch refuses a float beside a tensor.
+    """
+    least = limit + 0 * momentum
+    return min(momentum, least if power is None else max(least, momentum**power))
+
+
 def phase_of(setting: Setting, *, keeps_equal: bool) -> Phase:
     """What the engine needs of a setting's communication and outer step, besides the schedule."""
     if setting.period is None:
@@ -189,5 +227,6 @@ def phase_of(setting: Setting, *, keeps_equal: bool) -> Phase:
             switch_codec=CODECS[max(setting.bits, 2 if setting.direct else 4)],
             momentum_in=setting.momentum_in if setting.outer_momentum else None,
             is_direct=setting.direct,
+            mixing=setting.mixing,
         )
-    return Phase(setting.outer, setting.codec, setting.direct, flush)
+    return Phase(setting.outer, setting.codec, setting.direct, flush, mixing=setting.mixing)

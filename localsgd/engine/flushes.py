@@ -43,6 +43,7 @@ class FlushOptions:
         switch_codec: for the end of the phase; training repairs what it rounds away.
         momentum_in: the Nesterov momentum of the round with a number; None if there is none.
         is_direct: whether rounds are direct, so that every host has the whole anchor and momentum.
+        mixing: the share of the extrapolation that workers have left out.
     """
 
     codec: Codec
@@ -50,6 +51,7 @@ class FlushOptions:
     switch_codec: Codec
     momentum_in: Callable[[int], float] | None
     is_direct: bool
+    mixing: float = 0.0
 
 
 class CompressedFlushes:
@@ -132,7 +134,7 @@ class CompressedFlushes:
             compression.is_divided = can_divide(arenas)
         updates = []
         if retractions and options.momentum_in is not None:
-            factor = retractions * options.momentum_in(kept["outer"].rounds)
+            factor = retractions * (1 - options.mixing) * options.momentum_in(kept["outer"].rounds)
             for part, arrays in zip(fragment.parts, kept["outer"].arrays, strict=True):
                 offset = _offset(comm, part.flat.size, is_direct=options.is_direct)
                 updates.append(partial(_add_momentum, arrays["momentum_buffer"], factor, offset))

@@ -22,7 +22,8 @@ class InTurn(Mean[ModelAverager]):
 
     Attributes:
         streaming: when rounds start and arrive.
-        mixing: how much of its own value a worker keeps when a result arrives.
+        mixing: how much of its own value a worker keeps when a result arrives; with
+            ``keeps_progress``, of its value at the start of the round.
         keeps_progress: whether the steps during a round are added to its result.
     """
 

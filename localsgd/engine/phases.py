@@ -35,6 +35,7 @@ class Phase:
         is_direct: whether hosts exchange their changes directly; needs both of these.
         flush: None if flushes are exact.
         keeps_equal: whether all workers should have the same parameters after every step.
+        mixing: the share of a round's change that workers leave out; needs a delay.
     """
 
     outer: OuterOptimizer | None = None
@@ -42,6 +43,7 @@ class Phase:
     is_direct: bool = False
     flush: FlushOptions | None = None
     keeps_equal: bool = False
+    mixing: float = 0.0
 
 
 class InPhases(InTurn):
@@ -72,6 +74,7 @@ class InPhases(InTurn):
         streams, counting = self._arrays(), self.engine.counting
         self._phase, self._flushes.retracted = phase, []
         self.streaming, self.keeps_progress = streaming, streaming.delay > 0
+        self.mixing = phase.mixing
         streams.optimizer, count = phase.outer, streaming.fragments
         streams.divide(count, counting, phase.codec, error_feedback=True, direct=phase.is_direct)
         is_serial = count * streaming.delay <= streaming.period
@@ -178,11 +181,13 @@ class InPhases(InTurn):
         rounds, comm = self.engine.rounds, self.averager.comm
         before = self.streaming, self.keeps_progress
         self.streaming, self.keeps_progress = replace(self.streaming, delay=0), False
+        self.mixing = 0.0
         try:
             indexes = range(len(self.streams))
             self._run(arenas, (rounds.due("round", step, comm, (), index) for index in indexes))
         finally:
             self.streaming, self.keeps_progress = before
+            self.mixing = self._phase.mixing
 
     def _run(self, arenas: Sequence[Arena], rounds: Iterable[Due]) -> None:
         for due in rounds:

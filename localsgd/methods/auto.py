@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
-from localsgd.auto import AutoAverager, SecondMoments, Setting, Trainee, kind_of
-from localsgd.auto.inner import value_bytes_of
+from localsgd.auto import AutoAverager, SecondMoments, Setting
+from localsgd.auto.inner import trainee_of, value_bytes_of
 from localsgd.checks import refuse_options, workers_of
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.engine import Guard
@@ -134,8 +135,12 @@ def automatic(
     levels: bool,
 ) -> Recipe:
     """Makes the averager of ``AutoSGD``."""
-    kind, value_bytes = kind_of(optimizers_in(inner)), value_bytes_of(inner)
-    trainee = Trainee(kind, value_bytes, has_gradients=has_gradients, has_levels=levels)
+    trainee = replace(
+        trainee_of(optimizers_in(inner)),
+        value_bytes=value_bytes_of(inner),
+        has_gradients=has_gradients,
+        has_levels=levels,
+    )
     moments = SecondMoments(inner) if has_gradients else None
     return lambda comm, steps, rounds: AutoAverager(
         comm, trainee, waiting=waiting, settings=settings, guard=rounds["guard"], moments=moments

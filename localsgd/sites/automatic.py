@@ -1,7 +1,7 @@
 """What a run with ``period="auto"`` chooses: its period, its outer step, and the inner numbers.
 
-The last two follow the rule of ``AutoSGD`` for the workers that take part. A merge records its
-momentum, so a run can be read without the rule.
+The last two are the numbers from which the rule of ``AutoSGD`` starts, for the workers that take
+part. A merge records its momentum, so a run can be read without the rule.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, cast
 
 from localsgd.auto.inner import Damping
 from localsgd.auto.moments import SecondMoments
-from localsgd.auto.rule import PERIOD_IN_DELAYS, SHORTEST_PERIOD, Inner, with_momentum
+from localsgd.auto.rule import PERIOD_IN_DELAYS, SHORTEST_PERIOD, Inner, with_best_numbers
 from localsgd.auto.setting import Setting
 from localsgd.comm.contract import Array
 from localsgd.sites.ledger import Ledger
@@ -39,7 +39,7 @@ def outer_name(kind: Inner) -> str:
 @cache
 def _setting(kind: Inner, workers: int) -> Setting:
     plain = Setting(SHORTEST_PERIOD)
-    return with_momentum(plain, kind, workers=workers) if workers > 1 else plain
+    return with_best_numbers(plain, kind, workers) if workers > 1 else plain
 
 
 def momentum_of(settings: Settings, ledger: Ledger) -> float | None:

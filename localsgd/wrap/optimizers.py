@@ -42,6 +42,18 @@ class Optimizers:
     def state(self) -> Mapping[Tensor, Any]:
         return ChainMap(*(dict(optimizer.state) for optimizer in self.optimizers))
 
+    def shares(self, param: Tensor) -> bool:
+        return id(param) in self._shared
+
+    @property
+    def has_mixed_groups(self) -> bool:
+        """Whether a parameter that is not shared may have its rate in common with a shared one."""
+        for group in (group for each in self.optimizers for group in each.param_groups):
+            are_shared = [*map(self.shares, group["params"])]
+            if not all(are_shared) and (any(are_shared) or isinstance(group.get("lr"), Tensor)):
+                return True
+        return False
+
     def trained(self, current: Optimizer | None, step: int) -> set[int]:
         """The ids of the parameters that are not frozen, when an optimizer takes this step.
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
@@ -14,8 +15,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from localsgd.auto import AutoAverager, SecondMoments, Setting, Trainee, kind_of
-from localsgd.auto.inner import value_bytes_of
+from localsgd.auto import AutoAverager, SecondMoments, Setting
+from localsgd.auto.inner import trainee_of, value_bytes_of
 from localsgd.comm import Communicator, MismatchError, RankFailure
 from localsgd.comm.errors import name_ranks
 from localsgd.torch.device import is_capturing, wait_for_devices
@@ -87,8 +88,12 @@ class Training:
         self._replica, self._scales, comm = replica, scales, replica.comm
         self.params, self.optimizers = {*replica.params.values()}, tuple(optimizers)
         self._inner = inner = Optimizers(optimizers, self.params)
-        value_bytes = min(comm.within(value_bytes_of(inner)))
-        trainee = Trainee(kind_of(optimizers), value_bytes, has_levels=replica.has_levels)
+        trainee = replace(
+            trainee_of(optimizers, may_take_turns=True),
+            value_bytes=min(comm.within(value_bytes_of(inner))),
+            has_levels=replica.has_levels,
+            has_mixed_groups=inner.has_mixed_groups,
+        )
         # Shards have no whole rows and columns.
         moments = SecondMoments(inner) if len(comm.ranks_of(0)) == 1 else None
         self.averager = AutoAverager(comm, trainee, moments=moments, **options)

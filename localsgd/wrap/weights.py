@@ -23,7 +23,7 @@ from localsgd.torch.arrays import local_of
 from localsgd.torch.arrays.forms import Form, array_on, tensor_on
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import Download, to_host, upload
-from localsgd.torch.device.arena import free_bytes
+from localsgd.torch.device.arena import free_bytes, share_of
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 
@@ -193,7 +193,7 @@ class Weights(Arena):
                 if adds:
                     for name, flat, new in own:
                         change = new.to(flat.device) if incoming is None else incoming.take(flat)
-                        self._add(name, flat, change)
+                        self._add(name, flat, share_of(change, mixing, values.dtype))
                 else:
                     self._replace(own)
                 if values.is_divided:

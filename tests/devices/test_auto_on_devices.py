@@ -22,7 +22,13 @@ MODULE = torch.get_device_module(KIND)
 
 LOCAL = {"period": 4, "bits": 2, "fragments": 2, "delay": 1, "outer_momentum": 0.5}
 DIRECT = {"period": 2, "bits": 1, "direct": True, "beta2_root": 2, "moment_period": 2}
-SETTINGS = {2: {"bits": 8}, 4: {**LOCAL, "lr_factor": 0.5}, 9: DIRECT, 13: {"period": 2}, 16: {}}
+SETTINGS = {
+    2: {"bits": 8},
+    4: {**LOCAL, "lr_factor": 0.5, "mixing": 0.3},
+    9: DIRECT,
+    13: {"period": 2},
+    16: {},
+}
 
 
 def trained(comm, device, **options):

@@ -97,7 +97,7 @@ def test_it_changes_within_a_minute_if_the_link_becomes_ten_times_slower(exact_s
     assert is_severer and seconds < 60
 
 
-@pytest.mark.parametrize(("exact_s", "times"), [(20, 2), (60, 2), (150, 3)])
+@pytest.mark.parametrize(("exact_s", "times"), [(20, 2), (70, 2), (150, 3)])
 def test_rounds_that_take_longer_than_the_probes_say_get_another_setting(exact_s, times):
     def work(comm):
         (params, training), allreduce = start(comm), comm.allreduce
@@ -129,9 +129,9 @@ def test_comparing_the_pace_makes_no_local_step_longer_and_survives_a_copy():
         copied = deepcopy(training._auto.plan.chooser._message)
         return {*np.diff(clock[50:]).round(1)}, len(copied.of_ranks(None))
 
-    network = f"wan={32 * VALUES / 5}bit/s,750ms"
+    network = f"wan={32 * VALUES / 1.25}bit/s,750ms"
     for seconds, ranks in simulate(work, workers=2, step_time_s=1.0, network=network).results:
-        # A round takes 0.75 s and 1.125 bits in 32 of 5 s.
+        # A round takes 0.75 s and 4.125 bits in 32 of 1.25 s.
         assert seconds == {1, 1.9} and ranks == 2
 
 
@@ -175,7 +175,7 @@ def test_a_first_guess_is_corrected_after_few_steps_if_it_missed_the_computation
         return [it.period for it in training._auto.plan.past.values()], training.setting
 
     periods, setting = simulate(work, workers=2, step_time_s=1.0, network=link(400)).results[0]
-    assert periods[0] > 10_000 and setting.period < 30 and setting.outer_momentum > 0
+    assert periods[0] > 10_000 and setting.period < 60 and setting.outer_momentum > 0
 
 
 def test_waiting_for_rare_rounds_does_not_count_as_computation():

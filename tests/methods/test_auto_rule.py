@@ -36,17 +36,122 @@ def train(params, training, until):
 @pytest.mark.parametrize(
     ("inner", "workers", "momentum", "lr_factor", "others"),
     [
-        ("adam", 4, 0.75, 0.63, {"beta1": 0.5, "beta2_root": 4, "decay_factor": 0.5}),
-        ("muon", 64, 0.875, 0.25, {"beta2_root": 64, "decay_factor": 0.125}),
+        ("adam", 4, 0.75, 0.63, {"beta1": 0.5, "beta_power": 3.17, "beta2_root": 4}),
+        ("muon", 64, 0.875, 0.25, {"beta2_root": 64}),
         ("optax", 4, 0.5, 0.63, {}),
-        ("sgd", 25, 0.857, 0.143, {"sgd_momentum": 0.5}),
+        ("sgd", 25, 0.857, 0.143, {"sgd_momentum": 0.5, "beta_power": 6.99}),
     ],
 )
 def test_the_numbers_follow_from_workers_and_optimizer(inner, workers, momentum, lr_factor, others):
-    wanted = {"period": 32, "outer_momentum": momentum, "outer_ramp": 4, "lr_factor": lr_factor}
-    wanted |= others | ({"moment_period": 256} if "beta2_root" in others else {})
-    wanted |= {"cautious": True} | ({"lr_recovery": 0.3} if inner in ("adam", "sgd") else {})
-    assert with_momentum(Setting(32), inner, workers=workers).options() == wanted
+    wanted = {"period": 64, "outer_momentum": momentum, "outer_ramp": 4, "lr_factor": lr_factor}
+    wanted |= others | {"cautious": True, "compensated": True}
+    if "beta2_root" in others:
+        wanted |= {"moment_period": 512, "decay_factor": workers**-0.5}
+    wanted |= {"lr_recovery": 0.3} if inner in ("adam", "sgd") else {}
+    assert with_momentum(Setting(64), inner, workers=workers).options() == wanted
+
+
+def test_two_workers_with_frequent_rounds_keep_the_programs_optimizer():
+    """A momentum of 0.9 falls by e^0.843 in a period, and 0.24 · 0.843 is 0.202."""
+    outer = {"outer_momentum": 0.202, "outer_ramp": 4, "moment_period": 128}
+    found = with_momentum(Setting(8), "adam", workers=2)
+    assert found.options() == {"period": 8, **outer, "cautious": True}
+
+
+def test_workers_apply_a_part_of_a_late_round_only_if_momentum_outlasts_the_period():
+    """0.45 · (0.9^-4 - 1) is 0.24."""
+
+    def mixing(period, momentum):
+        return with_momentum(Setting(period, delay=2), "other", momentum=momentum).mixing
+
+    assert [mixing(8, 0.9), mixing(8, 0.5), mixing(24, 0.9)] == [0.76, 0, 0]
+
+
+@pytest.mark.parametrize(("own", "lower"), [(0.9, 0.81), (0.6, 0.5), (0.3, 0.3)])
+@pytest.mark.parametrize("inner", ["sgd", "adam"])
+def test_beta_power_limits_how_far_a_momentum_falls(inner, own, lower):
+    def trained(momentum, rate, settings):
+        params = Arena({"w": np.ones(5)}, localsgd.solo())
+        if inner == "sgd":
+            made = optim.SGD(params, rate / (1 - own) * (1 - momentum), momentum=momentum)
+        else:
+            made = optim.Adam(params, rate, betas=(momentum, 0.999))
+        return train(params, AutoSGD(made, settings=settings), 4)
+
+    setting = {"period": 9, "beta1": 0.5, "sgd_momentum": 0.5, "beta_power": 2}
+    np.testing.assert_allclose(trained(own, 0.1, {0: setting}), trained(lower, 0.1, {}), rtol=1e-12)
+
+
+@pytest.mark.parametrize("compensated", [True, False])
+def test_after_a_restart_the_rate_falls_as_the_outer_momentum_returns(compensated):
+    """The momentum is 0, 1/2, 2/3 and then 3/4, and the factor is what it leaves of 1."""
+    setting = {"period": 2, "outer_momentum": 0.75, "outer_ramp": 1, "lr_factor": 0.25}
+    params, lengths = Arena({"w": np.zeros(1)}, localsgd.solo()), []
+    settings = {0: {**setting, "compensated": compensated}}
+    training = AutoSGD(optim.SGD(params, 1.0), settings=settings)
+    for step in range(12):
+        if step == 2:
+            training.restart()
+        if step == 5:
+            saved = training.state_dict()
+            training = AutoSGD(optim.SGD(params, 1.0), settings=settings)
+            training.load_state_dict(saved)
+        before, params.grad.flat[:] = params["w"].item(), 1
+        training.step()
+        lengths.append(before - params["w"].item())
+    wanted = [1 / 4, 1, 1 / 2, 1 / 3, 1 / 4, 1 / 4] if compensated else [1 / 4] * 6
+    # The second step of each period ends with a round.
+    assert lengths[::2] == pytest.approx(wanted)
+
+
+@pytest.mark.parametrize("rounds", [{}, {"bits": 8}, {"bits": 8, "direct": True}], ids=str)
+def test_mixing_leaves_out_a_share_of_the_differences_and_of_the_extrapolation(rounds):
+    """A flush directly after the arrival takes back only what was applied."""
+    setting = {"period": 4, "delay": 1, "mixing": 0.75, "outer_momentum": 0.8, **rounds}
+
+    def work(comm):
+        params = Arena({"w": np.zeros(512, np.float32)}, comm)
+        training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**setting, "short_flush": True}})
+        seen = []
+        for step in range(1, 10):
+            params.grad.flat[:] = -2 * comm.rank if step <= 4 else 0
+            training.step()
+            seen.append(params.flat[0])
+        training.flush()
+        return seen[3], seen[4], seen[8], params.flat[0]
+
+    # The mean moves by 4, then by 0.2 of that, and then by 0.2 of that again.
+    last = 4.96 if not rounds else 4.8
+    wanted = [(0, 4.8 - 3, 4.96 - 2.25, last), (8, 4.8 + 3, 4.96 + 2.25, last)]
+    np.testing.assert_allclose(run_threads(2, work, hosts="1+1"), wanted, atol=0.02)
+
+
+def test_rounds_of_sgd_leave_weights_without_a_gradient_where_they_are():
+    """A BatchNorm with frozen statistics may multiply them by hundreds."""
+
+    def work(comm):
+        params = Arena({"w": np.zeros(512, np.float32)}, comm)
+        setting = chosen(2, "sgd", link_steps=50)
+        training = AutoSGD(optim.SGD(params, 0.1, momentum=0.9), settings={0: setting})
+        for step in range(20):
+            params.grad["w"][1:] = gradient(comm.rank, step, 511)
+            training.step()
+        return params["w"][0]
+
+    assert run_threads(2, work, hosts="1+1") == [0, 0]
+
+
+def test_mixing_needs_a_delay():
+    with pytest.raises(ValueError, match="mixing must have a delay"):
+        Setting(8, mixing=0.5)
+
+
+def test_two_bits_and_a_longer_period_are_preferred_to_one_bit_unless_that_is_long():
+    def rounds_of(exact_s):
+        found = choose(Costs(1, exact_s, compressed_s=0.1), Trainee(workers=2, hosts=2), 0.1)
+        return found.bits, found.period
+
+    assert [rounds_of(it) for it in (200, 800)] == [(2, 16), (1, 32)]
 
 
 def test_sgd_gets_less_momentum_and_follows_a_falling_rate_less_also_after_resuming():
@@ -82,7 +187,7 @@ def test_optimizers_that_outer_momentum_may_harm_are_left_alone():
 
 def test_two_players_do_not_circle_with_the_setting_for_adam():
     """A generator's mean g and a linear critic's weight w, which settle at g = 1 and w = 0."""
-    setting = {**chosen(4, link_steps=10), "cautious": True}
+    setting = {**chosen(4, link_steps=10), "outer_momentum": 0.75, "cautious": True}
 
     def work(comm, setting):
         params, errors = Arena({"g": np.zeros(8), "w": np.zeros(8)}, comm), []
@@ -120,7 +225,8 @@ def test_parameters_of_16_bits_keep_the_rate_and_get_less_momentum(dtype, number
         return AutoSGD(optim.AdamW(Arena({"w": np.zeros(4, dtype)}, comm), 0.1)).setting
 
     setting = run_threads(4, work, hosts="1+1+1+1")[0]
-    assert (setting.period, setting.lr_factor, setting.outer_momentum) == (8, *numbers)
+    applied_momentum = round((1 - setting.mixing) * setting.outer_momentum, 3)
+    assert (setting.period, setting.lr_factor, applied_momentum) == (8, *numbers)
 
 
 def test_it_counts_the_workers_of_a_host_as_one():
@@ -305,4 +411,4 @@ def test_a_worker_learns_how_large_the_gradients_are_that_only_others_have():
 @pytest.mark.parametrize(("inner", "factor"), [("adam", 0.42), ("muon", 0.63)])
 def test_a_delay_lowers_only_the_rate_of_adam(inner, factor):
     """4^(-1/3) = 0.63, and a delay of a quarter of the period divides it by 1.5."""
-    assert with_momentum(Setting(8, delay=2), inner, workers=4).lr_factor == factor
+    assert with_momentum(Setting(32, delay=8), inner, workers=4).lr_factor == factor

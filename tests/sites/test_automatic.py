@@ -10,11 +10,12 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, SharedDiLoCo, optim, run_threads, solo
+from localsgd.auto.rule import with_best_numbers
 from localsgd.checkpoint import Preempted
 from localsgd.sites import REPLAY, Client, averager, site, waiting
 from localsgd.sites.ledger import Ledger, Member
 from localsgd.sites.records import Job
-from localsgd.tuning import Setting, with_momentum
+from localsgd.tuning import Setting
 from site_jobs import assert_once_per_epoch, entries, finish, merges, simulated
 from testbed.site_links import Line, World
 from testbed.sites import Clock, Memory, Puppet, Watched, count, run_together, tally
@@ -131,7 +132,7 @@ def test_outer_step_and_rate_follow_the_rule_for_the_sites_that_take_part():
     jobs += [with_adam(store, clock) for _ in range(3)]
     for job in jobs[1:]:
         job.turn()
-    rule = with_momentum(Setting(8), "adam", workers=4)
+    rule = with_best_numbers(Setting(8), "adam", 4)
     assert next_move(jobs[-1]) == pytest.approx(rule.lr_factor)
     run_together(jobs, clock, lambda: jobs[0].training.rounds == 40)
     assert merges(store)[-1].momentum == rule.outer_momentum
@@ -143,7 +144,7 @@ def test_outer_step_and_rate_follow_the_rule_for_the_sites_that_take_part():
     late = with_adam(store, clock)
     late.training.param_groups[0]["lr"] = 0.5
     late.turn()
-    rule = with_momentum(Setting(8), "adam", workers=5)
+    rule = with_best_numbers(Setting(8), "adam", 5)
     assert next_move(late) == pytest.approx(0.5 * rule.lr_factor_at(0.5, 1.0))
 
 

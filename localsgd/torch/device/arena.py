@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
+import numpy as np
 import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
@@ -101,7 +103,7 @@ class TensorArena(Arena):
             for slot in slots:
                 with changing(slot.memory, slot.host) as flat:
                     if adds or before is not None:
-                        flat.add_(incoming.take(flat))
+                        flat.add_(share_of(incoming.take(flat), mixing, values.dtype))
                     else:
                         _mix(float(values.dtype.type(mixing)), flat, incoming.take(flat))
 
@@ -119,6 +121,11 @@ def free_bytes(device: torch.device) -> float:
     # Between steps, torch's cache also has the memory that activations will need again.
     unused = module.memory_reserved(device) - module.max_memory_allocated(device)
     return float(module.mem_get_info(device)[0] + max(0, unused))
+
+
+def share_of(change: Tensor, mixing: float, dtype: np.dtype[Any]) -> Tensor:
+    """``(1 - mixing) · change``, rounded as the host rounds arrays of this dtype."""
+    return change * float(dtype.type(1 - mixing)) if mixing else change
 
 
 def _device_of(slots: Sequence[Slot]) -> torch.device | None:
