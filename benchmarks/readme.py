@@ -22,7 +22,6 @@ _TITLES = {
     "hosts_distant": "Distant hosts",
     "hosts_peers": "Compared with MPI and torch",
     "pace": "Time spent computing",
-    "pace_loss": "Loss with these settings",
     "race_entries": "Time to the same loss",
     "round_floor": "Cost of a round",
     "simulate": "Accuracy and speed",

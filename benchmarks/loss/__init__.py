@@ -1,0 +1,1 @@
+"""What local steps cost in fine-tunings of pretrained models: ``make bench-loss``."""

@@ -1,0 +1,82 @@
+"""Fine-tunes pretrained models with DDP, on one machine, and with the rule of AutoSGD.
+
+Results are kept in out/loss.jsonl, so a second call continues.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import fmean
+
+import torch
+import transformers
+
+from benchmarks.jobs import ROOT
+from benchmarks.loss.runs import Runs, chosen
+from benchmarks.loss.suite import ENCODER, KEPT_ASIDE, ROWS
+from benchmarks.report import Goal, Report
+
+_ENCODER_SEEDS = range(8)
+# Guessing one of 16 modules has a loss of 2.77.
+_COLLAPSED = 2.7
+
+
+def efficiencies(runs: Runs, seeds: Sequence[int]) -> Report:
+    report = Report("loss", "Efficiency, and in parentheses the held-out loss.")
+    report.columns = ["task", "rate", "DDP", "one machine", "2 hosts", "4 hosts"]
+    shares: dict[int, list[float]] = {2: [], 4: []}
+    leads = []
+    for row in ROWS:
+        task = replace(row.task, lr=row.factor * row.task.lr)
+        losses = {hosts: runs.mean(task, seeds, hosts, chosen(task, hosts)) for hosts in row.hosts}
+        alone = runs.mean(task, seeds, 2)
+        cells = {}
+        for hosts, loss in {1: alone, **losses}.items():
+            share = 100 * runs.efficiency(task, seeds, loss)
+            cells[hosts] = f"{share:.0f} % ({loss:.3f})"
+            shares.get(hosts, []).append(share)
+        leads.append(alone - max(losses.values()))
+        name = task.name + " *" * (row.task in KEPT_ASIDE)
+        of_hosts = [cells.get(hosts, "") for hosts in (1, 2, 4)]
+        report.rows.append([name, f"{task.lr:g}", f"{runs.mean(task, seeds):.3f}", *of_hosts])
+    report.notes.append("Tasks with * had no local steps until the rule was fixed.")
+    report.goals = [
+        Goal("ahead of one machine", "the closest row", min(leads), 0, True, "in loss"),
+        Goal("the worst task", "2 hosts", min(shares[2]), 85, True, "%"),
+        Goal("the worst task", "4 hosts", min(shares[4]), 70, True, "%"),
+        Goal("the mean", "2 hosts", fmean(shares[2]), 95, True, "%"),
+    ]
+    return report
+
+
+def collapses(runs: Runs) -> Report:
+    report = Report("collapses", f"{ENCODER.name}: held-out losses at a rate of {ENCODER.lr:g}.")
+    report.columns = ["", "by seed", "mean", f"above {_COLLAPSED}"]
+    ways = {"DDP": (1, None), "one machine": (2, None), "2 hosts": (2, chosen(ENCODER, 2))}
+    for name, (hosts, setting) in ways.items():
+        losses = [runs.loss(ENCODER, seed, hosts, setting) for seed in _ENCODER_SEEDS]
+        by_seed = ", ".join(f"{loss:.2f}" for loss in losses)
+        collapsed = sum(loss > _COLLAPSED for loss in losses)
+        report.rows.append([name, by_seed, f"{fmean(losses):.2f}", str(collapsed)])
+    return report
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0], help="of the first table")
+    seeds = parser.parse_args().seeds
+    os.environ["LOCALSGD_COMPILE"] = "first"
+    torch.set_num_threads(1)
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    runs = Runs(ROOT / "out/loss.jsonl")
+    report = efficiencies(runs, seeds)
+    print(report.markdown(), *report.goals, "", sep="\n", flush=True)
+    print(collapses(runs).markdown())
+
+
+if __name__ == "__main__":
+    main()

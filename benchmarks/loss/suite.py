@@ -1,0 +1,61 @@
+"""The tasks, and the rows of the table."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+import torch
+
+from benchmarks.loss import data, models
+from benchmarks.loss.training import Task
+
+
+def _pythia(name: str, size: str, text: str, lr: float, lora_rank: int = 0) -> Task:
+    model = partial(models.pythia, size, text, lora_rank)
+    return Task(name, model, lambda: data.text(text)[0], lr)
+
+
+FULL = _pythia("Pythia-14m", "14m", "code", 1e-4)
+LORA = _pythia("Pythia-14m, LoRA", "14m", "code", 1e-3, lora_rank=8)
+HALF = replace(FULL, name="Pythia-14m, bfloat16", lr=2e-4, dtype=torch.bfloat16)
+CNN = Task("ResNet, SGD", models.resnet, data.clothes, 0.02, batch=16, held_out=2000, inner="sgd")
+# Its loss depends on when a run leaves the first plateau, so it has no useful efficiency.
+ENCODER = Task(
+    "MiniLM, bfloat16",
+    models.encoder,
+    data.snippets,
+    4e-4,
+    steps=320,
+    held_out=768,
+    dtype=torch.bfloat16,
+)
+# These had no local steps until the rule was fixed.
+PROSE = replace(_pythia("Pythia-14m, prose", "14m", "manual", 1e-4), batch=16, steps=120)
+LARGER = replace(_pythia("Pythia-70m, LoRA", "70m", "code", 5e-4, lora_rank=16), batch=4, steps=120)
+CNN_ADAM = replace(CNN, name="ResNet, AdamW", lr=1e-3, inner="adam")
+KEPT_ASIDE = (PROSE, LARGER, CNN_ADAM)
+
+
+class Row(NamedTuple):
+    """A task at a multiple of its rate, on these numbers of hosts."""
+
+    task: Task
+    factor: float = 1
+    hosts: tuple[int, ...] = (2,)
+
+
+ROWS = [
+    Row(FULL, 1 / 4),
+    Row(FULL, hosts=(2, 4)),
+    Row(FULL, 2),
+    Row(LORA, hosts=(2, 4)),
+    Row(HALF, 1 / 10),
+    Row(HALF),
+    Row(CNN, 1 / 4),
+    Row(CNN, hosts=(2, 4)),
+    Row(PROSE, hosts=(2, 4)),
+    Row(LARGER),
+    Row(CNN_ADAM, hosts=(2, 4)),
+]
