@@ -81,6 +81,16 @@ def run_forked(jobs, *, wrapped, imports=()):
         job.errors = [it.stdout + it.stderr for it in ended]
 
 
+def run_ported(way, program, names, folder, settings=None):
+    """Runs programs with "AutoSGD" or "attach"; without settings, as on a slow link."""
+    variables = SLOW_LINK if settings is None else {"SETTINGS": json.dumps(settings)}
+    if way == "attach":
+        pytest.importorskip("accelerate")
+    job = Job(["../ported_programs.py", way, program, *names], folder, variables)
+    run_forked([job], wrapped=False, imports=["accelerate"] * (way == "attach"))
+    return job
+
+
 def assert_switches(folder, hosts, *arguments):
     """Takes every way between exact steps, gradients in 8 bits, and local steps."""
     settings = {3: {"period": 2}, 6: {}, 9: {"bits": 8}, 12: {"period": 2}, 15: {"bits": 8}}

@@ -129,7 +129,9 @@ class AutoAverager(ModelAverager):
                 self._rule.equalize(arenas)
         elif plan.keeps_equal or not self.step:
             with self.stopwatch.paused():
-                self._replicas.compare(arenas, self.step)
+                # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
+                if self._replicas.compare(arenas, self.step) and plan.setting.period:
+                    self._rule.equalize(arenas)
         # Another optimizer may be timing its step.
         with self.stopwatch.paused():
             super().begin(params)

@@ -43,24 +43,28 @@ class ReplicaCheck:
                 "loads a file, every host needs it. Copy it, or use Checkpoints, which does that"
             )
 
-    def compare(self, arenas: Sequence[Arena], step: int) -> None:
-        """Warns once if the workers' parameters differ by more than rounding. Collective."""
+    def compare(self, arenas: Sequence[Arena], step: int) -> bool:
+        """Warns once if the workers' parameters differ by more than rounding. Collective.
+
+        Returns:
+            Whether they differ, but only by rounding.
+        """
         comm, names, samples, tolerances = self._comm, list[str](), [], []
         if comm.size == 1 or len(comm.ranks_of(0)) > 1:
-            return
+            return False
         for arena in arenas:
             for name, values in arena.sampled(_SAMPLES).items():
                 names.append(name)
                 samples.append(np.resize(values, _SAMPLES))
                 tolerances.append(_TOLERANCE if values.itemsize > 2 else _TOLERANCE_16_BITS)
         if not names:
-            return
+            return False
         # Other checks report NaN and infinity.
         with np.errstate(all="ignore"):
             own = np.array([np.real(it).astype(np.float32) for it in samples])
             label = f"comparing workers after step {step}"
             if len(set(comm.collect(digest_of(own)[:8], label=label))) == 1:
-                return
+                return False
             ends = np.stack([own, -own])
             comm.allreduce(ends.reshape(-1), "max", label=label)
             apart = ends.sum(axis=0).max(axis=1) > np.abs(ends).max(axis=(0, 2)) * tolerances
@@ -73,3 +77,4 @@ class ReplicaCheck:
                 "program loads weights or an optimizer's state, every host needs the file; or use "
                 "Checkpoints, which sends it"
             )
+        return not apart.any()

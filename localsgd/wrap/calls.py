@@ -192,7 +192,7 @@ def _step_scaled(
 def _zero_grad(original: Original, owner: Any, /, *arguments: Any, **named: Any) -> Any:
     """That of an optimizer or a module."""
     for training in _JOB.trainings():
-        if training.skips.has_gradients and dist.is_initialized() and not _JOB.is_stepping:
+        if training.has_unused_gradients and dist.is_initialized() and not _JOB.is_stepping:
             params = owner.parameters() if isinstance(owner, nn.Module) else params_of(owner)
             if not training.params.isdisjoint(params):
                 training.discard()

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from localsgd.comm import Communicator, same_part
 from localsgd.torch.arrays import local_of
-from localsgd.wrap.ranks import copy_differing
+from localsgd.torch.training.copies import copy_differing
 from localsgd.wrap.weights import weights_of
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -15,8 +15,7 @@ from localsgd.comm.contract import Request
 from localsgd.torch.arrays import Form
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import to_host, upload
-
-_BUCKET_BYTES = 25 << 20
+from localsgd.torch.training.copies import buckets_of
 
 
 class Route:
@@ -77,13 +76,3 @@ class Route:
         self._comm.allreduce(Form.of(host).array(host), "mean", codec=self.codec, label="gradients")
         if not values.is_cpu:
             upload([(values, host)])
-
-
-def buckets_of(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    """Tensors of one dtype and device, to send together."""
-    buckets: dict[object, list[Tensor]] = {}
-    offset = 0
-    for it in tensors:
-        buckets.setdefault((offset // _BUCKET_BYTES, it.dtype, it.device), []).append(it)
-        offset += it.nbytes
-    return iter(buckets.values())

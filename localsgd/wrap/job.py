@@ -179,7 +179,7 @@ class Job:
         reasons = [ddp.obstacle(wrapper.ddp) for wrapper in wrappers]
         # An optimizer around the chosen one may be the obstacle.
         related = [it for it in self._common if not params.isdisjoint(params_of(it))]
-        if reason := max(reasons) or self.obstacle(optimizers, related):
+        if reason := max(reasons) or max(comm.collect(obstacle_among(related), label="optimizers")):
             for wrapper in wrappers:
                 self.leave_to_torch(wrapper, reason)
             return
@@ -201,20 +201,6 @@ class Job:
             f"workers on {hosts} host{'s' * (hosts > 1)}",
             logging.INFO,
         )
-
-    def obstacle(self, optimizers: Sequence[Optimizer], related: Sequence[Optimizer]) -> str:
-        """Why optimizers cannot have a training; empty if they can. Collective."""
-        settings = self._options.get("settings")
-        is_exact = settings is not None and not any("period" in it for it in settings.values())
-        # A trial's steps are not the program's.
-        was_stepping, self.is_stepping = self.is_stepping, True
-        try:
-            own = obstacle_among(
-                () if is_exact else optimizers, related, is_strict=settings is None
-            )
-        finally:
-            self.is_stepping = was_stepping
-        return str(max(ranks.world().collect(own, label="a trial of the optimizers")))
 
     def new_training(self, replica: Replica, optimizers: Sequence[Optimizer]) -> Training:
         """Collective."""

@@ -103,8 +103,7 @@ class Joining:
         while step := max(it or 0 for it in comm.collect(None, label=_LABEL)):
             training.set_step(step - 1)
             training.rounds.meet()
-            if training.rounds.watch is not None:
-                training.rounds.watch.after_step()
+            training.rounds.safeguards.after_step()
 
     def _count_ranks_with_data(self) -> Any:
         while (count := Join._get_num_nonjoined_procs(self._join)) < 0:  # type: ignore[no-untyped-call]

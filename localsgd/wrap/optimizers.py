@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Collection, Mapping, Sequence
-from numbers import Real
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from localsgd.torch.arrays import is_sharded
-from localsgd.torch.training.trial import obstacle_in
 
 # An optimizer that has taken one of this many last steps takes turns with the others.
 _TURN_STEPS = 32
@@ -66,30 +64,16 @@ class Optimizers:
                 found.update([id(it) for it in group["params"] if waits or it.requires_grad])
         return found
 
-    def moving(self) -> set[int]:
-        """The ids of the parameters whose rate is not known to be 0."""
-        groups = (group for each in self.optimizers for group in each.param_groups)
-        moving = (group for group in groups if not _is_zero(group.get("lr")))
-        return {id(param) for group in moving for param in group["params"]}
 
-
-def _is_zero(rate: object) -> bool:
-    if isinstance(rate, Tensor):
-        # Reading a rate on a device would wait for it.
-        return rate.is_cpu and not rate.any()
-    return isinstance(rate, Real) and rate == 0
-
-
-def obstacle_among(
-    tried: Sequence[Optimizer], related: Sequence[Optimizer], *, is_strict: bool
-) -> str:
-    """Why optimizers, or those around them, must have equal gradients; empty if they need not."""
-    if any(it.__name__ == "ZeroRedundancyOptimizer" for of in related for it in type(of).__mro__):
+def obstacle_among(optimizers: Sequence[Optimizer]) -> str:
+    """Why optimizers cannot have a training; empty if they can."""
+    kinds = (kind for optimizer in optimizers for kind in type(optimizer).__mro__)
+    if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in kinds):
         return (
             "a ZeroRedundancyOptimizer sends all parameters in every step: use its "
             "optimizer_class directly"
         )
-    return next(filter(None, (obstacle_in(it, is_strict=is_strict) for it in tried)), "")
+    return ""
 
 
 def is_shard(param: Tensor) -> bool:

@@ -56,7 +56,7 @@ class Passes:
         self.is_latest = last_gradient_s > 0
         if not self.is_latest:
             return
-        training.is_step_due = training.skips.has_gradients = True
+        training.is_step_due = training.has_unused_gradients = True
         self._count += 1
         if training.setting.period:
             return

@@ -6,20 +6,15 @@ import os
 import time
 from collections.abc import Iterable, Mapping
 from functools import cache
-from hashlib import sha256
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from localsgd.checks import digest_of, instances_of
-from localsgd.comm import Communicator, same_part
+from localsgd.comm import Communicator
 from localsgd.comm.errors import name_ranks
-from localsgd.torch.arrays.buffers import array_of
-from localsgd.torch.comm import outside_modes
 from localsgd.torch.comm.backends import new_keys, timeout_of
 from localsgd.torch.comm.communicators import connect_group
 from localsgd.torch.comm.interfaces import (
@@ -29,7 +24,7 @@ from localsgd.torch.comm.interfaces import (
     use_interface,
 )
 from localsgd.torch.comm.rendezvous import TIMEOUT
-from localsgd.wrap.gradients import buckets_of
+from localsgd.torch.training.copies import digests_of
 from localsgd.wrap.messages import say_once
 
 # type: torch does not say what it exports
@@ -120,10 +115,6 @@ def require_all(*, have_met: bool) -> None:
         time.sleep(_PAUSE_S)
 
 
-def has_scaler() -> bool:
-    return any(scaler.is_enabled() for scaler in instances_of(GradScaler))
-
-
 def compare_rates(optimizers: Iterable[Optimizer], comm: Communicator) -> None:
     """Warns once if learning rates have drifted apart. Collective, but it does not wait."""
     own = [float(group.get("lr") or 0) for each in optimizers for group in each.param_groups]
@@ -148,43 +139,6 @@ def equal_tensors(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> se
     if not 1 < group.size() == dist.get_world_size():
         return set()
     require_all(have_met=True)
-    own = _digests(tensors)
+    own = digests_of(tensors)
     found = world().collect(own, label="the weights of a new wrapper")
     return {name for name in own if all(each.get(name) == own[name] for each in found)}
-
-
-@outside_modes()
-def copy_differing(tensors: Mapping[str, Tensor], comm: Communicator, *, gives: bool = True) -> int:
-    """Copies tensors from the first worker that ``gives``; returns their bytes. Collective.
-
-    It leaves out those that are equal already, have other shapes, or have NaN on that worker.
-    """
-    comm, own = same_part(comm), _digests(tensors)
-    if len({*comm.collect(sha256(repr(own).encode()).hexdigest(), label="copies")}) == 1:
-        return 0
-    found = comm.collect([gives, own], label="digests of copies")
-    root = next((rank for rank, (it, _) in enumerate(found) if it), 0)
-    differing = [
-        tensors[name].data
-        for name, (form, digest) in found[root][1].items()
-        if all(name in each and each[name][0] == form for _, each in found)
-        if any(each[name][1] != digest for _, each in found)
-    ]
-    for bucket in buckets_of(differing):
-        sent = torch.cat([it.reshape(-1) for it in bucket]).cpu()
-        comm.broadcast(sent.view(torch.uint8).numpy(), root)
-        pieces = torch.split(sent, [it.numel() for it in bucket])
-        for tensor, values in zip(bucket, pieces, strict=True):
-            if not values.isnan().any():
-                tensor.copy_(values.view(tensor.shape))
-    return sum(tensor.nbytes for tensor in differing)
-
-
-def _digests(tensors: Mapping[str, Tensor]) -> dict[str, list[str]]:
-    """The dtype with the shape, and a digest of the values, for each plain tensor."""
-    return {
-        name: [f"{tensor.dtype}{[*tensor.shape]}", digest_of(array_of(tensor.data))[:24]]
-        for name, tensor in tensors.items()
-        if type(tensor.data) is Tensor and tensor.layout is torch.strided
-        if not (tensor.is_meta or tensor.is_quantized)
-    }

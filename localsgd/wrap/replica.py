@@ -63,6 +63,9 @@ class Wrappers:
             # Collectives of two NCCL groups at once can deadlock.
             wrapper.use(route, is_local=is_local, overlaps=not (is_local and self._has_sync_norm))
 
+    def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
+        return params
+
     def buffers(self, *, with_statistics: bool = False) -> dict[str, Tensor]:
         """Each worker keeps its caches, and the statistics of its normalizations."""
         found = {}

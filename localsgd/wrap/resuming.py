@@ -17,8 +17,9 @@ from torch.optim import Optimizer
 from localsgd.checks import digest_of
 from localsgd.comm import Communicator, MismatchError, same_part
 from localsgd.torch.arrays import local_of
+from localsgd.torch.training.copies import copy_differing
+from localsgd.torch.training.skips import has_scaler
 from localsgd.wrap.messages import say_once
-from localsgd.wrap.ranks import copy_differing, has_scaler
 from localsgd.wrap.weights import weights_of
 
 _SAMPLES = 16

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -21,19 +22,17 @@ from localsgd.comm import Communicator, MismatchError, RankFailure
 from localsgd.comm.errors import name_ranks
 from localsgd.torch.device import is_capturing, wait_for_devices
 from localsgd.torch.device.timing import DeviceTasks
+from localsgd.torch.training.collectives import Closure, Step
 from localsgd.torch.training.local_step import check_not_captured
 from localsgd.torch.training.scales import Scales
+from localsgd.torch.training.skips import Skips
 from localsgd.wrap import ranks
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import Optimizers
 from localsgd.wrap.report import OWN_DECISIONS, Report
 from localsgd.wrap.resuming import copy_training, states_of
 from localsgd.wrap.rounds import Rounds
-from localsgd.wrap.skips import Skips
 
-Closure = Callable[[], Any]
-# Takes the step that the program has asked for, with this closure instead of its own.
-Step = Callable[[Closure | None], Any]
 _FIRST_RATE_STEPS, _RATE_STEPS = (64, 128), 256
 _STEPS_AHEAD = 32
 
@@ -59,6 +58,9 @@ class Replica(Protocol):
     def follow(self, setting: Setting) -> None:
         """Averages the gradients of all further passes as this setting says. Collective."""
 
+    def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
+        """For each of these parameters, the plain tensor from which the model now gets it."""
+
     def buffers(self, *, with_statistics: bool = False) -> Mapping[str, Tensor]:
         """The buffers that all workers should have from the first."""
 
@@ -73,6 +75,7 @@ class Training:
         setting: the one that the replica follows.
         is_step_due: whether the model was used since the last counted step. Under DDP a step does
             not communicate, so others may be those of a single rank.
+        has_unused_gradients: whether those of a pass have been neither used nor discarded.
         is_replayed: whether passes are replays of a graph, which nothing here can see or change.
     """
 
@@ -106,7 +109,10 @@ class Training:
             chooser.expect(self.averager.engine.trained.of(self.rounds.arenas))
             chooser.prober.along = self.rounds.along
             chooser.prober.devices = DeviceTasks(comm, inner, group=replica.group)
-        self.figures, self.skips = report.add(comm), Skips(report)
+        self.figures = report.add(comm)
+        self._report = report
+        self._skips = Skips()
+        self.has_unused_gradients = False
         self.is_step_due = self.is_replayed = self._is_scaled = False
         self.setting = self.figures.setting = self._plan.setting
         self._is_resumed = any(comm.collect_ranks(bool(states_of(optimizers, replica.params))))
@@ -141,7 +147,7 @@ class Training:
         """Takes a step of one optimizer. Only the first after a pass is counted.
 
         Args:
-            step: takes it; None if this rank skips it.
+            step: takes it; None if a ``GradScaler`` skips it on this rank.
             is_scaled: whether a ``GradScaler`` is the caller.
         """
         rounds, figures, last_steps = self.rounds, self.figures, self._inner.last_steps
@@ -160,8 +166,7 @@ class Training:
             rounds.prepare(optimizer)
             return loss
 
-        if rounds.watch is not None:
-            rounds.watch.before_step()
+        rounds.safeguards.before_step()
         if counts and (not rounds.has_begun or (self.setting.period and closure is None)):
             self._communicate(rounds.prepare, optimizer)
         is_first = counts and not figures.steps and not self._replica.is_joined
@@ -171,22 +176,38 @@ class Training:
             step = None if is_scaled else step
         if step is not None and not self._was_local:
             self.averager.record_rates(self._inner)
-            loss = step(None if closure is None else own_closure)
+            loss = rounds.safeguards.take_step(step, closure and own_closure)
         elif step is not None:
             with self.averager.adjusting(self._inner):
-                loss = step(None if closure is None else own_closure)
+                loss = rounds.safeguards.take_step(step, closure and own_closure)
         if counts:
             self._communicate(self._count, optimizer)
-        if rounds.watch is not None:
-            rounds.watch.after_step()
+            self._skips.record_step()
+        rounds.safeguards.after_step()
         if optimizer is not None:
             last_steps[optimizer] = figures.steps
         return loss
 
     def discard(self) -> None:
-        """Call it before gradients are cleared that no step has used."""
-        if self.skips.is_skipped(self.params):
-            self.step(None, None)
+        """Call it before gradients are cleared that no step has used.
+
+        Unlike ``AutoSGD``, it cannot ask whether the others discard theirs, too: they may be
+        waiting in a collective of the program. If they do, all count a step.
+        """
+        self.has_unused_gradients = False
+        took_last_step = self._report.last_stepper is self._skips
+        is_skipped = self._skips.record_discard(self.params, took_last_step=took_last_step)
+        if not (is_skipped and self.is_step_due):
+            return
+        rounds = self.rounds
+        may_write = not self._plan.keeps_equal and (self.averager.is_due() or not rounds.has_begun)
+        self._is_scaled = False
+        # The program expects the weights to change only in a step.
+        with rounds.safeguards.deferring() if may_write else nullcontext():
+            if self.setting.period or not rounds.has_begun:
+                self._communicate(rounds.prepare, None)
+            self._communicate(self._count, None)
+        self._skips.record_step(is_skipped=True)
 
     def set_step(self, step: int) -> None:
         """Counts the steps that others have taken while this rank had no data."""
@@ -196,7 +217,7 @@ class Training:
     def end(self) -> None:
         """Leaves equal workers to the next training of these parameters. Collective."""
         if self.setting.period:
-            self.rounds.end()
+            self.rounds.take_mean()
             self._scales.make_equal(self.averager.comm, in_step=True)
             self.figures.merged_step = self.figures.steps
         self.setting = Setting()
@@ -211,7 +232,8 @@ class Training:
             self._quiet, is_due = (plan.streaming, due), due == step
         if is_due:
             is_complete = self._replica.all_have_data(step)
-            plan.is_fixed = self.is_replayed or not is_complete
+            has_fallen_back = self.rounds.safeguards.has_fallen_back
+            plan.is_fixed = self.is_replayed or has_fallen_back or not is_complete
             is_due = is_complete or self.setting.period is not None
         if is_due:
             if not self.setting.period:
@@ -233,7 +255,8 @@ class Training:
         if compares and self.setting.period and not averager.uneven:
             ranks.compare_rates(self.optimizers, averager.comm)
         self.figures.steps, self.is_step_due = step, False
-        self.skips.record_step()
+        self.has_unused_gradients = False
+        self._report.last_stepper = self._skips
 
     def _follow(self) -> None:
         before, self.setting = self.setting, self._plan.setting

@@ -25,26 +25,11 @@ from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import Download, to_host, upload
 from localsgd.torch.device.arena import free_bytes, share_of
 from localsgd.torch.device.flat import changing, flat_of
+from localsgd.torch.device.protection import Protection
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 
 # Work on the whole model copies about this much of it to the host at a time.
 _PIECE_BYTES = 32 << 20
-
-
-@dataclass
-class Protection:
-    """What rounds must leave as it is.
-
-    Attributes:
-        resting: the names of tensors that get no results.
-        pruned: the names of those whose zeros stay.
-        is_stale: a boolean on the tensors' device. While it is true, results are dropped, and this
-            rank sends NaN. So the next round fails on all ranks, without any message or wait.
-    """
-
-    resting: Collection[str] = ()
-    pruned: Collection[str] = ()
-    is_stale: Tensor | None = None
 
 
 @dataclass(frozen=True)
@@ -146,7 +131,7 @@ class Weights(Arena):
 
     @outside_modes()
     def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
-        entries, is_stale = self._filled(into), self._protection.is_stale
+        entries = self._filled(into)
         flats = {name: flat_of(it.memory, it.host) for name, it in entries.items()}
         spans = self._spans(into, self.comm.rank)
         sources = [flats[it.name][it.in_tensor] for it in spans]
@@ -155,20 +140,9 @@ class Weights(Arena):
             return None
         if not self._copying.overlaps() or _device_of(entries.values()) is None:
             Download(zip(sources, map(tensor_on, arrays), strict=True)).wait()
-            if is_stale:
-                arrays[0][:1] = np.nan
-            return None
-        copies, flag = [Outgoing(sources, arrays)], np.zeros(1, bool)
-        if is_stale is not None:
-            copies.append(Outgoing([is_stale[None]], [flag]))
-
-        def finish() -> None:
-            while copies:
-                copies.pop().wait()
-            if flag[0]:
-                arrays[0][:1] = np.nan
-
-        return finish
+            return self._protection.mark(arrays[0], None)
+        copies = [Outgoing(sources, arrays)]
+        return self._protection.mark(arrays[0], lambda: copies.pop().wait())
 
     def start_write(
         self, values: FlatArrays, before: Array | None, *, adds: bool = False
@@ -222,21 +196,20 @@ class Weights(Arena):
                     dist.broadcast(flats[span.name][span.in_tensor], rank, group)
 
     def _add(self, name: str, flat: Tensor, change: Tensor) -> None:
-        protection, is_stale = self._protection, self._protection.is_stale
-        if is_stale is not None and (not is_stale.is_cpu or is_stale):
-            change.masked_fill_(is_stale.to(flat.device), 0)
-        if name in protection.pruned:
+        protection, key = self._protection, id(self._entries[name].tensor)
+        if key in protection.pruned:
             change.masked_fill_(flat == 0, 0)
-        if name not in protection.resting:
-            flat.add_(change)
+        if key not in protection.resting:
+            flat.add_(protection.unless_stale(change))
 
     def _replace(self, own: Sequence[tuple[str, Tensor, Tensor]]) -> None:
         """Gets names, flat parts of their tensors, and new values on the host."""
         pruned, resting = self._protection.pruned, self._protection.resting
+        with_ids = ((id(self._entries[name].tensor), flat, new) for name, flat, new in own)
         upload(
-            (flat, new.masked_fill(to_host([flat == 0])[0], 0) if name in pruned else new)
-            for name, flat, new in own
-            if name not in resting
+            (flat, new.masked_fill(to_host([flat == 0])[0], 0) if key in pruned else new)
+            for key, flat, new in with_ids
+            if key not in resting
         )
 
     def _copy(self) -> FlatArrays:

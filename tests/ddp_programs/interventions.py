@@ -6,6 +6,7 @@ that rank 0 has learned from the other host. Each rank saves the figures that it
 
 import copy
 import sys
+from collections import deque
 
 import torch
 import torch.distributed as dist
@@ -26,11 +27,16 @@ def adam(params):
     return torch.optim.Adam(params, 0.02)
 
 
+def prepared(net, optimizer, **options):
+    """The model and the optimizer that the loop uses."""
+    return DistributedDataParallel(net, **options), optimizer
+
+
 class Run:
     def __init__(self, optimizer=adam, net=None, **options):
         self.net = (net or nn.Linear(16, 16, bias=False)).to(DEVICE)
-        self.model = DistributedDataParallel(self.net, **options)
-        self.optimizer = optimizer([it for it in self.net.parameters() if it.requires_grad])
+        self.inner = optimizer([it for it in self.net.parameters() if it.requires_grad])
+        self.model, self.optimizer = prepared(self.net, self.inner, **options)
 
     def loss(self):
         x = torch.randn(32, 16)
@@ -48,10 +54,10 @@ class Run:
         return loss.detach()
 
     def save(self):
-        return copy.deepcopy([self.net.state_dict(), self.optimizer.state_dict()])
+        return copy.deepcopy([self.net.state_dict(), self.inner.state_dict()])
 
     def load(self, saved):
-        self.net.load_state_dict(saved[0]), self.optimizer.load_state_dict(saved[1])
+        self.net.load_state_dict(saved[0]), self.inner.load_state_dict(saved[1])
 
     @torch.no_grad()
     def figures(self, **others):
@@ -194,6 +200,23 @@ def sharpness_aware():
 
 
 @program
+def sharpness_aware_later():
+    """After an odd number of plain steps, every round falls on discarded gradients."""
+    weight = (run := Run()).net.weight
+    run.train(5)
+    for _ in range(120):
+        run.optimizer.zero_grad()
+        run.loss().backward()
+        kept = weight.data.clone()
+        weight.data += 0.05 * weight.grad / weight.grad.norm()
+        run.optimizer.zero_grad()
+        run.loss().backward()
+        weight.data.copy_(kept)
+        run.optimizer.step()
+    return run.figures()
+
+
+@program
 def pruned_by_torch():
     """Its mask is a buffer."""
     run = Run(net=prune.identity(nn.Linear(16, 16, bias=False), "weight"))
@@ -306,6 +329,95 @@ class ByOwner(Custom):
         dist.broadcast(weight.sub_(gradient), 0)
 
 
+class MastersInAttribute(torch.optim.Optimizer):
+    """Another optimizer trains its copies."""
+
+    def __init__(self, params):
+        super().__init__(params, {})
+        self.copies = [it.detach().clone() for it in self.param_groups[0]["params"]]
+        self.inner = adam(self.copies)
+
+    def step(self):
+        for master, param in zip(self.copies, self.param_groups[0]["params"], strict=True):
+            master.grad = param.grad
+        self.inner.step()
+        for master, param in zip(self.copies, self.param_groups[0]["params"], strict=True):
+            param.data.copy_(master)
+
+
+class Occasional(Plain):
+    """Its code does not show that it communicates in every third step."""
+
+    def step(self):
+        super().step()
+        if self.param_groups[0]["count"] % 3 == 0:
+            share(self.param_groups[0]["params"][0].data)
+
+
+def share(weight):
+    dist.all_reduce(weight.div_(dist.get_world_size()))
+
+
+class WithHistory(Custom):
+    """Clips at the median of the past norms."""
+
+    def __init__(self, params):
+        super().__init__(params)
+        self.norms = deque()
+
+    def update(self, weight, gradient, state):
+        self.norms.append(gradient.norm().item())
+        weight -= gradient * min(1, torch.tensor([*self.norms]).median().item() / self.norms[-1])
+
+
+class Clamping(torch.optim.Adam):
+    def step(self):
+        super().step()
+        self.param_groups[0]["params"][0].data.clamp_(-0.1, 1)
+
+
+@program
+def optimizer_with_history():
+    (run := Run(WithHistory)).train(120)
+    return run.figures(norms=len(run.inner.norms))
+
+
+@program
+def optimizer_that_clamps():
+    return trained(lambda params: Clamping(params, 0.02))
+
+
+class Polyak(torch.optim.SGD):
+    def step(self, loss):
+        group = self.param_groups[0]
+        group["lr"] = min(1.0, loss / group["params"][0].grad.square().sum().item())
+        super().step()
+
+
+@program
+def optimizer_that_takes_the_loss():
+    run = Run(Polyak)
+    for _ in range(120):
+        run.optimizer.zero_grad()
+        (loss := run.loss()).backward()
+        run.optimizer.step(loss.item())
+    return run.figures()
+
+
+@program
+def masters_in_attribute():
+    torch.manual_seed(0)
+    net = nn.Linear(16, 16, bias=False)
+    torch.manual_seed(dist.get_rank())
+    (run := Run(MastersInAttribute, net)).train(160)
+    return run.figures(weights=net.weight.tolist())
+
+
+@program
+def optimizer_that_communicates_sometimes():
+    return trained(Occasional)
+
+
 @program
 def optimizer_without_rate():
     (run := Run(Plain)).train(120)
@@ -324,7 +436,8 @@ def master_weights():
 
 @program
 def optimizer_that_communicates():
-    return trained(ByOwner)
+    (run := Run(ByOwner)).train(120)
+    return run.figures(weights=run.net.weight.tolist())
 
 
 @program
@@ -379,9 +492,138 @@ def rate_of_zero():
 def clamp_in_hook():
     run, least = Run(), []
     run.net.weight.data.clamp_(min=0)
-    run.optimizer.register_step_post_hook(lambda *_: run.net.weight.data.clamp_(min=0))
+    # accelerate's optimizer has no hooks.
+    hooked = getattr(run.optimizer, "optimizer", run.optimizer)
+    hooked.register_step_post_hook(lambda *_: run.net.weight.data.clamp_(min=0))
     run.train(120, lambda step: least.append(run.net.weight.min().item()))
     return run.figures(least=min(least))
+
+
+# Patterns of public training code that change weights without the optimizer
+
+
+@program
+def textual_inversion():
+    """Puts all rows back but the new ones, which here are those of the second half."""
+    run = Run(lambda it: torch.optim.AdamW(it, 0.02, weight_decay=0.1))
+    original = run.net.weight.data[:8].copy_(torch.eye(16)[:8]).clone()
+    run.train(120, lambda step: run.net.weight[:8].copy_(original))
+    return run.figures()
+
+
+@program
+def binary_connect():
+    """Passes use rounded weights; the precise ones are swapped in for the step."""
+    weight = (run := Run()).net.weight
+    precise = weight.data.clone()
+    for _ in range(160):
+        weight.data = (4 * precise).round() / 4
+        run.optimizer.zero_grad()
+        run.loss().backward()
+        weight.data.copy_(precise)
+        run.optimizer.step()
+        precise.copy_(weight.data.clamp_(-1, 1))
+    return run.figures()
+
+
+@program
+def adversarial_weights():
+    """AWP: after a warm-up, the step itself is taken on perturbed weights."""
+    weight = (run := Run()).net.weight
+    run.train(20)
+    for _ in range(120):
+        perturbation = 0.01 * weight.data.norm() * weight.grad / weight.grad.norm()
+        weight.data += perturbation
+        run.train(1)
+        weight.data -= perturbation
+    return run.figures()
+
+
+@program
+def adversarial_embedding():
+    """FGM: adds the gradients of a second pass, and restores the weights in new memory."""
+    weight = (run := Run()).net.weight
+    for _ in range(120):
+        run.optimizer.zero_grad()
+        run.loss().backward()
+        backup = weight.data.clone()
+        weight.data += 0.1 * weight.grad / weight.grad.norm()
+        run.loss().backward()
+        weight.data = backup
+        run.optimizer.step()
+    return run.figures()
+
+
+@program
+def switch_to_average():
+    """Continues from the moving average after every epoch."""
+    weight = (run := Run()).net.weight
+    average = weight.data.clone()
+
+    def update(step):
+        average.lerp_(weight, 0.1)
+        if step % 50 == 0:
+            weight.copy_(average)
+
+    run.train(190, update)
+    return run.figures()
+
+
+@program
+def gradual_pruning():
+    """Multiplies by a mask after every step; every tenth step, that loses another diagonal."""
+    run, distances = Run(), (torch.arange(16) - torch.arange(16)[:, None]).abs().to(DEVICE)
+    run.train(160, lambda step: run.net.weight.mul_(distances < max(2, 16 - step // 10)))
+    return run.figures()
+
+
+@program
+def reptile():
+    """Keeps only a part of what each task has learned."""
+    weight = (run := Run()).net.weight
+    for _ in range(20):
+        before = weight.data.clone()
+        run.train(12)
+        weight.data = before.lerp(weight.data, 0.5)
+    return run.figures()
+
+
+@program
+def soft_threshold():
+    """The proximal step of an L1 penalty."""
+
+    def shrink(run, step):
+        run.net.weight.copy_(nn.functional.softshrink(run.net.weight, 0.001))
+
+    return trained(steps=160, after=shrink)
+
+
+@program
+def trust_region():
+    """Limits every step to a radius around the weights before it, which cuts a round short."""
+    weight = (run := Run()).net.weight
+    for _ in range(240):
+        before = weight.data.clone()
+        run.train(1)
+        change = weight.data - before
+        weight.data = before + change * (0.05 / change.norm()).clamp(max=1)
+    return run.figures()
+
+
+class Lookahead(torch.optim.Adam):
+    """Returns half of the way to its slow weights in every sixth step, as Ranger does."""
+
+    def step(self):
+        super().step()
+        (param,) = self.param_groups[0]["params"]
+        slow = self.state[param].setdefault("slow", param.data.clone())
+        if self.state[param]["step"] % 6 == 0:
+            param.data.copy_(slow.lerp_(param.data, 0.5))
+
+
+@program
+def lookahead_in_optimizer():
+    return trained(lambda params: Lookahead(params, 0.02), steps=240)
 
 
 def run_all(names):

@@ -10,7 +10,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.autograd import profiler
@@ -43,6 +44,9 @@ from localsgd.torch.averagers.earlier_states import leave_out_frozen, may_includ
 from localsgd.torch.averagers.selecting import Params, params_in, tensors_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
 from localsgd.torch.device import host_access, may_link, to_device
+
+if TYPE_CHECKING:
+    from localsgd.torch.training.guarded_rounds import GuardedRounds
 
 # Averagers whose rounds only replace the parameters by their mean.
 _MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
@@ -108,6 +112,8 @@ class CoreAverager(ModelAverager):
     # The layout of a loaded state, and the optimizer's parameters at that time.
     _layout: tuple[list[Any], list[Tensor]] | None = None
     _outer_on_device = False
+    # The safeguards of ``AutoSGD``.
+    guarded: GuardedRounds | None = None
 
     def __init__(self, averager: core.ModelAverager, *, outer_on_device: bool = False) -> None:
         """Not collective.
@@ -334,7 +340,8 @@ class CoreAverager(ModelAverager):
         assert home is not None
         arenas = self._arenas_in(home, self.averager.comm)
         with _in_profile("localsgd.flush"), host_access():
-            held = self.averager.flush(arenas, along)
+            flush = partial(self.averager.flush, arenas, along)
+            held = flush() if self.guarded is None else self.guarded.flush(arenas, flush)
         home.reshard()
         return held
 
@@ -460,10 +467,12 @@ class CoreAverager(ModelAverager):
             name = "localsgd.round" if averager.meets else "localsgd.exchange"
             is_idle = due is None and averager.meets
             with nullcontext() if is_idle else _in_profile(name), host_access():
-                if sits_out:
-                    held = averager.sit_out(arenas, along)
+                method = averager.sit_out if sits_out else averager.average_parameters
+                if self.guarded is None:
+                    held = method(arenas, along)
                 else:
-                    held = averager.average_parameters(arenas, along)
+                    count = partial(method, arenas, along)
+                    held = self.guarded.count_step(arenas, count, is_due=due is not None)
             if held:
                 home.reshard()
         return held

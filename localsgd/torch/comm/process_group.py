@@ -11,10 +11,11 @@ transfer of gloo takes a round trip, so a short message travels together with it
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 import numpy as np
@@ -41,6 +42,9 @@ _TRANSFERS: WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.Work, t
 )
 # The gloo groups that were made for groups without gloo.
 _FOR_CPU: WeakKeyDictionary[dist.ProcessGroup, dist.ProcessGroup] = WeakKeyDictionary()
+# The number of transfers that transports have started in each group, in any thread.
+_STARTED: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
+_COUNTING = threading.RLock()
 
 Result = TypeVar("Result")
 
@@ -161,9 +165,10 @@ class _Work:
         peer: int,
     ) -> None:
         self._group, self._peer = group, peer
-        with outside_tensor_modes():
+        with outside_tensor_modes(), _COUNTING:
             tensor = torch.from_numpy(memory)
             work = self._checked(partial(start, _alive(group), tensor))
+            _STARTED[_alive(group)] = _STARTED.get(_alive(group), 0) + 1
         _TRANSFERS.setdefault(_alive(group), {})[self] = work, tensor
 
     def wait(self) -> None:
@@ -231,6 +236,18 @@ class _Receipt:
                 require_length(nbytes, self._into.size, self._source)
             self.nbytes = nbytes
         return self._here
+
+
+def foreign_operations(group: dist.ProcessGroup) -> int:
+    """A number that grows with each operation in a group that is not one of a transport."""
+    # Not every backend numbers its operations.
+    with _COUNTING, suppress(RuntimeError):
+        numbered: Any = group
+        total: int = numbered._get_sequence_number_for_group()
+        # In a group with a backend for each device, the number is that of one of them.
+        is_of_gloo = numbered._get_backend_name() == "gloo"
+        return total - _STARTED.get(group, 0) if is_of_gloo else total
+    return 0
 
 
 def _with_gloo(process_group: dist.ProcessGroup) -> dist.ProcessGroup:

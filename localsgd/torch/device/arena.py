@@ -16,6 +16,7 @@ from localsgd.comm.contract import Array
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device.access import Slot, claim_for_device, fetch, is_fetched
 from localsgd.torch.device.flat import changing, flat_of
+from localsgd.torch.device.protection import Protection
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 from localsgd.torch.device.transfers import to_host
 
@@ -25,7 +26,12 @@ class TensorArena(Arena):
 
     So no averager can forget a copy. ``flat`` and ``arena[name]`` count as changes, which are
     copied back; ``read()`` does not. Fragments bypass the arena's memory.
+
+    Attributes:
+        protection: says whether the parameters are stale; by default they never are.
     """
+
+    protection = Protection()
 
     def __init__(self, arena: Arena, slots: Mapping[str, Slot], model: Collection[Slot]) -> None:
         """Not collective.
@@ -82,14 +88,23 @@ class TensorArena(Arena):
     def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
         slots = self._slots_of(into)
         if _device_of(slots) is None or is_fetched(slots):
-            return super().start_read(into)
+            return self.protection.mark(into.flat, super().start_read(into))
         with outside_modes():
-            return Outgoing([flat_of(it.memory, it.host) for it in slots], [into.flat]).wait
+            copy = Outgoing([flat_of(it.memory, it.host) for it in slots], [into.flat])
+            return self.protection.mark(into.flat, copy.wait)
+
+    def digest(self) -> str:
+        return f"stale on {self.comm.rank}" if self.protection.is_stale else super().digest()
 
     def start_write(
         self, values: FlatArrays, before: Array | None, *, adds: bool = False
     ) -> Callable[[float], None]:
-        slots, on_host = self._slots_of(values), super().start_write(values, before, adds=adds)
+        slots, write = self._slots_of(values), super().start_write(values, before, adds=adds)
+
+        def on_host(mixing: float) -> None:
+            if not ((adds or before is not None) and self.protection.is_stale):
+                write(mixing)
+
         device = _device_of(slots)
         if device is None:
             return on_host
@@ -103,7 +118,8 @@ class TensorArena(Arena):
             for slot in slots:
                 with changing(slot.memory, slot.host) as flat:
                     if adds or before is not None:
-                        flat.add_(share_of(incoming.take(flat), mixing, values.dtype))
+                        change = self.protection.unless_stale(incoming.take(flat))
+                        flat.add_(share_of(change, mixing, values.dtype))
                     else:
                         _mix(float(values.dtype.type(mixing)), flat, incoming.take(flat))
 

@@ -27,6 +27,7 @@ from localsgd.torch.methods.front_door import FrontDoor
 from localsgd.torch.training import as_one
 from localsgd.torch.training.discards import Discards
 from localsgd.torch.training.eval_passes import CHANGED_TOO_EARLY, EvalPasses
+from localsgd.torch.training.guarded_rounds import GuardedRounds
 from localsgd.torch.training.scales import Scales
 
 if TYPE_CHECKING:
@@ -78,11 +79,15 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         if comm is NON_MEMBER:
             return
         adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
+        levels = has_gradients and has_levels(comm, options)
+        self.averager.guarded = GuardedRounds(
+            self.averager, inner, model, has_levels=levels, has_gradients=has_gradients
+        )
         if (chooser := averager.plan.chooser) is not None:
             chooser.expect(adopted.params.arenas)
             chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=has_gradients)
         if has_gradients:
-            after: After = "host" if has_levels(comm, options) else "none"
+            after: After = "host" if levels else "none"
             self.gradients = self._stage = stage = GradientStage(model, averager, after=after)
             stage.holder, stage.belongs_to_step = self.survival, self._eval_passes.averages_now
             for entry in self.along if comm.size > 1 or comm.growable or comm.joining else ():
@@ -104,7 +109,8 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             self._eval_passes.record_zero_grad()
             if has_gradients:
                 self._advise_of_discard()
-            if has_gradients and self._discards.record_discard() and self.comm.size > 1:
+            params = (param for group in self.param_groups for param in group["params"])
+            if has_gradients and self._discards.record_discard(params) and self.comm.size > 1:
                 self._count_if_skipped()
         super().zero_grad(set_to_none)
 
@@ -120,7 +126,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             with self._auto.communicating():
                 if self._discards.is_common(self.steps, self.setting.period or 1):
                     return
-        self._discards.record_step()
+        self._discards.record_step(is_skipped=True)
         self._auto.take_back_samples()
         self._sync.announce_checked(skips=True)
         self._sync.count_step()

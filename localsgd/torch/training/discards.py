@@ -1,4 +1,4 @@
-"""``Discards``: tells a step that a worker has skipped from a backward pass that is no step.
+"""``Discards``: asks the other workers whether gradients that look skipped really are.
 
 Under DDP, a decision that depends on the gradients is the same on all workers. In local steps it is
 not, and a worker that discards its gradients instead of calling ``step`` falls behind the others.
@@ -8,12 +8,15 @@ adversarial, they still agree, and nothing may be counted. So the worker asks th
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from torch import Tensor
+
 from localsgd.comm import Communicator
 from localsgd.comm.unanimous import is_unanimous
 from localsgd.dependents import ACTIVITY
+from localsgd.torch.training.skips import Skips
 
-# After this many steps in a row without discarded gradients, discarding them is no habit.
-_CLEAN_STEPS = 2
 # A worker waits this long for an answer, and until one that is so many times slower has caught up.
 _TIMEOUT_S, _MOST_SLOWDOWN = 10.0, 4
 
@@ -23,26 +26,23 @@ class Discards:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        # The clean steps in a row, and the steps of all trainings after this one's last.
-        self._clean, self._all_steps = 0, -1
+        self._skips = Skips()
+        # The steps of all trainings after this one's last.
+        self._all_steps = -1
         # When the workers last had reason to be at the same step, and the steps since then.
         self._since_s, self._steps_since = 0.0, 0
 
-    def record_step(self) -> None:
+    def record_step(self, *, is_skipped: bool = False) -> None:
         """Records a step that is about to be counted."""
         if not self._steps_since:
             self._since_s = self._comm.now()
-        self._clean, self._all_steps = self._clean + 1, ACTIVITY.steps + 1
+        self._skips.record_step(is_skipped=is_skipped)
+        self._all_steps = ACTIVITY.steps + 1
         self._steps_since += 1
 
-    def record_discard(self) -> bool:
-        """Records that gradients are discarded; returns whether that may be a skipped step.
-
-        A GAN or SAM discards gradients, too, but in every step, or after another optimizer's.
-        """
-        if self._clean < _CLEAN_STEPS:
-            self._clean = -1
-        return self._clean >= _CLEAN_STEPS and self._all_steps == ACTIVITY.steps
+    def record_discard(self, params: Iterable[Tensor]) -> bool:
+        """Records that their gradients are discarded; returns whether that may be a skip."""
+        return self._skips.record_discard(params, took_last_step=self._all_steps == ACTIVITY.steps)
 
     def is_common(self, step: int, period: int) -> bool:
         """Whether all workers discard gradients after this step; all that do get the same answer.

@@ -70,6 +70,8 @@ class TensorSynchronizer(Synchronizer):
                     warmup=warmup if is_alone else 0,
                     replaces_ddp=self.gradients is not None,
                 )
+            if averager.guarded is not None:
+                averager.guarded.before_change()
             averager.begin(groups)
             group = None if self.gradients is None else self.gradients.group
             # A worker that joins begins while the others train.
@@ -92,7 +94,10 @@ class TensorSynchronizer(Synchronizer):
                 for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"):
                     if hooks := getattr(optim, name, None):
                         stack.enter_context(self._unadjusted_in(hooks))
-            return super().step_inner(closure)
+            guarded = None if self.core is None else self.averager.guarded
+            if guarded is None:
+                return super().step_inner(closure)
+            return guarded.take_step(super().step_inner, closure)
 
     @contextmanager
     def _unadjusted_in(self, hooks: dict[int, Callable[..., Any]]) -> Iterator[None]:
@@ -106,6 +111,11 @@ class TensorSynchronizer(Synchronizer):
             yield
         finally:
             hooks.update({key: hook for key, hook in own.items() if key in hooks})
+
+    def restart(self) -> None:
+        if self.core is not None and self.averager.guarded is not None:
+            self.averager.guarded.safeguards.accept_writes()
+        super().restart()
 
     def close(self) -> None:
         super().close()

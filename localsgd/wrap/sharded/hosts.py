@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
 from localsgd.comm import Workers, same_part
+from localsgd.torch.training.copies import copy_differing
 from localsgd.wrap import ranks
 from localsgd.wrap.ddp import around
 from localsgd.wrap.messages import say_once
@@ -84,4 +85,4 @@ def require_all_ranks(count: int) -> None:
 
 def copy_from_first(shards: Iterable[Tensor]) -> None:
     """Gives all hosts the same model, also if each rank has another seed. Collective."""
-    ranks.copy_differing({str(number): it for number, it in enumerate(shards)}, workers())
+    copy_differing({str(number): it for number, it in enumerate(shards)}, workers())

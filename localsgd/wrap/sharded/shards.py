@@ -32,6 +32,7 @@ class Shards:
 
     Attributes:
         reduced: functions that return the gradients which the current pass has reduced.
+        sources: for a parameter's id, the tensor that the library uses, if that is another object.
         training: None before there is an optimizer, or if that needs equal gradients.
     """
 
@@ -43,6 +44,7 @@ class Shards:
     def __init__(self, job: Job) -> None:
         self._job, self._begin_s = job, 0.0
         self.reduced: dict[object, Callable[[], Tensor | None]] = {}
+        self.sources: dict[int, Tensor] = {}
         self.training: Training | None = None
         self._route: Route | None = None
         self._optimizers: Sequence[Optimizer] = ()
@@ -70,6 +72,9 @@ class Shards:
         route = Route(lambda: self.group, self.comm, setting.codec)
         self._route = None if setting.period else route
 
+    def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
+        return [self.sources.get(id(param), local_of(param)) for param in params]
+
     def buffers(self, *, with_statistics: bool = False) -> dict[str, Tensor]:
         """Sharding leaves each rank its own."""
         return {}
@@ -92,7 +97,7 @@ class Shards:
             self._route.average(gradients)
             return
         training.look_ahead()
-        training.is_step_due = training.skips.has_gradients = True
+        training.is_step_due = training.has_unused_gradients = True
         parts = len(self.comm.ranks_of(0))
         training.figures.count_pass(parts * sum(gradient.nbytes for gradient in gradients))
         if self._route is not None:
@@ -138,10 +143,9 @@ class Shards:
         self._known.update(optimizers)
         self.params = {f"shard {number}": it for number, it in enumerate(shards)}
         # Rounds would take them for frozen.
-        are_copies = not any(shard.requires_grad for shard in shards)
-        if reason := _COPIES if are_copies else self._job.obstacle(optimizers, ()):
+        if not any(shard.requires_grad for shard in shards):
             self.follow(Setting())
-            say_once(f"the hosts average all gradients, since {reason}")
+            say_once(f"the hosts average all gradients, since {_COPIES}")
             return
         self.training = self._job.new_training(self, optimizers)
         self.training.is_step_due = earlier is not None and earlier.is_step_due

@@ -113,15 +113,23 @@ class _Partitions:
         for name in (*names, "averaged_gradients"):
             if not hasattr(zero, name):
                 raise hosts.refusal(f"a version with {name}", f"install {_TESTED}")
-        self._masters: list[Tensor] = getattr(zero, names[0])
+        self._masters_name = names[0]
         self._is_stage_3 = "sub_group_to_group_id" in names
         # For each group of the inner optimizer: its partitions, and their pieces.
         self._shown: list[list[Tensor]] = []
+        self._pieces: list[Tensor] = []
+
+    @property
+    def _masters(self) -> list[Tensor]:
+        masters: list[Tensor] = getattr(self._zero, self._masters_name)
+        return masters
 
     def step(self, closure: None = None) -> None:
         zero, shards, groups = self._zero, self._shards, self._zero.optimizer.param_groups
         own = [group["params"] for group in groups]
-        pieces = [] if self._shown else self._divide(len(groups))
+        is_first = not self._shown
+        if is_first:
+            self._divide(len(groups))
 
         def step(closure: object) -> None:
             with _with_params(groups, own):
@@ -130,8 +138,9 @@ class _Partitions:
         with _with_params(groups, self._shown), ExitStack() as stack:
             stack.callback(setattr, self._job, "is_stepping", False)
             self._job.is_stepping = True
-            if pieces:
-                shards.start([zero.optimizer], pieces)
+            stack.enter_context(self._attached())
+            if is_first:
+                shards.start([zero.optimizer], self._pieces)
             numbers = range(len(self._masters))
             gradients = [it for number in numbers for it in zero.averaged_gradients[number]]
             shards.average(gradients)
@@ -146,14 +155,32 @@ class _Partitions:
             self._update_model()
         return None
 
-    def _divide(self, groups: int) -> list[Tensor]:
-        self._shown, found = [[] for _ in range(groups)], []
+    def _divide(self, groups: int) -> None:
+        self._shown = [[] for _ in range(groups)]
         for number, master in enumerate(self._masters):
             pieces = [it.requires_grad_() for it in master.data.tensor_split(_PIECES)]
             group = self._zero.sub_group_to_group_id[number] if self._is_stage_3 else number
             self._shown[group] += [master, *pieces]
-            found += pieces
-        return found
+            self._pieces += pieces
+
+    @contextmanager
+    def _attached(self) -> Iterator[None]:
+        """A block in which the pieces are views of the partitions.
+
+        Between steps, ``offload_states()`` may give these other memory, and wants to free theirs.
+        """
+        views = [view for master in self._masters for view in master.data.tensor_split(_PIECES)]
+        self._shards.sources = dict(zip(map(id, self._pieces), views, strict=True))
+        self._point_pieces_at(views)
+        try:
+            yield
+        finally:
+            self._shards.sources = {}
+            self._point_pieces_at([view.new_empty(0) for view in views])
+
+    def _point_pieces_at(self, tensors: Sequence[Tensor]) -> None:
+        for piece, tensor in zip(self._pieces, tensors, strict=True):
+            piece.data = tensor
 
     def _update_model(self) -> None:
         zero = self._zero

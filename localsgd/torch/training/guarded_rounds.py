@@ -1,0 +1,164 @@
+"""``GuardedRounds``: connects the safeguards to ``AutoSGD``, whose parameters are in arenas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, cast
+from weakref import proxy, ref
+
+from torch import Tensor
+from torch.nn import Module
+
+from localsgd.arrays import Arena
+from localsgd.auto import AutoAverager
+from localsgd.engine import Streams
+from localsgd.store import Value, weakly
+from localsgd.torch.arrays import local_of
+from localsgd.torch.averagers import CoreAverager
+from localsgd.torch.device import TensorArena, hand_back, host_access
+from localsgd.torch.device.protection import preserving
+from localsgd.torch.training.collectives import Closure, Step
+from localsgd.torch.training.safeguards import Safeguards
+from localsgd.torch.training.state import is_schedule_free
+from localsgd.training import optimizers_in
+
+
+class GuardedRounds:
+    """The training calls it around the optimizer's step, and the averager around its rounds."""
+
+    def __init__(
+        self,
+        adapter: CoreAverager,
+        optim: Any,
+        model: Module,
+        *,
+        has_levels: bool,
+        has_gradients: bool,
+    ) -> None:
+        self._adapter: CoreAverager = proxy(adapter)
+        self._averager = cast(AutoAverager, adapter.averager)
+        self._model = ref(model)
+        optimizers = optimizers_in(optim)
+        # Before a flush, its eval() replaces all weights for a while.
+        self._swaps_weights = any(map(is_schedule_free, optimizers))
+        self.safeguards = Safeguards(
+            self._averager,
+            self,
+            optimizers,
+            has_levels=has_levels,
+            has_gradients=has_gradients,
+            repairs_nan=False,
+        )
+        self._has_looked = False
+        state = self._averager.engine.state
+        state.declare("safeguards", Value(self.safeguards, "saved", missing={}))
+        self._resume = state.after_loading
+        state.after_loading = weakly(self._after_loading)
+
+    # What the safeguards need
+
+    def trained(self) -> dict[str, Tensor]:
+        model = self._model()
+        names = {} if model is None else {id(it): name for name, it in model.named_parameters()}
+        arenas = self._adapter.arrangement or ()
+        return {names.get(id(it), name): it for arena in arenas for name, it in arena.items()}
+
+    def in_use(self, params: Sequence[Tensor]) -> list[Tensor]:
+        return [local_of(param) for param in params]
+
+    @property
+    def arenas(self) -> Sequence[Arena]:
+        return self._adapter.arenas()
+
+    def take_mean(self) -> bool:
+        self._averager.reset()
+        self._averager.equalize(self.arenas)
+        return True
+
+    # What the training calls
+
+    def before_change(self) -> None:
+        """Call it before training continues with other parameters. Collective."""
+        if self._averager.plan.setting.period and self._adapter.begun:
+            with host_access(), self.safeguards.changing(looks=True):
+                self.safeguards.settle()
+            self.safeguards.seek_pruned()
+        self.safeguards.stop_watching()
+
+    def take_step(self, step: Step, closure: Closure | None) -> Any:
+        """Takes the step of the inner optimizer."""
+        self._look()
+        return self.safeguards.take_step(step, closure)
+
+    def count_step(
+        self, arenas: Sequence[Arena], count: Callable[[], bool], *, is_due: bool
+    ) -> bool:
+        """Lets the averager count a step; returns whether the workers met. Collective then."""
+        # The optimizer takes no step if this worker skips it or is out of data.
+        if not self._has_looked:
+            self._look()
+        self._has_looked = False
+        try:
+            if not is_due:
+                return count()
+            self._protect(arenas)
+            self.safeguards.prepare_meeting()
+            work = partial(self._preserving, count, self._arriving())
+            self.safeguards.meet(work, asks=not self._can_fail_by_nan)
+            return True
+        finally:
+            hand_back()
+            self.safeguards.after_step()
+
+    def flush(self, arenas: Sequence[Arena], flush: Callable[[], bool]) -> bool:
+        """Collective."""
+        if not self._averager.plan.setting.period:
+            return flush()
+        self._protect(arenas)
+        with self.safeguards.changing(looks=not self._swaps_weights):
+            self.safeguards.settle(may_switch=True)
+            self._preserving(flush, ())
+        if self._swaps_weights:
+            self.safeguards.stop_watching()
+        return True
+
+    def _look(self) -> None:
+        self._has_looked = True
+        if self.safeguards.is_watching:
+            self.safeguards.before_step()
+        else:
+            self.safeguards.follow()
+
+    @property
+    def _can_fail_by_nan(self) -> bool:
+        """Not a blocking round, which may work in the parameters' own memory."""
+        return self._averager.plan.setting.delay > 0 and self._averager.guard.not_finite == "raise"
+
+    def _protect(self, arenas: Sequence[Arena]) -> None:
+        for arena in (*arenas, *self.arenas):
+            assert isinstance(arena, TensorArena)
+            arena.protection = self.safeguards.protection
+
+    def _preserving(self, work: Callable[[], object], arriving: Sequence[Tensor]) -> None:
+        protection = self.safeguards.protection
+        params = self.trained().values() if protection.pruned else ()
+        resting = [local_of(param) for param in arriving if id(param) in protection.resting]
+        pruned = [local_of(param) for param in params if id(param) in protection.pruned]
+        with preserving(resting, pruned):
+            work()
+
+    def _arriving(self) -> list[Tensor]:
+        """The parameters that get a result after this step, if any of all are resting."""
+        averager, arrangement = self._averager, self._adapter.arrangement
+        if not (self.safeguards.protection.resting and arrangement):
+            return []
+        streams = cast(Streams, averager.engine.arrays).streams
+        indexes = averager.plan.streaming.arriving(averager.step + 1)
+        parts = (part for index in indexes for part in streams[index].fragment.parts)
+        return [arrangement[part.index][name] for part in parts for name in part.names]
+
+    def _after_loading(self) -> None:
+        self.safeguards.stop_watching()
+        if self._resume is not None:
+            self._resume()

@@ -1,0 +1,144 @@
+"""``Observer``: samples one rank's weights around every local step, for two checks.
+
+``WriteWatch`` looks at what happens between steps, and ``RoundCheck`` at the effect of rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from localsgd.auto import AutoAverager
+from localsgd.torch.arrays import local_of
+from localsgd.torch.device import to_device
+from localsgd.torch.device.sampling import layout_of
+from localsgd.torch.device.writes import WriteWatch
+from localsgd.torch.training.round_check import RoundCheck, Step
+
+
+class Observer:
+    """Never communicates, and never waits for a device.
+
+    Attributes:
+        params: those that it watches, by name; none is empty.
+        is_stale: a boolean on the device, which stays true once a check has found something.
+        check: has the findings about rounds.
+    """
+
+    def __init__(
+        self,
+        averager: AutoAverager,
+        params: Mapping[str, Tensor],
+        in_use: Callable[[], Sequence[Tensor]],
+    ) -> None:
+        """``in_use`` returns for each parameter the tensor that the model uses now."""
+        self._averager = averager
+        self.params = params
+        self._watch = WriteWatch(in_use)
+        sampler = self._watch.sampler
+        self.check = RoundCheck(sampler, self.sample, has_peers=averager.comm.size > 1)
+        self.is_stale = torch.zeros((), dtype=torch.bool, device=sampler.device)
+        # The samples of the current step; the last exists only if the workers meet after it.
+        self._start = self._before = self.sample
+        self._stepped: Tensor | None = None
+        # The previous step, unless something else has come between, and whether it had a round.
+        self._previous: Step | None = None
+        self._had_round = False
+        self._rounds_at_period = averager.rounds
+        self._copied_count = 0
+
+    @property
+    def sample(self) -> Tensor:
+        """The values that it has seen last, shape ``(parameters, 64)``."""
+        return self._watch.sample
+
+    def watches(self, params: Mapping[str, Tensor]) -> bool:
+        return [*map(id, params.values())] == [*map(id, self.params.values())]
+
+    def before_step(self, *, counts_nan: bool) -> None:
+        self._start = self.sample
+        is_written = self._watch.before_step()
+        self.is_stale |= is_written if counts_nan else is_written & self.sample.isfinite().all()
+        self._before = self.sample
+
+    def before_meeting(self, copied: Collection[int]) -> None:
+        """``copied`` are the ids of parameters whose optimizer keeps a copy of the weights."""
+        self._stepped = self._watch.read()
+        if len(copied) != self._copied_count:
+            self._copied_count = len(copied)
+            self.check.expect_pull([id(param) in copied for param in self.params.values()])
+
+    def after_step(self) -> None:
+        self._watch.after_step()
+        has_met = self._stepped is not None
+        stepped = self.sample if self._stepped is None else self._stepped
+        step = Step(self._start, self._before, stepped, self.sample)
+        self._stepped = None
+        is_judged = self._previous is not None and (self._had_round or self._copied_count > 0)
+        if self._previous is not None and is_judged:
+            gradient = self._gradient()
+            if self._copied_count:
+                self.check.judge_later(self._previous, step, gradient)
+            if self._had_round:
+                self.check.judge(self._previous, step, gradient)
+        if has_met:
+            self._record_round(step)
+        if has_met or is_judged:
+            self.is_stale |= self.check.has_findings
+        self._previous = step
+        self._had_round = has_met
+
+    def after_skip(self, *, has_written: bool) -> None:
+        """Ends a skipped step. The weights may be changed for a moment, so it does not look."""
+        self._stepped = None
+        if has_written:
+            self._watch.after_step()
+
+    @contextmanager
+    def changing(self, *, is_judged: bool) -> Iterator[None]:
+        """A block in which localsgd changes the weights outside of a meeting, as in a flush."""
+        before = self._watch.read()
+        yield
+        after = self._watch.read()
+        # What the program has written since the last look is still to be seen.
+        self._watch.sample = after + (self.sample - before).nan_to_num(0)
+        step = Step(before, before, before, after)
+        self._record_round(step)
+        self._start = self._before = self.sample
+        self._previous = step if is_judged else None
+        self._had_round = True
+
+    def _record_round(self, step: Step) -> None:
+        averager = self._averager
+        self.check.record_round(step)
+        is_complete = averager.rounds >= self._rounds_at_period + averager.plan.setting.fragments
+        if is_complete:
+            self._rounds_at_period = averager.rounds
+        # While others are out of data, rounds may leave this worker as it is.
+        if is_complete and not averager.uneven:
+            self.check.end_period(step.end)
+
+    def _gradient(self) -> Tensor:
+        """A sample of the gradients, with zeros for those that are missing or sparse."""
+        params = [local_of(param) for param in self.params.values()]
+        grads = [_usable_gradient(param) for param in self.params.values()]
+        are_there = [grad is not None for grad in grads]
+        if not any(are_there):
+            return torch.zeros_like(self.sample)
+        pairs = zip(grads, params, strict=True)
+        sample = self._watch.sampler([param if grad is None else grad for grad, param in pairs])
+        if all(are_there):
+            return sample
+        (rows,) = to_device([torch.tensor(are_there, device="cpu")], [sample.device])
+        return sample * rows[:, None]
+
+
+def _usable_gradient(param: Tensor) -> Tensor | None:
+    if param.grad is None:
+        return None
+    grad = local_of(param.grad)
+    layout = layout_of(grad)
+    return grad if layout and layout == layout_of(local_of(param).data) else None

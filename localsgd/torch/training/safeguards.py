@@ -1,0 +1,403 @@
+"""``Safeguards``: protects a program from rounds, and rounds from the program.
+
+``wrap`` and ``AutoSGD`` both have one. When a rank sees a large write to the weights, or that
+rounds have no effect, it sends NaN in its next round. That round then fails on all ranks at the
+same step, and only then do they tell each other what they have seen. After a write they start again
+from their mean. If rounds do not hold, they average gradients from then on.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Protocol
+from weakref import proxy
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from localsgd.arrays import Arena
+from localsgd.auto import AutoAverager, Setting
+from localsgd.comm import NotFiniteError
+from localsgd.comm.log import log
+from localsgd.comm.waiting import ADVICE
+from localsgd.engine.replicas import ReplicaCheck
+from localsgd.torch.arrays import local_of
+from localsgd.torch.comm import outside_modes
+from localsgd.torch.device import all_finite, hand_back
+from localsgd.torch.device.protection import Protection
+from localsgd.torch.training.causes import Cause, Causes
+from localsgd.torch.training.collectives import Closure, CollectiveWatch, Step, is_of_torch
+from localsgd.torch.training.copies import copy_differing
+from localsgd.torch.training.deferral import Deferral
+from localsgd.torch.training.observer import Observer
+from localsgd.torch.training.optimizer_tensors import keeps_copy, params_in_order, tensors_of
+from localsgd.torch.training.state import is_schedule_free
+from localsgd.torch.training.untouched import Pruned, resting_in
+
+# A worker that has skipped a step without saying so is now missed before the round.
+ADVICE["pruned weights"] = ADVICE["writes to the weights"] = ADVICE["round of fragment"]
+
+
+class Guarded(Protocol):
+    """The rounds of a model, as the safeguards need them."""
+
+    def trained(self) -> Mapping[str, Tensor]:
+        """The parameters to which rounds write, by the names that messages show."""
+
+    def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
+        """For each of these, the plain tensor that the model uses now."""
+
+    @property
+    def arenas(self) -> Sequence[Arena]:
+        """Those that the averager gets."""
+
+    def take_mean(self) -> bool:
+        """Drops running rounds and makes workers equal; False if that is impossible. Collective."""
+
+
+class Safeguards:
+    """Those of one training. Call ``before_step``, ``take_step``, ``meet`` and ``after_step``.
+
+    Attributes:
+        protection: what rounds must leave as it is.
+        has_fallen_back: whether local steps have ended for good.
+        lacks_finite_model: whether rounds pause, since all workers have NaN.
+    """
+
+    def __init__(
+        self,
+        averager: AutoAverager,
+        guarded: Guarded,
+        optimizers: Sequence[Optimizer],
+        *,
+        has_levels: bool,
+        has_gradients: bool,
+        repairs_nan: bool,
+    ) -> None:
+        """Not collective. Make it before the first step.
+
+        Args:
+            has_levels: whether the ranks of a host average their gradients in local steps.
+            has_gradients: whether synchronous steps can average gradients.
+            repairs_nan: whether ``take_mean`` replaces weights with NaN. Otherwise they are left to
+                the averager's guard.
+        """
+        self._averager = averager
+        self._guarded: Guarded = proxy(guarded)
+        self._optimizers = optimizers
+        self._has_gradients = has_gradients
+        self._repairs_nan = repairs_nan
+        comm = averager.comm
+        team = comm.topology.neighbours(comm.rank) if has_levels else comm.ranks_of(comm.rank)
+        self._collectives = CollectiveWatch(optimizers, team)
+        self._causes = Causes(comm, optimizers, self._collectives)
+        # It is seen first in a step with equal gradients, in which it can do no harm.
+        self._is_on_probation = has_gradients and self._collectives.is_likely
+        self.protection = Protection()
+        self.has_fallen_back = self.lacks_finite_model = False
+        self._messages: set[str] = set()
+        # It exists only in local steps. Until then, whether the weights are known to be stale.
+        self._observer: Observer | None = None
+        self._was_stale = False
+        self._deferral = Deferral()
+        self._pruned = Pruned(averager)
+        # The ids of parameters whose optimizer keeps a copy of the weights. A copy is most alike
+        # after the first step, but may be made later, so it is sought before the first round, too.
+        self._copied: set[int] = set()
+        self._has_stepped = self._has_met = False
+        plan = averager.plan
+        if self._is_on_probation and plan.given and plan.setting.period:
+            plan.given = {max(1, step): setting for step, setting in plan.given.items()}
+            averager.start_period()
+        self._keep_next_step_exact()
+
+    # Each step; nothing here is collective
+
+    @property
+    def is_watching(self) -> bool:
+        return self._observer is not None
+
+    def follow(self) -> None:
+        """Call it when a setting has begun, or other parameters are trained."""
+        if self._averager.plan.setting.period is None:
+            return
+        params = {name: it for name, it in self._guarded.trained().items() if local_of(it).numel()}
+        if self._observer is not None and self._observer.watches(params):
+            return
+        if self._observer is not None:
+            self.seek_pruned()
+        self.stop_watching()
+        if params:
+            in_use = partial(Safeguards._in_use, proxy(self), [*params.values()])
+            with outside_modes():
+                self._observer = Observer(self._averager, params, in_use)
+            self.protection.is_stale = self._observer.is_stale
+            self._set_stale(self._was_stale)
+
+    def stop_watching(self) -> None:
+        """Ignores writes until the next ``follow``; what was seen before still counts."""
+        self._was_stale = self._is_stale
+        self._observer = self.protection.is_stale = None
+        self.protection.resting = self.protection.pruned = ()
+
+    def accept_writes(self) -> None:
+        """Call it if the program restarts the rounds itself."""
+        self._set_stale(False)
+        self.stop_watching()
+        self.seek_pruned()
+
+    def seek_pruned(self) -> None:
+        """Lets the next meeting compare the workers' zeros."""
+        self._pruned.seek_again()
+        self.protection.pruned = ()
+
+    def before_step(self) -> None:
+        """Looks for writes, and gives the weights the results that skipped steps have left."""
+        if self._observer is not None:
+            self._observer.before_step(counts_nan=self._repairs_nan)
+        if not self._deferral.is_pending:
+            return
+        if self._is_stale:
+            self._deferral.drop()
+        elif self._observer is None:
+            self._deferral.apply()
+        else:
+            with self._observer.changing(is_judged=True):
+                self._deferral.apply()
+
+    def take_step(self, step: Step, closure: Closure | None) -> Any:
+        """Lets the optimizer take its step, and returns the result."""
+        loss = self._collectives.run(step, closure)
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._seek_copies()
+        return loss
+
+    def after_step(self) -> None:
+        """Call it after the step's meeting, if there is one."""
+        if self._observer is not None:
+            self._observer.after_step()
+            if self._collectives.has_communicated:
+                self._set_stale(True)
+        self._keep_next_step_exact()
+
+    @contextmanager
+    def deferring(self) -> Iterator[None]:
+        """A block for a skipped step, whose changes to the weights wait for the next real one.
+
+        The program may have changed them for a moment, as SAM does, and would erase a result.
+        """
+        with self._deferral.deferring([*map(local_of, self._guarded.trained().values())]):
+            yield
+        if self._observer is not None:
+            self._observer.after_skip(has_written=self._deferral.has_written)
+
+    @contextmanager
+    def changing(self, *, looks: bool) -> Iterator[None]:
+        """A block between steps in which the averager changes the weights, as in a flush."""
+        if looks:
+            self.before_step()
+        if self._observer is None:
+            yield
+            return
+        with self._observer.changing(is_judged=False):
+            yield
+            hand_back()
+
+    @property
+    def saved(self) -> dict[str, Any]:
+        """What a checkpoint needs."""
+        return {
+            "is stale": self._is_stale,
+            "has fallen back": self.has_fallen_back,
+            "pruned": [*self._pruned.names],
+            "pruned step": self._pruned.next_step,
+        }
+
+    @saved.setter
+    def saved(self, saved: Mapping[str, Any]) -> None:
+        self._set_stale(saved.get("is stale", False))
+        self.has_fallen_back = self._averager.plan.is_fixed = saved.get("has fallen back", False)
+        self._pruned.names = [*saved.get("pruned", ())]
+        self._pruned.next_step = saved.get("pruned step", 0)
+
+    @property
+    def _is_stale(self) -> bool:
+        """Waits for the device."""
+        return self._was_stale if self._observer is None else bool(self._observer.is_stale)
+
+    def _set_stale(self, is_stale: bool) -> None:
+        self._was_stale = is_stale
+        if self._observer is not None:
+            self._observer.is_stale.fill_(is_stale)
+
+    def _in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
+        return self._guarded.in_use(params)
+
+    def _keep_next_step_exact(self) -> None:
+        """Otherwise the chooser may begin local steps before the gradients of a first step."""
+        chooser = self._averager.plan.chooser
+        if chooser is not None and (self._is_on_probation or self.has_fallen_back):
+            chooser.end_look()
+
+    # Meetings of the workers; all of this is collective
+
+    def prepare_meeting(self) -> None:
+        """Updates ``protection``; call it before ``meet``."""
+        if self._observer is None:
+            return
+        self.protection.pruned = self._pruned.among(self._observer.params, self._observer.sample)
+        self.protection.resting = resting_in(self._optimizers)
+        if not self._has_met:
+            self._has_met = True
+            self._seek_copies()
+        self._observer.before_meeting(self._copied)
+
+    def meet(self, count_step: Callable[[], object], *, asks: bool = False) -> None:
+        """Counts a step after which the averager is due.
+
+        Args:
+            count_step: lets the averager do that, with its rounds or its switch.
+            asks: whether the workers first ask each other, since this round cannot fail by NaN.
+        """
+        averager = self._averager
+        setting = averager.plan.setting
+        if self.lacks_finite_model or (asks and setting.period and self._is_restart_needed()):
+            averager.engine.counting.count_batch()
+            averager.count_step()
+            self._restart(may_switch=True)
+            return
+        if self.has_fallen_back:
+            self._compare_workers()
+        step = averager.step + 1
+        if not self._succeeds(count_step):
+            averager.step = step
+            self._restart(may_switch=True)
+        elif averager.plan.setting != setting:
+            self.accept_writes()
+            # The new setting has not begun, so the optimizer has had equal gradients so far.
+            if averager.plan.setting.period and (cause := self._causes.communication()):
+                averager.reset()
+                self._fall_back(cause)
+
+    def run(self, work: Callable[[], object]) -> None:
+        """Runs something of the averager that counts no step, and may end with a failed round."""
+        if not self._succeeds(work):
+            self._restart(may_switch=False)
+
+    def settle(self, *, may_switch: bool = False) -> None:
+        """Applies running rounds, and restarts now if the next round would.
+
+        Args:
+            may_switch: False within a step, whose gradients belong to the current setting.
+        """
+        land = partial(self._averager.land, self._guarded.arenas)
+        if not self._succeeds(land) or self._is_restart_needed():
+            self._restart(may_switch=may_switch)
+
+    def _succeeds(self, work: Callable[[], object]) -> bool:
+        """False if a round has failed, and a restart must follow."""
+        try:
+            work()
+        except NotFiniteError:
+            if self._repairs_nan or self._is_restart_needed():
+                return False
+            raise
+        return True
+
+    def _restart(self, *, may_switch: bool) -> None:
+        """Continues from the workers' mean: with new rounds, or without if they do not hold."""
+        averager = self._averager
+        with averager.stopwatch.paused():
+            cause, is_false_alarm = self._causes.find(self._observer)
+            self.lacks_finite_model = not self._guarded.take_mean()
+            if self.lacks_finite_model:
+                return
+            self._set_stale(False)
+            self.seek_pruned()
+            if cause is not None and may_switch and not averager.plan.is_fixed:
+                self._fall_back(cause)
+                return
+            averager.restart(self._guarded.arenas)
+        if cause is not None:
+            self._say_once(
+                "lost", f"{cause.seen}, but the setting cannot change now. {cause.remedy}"
+            )
+        elif not is_false_alarm:
+            self._say_once(
+                "restart",
+                f"after step {averager.step}, rounds start again from the mean of the workers, "
+                "since weights had NaN or were changed outside of optimizer.step(). Each such "
+                "restart may send the whole model",
+                logging.INFO,
+            )
+
+    def _is_restart_needed(self) -> bool:
+        comm = self._averager.comm
+        with self._averager.communicating():
+            if not any(comm.collect_ranks(self._is_stale, label="writes to the weights")):
+                return False
+        if self._repairs_nan:
+            return True
+        hand_back()
+        is_finite = all_finite(map(local_of, self._guarded.trained().values()))
+        if all(comm.collect_ranks(is_finite, label="finite weights")):
+            return True
+        self._set_stale(False)
+        return False
+
+    def _fall_back(self, cause: Cause) -> None:
+        """Lets workers with equal weights average their gradients for the rest of the training."""
+        averager = self._averager
+        if not self._has_gradients:
+            raise RuntimeError(
+                f"{cause.seen}, and the workers of a sharded model cannot average their gradients "
+                f"instead. {cause.remedy}"
+            )
+        self.has_fallen_back = averager.plan.is_fixed = True
+        self.accept_writes()
+        averager.plan.add(averager.step, Setting())
+        averager.restart(self._guarded.arenas)
+        for callback in averager.on_switch:
+            callback(Setting())
+        if cause.needs_equal_state:
+            self._copy_first_worker()
+        self._say_once(
+            "fallback",
+            f"{cause.seen}. So from step {averager.step + 1} on, workers average their gradients "
+            f"in every step. {cause.remedy}",
+        )
+
+    def _copy_first_worker(self) -> None:
+        hand_back()
+        weights = self._guarded.in_use([*self._guarded.trained().values()])
+        tensors = {str(number): tensor for number, tensor in enumerate(weights)}
+        for number, optimizer in enumerate(self._optimizers):
+            kept = tensors_of(optimizer, weights)
+            tensors.update({f"optimizer {number}{path}": it for path, it in kept.items()})
+        has_data = not self._averager.engine.counting.ledger.is_out_of_data
+        copy_differing(tensors, self._averager.comm, gives=has_data)
+
+    def _compare_workers(self) -> None:
+        """Warns if the program has a copy of the weights that ``_copy_first_worker`` has missed."""
+        streaming = self._averager.plan.streaming
+        step = self._averager.step + 1
+        if step == streaming.warmup_steps + streaming.period:
+            ReplicaCheck(self._averager.comm).compare(self._guarded.arenas, step)
+
+    def _seek_copies(self) -> None:
+        """Rounds also average the second weights of a schedule-free optimizer."""
+        for optimizer in self._optimizers:
+            if not (is_of_torch(optimizer) or is_schedule_free(optimizer)) and keeps_copy(
+                optimizer
+            ):
+                self._copied.update(map(id, params_in_order(optimizer)))
+
+    def _say_once(self, topic: str, message: str, level: int = logging.WARNING) -> None:
+        comm = self._averager.comm
+        if topic not in self._messages and comm.rank == comm.part == 0:
+            log.log(level, message)
+        self._messages.add(topic)
