@@ -138,6 +138,27 @@ def test_a_collective_takes_only_tensors_of_the_device_and_must_be_waited_for():
     assert run_ranks(2, body) == [(1, 3), (2, 3)]
 
 
+def test_only_the_device_waits_for_a_collective_and_its_events_show_how_long():
+    """Rank 1 joins only after rank 0 has returned from its call."""
+
+    def body(rank):
+        SIM.configure(link_bytes_per_s=20)
+        group = dist.new_group(backend=BACKEND)
+        values = torch.full((1,), 1.0 + rank, device=device_of(rank))
+        begin, end = (torch.Event(values.device, enable_timing=True) for _ in range(2))
+        if rank == 1:
+            dist.barrier()
+        begin.record(torch.accelerator.current_stream())
+        dist.all_reduce(values, group=group)
+        end.record(torch.accelerator.current_stream())
+        if rank == 0:
+            dist.barrier()
+        end.synchronize()
+        return values.item(), begin.elapsed_time(end) >= 200
+
+    assert run_ranks(2, body) == [(3, True)] * 2
+
+
 def test_a_refusal_to_pin_memory_is_the_error_of_the_next_kernel():
     SIM.configure(registers="refuses")
     assert torch.get_device_module(KIND).cudart().cudaHostRegister(4096, 1, 0) != 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections import deque
 from functools import cache, partial
@@ -12,6 +13,12 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 BACKEND = "simccl"
+
+
+class Link:
+    """``Simulation.configure`` sets how long collectives take."""
+
+    bytes_per_s = math.inf
 
 
 class _Work(dist.Work):
@@ -50,10 +57,11 @@ def _stream_of_collectives(device: torch.device) -> torch.Stream:
 
 
 def _collective(op: Any, *given: Any) -> Any:
-    """The ranks meet at once, over gloo; the result reaches the device only after ``wait``."""
+    """Only the stream of collectives waits for the others; ``wait`` makes the current follow it."""
     outputs = tree_leaves(given[0])
     device = outputs[0].device
-    at = [argument.name for argument in op._schema.arguments].index("process_group")
+    names = [argument.name for argument in op._schema.arguments]
+    at = names.index("process_group")
     backend = dist.ProcessGroup.unbox(given[at])._get_backend(device)
     gloo = dist.ProcessGroup(dist.HashStore(), backend.rank(), backend.size())
     gloo._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, backend)
@@ -61,13 +69,20 @@ def _collective(op: Any, *given: Any) -> Any:
     copies = list(tree_map_only(torch.Tensor, torch.ops.sim.peek, given))
     copies[at] = gloo.boxed()
     result = op(*copies)
-    dist.Work.unbox(result[-1] if isinstance(result, tuple) else result).wait()
+    sending = result[-1] if isinstance(result, tuple) else result
+    # As with NCCL, a barrier holds the host.
+    if op is torch.ops.c10d.barrier.default:
+        dist.Work.unbox(sending).wait()
     stream = _stream_of_collectives(device)
     stream.wait_stream(torch.accelerator.current_stream(device))
     with torch.get_device_module(device).stream(stream):
+        nbytes = sum(output.nbytes for output in outputs)
+        torch.ops.sim.await_work(outputs[0], sending, nbytes / Link.bytes_per_s)
         for output, values in zip(outputs, tree_leaves(copies[0]), strict=True):
             torch.ops.sim.deliver(output, values)
     _WORKS.append(work := _Work(stream.record_event(), outputs))
+    if not dict(zip(names, given, strict=False)).get("async_op", True):
+        torch.accelerator.current_stream(device).wait_stream(stream)
     return (given[0], work.boxed()) if isinstance(result, tuple) else work.boxed()
 
 
@@ -84,5 +99,7 @@ def register(device_type: str) -> torch.library.Library:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # that it replaces torch's kernel
             c10d.impl(name, kernel, "PrivateUse1", allow_override=True)
+    # With ``device_id=``, torch asks the ranks outside of a new group to take part in its split.
+    dist.ProcessGroupGloo.perform_nocolor_split = lambda backend, device: None
     dist.Backend.register_backend(BACKEND, dist.ProcessGroupGloo, devices=[device_type])
     return c10d

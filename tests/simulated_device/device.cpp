@@ -43,6 +43,9 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     reach({&queue, std::min(queue.given, queue.done + 1)});
     return queue.tasks.empty();
   }
+  double elapsedTime(void* begin, void* end, const Index) const override {
+    return 1000 * (time_of(*(Mark*)end) - time_of(*(Mark*)begin));
+  }
   void synchronizeEvent(void* event) const override { if (event) host_waits(*(Mark*)event); }
   void synchronizeStream(const Stream& s) const override { host_waits(end_of(queue_of(s))); }
   void synchronizeDevice(const Index index) const override {
@@ -86,7 +89,7 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   for (auto name : {"convolution", "convolution_backward", "native_layer_norm", "native_group_norm"})
     m.impl(name, torch::CppFunction::makeFromBoxedFunction<&launch>());
 }
-TORCH_LIBRARY(sim, m) { m.def("peek", peek); m.def("deliver", deliver); }
+TORCH_LIBRARY(sim, m) { m.def("peek", peek); m.def("await_work", await); m.def("deliver", deliver); }
 
 extern "C" {
 void sim_install() {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -46,7 +47,12 @@ class Simulation:
         self._kept: list[Any] = []
 
     def configure(
-        self, *, eager: bool = False, pageable: str = "staged", registers: str = "yes"
+        self,
+        *,
+        eager: bool = False,
+        pageable: str = "staged",
+        registers: str = "yes",
+        link_bytes_per_s: float = math.inf,
     ) -> None:
         """Sets the behavior of all devices; without arguments, to that of CUDA.
 
@@ -55,7 +61,9 @@ class Simulation:
             pageable: "late" defers copies of pageable memory, too, as other vendors may.
             registers: whether existing memory can be pinned, as by ``cudaHostRegister``: "yes",
                 "no" if there is no such function, or "refuses", after which the next kernel raises.
+            link_bytes_per_s: the rate of collectives between devices.
         """
+        collectives.Link.bytes_per_s = link_bytes_per_s
         self._library.sim_configure(eager, {"staged": False, "late": True}[pageable])
         module = vars(torch.get_device_module(NAME))
         module.pop("cudart", None)

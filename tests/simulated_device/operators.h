@@ -2,6 +2,8 @@
 #pragma once
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
+#include <torch/csrc/distributed/c10d/Work.hpp>
+#include <thread>
 #include "memory.h"
 
 namespace {
@@ -181,6 +183,19 @@ void launch(const c10::OperatorHandle& op, Stack* stack) {
 
 // For collectives, which are not counted: the values at the end of the stream, and a late result.
 Tensor peek(const Tensor& t) { Plain plain; reach(end_of(queue_of(t.device()))); return seen(t).clone(); }
+// Keeps the current stream busy until a collective of gloo has ended, and for at least this long.
+void await(const Tensor& on, const c10::intrusive_ptr<c10d::Work>& work, double seconds) {
+  Queue& queue = queue_of(on.device());
+  give(queue, [&queue, work, seconds] {
+    queue.clock_s += seconds;
+    if (!work->isCompleted()) {
+      work->wait();
+      queue.clock_s = std::max(queue.clock_s, now_s());
+    }
+    work->wait();  // raises its error
+    std::this_thread::sleep_for(std::chrono::duration<double>(queue.clock_s - now_s()));
+  }, true);
+}
 void deliver(const Tensor& to, const Tensor& from) {
   give(queue_of(to.device()), [target = seen(to), source = seen(from)] { target.copy_(source); });
 }

@@ -1,8 +1,10 @@
 // Streams are queues that run only as far as something waits for them. An event is a position.
+// Each queue has a clock that shows when a task would have ended if it had not been put off.
 #pragma once
 #include <c10/core/DeviceGuard.h>
 #include <c10/core/GradMode.h>
 #include <atomic>
+#include <chrono>
 #include <deque>
 #include <functional>
 #include <map>
@@ -17,8 +19,20 @@ constexpr size_t DEPTH = 8192;  // a stream with more tasks runs the oldest
 enum Counter { TO_DEVICE, TO_HOST, PAGEABLE, ASIDE, COPIES, SYNCS, KERNELS, RACES, MEMORY, PEAK,
                WAITS, PINNED, USED, COUNTERS };
 
-struct Queue { int device = 0; std::deque<Task> tasks; uint64_t given = 0, done = 0; };
-struct Mark { Queue* queue = nullptr; uint64_t at = 0; int polls = 0; };
+double now_s() {
+  return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
+}
+
+// A task that waits for something else sets the clock itself.
+struct Queued { Task task; double given_s; bool only_waits; };
+struct Queue {
+  int device = 0;
+  std::deque<Queued> tasks;
+  uint64_t given = 0, done = 0;
+  double clock_s = 0;
+  std::deque<double> ends_s{0.0};  // by the number of tasks that were done
+};
+struct Mark { Queue* queue = nullptr; uint64_t at = 0; double made_s = 0; int polls = 0; };
 struct State {
   std::recursive_mutex mutex;
   std::map<std::pair<int, int64_t>, Queue> queues;
@@ -53,27 +67,38 @@ Queue& queue_of(int device, int64_t id) {
 }
 Queue& queue_of(const c10::Stream& s) { return queue_of(s.device_index(), s.id()); }
 Queue& queue_of(Device d) { return queue_of(d.index(), current_stream[d.index()]); }
-Mark end_of(Queue& queue) { Locked l; return {&queue, queue.given}; }
+Mark end_of(Queue& queue) { Locked l; return {&queue, queue.given, now_s()}; }
+double time_of(const Mark& mark) { Locked l; return std::max(mark.made_s, mark.queue->ends_s.at(mark.at)); }
 
 void reach(const Mark& mark) {
   Locked l;
   Plain plain;
   while (mark.queue && mark.queue->done < mark.at) {
-    Task task = std::move(mark.queue->tasks.front());
-    mark.queue->tasks.pop_front();
-    mark.queue->done++;
-    task();
-    finished->push_back(std::move(task));
+    Queue& queue = *mark.queue;
+    Queued next = std::move(queue.tasks.front());
+    queue.tasks.pop_front();
+    uint64_t number = ++queue.done;
+    queue.ends_s.push_back(queue.clock_s = std::max(queue.clock_s, next.given_s));
+    double begin_s = now_s();
+    next.task();
+    if (!next.only_waits) queue.clock_s += now_s() - begin_s;
+    queue.ends_s[number] = queue.clock_s;
+    finished->push_back(std::move(next.task));
   }
 }
 void count_wait(int device) { state.count[device][SYNCS]++; waits_of_thread++; }
 void host_waits(const Mark& mark) { count_wait(mark.queue->device); reach(mark); }
-void give(Queue& queue, Task task) {
+void give(Queue& queue, Task task, bool only_waits = false) {
   Locked l;
-  queue.tasks.push_back(std::move(task));
+  queue.tasks.push_back({std::move(task), now_s(), only_waits});
   queue.given++;
   if (state.eager) reach(end_of(queue));
   else if (queue.tasks.size() > DEPTH) reach({&queue, queue.done + 1});
 }
-void follow(Queue& queue, Mark mark) { give(queue, [mark] { reach(mark); }); }
+void follow(Queue& queue, Mark mark) {
+  give(queue, [&queue, mark] {
+    reach(mark);
+    queue.clock_s = std::max(queue.clock_s, time_of(mark));
+  }, true);
+}
 }  // namespace
