@@ -8,6 +8,7 @@ parameters, or with zeros.
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol, TypeAlias
@@ -22,6 +23,8 @@ from localsgd.resizing import gathered
 from localsgd.store.places import Place, Rank, RankOf
 
 _LINE_BYTES = 64
+# Smaller arrays are not worth their own mapping.
+_MAPPED_BYTES = 1 << 20
 
 
 class Flat(Protocol):
@@ -111,17 +114,20 @@ class Arrays:
                 then.
         """
         made = Arrays()
+        # A single worker may continue its training in a forked process, which needs a copy.
+        allocate = np.zeros if comm.size == 1 else zeros_without_forked_copy
         for buffer in buffers:
             values, arrays = mean_of(buffer, comm) if of_mean else buffer.flat, {}
             for name, keep in keeps.items():
                 first = keep.first(buffer, values)
-                if keep.place is not None and keep.start == "zeros":
+                if keep.start == "zeros":
                     # Parts that are never written take no memory.
-                    arrays[name] = np.zeros(keep.place.size(comm, first.size), first.dtype)
-                elif keep.place is not None:
-                    arrays[name] = keep.place.of(first, comm).copy()
+                    count = first.size if keep.place is None else keep.place.size(comm, first.size)
+                    arrays[name] = allocate(count, first.dtype)
                 else:
-                    arrays[name] = first.copy() if np.may_share_memory(first, values) else first
+                    own = first if keep.place is None else keep.place.of(first, comm)
+                    arrays[name] = allocate(own.size, own.dtype).reshape(own.shape)
+                    arrays[name][...] = own
             made.of.append(arrays)
         return made
 
@@ -211,6 +217,16 @@ class Arrays:
                     )
 
 
+def zeros_without_forked_copy(count: int, dtype: np.dtype[Any]) -> Array:
+    """Zeros of shape ``(count,)``, which a forked process shares instead of copying them.
+
+    Otherwise each page that a round writes would exist twice while a loader's workers live.
+    """
+    if count * dtype.itemsize < _MAPPED_BYTES:
+        return np.zeros(count, dtype)
+    return np.frombuffer(mmap.mmap(-1, count * dtype.itemsize), np.uint8).view(dtype)
+
+
 def mean_of(buffer: Flat, comm: Communicator) -> Array:
     """The mean of a buffer over all workers, as a new array. Collective."""
     mean = buffer.flat.copy()
@@ -229,10 +245,11 @@ class Pool:
     ) -> None:
         """Collective; ``lengths`` are the number of elements and the dtype of each array.
 
-        Without ``comm`` the memory is private, and takes only the pages that are written.
+        Without ``comm`` other ranks cannot read it, and it takes only the pages that are written.
         """
         nbytes = self.nbytes(lengths)
-        self._free = np.zeros(nbytes, np.uint8) if comm is None else comm.allocate(nbytes, np.uint8)
+        allocate = zeros_without_forked_copy if comm is None else comm.allocate
+        self._free = allocate(nbytes, np.dtype(np.uint8))
 
     @staticmethod
     def nbytes(lengths: Iterable[tuple[int, np.dtype[Any]]]) -> int:
