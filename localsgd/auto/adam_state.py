@@ -22,9 +22,7 @@ def scale(state: Mapping[str, Any], keys: Iterable[str], factor: float) -> None:
     """Multiplies those of these entries that a parameter's state has, in place."""
     for key in keys:
         if (values := state.get(_SCALES.get(key, key), state.get(key))) is not None:
-            if getattr(values, "is_paged", False):
-                # The CPU changes this memory, which the device must not use meanwhile.
-                import_module("torch").accelerator.synchronize()
+            _wait_if_paged(values)
             local = getattr(values, "_local_tensor", values)
             target = local.scale if _is_of_torchao(local) else values
             target *= factor
@@ -41,6 +39,7 @@ def has_second_moment(state: Mapping[str, Any], shape: tuple[int, ...]) -> bool:
 def second_moment(state: Mapping[str, Any]) -> Any:
     """Its values in floating point; after changing them, call ``store_second_moment``."""
     moment = _stored(state)
+    _wait_if_paged(moment)
     if "absmax2" not in state:
         return moment.dequantize() if _is_of_torchao(moment) else moment
     scales, dequantize = state["absmax2"], _bitsandbytes().dequantize_blockwise
@@ -58,6 +57,12 @@ def store_second_moment(state: Mapping[str, Any], values: Any) -> None:
         state["absmax2"].copy_(blocks.absmax)
     elif values is not moment:
         moment.copy_(values)
+
+
+def _wait_if_paged(values: Any) -> None:
+    """The CPU reads and changes paged memory, which the device must not use meanwhile."""
+    if getattr(values, "is_paged", False):
+        import_module("torch").accelerator.synchronize()
 
 
 def _stored(state: Mapping[str, Any]) -> Any:

@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from localsgd.comm.waiting.waiter import AWAITED
+
 # The first version of torch with which sharded models are tested.
 SHARDING_TORCH = "2.13"
 
@@ -66,7 +68,9 @@ def _device_index(index: int | None) -> Iterator[None]:
     try:
         yield
     finally:
-        torch.accelerator.set_device_index(before)
+        # A new thread starts with the first GPU, on which selecting it would create a context.
+        if AWAITED.get() is None:
+            torch.accelerator.set_device_index(before)
 
 
 def method_of(group: Any, name: str) -> Callable[..., Any]:
