@@ -11,7 +11,8 @@ MAIN_PATH := $(addprefix tests/,arrays/ averagers/ comm/ outer/ training/ cli/te
 	methods/test_fused_rounds.py released/test_interface.py \
 	test_pages.py::test_the_program_of_the_readme_learns_under_mpirun) \
 	$(wildcard tests/methods/test_auto*.py)
-OTHER_PACKAGES := $(addprefix tests/,checkpoint/test_checkpoints.py data/test_shards.py \
+OTHER_PACKAGES := $(addprefix tests/,checkpoint/test_checkpoints.py checkpoint/test_disks.py \
+	data/test_shards.py \
 	decoupled/test_decoupled_averager.py elastic/test_survival.py \
 	gossip/test_closed_forms_of_gossip.py gradients/test_trajectories.py \
 	methods/test_front_doors.py optim/test_adamw.py schedules/test_fixed.py \

@@ -238,6 +238,10 @@ class Arena(FlatArrays):
         """The memory that training leaves on the parameters' accelerator; None without one."""
         return None
 
+    def local_device_bytes(self) -> int:
+        """By how much local steps raise the need for that memory, without their rounds."""
+        return 0
+
     def __init__(
         self,
         params: Mapping[str, NDArray[Any]],

@@ -11,16 +11,25 @@ from localsgd.arrays import Arena, Arenas
 from localsgd.auto.chooser import Chooser, rehearsal
 from localsgd.auto.policy import AutoPolicy
 from localsgd.auto.probes import Size
-from localsgd.auto.resources import Room, lack_of_memory
+from localsgd.auto.resources import Memory, Room
 from localsgd.auto.rule import Trainee
 from localsgd.auto.schedule import AutoSchedule, checked_settings
-from localsgd.auto.setting import Setting, phase_of
+from localsgd.auto.setting import Setting, can_continue, phase_of
 from localsgd.auto.stopwatch import Stopwatch
 from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
 from localsgd.comm.waiting import ADVICE
-from localsgd.engine import RAISING, Companion, Guard, InPhases, ModelAverager, Streams, Supports
+from localsgd.engine import (
+    RAISING,
+    Companion,
+    Guard,
+    InPhases,
+    ModelAverager,
+    Phase,
+    Streams,
+    Supports,
+)
 from localsgd.engine.hooks import is_buffers
 from localsgd.engine.replicas import ReplicaCheck, is_compared
 from localsgd.store import Value, weakly
@@ -117,7 +126,7 @@ class AutoAverager(ModelAverager):
         settings = [] if self.comm.joining else [plan.setting, *later]
         # Later settings were checked with the first, or by the chooser.
         settings = [] if self.begins_late and self.step else settings
-        if lack := lack_of_memory(self.comm, settings, Size.of(arenas), Room.of(arenas), Setting()):
+        if lack := Memory(self.comm, Size.of(arenas), Room.of(arenas), Setting()).lack(settings):
             raise MemoryError(lack)
         if is_incomplete := self.engine.state.is_incomplete():
             self._arrange(self.step)
@@ -143,6 +152,11 @@ class AutoAverager(ModelAverager):
     @property
     def _is_dormant(self) -> bool:
         return self.begins_late and self.plan.keeps_equal
+
+    def is_continued(self, before: Setting, after: Setting) -> bool:
+        """Whether a switch keeps anchor and outer momentum, and leaves the workers different."""
+        may_fail = self._rule.streams[0].may_fail
+        return after.continues and can_continue(before, after) and not may_fail
 
     def record_rates(self, optim: Any) -> None:
         """All that ``adjusting`` has to do before the first local setting."""
@@ -186,6 +200,13 @@ class AutoAverager(ModelAverager):
             timed = nullcontext() if chooser is None else chooser.around(self.engine.rounds)
             with self.stopwatch.waiting(), timed:
                 self._rule.synchronize(arenas, "round", step, group, along)
+        elif self.is_continued(self.plan.setting, wanted):
+            with self.stopwatch.paused():
+                self._rule.land_all(arenas, along, step)
+                self.plan.add(step, wanted)
+                self._rule.continue_as(arenas, self._phase_from(step), self.plan.streaming)
+                for callback in self.on_switch:
+                    callback(wanted)
         else:
             with self.stopwatch.paused():
                 if not self._is_dormant:
@@ -214,11 +235,16 @@ class AutoAverager(ModelAverager):
 
     def _arrange(self, step: int) -> None:
         """Gives the engine the current setting, with periods that count from this step."""
+        phase = self._phase_from(step)
+        self._rule.arrange(phase, self.plan.streaming)
+
+    def _phase_from(self, step: int) -> Phase:
+        """That of the current setting, whose periods count from this step from now on."""
         plan = self.plan
         plan.restart(step)
         if plan.chooser is not None:
             plan.chooser.follow(plan.setting)
-        self._rule.arrange(phase_of(plan.setting, keeps_equal=plan.keeps_equal), plan.streaming)
+        return phase_of(plan.setting, keeps_equal=plan.keeps_equal)
 
     # The state
 

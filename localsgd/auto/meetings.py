@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import Any
 
 from localsgd.comm.contract import Communicator, Request
 
 LABEL = "the times of the last steps"
+# A review times this many steps, or fewer long ones. The first step of a job is never timed.
+MOST_STEPS = 32
+TIMED_S = 4.0
+# Workers compare their pace this often, or so that it takes a fiftieth of the time.
+_GLANCE_S = 2.0
+_GLANCE_IN_MEETINGS = 50
+# The factor by which the pace must change for a review.
+_PACE_MARGIN = 1.5
 
 
 @dataclass(frozen=True)
@@ -37,6 +46,24 @@ class Clock:
         total_s, left_s = self.total_s + busy_s, self.left_s - seconds
         steps += self.steps
         return replace(self, left_s=left_s, doubt_s=doubt_s, total_s=total_s, steps=steps)
+
+    def at_pace(self, pace_s: float) -> Clock:
+        """If the pace has changed, a review is due, in which earlier steps do not count."""
+        if self.pace_s / _PACE_MARGIN <= pace_s <= self.pace_s * _PACE_MARGIN:
+            return self
+        return replace(self, pace_s=pace_s, left_s=0.0, total_s=0.0, steps=0)
+
+    def planned(self, meeting_s: float) -> tuple[Clock, int]:
+        """The clock until the next meeting, and the steps until then."""
+        pace_s = max(1e-6, self.pace_s)
+        if self.left_s <= TIMED_S:
+            return replace(self, is_timed=True), timed_steps(TIMED_S, pace_s)
+        seconds = min(max(_GLANCE_S, _GLANCE_IN_MEETINGS * meeting_s), self.left_s)
+        return replace(self, is_timed=False), math.ceil(seconds / pace_s)
+
+
+def timed_steps(seconds: float, pace_s: float) -> int:
+    return min(MOST_STEPS, max(2, math.ceil(seconds / pace_s)))
 
 
 class Message:

@@ -16,6 +16,7 @@ from localsgd.auto.setting import CODECS, Setting
 from localsgd.comm import tcp_advice
 from localsgd.comm.codecs import PlacedCodec
 from localsgd.comm.contract import Array, Communicator, Update
+from localsgd.comm.log import log
 from localsgd.comm.reduction.fused import prepare
 from localsgd.engine import Companion, is_buffers
 from localsgd.engine.trial_rounds import trial_round
@@ -104,7 +105,7 @@ class Prober:
     def exact(self, size: Size) -> Costs:
         """The costs of all that is sent exactly; that of a step is 0. Collective."""
         floats = math.ceil(size.nbytes / 4)
-        latency_s, exact_s = self._probe(floats, self._average)
+        latency_s, exact_s = self._probe("an exact mean", floats, self._average)
         copying, linked = (None, None) if self.devices is None else self.devices.tasks()
         own = [
             sum(getattr(it, "nbytes", 0) for it in self.along if is_buffers(it) == of_buffers)
@@ -114,15 +115,22 @@ class Prober:
             latency_s + (exact_s - latency_s) * nbytes / size.nbytes if nbytes else 0.0
             for nbytes in (max(self._comm.collect_ranks(own, label=_LABEL)) if self.along else own)
         )
+        direct_s = linked and self._probe("a mean between devices", floats, linked)[1]
+        copy_s = copying and self._probe("copies to the host and back", floats, copying)[1]
         return Costs(
             step_s=0.0,
             exact_s=exact_s,
             latency_s=latency_s,
-            direct_s=None if linked is None else self._probe(floats, linked)[1],
-            copy_s=0.0 if copying is None else self._probe(floats, copying)[1],
+            direct_s=direct_s,
+            copy_s=copy_s or 0.0,
+            copy_share=1 / self._fewest_ranks if self.is_divided else 1.0,
             state_s=state_s,
             buffers_s=buffers_s,
         )
+
+    @property
+    def _fewest_ranks(self) -> int:
+        return min(map(len, self._comm.topology.hosts))
 
     def with_compression(self, costs: Costs, size: Size) -> Costs:
         """Adds the time of a compressed round to the costs from ``exact``. Collective.
@@ -144,7 +152,8 @@ class Prober:
         dtype, begin_s = _dtype_of(size), comm.now()
         prepare(comm, values, dtype, *self._round_options(dtype, 0), waits=True)
         self.compiling_s = comm.now() - begin_s
-        latency_s, compressed_s = self._probe(values, partial(self._round, dtype))
+        name = f"a compressed round of {dtype}"
+        latency_s, compressed_s = self._probe(name, values, partial(self._round, dtype))
         # Compressed rounds carry the optimizer's state only as often as buffers.
         costs = replace(costs, state_s=0.0, buffers_s=costs.buffers_s + costs.state_s)
         return replace(costs, compressed_s=compressed_s, latency_s=latency_s)
@@ -184,7 +193,7 @@ class Prober:
         values[:] = np.resize(np.linspace(-1, 1, 4099).astype(dtype), count)
         return values
 
-    def _probe(self, count: int, task: Task) -> tuple[float, float]:
+    def _probe(self, name: str, count: int, task: Task) -> tuple[float, float]:
         """The seconds of a task for very few values, and for ``count``. Collective.
 
         It grows only until the link shows its rate, so it is short on slow links, too.
@@ -211,7 +220,13 @@ class Prober:
                 seconds = self._time_of(work, runs=runs, is_warm=True)
         per_value_s = max(0.0, seconds - first_s) / max(1, size - smallest)
         latency_s = max(0.0, min(first_s, seconds) - per_value_s * smallest)
-        return latency_s, seconds + per_value_s * (count - size)
+        whole_s = seconds + per_value_s * (count - size)
+        if self._comm.rank == self._comm.part == 0:
+            log.debug(
+                f"probe of {name}: {smallest:,} values take {first_s:.3g} s and {size:,} take "
+                f"{seconds:.3g} s, so {count:,} should take {whole_s:.3g} s"
+            )
+        return latency_s, whole_s
 
     def _time_of(self, work: Callable[[], None], *, runs: int, is_warm: bool = False) -> float:
         """The seconds on the slowest rank, as the shortest of some runs.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from localsgd.arrays import Arena
@@ -26,17 +26,21 @@ class Room(NamedTuple):
         device_bytes: the free bytes of its accelerator; None if there is none.
         is_in_place: whether rounds can use the memory of its arenas.
         is_divided: whether the ranks of a host divide the buffers of compressed rounds.
+        local_device_bytes: what local steps need on the accelerator besides their rounds, relative
+            to synchronous steps. It is negative if they need less.
     """
 
     device_bytes: float | None = None
     is_in_place: bool = True
     is_divided: bool = False
+    local_device_bytes: int = 0
 
     @classmethod
     def of(cls, arenas: Sequence[Arena]) -> Room:
         on_devices = [free for arena in arenas if (free := arena.free_device_bytes()) is not None]
         is_in_place = all(arena.has_memory for arena in arenas)
-        return cls(min(on_devices, default=None), is_in_place, can_divide(arenas))
+        local_bytes = max((arena.local_device_bytes() for arena in arenas), default=0)
+        return cls(min(on_devices, default=None), is_in_place, can_divide(arenas), local_bytes)
 
 
 def core_s(setting: Setting, size: Size) -> float:
@@ -71,47 +75,68 @@ def _is_serial(setting: Setting) -> bool:
     return setting.fragments * setting.delay <= (setting.period or 0)
 
 
-def lack_of_memory(
-    comm: Communicator, settings: Iterable[Setting], size: Size, room: Room, current: Setting
-) -> str | None:
-    """Why a host or device cannot switch from the current setting to one of these; None if all can.
+class Memory:
+    """Whether hosts and devices have the memory to switch from the current setting to others."""
 
-    Collective, unless the model is small.
-    """
-    settings, topology = [it for it in settings if it.period], comm.topology
-    if not settings:
+    def __init__(self, comm: Communicator, size: Size, room: Room, current: Setting) -> None:
+        self._comm = comm
+        self._size = size
+        self._room = room
+        self._current = current
+
+    def lack(self, settings: Sequence[Setting]) -> str | None:
+        """Why a host or device cannot switch to one of these settings; None if all can.
+
+        Collective, unless they need little.
+        """
+        comm, topology = self._comm, self._comm.topology
+        settings = [setting for setting in settings if setting != Setting()]
+        if not settings:
+            return None
+
+        def more(needs: Callable[[Setting, int], int], ranks: int) -> int:
+            return max(needs(setting, ranks) for setting in settings) - needs(self._current, ranks)
+
+        # The parts of a sharded model may differ in size.
+        parts = len(comm.ranks_of(comm.rank))
+        if parts == 1 and more(self._on_host, topology.most_neighbours) < _SMALL_BYTES:
+            return None
+        ranks = len(topology.neighbours(comm.rank))
+        own = [["host", parts * more(self._on_host, ranks), available_bytes()]]
+        if self._room.device_bytes is not None:
+            own.append(["device", more(self._on_device, ranks), self._room.device_bytes])
+        for rank, places in enumerate(comm.collect_ranks(own, label="the memory of the hosts")):
+            for place, wanted, free in places:
+                if wanted > free:
+                    return (
+                        f"the rounds of AutoSGD need {size_in_words(wanted)} more memory on the "
+                        f"{place} of rank {rank}, which has {size_in_words(free)} free: give the "
+                        "job more memory, or pass settings={} to train synchronously"
+                    )
         return None
 
-    def more(needs: Callable[[Setting, Size], int]) -> int:
-        return max(needs(setting, size) for setting in settings) - needs(current, size)
+    def _on_host(self, setting: Setting, ranks: int) -> int:
+        size, room = self._size, self._room
+        if setting.period is None:
+            # A new reducer has the whole model in one bucket, which each rank copies to encode it.
+            return ranks * size.nbytes if setting.bits and not room.is_in_place else 0
+        copies = ranks
+        if self._is_divided(setting):
+            # A rank's part of each fragment may lie at another place in its buffer.
+            copies = min(ranks, setting.fragments)
+        kept = host_bytes(setting, size, len(self._comm.topology.hosts), copies)
+        is_copied = not (room.is_in_place or _buffer_bytes(setting, size))
+        return kept + (copies * size.nbytes if is_copied else 0)
 
-    def on_host(ranks: int) -> int:
-        def needs(setting: Setting, size: Size) -> int:
-            is_copied = setting.period and not (room.is_in_place or _buffer_bytes(setting, size))
-            copies = ranks
-            if room.is_divided and setting.bits and _is_serial(setting):
-                # A rank's part of each fragment may lie at another place in its buffer.
-                copies = min(ranks, setting.fragments)
-            kept = host_bytes(setting, size, len(topology.hosts), copies)
-            return kept + (copies * size.nbytes if is_copied else 0)
+    def _on_device(self, setting: Setting, ranks: int) -> int:
+        """Relative to synchronous steps."""
+        room = self._room
+        if setting.period is None:
+            return 0
+        # Tensors that are not in an arena are packed only for rounds in the background.
+        is_packed = room.is_in_place or setting.delay > 0
+        packed = _buffer_bytes(setting, self._size) if is_packed else 0
+        return (packed // ranks if self._is_divided(setting) else packed) + room.local_device_bytes
 
-        return more(needs)
-
-    # The parts of a sharded model may differ in size.
-    parts = len(comm.ranks_of(comm.rank))
-    if parts == 1 and on_host(topology.most_neighbours) < _SMALL_BYTES:
-        return None
-    is_on_device = room.device_bytes is not None
-    wanted = parts * on_host(len(topology.neighbours(comm.rank)))
-    own = [["host", wanted, available_bytes()]]
-    if is_on_device:
-        own.append(["device", more(_buffer_bytes), room.device_bytes])
-    for rank, places in enumerate(comm.collect_ranks(own, label="the memory of the hosts")):
-        for place, wanted, free in places:
-            if wanted > free:
-                return (
-                    f"the rounds of AutoSGD need {size_in_words(wanted)} more memory on the "
-                    f"{place} of rank {rank}, which has {size_in_words(free)} free: give the job "
-                    "more memory, or pass settings={} to train synchronously"
-                )
-    return None
+    def _is_divided(self, setting: Setting) -> bool:
+        return self._room.is_divided and setting.bits is not None and _is_serial(setting)

@@ -19,6 +19,14 @@ from localsgd.engine.rounds import Rounds
 _FEWEST_PERIODS, _MOST_PERIODS = 2, 3
 
 
+def steps_until_timed(setting: Setting) -> int:
+    """After so many steps with a setting, its rounds have a summary."""
+    if setting.period is None:
+        return 0
+    last_steps = setting.delay or setting.period // setting.fragments
+    return _FEWEST_PERIODS * setting.period + last_steps + 1
+
+
 class RoundTimes:
     """Those of one rank with one setting."""
 
@@ -58,7 +66,7 @@ class RoundTimes:
         # The rank that comes last to a round waits only for the link and the codec.
         handling_s, *taken = map(min, zip(*summaries, strict=False))
         predicted_s = max(1e-9, rounds_s(self._setting, costs, trainee))
-        factor = (costs.copy_s + self._per_period(taken)) / predicted_s
+        factor = (costs.copy_share * costs.copy_s + self._per_period(taken)) / predicted_s
         return replace(costs, round_factor=factor, handling_s=handling_s)
 
     def _per_period(self, of_rounds: Sequence[float]) -> float:

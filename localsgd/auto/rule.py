@@ -18,7 +18,7 @@ and the kind of that optimizer, within limits that keep a stable training stable
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
@@ -94,6 +94,7 @@ class Costs:
         handling_s: the training thread's own work for the rounds of a period.
         reserve: for all that varies or is not timed. Rounds are planned to be longer by this share,
             at most of a step, and local steps to wait less by it.
+        copy_share: the share of the model that a rank copies in a compressed round.
     """
 
     step_s: float
@@ -109,6 +110,7 @@ class Costs:
     round_factor: float = 1.0
     handling_s: float = 0.0
     reserve: float = 0.0
+    copy_share: float = 1.0
 
     def times(self, load: float) -> Costs:
         """The costs on a link that carries so many times the bytes of this model."""
@@ -180,8 +182,18 @@ class Trainee:
         return replace(self, workers=hosts if self.has_levels else workers, hosts=hosts)
 
 
-def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
+def choose(
+    costs: Costs,
+    trainee: Trainee,
+    waiting: float,
+    *,
+    fragments: Sequence[int] = (1, 2, 4, 8),
+    in_background: bool = True,
+) -> Setting:
     """The mildest setting with which workers wait for at most the share ``waiting`` of the time.
+
+    Args:
+        fragments, in_background: the numbers of fragments to try, and whether to try a delay.
 
     >>> print(choose(Costs(step_s=1, exact_s=0.05, compressed_s=0.01), Trainee(), 0.1))
     dict()
@@ -200,10 +212,12 @@ def choose(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
         for bits, wait_s in of_gradients.items():
             if wait_s <= limit_s:
                 return Setting(bits=bits)
+    planned_s = (1 - costs.reserve) * allowed_s
     found = (
         setting
         for bits in (_bits_of_rounds(trainee) if compresses else (None,))
-        for setting in _local_settings(costs, trainee, (1 - costs.reserve) * allowed_s, bits)
+        for setting in _local_settings(costs, trainee, planned_s, bits, fragments)
+        if in_background or not setting.delay
     )
     best = min(found, key=lambda setting: (setting.severity, setting.fragments))
     # Buffers may take half of the time that workers may wait.
@@ -247,6 +261,8 @@ def excess_s(setting: Setting, costs: Costs, trainee: Trainee, waiting: float) -
 def _sending_s(costs: Costs, trainee: Trainee, bits: int | None) -> float:
     """A round of the whole model without its latency."""
     copies = (trainee.hosts or 2) / 2 if bits is not None and _is_direct(trainee.hosts) else 1
+    if bits is not None:
+        costs = replace(costs, copy_s=costs.copy_share * costs.copy_s)
     return max(0.0, costs.round_s(bits, trainee.value_bytes, copies=copies) - costs.latency_s)
 
 
@@ -264,11 +280,11 @@ def _exposed_s(costs: Costs, fragment_s: float, fragments: int, delay: int) -> f
 
 
 def _local_settings(
-    costs: Costs, trainee: Trainee, allowed_s: float, bits: int | None
+    costs: Costs, trainee: Trainee, allowed_s: float, bits: int | None, counts: Sequence[int]
 ) -> Iterator[Setting]:
     """For some numbers of fragments and delays, the shortest period that waits little enough."""
     step_s, is_direct = costs.step_s, bits is not None and _is_direct(trainee.hosts)
-    for fragments in (1, 2, 4, 8):
+    for fragments in counts:
         fragment_s = _fragment_s(costs, trainee, bits, fragments)
         for delay in sorted({0, math.floor(fragment_s / step_s), math.ceil(fragment_s / step_s)}):
             exposed_s = _exposed_s(costs, fragment_s, fragments, delay)

@@ -8,8 +8,6 @@ from typing import Any
 
 from localsgd.arrays import Arena
 from localsgd.auto.chooser import Chooser
-from localsgd.auto.probes import Size
-from localsgd.auto.resources import Room
 from localsgd.auto.setting import Setting
 from localsgd.checks import checked_count
 from localsgd.engine import Companion, is_buffers
@@ -89,11 +87,10 @@ class AutoSchedule:
         """The given setting, or a new choice; None if there is neither. Collective in a review."""
         if self.chooser is None or not self.is_reviewed(step):
             return self.given_after(step)
-        # After a loss, only some workers might have a message that went in the background.
-        has_round = bool(self.setting.period and self.streaming.leaving(step)) and not may_fail
-        chosen = self.chooser.review(step, self.setting, arenas, has_round)
-        fits = chosen and self.chooser.fits(chosen, self.setting, Size.of(arenas), Room.of(arenas))
-        return chosen if fits else None
+        has_round = bool(self.setting.period and self.streaming.leaving(step))
+        return self.chooser.review(
+            step, self.setting, arenas, has_round=has_round, may_fail=may_fail
+        )
 
     def add(self, step: int, setting: Setting) -> None:
         """Makes a setting the current one."""

@@ -50,6 +50,9 @@ class Setting:
             With ``bits``, also those of a schedule-free optimizer's state.
         outer_momentum: the Nesterov momentum of the outer step.
         outer_ramp: limits the outer momentum of round k to ``k / (k + outer_ramp)``.
+        continues: whether to keep the anchor and the outer momentum of the setting before, without
+            making the workers equal. It is ignored unless ``can_continue``, and if workers may be
+            lost.
         lr_factor, beta1: a factor for the inner learning rate, and a limit for Adam's first beta.
             Outer momentum makes up for them, and the workers drift apart less.
         lr_recovery: multiplies ``lr_factor``, up to 1, by this power of the highest learning rate
@@ -89,6 +92,7 @@ class Setting:
     mixing: float = 0.0  # communication
     beta_power: float | None = None  # inner optimizer
     compensated: bool = False  # inner optimizer
+    continues: bool = False  # outer step
 
     def __post_init__(self) -> None:
         make_fields_plain(self)
@@ -116,6 +120,7 @@ class Setting:
     def _check_outer_step(self) -> None:
         checked_number("outer_momentum", self.outer_momentum, below=1)
         checked_count("outer_ramp", self.outer_ramp, at_least=0)
+        checked_flag("continues", self.continues)
 
     def _check_inner_changes(self) -> None:
         checked_number("lr_factor", self.lr_factor, above=0)
@@ -213,6 +218,14 @@ def lowered(momentum: Any, limit: float, power: float | None) -> Any:
     """
     least = limit + 0 * momentum
     return min(momentum, least if power is None else max(least, momentum**power))
+
+
+def can_continue(before: Setting, after: Setting) -> bool:
+    """Whether both settings have compressed rounds that keep the same arrays."""
+    if not (before.period and before.bits and after.period and after.bits):
+        return False
+    has_same_fragments = before.fragments == after.fragments and before.direct == after.direct
+    return has_same_fragments and bool(before.outer_momentum) == bool(after.outer_momentum)
 
 
 def phase_of(setting: Setting, *, keeps_equal: bool) -> Phase:

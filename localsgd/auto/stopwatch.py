@@ -2,127 +2,120 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from statistics import fmean, median, median_low
-from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from localsgd.auto.timeline import Activity, Timeline, Totals, timeline_of
 from localsgd.comm.compiled import Compiler
 from localsgd.comm.contract import Array, Communicator
 
 
 @dataclass
-class _Totals:
-    """The seconds that all optimizers of a worker have spent on measuring and switching, and on
-    waiting. Otherwise two would take each other's probes and waits for computation.
+class _Lap:
+    """A step that is being timed.
+
+    Attributes:
+        compiled: ``Compiler.ended`` at its beginning.
+        contention_s: the stopwatch's ``_contention`` then, moved by what it has shown in waits.
+        before: the totals at its beginning, once the device has got there.
     """
 
-    paused_s: float = 0.0
-    waited_s: float = 0.0
-
-
-_TOTALS: WeakKeyDictionary[Communicator, _Totals] = WeakKeyDictionary()
+    compiled: int
+    contention_s: Array
+    before: Totals = field(default_factory=Totals)
 
 
 class Stopwatch:
-    """Times the steps of one worker while it is on.
+    """Times the steps of one optimizer while it is on.
 
     Attributes:
-        laps: by step, the seconds that the worker computed and those that it waited.
+        laps: by step, the seconds that the worker computed and those that it waited. A device adds
+            a step when it has finished it; ``timeline.read()`` waits for that.
         is_idle: whether the worker is out of data in the current step.
-        synchronize: waits until a device has done its work.
     """
 
+    # Pickles of earlier releases do not have it.
+    _lap: _Lap | None = None
+
     def __init__(self, comm: Communicator) -> None:
-        self._comm, self.laps = comm, dict[int, tuple[float, float]]()
-        self.synchronize: Callable[[], None] = lambda: None
-        # When the current step began, or None while the stopwatch is off; and all waits until then.
-        self._since_s: float | None = None
-        self._waited_s, self.is_idle, self._compiled = 0.0, False, 0
-        # ``_contention`` at the beginning of the step, moved by what it has shown in waits.
-        self._contention_s = np.zeros(3)
+        self._comm = comm
+        self.laps: dict[int, tuple[float, float]] = {}
+        self.is_idle = False
+
+    @property
+    def timeline(self) -> Timeline:
+        return timeline_of(self._comm)
 
     def start(self, *, is_on: bool) -> None:
         """Begins a step."""
-        self._compiled, self._since_s = Compiler.ended, self._now() if is_on else None
+        self._lap = None
         if is_on:
-            self._waited_s, self._contention_s = self._totals.waited_s, self._contention()
+            self._lap = _Lap(Compiler.ended, self._contention())
+            self.timeline.read_later(self._lap.before.update)
 
     def stop(self, step: int) -> None:
         """Records the step that has ended, if it was timed and no loop was compiled meanwhile."""
-        is_usual = Compiler.begun == self._compiled or self._comm.simulated
-        if self._since_s is not None and is_usual:
-            seconds = self._now() - self._since_s
-            displaced_s = max(0.0, float((self._contention() - self._contention_s).min()))
-            waited_s = self._totals.waited_s - self._waited_s + displaced_s
-            waited_s = seconds if self.is_idle else min(seconds, waited_s)
-            self.laps[step] = rounded(seconds - waited_s), rounded(waited_s)
-        self._since_s, self.is_idle = None, False
-
-    @property
-    def is_on(self) -> bool:
-        return self._since_s is not None
-
-    def add_wait(self, seconds: float) -> None:
-        """Counts time that has just passed as communication."""
-        self._totals.waited_s += seconds
+        lap = self._lap
+        if lap is not None and not self.timeline.has_compiled_since(lap.compiled):
+            displaced_s = max(0.0, float((self._contention() - lap.contention_s).min()))
+            lost_s = math.inf if self.is_idle else displaced_s
+            self.timeline.read_later(partial(_add_lap, self.laps, step, lap.before, lost_s))
+        self._lap = None
+        self.is_idle = False
 
     def clear(self) -> None:
         """Forgets all steps, also the current one."""
-        self.laps, self._since_s = {}, None
+        self.laps = {}
+        self._lap = None
+
+    def waiting(self) -> AbstractContextManager[None]:
+        """A block with the communication of an ordinary step."""
+        return self._doing(Activity.WAITING)
+
+    def paused(self) -> AbstractContextManager[None]:
+        """A block with rare communication, which no stopwatch of this worker counts."""
+        return self._doing(Activity.PAUSED)
+
+    def preparing(self) -> AbstractContextManager[None]:
+        """A block that connects, compiles or probes, which counts as no time at all."""
+        return self._doing(Activity.PREPARING)
 
     @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Counts a block as communication; blocks may be nested."""
-        totals = self._totals
-        before_s = totals.waited_s - self._now(is_exact=self._since_s is not None)
-        contention_s = self._contention_s - self._contention()
-        yield
-        totals.waited_s = before_s + self._now(is_exact=self._since_s is not None)
-        self._contention_s = contention_s + self._contention()
+    def _doing(self, activity: Activity) -> Iterator[None]:
+        lap = self._lap
+        before_s = None if lap is None else lap.contention_s - self._contention()
+        with self.timeline.doing(activity):
+            yield
+        if lap is not None and before_s is not None:
+            lap.contention_s = before_s + self._contention()
 
     def _contention(self) -> Array:
         """Three clocks that all run while communication takes the core from a timed step.
 
         They count while this thread waits for a core, others compute, and collectives run.
         """
-        if self._since_s is not None and not self._comm.simulated:
+        if not (self._comm.simulated or self.timeline.has_device):
             with suppress(OSError, IndexError):
                 queued_s = 1e-9 * int(Path("/proc/thread-self/schedstat").read_text().split()[1])
                 others_s = time.process_time() - time.thread_time()
                 return np.array([queued_s, others_s, self._comm.traffic.seconds])
         return np.zeros(3)
 
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """A block that counts as no time, on all stopwatches of this worker."""
-        before_s = self.clock_s
-        yield
-        self._totals.paused_s = self._comm.computed() - before_s
 
-    @property
-    def clock_s(self) -> float:
-        """A clock that stands still during pauses."""
-        return self._comm.computed() - self._totals.paused_s
-
-    @property
-    def busy_s(self) -> float:
-        """A clock that also stands still during waits."""
-        return self.clock_s - self._totals.waited_s
-
-    @property
-    def _totals(self) -> _Totals:
-        return _TOTALS.get(self._comm) or _TOTALS.setdefault(self._comm, _Totals())
-
-    def _now(self, *, is_exact: bool = True) -> float:
-        if is_exact:
-            self.synchronize()
-        return self.clock_s
+def _add_lap(
+    laps: dict[int, tuple[float, float]], step: int, before: Totals, lost_s: float, after: Totals
+) -> None:
+    """``lost_s`` is time without any wait in which the worker has not computed either."""
+    computed_s = max(0.0, after.busy_s - before.busy_s - lost_s)
+    laps[step] = rounded(computed_s), rounded(after.usual_s - before.usual_s - computed_s)
 
 
 def rounded(seconds: float) -> float:

@@ -93,6 +93,7 @@ class JobOptions:
     settings: Mapping[int, Mapping[str, Any]] | None = None
     waiting: float | None = None
     shard_per_host: bool = False
+    debug: bool = False
     ports: str | None = None
     no_check: bool = False
     min_hosts: int | None = None

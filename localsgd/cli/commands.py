@@ -66,6 +66,7 @@ def wrap(
     settings: dict[int, Any] | None,
     waiting: float | None,
     shard_per_host: bool,
+    debug: bool,
 ) -> None:
     """Run COMMAND, which trains with DDP, with AutoSGD instead.
 
@@ -76,7 +77,7 @@ def wrap(
     The program needs no changes. Put `localsgd wrap` before the command on every machine. Signals,
     terminal and exit code are those of COMMAND.
     """
-    wrapped(command, settings, waiting, shard_per_host=shard_per_host)
+    wrapped(command, settings, waiting, shard_per_host=shard_per_host, debug=debug)
 
 
 @localsgd.command(cls=OneLine, params=[*PLACEMENT, *JOB, *OPTIONS], context_settings=_COMMAND_LAST)

@@ -74,6 +74,7 @@ def launched(options: JobOptions) -> int:
                 options.waiting,
                 python_path,
                 shard_per_host=options.shard_per_host,
+                debug=options.debug,
             )
         )
     if options.door is not None:
@@ -137,6 +138,11 @@ def _check_wrap(options: JobOptions, *, has_unknown_hosts: bool) -> None:
     if not options.wrap:
         if options.settings is not None or options.waiting is not None or options.shard_per_host:
             raise Misused("--settings, --waiting and --shard-per-host must come with --wrap")
+        if options.debug:
+            raise Misused(
+                "--debug must come with --wrap: in your own program, call "
+                "logging.getLogger('localsgd').setLevel('DEBUG') instead"
+            )
     elif options.fault_tolerant or options.door is not None:
         raise Misused(
             "--wrap cannot lose or add workers, since torch.distributed cannot: use --restarts "

@@ -93,6 +93,11 @@ OPTIONS = [
         is_flag=True,
         help="Let FSDP or ZeRO shard within each host, and use AutoSGD between the hosts.",
     ),
+    click.Option(
+        ["--debug"],
+        is_flag=True,
+        help="Log the sizes and times of each probe, review and round, as for a bug report.",
+    ),
 ]
 
 
@@ -102,9 +107,11 @@ def wrap_variables(
     python_path: str | None,
     *,
     shard_per_host: bool = False,
+    debug: bool = False,
 ) -> dict[str, str]:
     """The variables with which every Python replaces DDP, given the ``PYTHONPATH`` so far."""
-    options = {"settings": settings, "waiting": waiting, "shard_per_host": shard_per_host or None}
+    flags = {"shard_per_host": shard_per_host or None, "debug": debug or None}
+    options = {"settings": settings, "waiting": waiting, **flags}
     return {
         WRAP: json.dumps({name: value for name, value in options.items() if value is not None}),
         "PYTHONPATH": os.pathsep.join(filter(None, [str(_SITECUSTOMIZE.parent), python_path])),
@@ -130,6 +137,7 @@ def wrapped(
     waiting: float | None,
     *,
     shard_per_host: bool = False,
+    debug: bool = False,
 ) -> NoReturn:
     """Replaces this process by a command, in which every Python replaces DDP.
 
@@ -145,7 +153,7 @@ def wrapped(
             remedy = f"set variables first, as in: {name} localsgd wrap …"
         raise LaunchError(f"{name}: no such program; {remedy}")
     variables = wrap_variables(
-        settings, waiting, os.environ.get("PYTHONPATH"), shard_per_host=shard_per_host
+        settings, waiting, os.environ.get("PYTHONPATH"), shard_per_host=shard_per_host, debug=debug
     )
     watch_for_unwrapped(_SITECUSTOMIZE)
     # Python ignores these signals, and the command would inherit that.

@@ -114,6 +114,10 @@ class CompressedRounds:
             require_equal(buffers, self._codec, self._comm, is_loaded=self.kept.is_loaded)
         self.kept.begin(buffers)
 
+    def use(self, codec: Codec) -> None:
+        """Replaces the codec; what the former one has not sent is sent later."""
+        self._codec = codec
+
     def codecs(self, buffers: Sequence[Flat]) -> list[Compression]:
         """The compression of every buffer in a round of all; none if nothing is compressed."""
         codec, comm = self._codec, self._comm

@@ -39,6 +39,10 @@ class DirectRounds:
         """Checks the buffers before their values become the anchor. Collective."""
         require_equal(buffers, self._codec, self._comm, is_loaded=self._outer.kept.is_loaded)
 
+    def use(self, codec: Codec) -> None:
+        """Replaces the codec; what the former one has not sent is sent later."""
+        self._codec = codec
+
     def codecs(self, buffers: Sequence[Flat]) -> list[Exchange]:
         """The codec of every buffer in a round."""
         held = (self._outer.held(index, buffer, None) for index, buffer in enumerate(buffers))

@@ -1,7 +1,8 @@
 """``InPhases``: streaming whose fragments, codec and outer optimizer change during training.
 
 Every phase starts from parameters that are equal on all workers, with new fragments, a new anchor
-and no outer momentum. A last blocking round makes them equal; if it does not, a flush.
+and no outer momentum. A last blocking round makes them equal; if it does not, a flush. Only
+``continue_as`` keeps these, for a phase that differs in its schedule, codec or numbers.
 """
 
 from __future__ import annotations
@@ -71,15 +72,39 @@ class InPhases(InTurn):
 
     def arrange(self, phase: Phase, streaming: Streaming) -> None:
         """Replaces fragments and arrays by those of a phase, which have not begun."""
-        streams, counting = self._arrays(), self.engine.counting
+        streams = self._arrays()
+        self._follow(phase, streaming)
+        streams.divide(
+            streaming.fragments,
+            self.engine.counting,
+            phase.codec,
+            error_feedback=True,
+            direct=phase.is_direct,
+        )
+        self.engine.counting.ledger.resize(streaming.fragments, streaming.warmup_steps)
+
+    def land_all(self, arenas: Sequence[Arena], along: Sequence[Companion], step: int) -> None:
+        """Applies all running rounds, instead of the rounds after this step. Collective."""
+        rounds, comm = self.engine.rounds, self.averager.comm
+        rounds.announce(arenas, comm, "round", step)
+        with self._guard.repairing(arenas, rounds.due("round", step, comm, along)):
+            self._restore(arenas, step)
+            self.land(arenas)
+
+    def continue_as(self, arenas: Sequence[Arena], phase: Phase, streaming: Streaming) -> None:
+        """After ``land_all``, gives the current fragments and arrays to a phase. Collective."""
+        assert phase.codec is not None
+        self._follow(phase, streaming)
+        self._arrays().continue_with_codec(phase.codec, arenas)
+
+    def _follow(self, phase: Phase, streaming: Streaming) -> None:
+        streams = self._arrays()
         self._phase, self._flushes.retracted = phase, []
         self.streaming, self.keeps_progress = streaming, streaming.delay > 0
         self.mixing = phase.mixing
-        streams.optimizer, count = phase.outer, streaming.fragments
-        streams.divide(count, counting, phase.codec, error_feedback=True, direct=phase.is_direct)
-        is_serial = count * streaming.delay <= streaming.period
+        streams.optimizer = phase.outer
+        is_serial = streaming.fragments * streaming.delay <= streaming.period
         streams.serial = streaming if is_serial and self.averager.guard.verify is None else None
-        counting.ledger.resize(count, streaming.warmup_steps)
 
     def is_due(self, step: int) -> bool:
         return bool(self._flushes.retracted) and step == self._flushes.last_step + 1

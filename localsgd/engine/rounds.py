@@ -6,6 +6,7 @@ arrays with them, and tells observers.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
@@ -14,6 +15,7 @@ from localsgd.arrays import Arena
 from localsgd.comm import Codec, NotFiniteError, NoWeight
 from localsgd.comm.codecs import PlacedCodec
 from localsgd.comm.contract import Communicator, Traffic, Update
+from localsgd.comm.log import log
 from localsgd.engine.counting import Counting
 from localsgd.engine.guard import Watch, named_error
 from localsgd.engine.hooks import (
@@ -227,6 +229,12 @@ class Rounds:
         """Counts a round whose result the parameters have, and tells the observers."""
         self.count += 1
         self.traffic += traffic
+        if log.isEnabledFor(logging.DEBUG):
+            log.debug(
+                f"rank {group.rank}: a {kind} that ends after step {step} has sent "
+                f"{traffic.sent:,} bytes and received {traffic.received:,}, in "
+                f"{traffic.seconds:.3g} s, of which it waited {traffic.waited_s:.3g} s for others"
+            )
         for observer in tuple(self.observers):
             observer.after(arenas, Round(kind, step, group, traffic, self._equal))
 

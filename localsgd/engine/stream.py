@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.comm import NotFiniteError, NoWeight, RankFailure
+from localsgd.comm import Codec, NotFiniteError, NoWeight, RankFailure
 from localsgd.comm.contract import Communicator, Request, Traffic
 from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.direct_rounds import DirectRounds
@@ -89,6 +89,12 @@ class Stream:
     def begin_alone(self, fragment: Fragment) -> None:
         """In a joining worker, takes the fragment whose values it then gets."""
         self.fragment, self._has_fragment = fragment, True
+
+    def continue_with(self, fragment: Fragment, codec: Codec, outer: OuterOptimizer | None) -> None:
+        """Between two rounds, keeps the arrays for an outer optimizer that has the same ones."""
+        self.fragment = fragment
+        self._compressed.use(codec)
+        self._outer.outer = outer
 
     def reset(self) -> None:
         """Discards the fragment and the result of its current round, for which it waits."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from itertools import chain
+from typing import Literal, TypeAlias
 
 from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
 from localsgd.checks import agreed_among
@@ -23,6 +24,9 @@ from localsgd.engine.stream import Stream
 from localsgd.engine.trial_rounds import trial_round
 from localsgd.schedules import Streaming
 from localsgd.store import Entries, Group, Parameter, Parameters, Pool
+
+# Where the fragments have their values during a round.
+_Sharing: TypeAlias = Literal["own buffers", "one buffer", "in place"]
 
 
 class Streams(KeptArrays):
@@ -43,6 +47,7 @@ class Streams(KeptArrays):
     # Pickles of earlier releases do not have them.
     _codec: Codec | None = None
     _is_direct = False
+    _shared_as: _Sharing | None = None
 
     def divide(
         self,
@@ -112,6 +117,19 @@ class Streams(KeptArrays):
             stream.resume()
         self._compile_for(arenas)
 
+    def continue_with_codec(self, codec: Codec, arenas: Sequence[Arena]) -> None:
+        """Keeps all arrays for another codec, ``optimizer`` and ``serial``. Collective.
+
+        No round may be running.
+        """
+        self._codec = codec
+        fragments = [stream.fragment for stream in self.streams]
+        if self._sharing(arenas) != self._shared_as:
+            fragments = self._shared(_names(self.plan, arenas), arenas)
+        for stream, fragment in zip(self.streams, fragments, strict=True):
+            stream.continue_with(fragment, codec, self.optimizer)
+        self._compile_for(arenas)
+
     def _compile_for(self, arenas: Sequence[Arena]) -> None:
         """Lets the loops of a large model compile during the steps before its first round."""
         comm, codec, outer = self._comm, self._codec, self.optimizer
@@ -135,13 +153,20 @@ class Streams(KeptArrays):
     def saves_memory(self) -> bool:
         return self.serial is not None and not self.streams[0].may_fail
 
+    def _sharing(self, arenas: Sequence[Arena]) -> _Sharing:
+        if self.serial is None or not self.saves_memory:
+            return "own buffers"
+        is_whole = len(self.streams) == 1 and not self.serial.delay
+        return "in place" if is_whole and all(it.has_memory for it in arenas) else "one buffer"
+
     def _shared(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
         """Fragments in memory that workers average in place. Collective."""
         lengths = [Fragment.lengths(names, arenas) for names in plan]
-        if self.serial is None or not self.saves_memory:
+        self._shared_as = self._sharing(arenas)
+        if self._shared_as == "own buffers":
             pool = Pool(self._comm, chain(*lengths))
             return [Fragment(names, arenas, pool.allocate) for names in plan]
-        if len(plan) == 1 and not self.serial.delay and all(it.has_memory for it in arenas):
+        if self._shared_as == "in place":
             return [Fragment.in_place(arenas)]
         is_private = self._codec is not None and can_divide(arenas)
         pool = Pool(None if is_private else self._comm, max(lengths, key=Pool.nbytes))

@@ -127,7 +127,7 @@ def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
     for passes, own in trained.items():
         passes.end(own)
     for wrapper in wrappers:
-        if wrapper.passes is None and wrapper.expects_pass and wrapper.last_gradient_s:
+        if wrapper.passes is None and wrapper.expects_pass and wrapper.last_gradient:
             wrapper.end_pass()
     if _JOB.shards is not None:
         _JOB.shards.end_pass()

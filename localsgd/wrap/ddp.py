@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel, distributed
 from torch.utils.hooks import RemovableHandle
 
+from localsgd.auto.timeline import Moment, Timeline
 from localsgd.torch.arrays import is_sharded
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
@@ -57,17 +58,20 @@ class Wrapper:
         passes: those of its training; None without one.
         expects_pass: whether DDP would average the gradients of the next backward pass.
         first_forward_s: when its first forward pass with gradients began; 0 before that.
-        last_gradient_s: when the current pass last gave a parameter its gradient; 0 if not yet.
-        synchronize: if set, waits for the device when a pass has its last gradient.
+        forward_passes: those with gradients since the last pass that DDP would average.
+        last_gradient: when the current pass last gave a parameter its gradient; None if not yet.
+        timeline: if set, that moment is also marked on the device.
         is_original: whether it has the reducer and the hook that the program has given it.
         is_left_to_torch: whether it gets no training.
     """
 
     passes: Passes | None = None
-    synchronize: Callable[[], None] | None = None
+    timeline: Timeline | None = None
+    last_gradient: Moment | None = None
     expects_pass = is_local = is_left_to_torch = False
     is_original = True
-    first_forward_s = last_gradient_s = 0.0
+    first_forward_s = 0.0
+    forward_passes = 0
     _route: Route | None = None
     _overlaps = _is_first_static_pass = False
     # The ids of the parameters that got their gradient last, in this pass and in the one before.
@@ -84,9 +88,11 @@ class Wrapper:
         # With a weak reference, since the garbage collector cannot follow torch's hooks.
         def record(param: Tensor) -> None:
             if (wrapper := myself()) is not None:
-                if wrapper.synchronize is not None and id(param) == wrapper._last:
-                    wrapper.synchronize()
-                wrapper._latest, wrapper.last_gradient_s = id(param), time.monotonic()
+                wrapper._latest = id(param)
+                if wrapper.timeline is not None and wrapper._last in (0, id(param)):
+                    wrapper.last_gradient = wrapper.timeline.now()
+                else:
+                    wrapper.last_gradient = Moment(time.monotonic())
 
         params = self.params.values()
         self._hooks = {id(it): it.register_post_accumulate_grad_hook(record) for it in params}
@@ -135,7 +141,8 @@ class Wrapper:
     def end_pass(self) -> None:
         """Call it after a backward pass that this wrapper has expected. Collective."""
         ddp, self.expects_pass, self._last = self.ddp, False, self._latest
-        self.last_gradient_s = 0.0
+        self.last_gradient = None
+        self.forward_passes = 0
         # Every pass has the same parameters, so the hook of the last one is enough.
         if len(self._hooks) > 1 and not ddp.find_unused_parameters:
             _remove_hooks(self._hooks, self._last)
@@ -262,6 +269,7 @@ def intercept() -> None:
     def pre_forward(original: Any, ddp: Any, /, *inputs: Any, **named: Any) -> Any:
         if torch.is_grad_enabled() and (wrapper := WRAPPERS.get(id(ddp))) is not None:
             wrapper.first_forward_s = wrapper.first_forward_s or time.monotonic()
+            wrapper.forward_passes += 1
             if wrapper.passes is not None:
                 wrapper.passes.training.is_step_due = True
         return original(ddp, *inputs, **named)

@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from localsgd.auto import Setting
+from localsgd.comm.log import log
 from localsgd.torch.training.scales import Scales
 from localsgd.wrap import ddp, ranks
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
@@ -43,6 +44,8 @@ class Job:
         """``options`` are those of the command."""
         self._options, self.report, self.scales = {**options}, Report(), Scales()
         self.shards = Shards(self) if self._options.pop("shard_per_host", False) else None
+        if self._options.pop("debug", False):
+            log.setLevel(logging.DEBUG)
         self.is_stepping, self.outcome = False, Outcome(self.report)
         # All optimizers, with the number of times that each has stepped without being expected to.
         # Of those with the same parameters, the last is expected to.
@@ -110,7 +113,7 @@ class Job:
         computed_s = time.monotonic() - wrapper.first_forward_s
         self.start(wrapper)
         if wrapper.passes is not None:
-            wrapper.passes.training.look_ahead(computed_s)
+            wrapper.passes.training.look_ahead(computed_s, wrapper.forward_passes)
 
     def training_for(self, optimizer: Optimizer, *, has_closure: bool) -> Training | None:
         """The training in which an optimizer is about to step. Collective if it is new."""

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 from localsgd.torch.device import is_capturing
 from localsgd.wrap.ddp import Wrapper
 from localsgd.wrap.replica import Wrappers
 from localsgd.wrap.training import Training
-
-# Timing a pass waits for its device. So one of this many is timed, and stands for the others.
-_TIMED_PASSES = 64
 
 
 class Passes:
@@ -23,46 +19,36 @@ class Passes:
 
     def __init__(self, replica: Wrappers, training: Training) -> None:
         self.replica, self.training, self.is_latest = replica, training, False
-        self._count, self._device_wait_s = 0, 0.0
+        self._timeline = training.averager.stopwatch.timeline
         self._is_on_device = training.device.type != "cpu"
-        self._is_captured = self._is_timed = False
+        self._is_captured = False
 
     def begin(self, wrappers: Sequence[Wrapper]) -> None:
         """Call it before each backward pass of the program."""
         training, expecting = self.training, [it for it in wrappers if it.expects_pass]
         self._is_captured = self._is_on_device and is_capturing(training.device)
         if expecting and not self._is_captured and self.replica.joining is None:
-            training.look_ahead()
-        stopwatch = training.averager.stopwatch
-        if self._is_on_device:
-            is_due = stopwatch.is_on or self._count % _TIMED_PASSES == 2
-            self._is_timed = is_due and not (training.setting.period or self._is_captured)
+            training.look_ahead(forward_passes=expecting[0].forward_passes)
         for wrapper in wrappers:
-            wrapper.last_gradient_s = 0.0
-            wrapper.synchronize = stopwatch.synchronize if self._is_timed else None
+            wrapper.last_gradient = None
+            wrapper.timeline = None if training.setting.period else self._timeline
         for wrapper in expecting if self._is_captured else ():
             training.is_replayed = True
             wrapper.prepare_capture()
 
     def end(self, wrappers: Sequence[Wrapper]) -> None:
         """Call it after that pass. Collective if DDP would average its gradients."""
-        training, last_gradient_s = self.training, 0.0
+        training = self.training
+        last_gradients = []
         # A loss that caches its gradients runs its forward passes during the backward pass.
         for wrapper in () if self._is_captured else wrappers:
-            if wrapper.expects_pass and wrapper.last_gradient_s:
-                last_gradient_s = max(last_gradient_s, wrapper.last_gradient_s)
+            if wrapper.expects_pass and wrapper.last_gradient is not None:
+                last_gradients.append(wrapper.last_gradient)
                 wrapper.end_pass()
                 training.figures.count_pass(wrapper.nbytes)
-        self.is_latest = last_gradient_s > 0
+        self.is_latest = bool(last_gradients)
         if not self.is_latest:
             return
         training.is_step_due = training.has_unused_gradients = True
-        self._count += 1
-        if training.setting.period:
-            return
-        if self._is_timed:
-            training.averager.stopwatch.synchronize()
-            self._device_wait_s = time.monotonic() - last_gradient_s
-        waited_s = time.monotonic() - last_gradient_s
-        training.averager.stopwatch.add_wait(waited_s)
-        training.figures.waited_s += max(waited_s, self._device_wait_s)
+        if not training.setting.period:
+            self._timeline.add_wait(max(last_gradients, key=lambda moment: moment.host_s))

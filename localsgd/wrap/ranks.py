@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
+from numbers import Real
 from typing import Any
 
 import torch
@@ -13,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from localsgd.auto.timeline import Activity, timeline_of
 from localsgd.comm import Communicator
 from localsgd.comm.errors import name_ranks
 from localsgd.torch.comm.backends import new_keys, timeout_of
@@ -33,6 +36,7 @@ _DIST: Any = dist
 _LEAST_RATE = 0.8
 # How long another rank may take to show that it is wrapped, if torch has not waited for it.
 _DEADLINE_S, _PAUSE_S = 60.0, 0.05
+_HOST_GROUPS: dict[dist.ProcessGroup, dist.ProcessGroup] = {}
 
 
 def choose_network(store: Any, rank: int, size: int) -> None:
@@ -69,21 +73,35 @@ def world() -> Communicator:
     return connect_group(_DIST.group.WORLD, timeout_of(_DIST.group.WORLD).total_seconds())
 
 
-@cache
-def host_group(like: dist.ProcessGroup) -> dist.ProcessGroup:
+def host_group(like: dist.ProcessGroup, device: torch.device) -> dist.ProcessGroup:
     """The ranks of this host, with the backend and timeout of a group. At first collective."""
-    comm, backend = world(), None if like is _DIST.group.WORLD else dist.get_backend(like)
-    groups = [dist.new_group([*it], timeout_of(like), backend) for it in comm.topology.hosts]
-    own: dist.ProcessGroup = groups[comm.topology.host_of[comm.rank]]
-    return own
+    if like not in _HOST_GROUPS:
+        comm, backend = world(), None if like is _DIST.group.WORLD else dist.get_backend(like)
+        hosts = comm.topology.hosts
+        with _connecting(device):
+            groups = [dist.new_group([*ranks], timeout_of(like), backend) for ranks in hosts]
+        _HOST_GROUPS[like] = groups[comm.topology.host_of[comm.rank]]
+    return _HOST_GROUPS[like]
 
 
 @cache
 def connected(group: dist.ProcessGroup, device: torch.device) -> dist.ProcessGroup:
-    """The group after its first collective, in which NCCL allocates outside of torch's cache."""
-    getattr(torch.get_device_module(device), "empty_cache", lambda: None)()
-    dist.all_reduce(torch.zeros(1, device=device), group=group)
+    """The group after its first collective, in which NCCL connects at the latest."""
+    with _connecting(device):
+        dist.all_reduce(torch.zeros(1, device=device), group=group)
     return group
+
+
+@contextmanager
+def _connecting(device: torch.device) -> Iterator[None]:
+    """A block in which NCCL may make a communicator."""
+    if device.type != "cpu":
+        # It may split another one, which must have no unfinished collective.
+        torch.accelerator.synchronize(device)
+    with timeline_of(world()).doing(Activity.PREPARING):
+        # It allocates outside of torch's cache.
+        getattr(torch.get_device_module(device), "empty_cache", lambda: None)()
+        yield
 
 
 def own_store() -> Any:
@@ -117,7 +135,9 @@ def require_all(*, have_met: bool) -> None:
 
 def compare_rates(optimizers: Iterable[Optimizer], comm: Communicator) -> None:
     """Warns once if learning rates have drifted apart. Collective, but it does not wait."""
-    own = [float(group.get("lr") or 0) for each in optimizers for group in each.param_groups]
+    rates: list[Any] = [group.get("lr") for each in optimizers for group in each.param_groups]
+    # A rate may also be a function, or have a value for each weight.
+    own = [float(rate) if _is_number(rate) else 0.0 for rate in rates]
 
     def compare(group: Communicator) -> None:
         found = group.collect_ranks(own, label="the learning rates")
@@ -129,6 +149,10 @@ def compare_rates(optimizers: Iterable[Optimizer], comm: Communicator) -> None:
             )
 
     comm.start(compare)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1)
 
 
 def equal_tensors(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> set[str]:

@@ -18,6 +18,9 @@ from localsgd.wrap.messages import say_once
 if TYPE_CHECKING:
     from localsgd.wrap.join import Joining
 
+# NCCL takes 540 to 690 MB for one on an A100.
+_COMMUNICATOR_BYTES = 700_000_000
+
 
 class Wrappers:
     """Chooses the reducers for each setting.
@@ -54,7 +57,7 @@ class Wrappers:
             route = None
             if self.has_levels and self.joining is None:
                 device = next(iter(self.params.values())).device
-                of_host = ranks.host_group(group)
+                of_host = ranks.host_group(group, device)
                 if of_host.size() > 1:
                     route = Route(partial(ranks.connected, of_host, device), comm)
             if self._has_sync_norm:
@@ -65,6 +68,14 @@ class Wrappers:
 
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return params
+
+    def local_device_bytes(self) -> int:
+        """The ranks of a host need a communicator; a single rank needs no buckets."""
+        topology = self.comm.topology
+        if self.has_levels and len(topology.neighbours(self.comm.rank)) > 1:
+            return _COMMUNICATOR_BYTES
+        wrappers = [wrapper for wrapper in self._wrappers.values() if wrapper.ddp is not None]
+        return -sum(it.nbytes for it in wrappers if not it.ddp.gradient_as_bucket_view)
 
     def buffers(self, *, with_statistics: bool = False) -> dict[str, Tensor]:
         """Each worker keeps its caches, and the statistics of its normalizations."""

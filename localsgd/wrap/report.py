@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from localsgd.auto import Setting
+from localsgd.auto.timeline import Activity, Timeline, timeline_of
 from localsgd.comm import Communicator
 from localsgd.comm.units import size_in_words
 
@@ -15,6 +16,7 @@ OWN_DECISIONS = (
 )
 # A warning follows if rank 0's model lacks more than this share of the others' steps.
 _MOST_UNMERGED = 0.2
+_WAITS = (Activity.IN_COLLECTIVES, Activity.WAITING, Activity.PAUSED)
 
 
 class Figures:
@@ -26,7 +28,6 @@ class Figures:
         merged_step: the last step after which all workers were equal, and periods began.
         ddp_bytes: what each rank of DDP would have sent to the next in its ring.
         exact_bytes: the part of that which torch has really sent.
-        waited_s: the time for averages, rounds and the program's collectives.
         begin_s, end_s: when the first pass began, and when the last step ended.
         has_hook: whether the program's hook has sent gradients, in a size that only it knows.
         is_in_round: whether the training thread is in the averager.
@@ -37,7 +38,7 @@ class Figures:
     def __init__(self, comm: Communicator) -> None:
         self.comm, self.setting, self.is_in_round = comm, Setting(), False
         self.steps = self.merged_step = 0
-        self.ddp_bytes = self.exact_bytes = self.waited_s = 0.0
+        self.ddp_bytes = self.exact_bytes = 0.0
         self.begin_s = self.end_s = time.monotonic()
 
     def count_pass(self, nbytes: int) -> None:
@@ -69,10 +70,14 @@ class Report:
         self.trainings.append(Figures(comm))
         return self.trainings[-1]
 
-    def add_wait(self, seconds: float) -> None:
-        """Records a collective of the program that has just ended."""
-        latest = self._latest
-        latest.waited_s, latest.end_s = latest.waited_s + seconds, time.monotonic()
+    def end_collective(self) -> None:
+        """Records that a collective of the program has just ended."""
+        self._latest.end_s = time.monotonic()
+
+    @property
+    def timeline(self) -> Timeline:
+        """That of the training that has taken the last step."""
+        return timeline_of(self._latest.comm)
 
     @property
     def steps(self) -> int:
@@ -91,8 +96,6 @@ class Report:
         """The setting, the bytes against DDP's, and the waiting."""
         latest, trainings = self._latest, self.trainings
         steps, topology = self.steps, latest.comm.topology
-        seconds = latest.end_s - trainings[0].begin_s
-        share = min(1.0, sum(it.waited_s for it in trainings) / max(seconds, 1e-9))
         sent = "All workers are on one host, so nothing was sent"
         if len(topology.hosts) > 1:
             # The ranks of a host send equal parts.
@@ -105,8 +108,16 @@ class Report:
                 sent += " (both before any compression by the program's hook)"
         return (
             f"AutoSGD took {steps:,} steps, in the end with {latest.setting.in_words}. {sent}. "
-            f"Rank 0 waited for {share:.0%} of the time"
+            f"Rank 0 waited for {self._waited_share():.0%} of the time"
         )
+
+    def _waited_share(self) -> float:
+        """Connecting devices, compiling and probing count as no time."""
+        totals = [timeline_of(comm).reached() for comm in self._comms]
+        waited_s = sum(total[activity] for total in totals for activity in _WAITS)
+        seconds = self._latest.end_s - self.trainings[0].begin_s
+        seconds -= sum(total[Activity.PREPARING] for total in totals)
+        return min(1.0, waited_s / max(seconds, 1e-9))
 
     @property
     def _comms(self) -> set[Communicator]:

@@ -60,7 +60,8 @@ class Rounds:
         copying = Copying(
             overlaps=lambda: plan.setting.delay > 0,
             divides=lambda: replica.has_levels and not replica.is_joined,
-            host_group=lambda: connected(host_group(replica.group), device),
+            host_group=lambda: connected(host_group(replica.group, device), device),
+            local_device_bytes=replica.local_device_bytes,
         )
         self.arenas = weights_of(self._params, averager.comm, self.safeguards.protection, copying)
         self.along: list[Companion] = []
@@ -100,7 +101,8 @@ class Rounds:
         along = self.along if setting.period else ()
         self.safeguards.prepare_meeting()
         self.safeguards.meet(partial(averager.average_parameters, self.arenas, along))
-        if averager.plan.setting != setting:
+        now = averager.plan.setting
+        if now != setting and not averager.is_continued(setting, now):
             # The next step begins the new setting, after the program's own writes to the weights.
             self.has_begun = False
 

@@ -11,9 +11,9 @@ import os
 import sys
 import threading
 import time
-from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -21,9 +21,9 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from localsgd.auto.timeline import Activity
 from localsgd.comm.log import log
 from localsgd.torch.comm.collectives import caller, watching
-from localsgd.torch.device import is_capturing
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.report import OWN_DECISIONS, Report
 
@@ -66,42 +66,12 @@ def stuck_ranks(waits: Sequence[Wait]) -> tuple[int, int] | None:
     return None
 
 
-class _DeviceWaits:
-    """Times how long a device waits for calls that return at once, without waiting for it."""
-
-    def __init__(self, device: torch.device, add: Callable[[Wait, float], None]) -> None:
-        self._device, self._add, self._can_time = device, add, device.type != "cpu"
-        self._pending: deque[tuple[Wait, float, Any, Any]] = deque()
-
-    @contextmanager
-    def timing(self, wait: Wait) -> Iterator[None]:
-        """A later block adds the time by which this one took longer on the device than here."""
-        if not self._can_time or is_capturing(self._device):
-            yield
-            return
-        begin, begin_s = self._mark(), time.monotonic()
-        yield
-        self._pending.append((wait, time.monotonic() - begin_s, begin, self._mark()))
-
-    def _mark(self) -> Any:
-        try:
-            while self._can_time and self._pending and self._pending[0][-1].query():
-                wait, host_s, begin, end = self._pending.popleft()
-                self._add(wait, max(0.0, begin.elapsed_time(end) / 1000 - host_s))
-            event = torch.Event(self._device, enable_timing=True)
-            event.record(torch.accelerator.current_stream(self._device))
-        except (RuntimeError, ValueError):  # the events of some devices have no clock
-            self._can_time = False
-            return None
-        return event
-
-
 class Stalls:
     """Watches the collectives of all ranks until ``stop``."""
 
     def __init__(self, report: Report, store: Any, device: torch.device) -> None:
         self._report, self._store, self._is_on_devices = report, store, device.type != "cpu"
-        self._device_waits = _DeviceWaits(device, self._add)
+        self._training_thread = threading.get_ident()
         self._rank, self._size = dist.get_rank(), dist.get_world_size()
         # Where collectives were started, and what is being awaited.
         self._started: WeakKeyDictionary[dist.Work, Wait] = WeakKeyDictionary()
@@ -149,33 +119,40 @@ class Stalls:
         return work
 
     def _timed(self, wait: Wait, work: Callable[[], Any]) -> Any:
-        with self._device_waits.timing(wait):
-            self._current = wait, (begin_s := time.monotonic())
-            try:
-                return work()
-            finally:
-                self._current = None
-                self._add(wait, time.monotonic() - begin_s)
+        is_in_pass = torch._C._current_graph_task_id() != -1
+        # Collectives of other threads, such as those of a save, do not hold up the training.
+        if threading.get_ident() != self._training_thread and not is_in_pass:
+            return work()
+        is_local = self._report.is_local
+        then = partial(self._add, wait) if is_local else None
+        self._current = wait, time.monotonic()
+        try:
+            with self._report.timeline.doing(Activity.IN_COLLECTIVES, then):
+                result = work()
+        finally:
+            self._current = None
+            self._report.end_collective()
+        _, run = self._runs.get(wait.line, (-1, 0))
+        if is_local and self._is_on_devices and run >= _STEPS_ON_DEVICES:
+            self._warn(f"every local step waits for the program's collective at {wait.line}")
+        return result
 
     def _add(self, wait: Wait, seconds: float) -> None:
-        """Records a wait, and warns once if a line causes many in local steps."""
-        self._report.add_wait(seconds)
-        if self._has_warned or not self._report.is_local:
-            return
+        """Records a wait in a local step, and warns if a line causes many."""
         self._since_s = self._since_s or time.monotonic() - seconds
-        line, local_s = wait.line, time.monotonic() - self._since_s
-        _, run = self._runs.get(line, (-1, 0))
-        self._seconds[line] += seconds
+        local_s = time.monotonic() - self._since_s
+        self._seconds[wait.line] += seconds
         frequent = {it: taken for it, taken in self._seconds.items() if self._steps[it] >= _STEPS}
         if (total_s := sum(frequent.values())) > max(_LONG_S, _SHARE * local_s):
-            self._has_warned = True
-            say_once(
+            self._warn(
                 f"local steps wait for {total_s / local_s:.0%} of the time in the program's own "
-                f"collectives, most of all at {max(frequent, key=frequent.__getitem__)}. {_REMEDY}"
+                f"collectives, most of all at {max(frequent, key=frequent.__getitem__)}"
             )
-        elif self._is_on_devices and run >= _STEPS_ON_DEVICES:
+
+    def _warn(self, finding: str) -> None:
+        if not self._has_warned:
             self._has_warned = True
-            say_once(f"every local step waits for the program's collective at {line}. {_REMEDY}")
+            say_once(f"{finding}. {_REMEDY}")
 
     def _run(self) -> None:
         # The store is gone if rank 0 has ended.

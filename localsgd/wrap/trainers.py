@@ -123,13 +123,8 @@ class _Gathers:
         """Otherwise the chooser would expect local steps to take this time, too."""
         if (training := self._training()) is None:
             return real()
-        stopwatch = training.averager.stopwatch
-        synchronize = stopwatch.synchronize if stopwatch.is_on else lambda: None
-        synchronize()
-        with stopwatch.paused():
-            found = real()
-            synchronize()
-        return found
+        with training.averager.stopwatch.paused():
+            return real()
 
     def _is_local(self) -> bool:
         return (training := self._training()) is not None and training.setting.period is not None
@@ -146,7 +141,8 @@ class _Gathers:
     def _count_for_loss(self, own: Tensor) -> Tensor:
         """Gives equal weight to all tokens of the ranks that average their gradients."""
         total, count, size = own.clone(), 1, dist.get_world_size()
-        if self._has_hosts and (group := ranks.host_group(dist.group.WORLD)).size() > 1:
+        world: Any = dist.group.WORLD
+        if self._has_hosts and (group := ranks.host_group(world, own.device)).size() > 1:
             dist.all_reduce(total, group=ranks.connected(group, own.device))
             count = group.size()
         # Without labels, the loss would be 0 / 0.

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import partial
 from typing import Any, Protocol
 
 import torch.distributed as dist
@@ -20,8 +19,8 @@ from localsgd.auto import AutoAverager, SecondMoments, Setting
 from localsgd.auto.inner import trainee_of, value_bytes_of
 from localsgd.comm import Communicator, MismatchError, RankFailure
 from localsgd.comm.errors import name_ranks
-from localsgd.torch.device import is_capturing, wait_for_devices
-from localsgd.torch.device.timing import DeviceTasks
+from localsgd.torch.device import is_capturing
+from localsgd.torch.device.timing import DeviceTasks, time_by_device
 from localsgd.torch.training.collectives import Closure, Step
 from localsgd.torch.training.local_step import check_not_captured
 from localsgd.torch.training.scales import Scales
@@ -60,6 +59,9 @@ class Replica(Protocol):
 
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         """For each of these parameters, the plain tensor from which the model now gets it."""
+
+    def local_device_bytes(self) -> int:
+        """By how much local steps raise the need for memory on the device, without their rounds."""
 
     def buffers(self, *, with_statistics: bool = False) -> Mapping[str, Tensor]:
         """The buffers that all workers should have from the first."""
@@ -103,8 +105,7 @@ class Training:
         self.averager.arguments, self.averager.begins_late = "optimizer, model=model", True
         self.rounds, self._plan = Rounds(self.averager, replica, inner), self.averager.plan
         self.device = next(iter(replica.params.values())).device
-        if self.device.type != "cpu":
-            self.averager.stopwatch.synchronize = partial(wait_for_devices, inner)
+        time_by_device(comm, replica.params.values())
         if (chooser := self._plan.chooser) is not None:
             chooser.expect(self.averager.engine.trained.of(self.rounds.arenas))
             chooser.prober.along = self.rounds.along
@@ -121,20 +122,21 @@ class Training:
         self._quiet = self._plan.streaming, 0
         replica.follow(self.setting)
 
-    def look_ahead(self, computed_s: float = 0.0) -> None:
+    def look_ahead(self, computed_s: float = 0.0, forward_passes: int = 0) -> None:
         """Call it before gradients are averaged; collective in the first two steps.
 
         Args:
             computed_s: how long the current step had taken before this training was made.
+            forward_passes: those of this step, if the last backward pass is still to come.
         """
         if (chooser := self._plan.chooser) is not None and chooser.looks_ahead:
-            begin_s = time.monotonic()
-            chooser.add_to_step(computed_s)
+            # A backward pass takes about as long as two forward passes.
+            factor = 3 * forward_passes / (3 * forward_passes - 2) if forward_passes else 1.0
+            chooser.add_to_step(computed_s, factor=factor)
             self.averager.before_gradients(lambda work: work())
             if self._plan.setting != self.setting:
                 self.rounds.has_begun = False
                 self._follow()
-            self.figures.waited_s += time.monotonic() - begin_s
 
     def step(
         self,
@@ -266,13 +268,14 @@ class Training:
             self._was_local = self._plan.was_local
             if before.period and not self.setting.period:
                 self._scales.make_equal(self.averager.comm, in_step=self._is_scaled)
-            self._replica.follow(self.setting)
+            with self.averager.stopwatch.preparing():
+                self._replica.follow(self.setting)
 
     def _communicate(
         self, work: Callable[[Optimizer | None], None], optimizer: Optimizer | None
     ) -> None:
-        """Counts work as waiting, and explains its errors."""
-        figures, begin_s = self.figures, time.monotonic()
+        """Explains the errors of work in which ranks may meet."""
+        figures = self.figures
         figures.is_in_round = True
         try:
             work(optimizer)
@@ -290,4 +293,3 @@ class Training:
             ) from error
         finally:
             figures.is_in_round, figures.end_s = False, time.monotonic()
-        figures.waited_s += figures.end_s - begin_s

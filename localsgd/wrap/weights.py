@@ -40,11 +40,13 @@ class Copying:
         overlaps: whether rounds run in the background, so that copies should, too.
         divides: whether the ranks of each host have equal weights.
         host_group: returns the ranks of this host.
+        local_device_bytes: as that of ``Arena``.
     """
 
     overlaps: Callable[[], bool] = bool
     divides: Callable[[], bool] = bool
     host_group: Callable[[], dist.ProcessGroup | None] = lambda: None
+    local_device_bytes: Callable[[], int] = lambda: 0
 
 
 class _Entry:
@@ -121,6 +123,9 @@ class Weights(Arena):
     def free_device_bytes(self) -> float | None:
         devices = {entry.tensor.device for entry in self._entries.values()}
         return min((free_bytes(it) for it in devices if it.type != "cpu"), default=None)
+
+    def local_device_bytes(self) -> int:
+        return self._copying.local_device_bytes()
 
     def average(self, group: Communicator, **options: Any) -> None:
         """Sets the tensors to their exact mean, with the options of ``allreduce``. Collective."""

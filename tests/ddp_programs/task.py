@@ -11,12 +11,17 @@ Y = (X @ torch.randn(16, 4)).argmax(1)
 DATA = torch.utils.data.TensorDataset(X, Y)
 
 
+def half():
+    """0 on the first half of the ranks, which are a host, and 1 on the others."""
+    return 2 * torch.distributed.get_rank() // torch.distributed.get_world_size()
+
+
 class FirstLayer(nn.Linear):
-    """Rank r never trains with input r, so only the other rank can teach it those weights."""
+    """Host h never trains with input h, so only the other host can teach it those weights."""
 
     def forward(self, x):
         if torch.is_grad_enabled():
-            x = x * (torch.arange(16) != torch.distributed.get_rank()).to(x)
+            x = x * (torch.arange(16) != half()).to(x)
         return super().forward(x)
 
 
@@ -48,6 +53,6 @@ def save(rank):
     result = {
         "weights": nn.utils.parameters_to_vector(NET.parameters()).detach(),
         "fall": FIRST - whole_loss(),
-        "foreign": (NET[0].weight.detach() - FIRST_WEIGHTS)[:, rank],
+        "foreign": (NET[0].weight.detach() - FIRST_WEIGHTS)[:, half()],
     }
     torch.save(result, f"result-{rank}.pt" if rank else "result.pt")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from contextlib import nullcontext
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -13,10 +12,8 @@ from torch import nn
 
 from accelerator import KIND, SIM, on_connected_devices, simulated
 from localsgd.auto import resources
-from localsgd.auto.stopwatch import Laps
 from localsgd.engine import replicas
 from localsgd.torch import AutoSGD, LocalSGD
-from localsgd.tuning import Setting
 
 MODULE = torch.get_device_module(KIND)
 
@@ -141,17 +138,6 @@ def test_workers_are_compared_by_a_few_values_of_their_devices():
         return used["to_host"], ["differ after step 8" in it for it in said]
 
     assert on_connected_devices(2, body, "1+1") == [(32, [True]), (32, [])]
-
-
-def test_the_wait_of_a_device_is_not_taken_for_computation():
-    """Timed steps compute for 0.1 s and wait for 0.5. In the others, the program waits later."""
-
-    def body(comm, device):
-        chooser = started(nn.Linear(4, 4, device=device), comm).averager.averager.plan.chooser
-        chooser.has_chosen, chooser._clock = True, replace(chooser._clock, total_s=60, steps=100)
-        return chooser._measured(Laps(8, 0.1, 0.5, 0.6), chooser._size, Setting()).step_s
-
-    assert on_connected_devices(2, body, "1+1") == [pytest.approx(0.1)] * 2
 
 
 @simulated

@@ -384,14 +384,14 @@ def test_a_worker_may_be_lost_in_every_collective_of_a_change(settings):
 @pytest.mark.long
 @pytest.mark.parametrize("lost_s", [12.0, 20.0, 28.0, 40.0, 75.0])
 def test_a_worker_may_be_lost_while_the_others_measure(lost_s):
-    """The first step probes from 11 to 30 s; reviews follow at 40 and 75 s."""
+    """The first step probes from 11 to 30 s; reviews follow. Four hosts get no direct rounds."""
 
     def work(comm):
         params, training = start(comm, fault_tolerant=True)
         return finished(params, training, 60), training.setting, training.comm.size
 
     found = on_link(100, work, faults={1: lost_s}).results
-    assert [(setting.bits, size) for _, setting, size in found] == [(1, 3)] * 3
+    assert [(setting.direct, size) for _, setting, size in found] == [(True, 3)] * 3
     assert all(np.array_equal(values, found[0][0]) for values, *_ in found)
 
 

@@ -109,10 +109,12 @@ def test_rounds_that_take_longer_than_the_probes_say_get_another_setting(exact_s
             allreduce(buffer, op, **options)
 
         vars(comm)["allreduce"] = slowly
-        for steps in (64, 128):
-            begin_s = comm.computed()
-            for _ in range(steps):
-                step(params, training)
+        for _ in range(64):
+            step(params, training)
+        # Whole periods, since a setting may wait for almost all of the allowed time.
+        steps, begin_s = 6 * training.setting.period, comm.computed()
+        for _ in range(steps):
+            step(params, training)
         return steps / (comm.computed() - begin_s)
 
     assert min(simulate(work, workers=2, step_time_s=1.0, network=link(exact_s)).results) > 0.9
@@ -190,7 +192,7 @@ def test_waiting_for_rare_rounds_does_not_count_as_computation():
                 # The next review would take thousands of steps to come.
                 chooser._clock = replace(chooser._clock, left_s=0.0)
             step(params, training)
-        return chooser.costs.step_s
+        return chooser.meter.costs.step_s
 
     found = simulate(work, workers=2, step_time_s=0.1, network="wan=2kbit/s,1ms").results[0]
     assert found == pytest.approx(0.1, rel=0.01)
@@ -265,7 +267,7 @@ def test_a_short_flush_takes_the_extrapolation_back_once_and_the_next_step_resto
 def test_time_that_collectives_take_from_the_core_counts_as_waiting(monkeypatch):
     """In a step of 10 s, the thread is queued for 5 s, others compute for 3, collectives take 4."""
     clocks = {"now": 0.0, "queued": 0, "others": 0.0}
-    comm = Mock(simulated=False, traffic=Traffic(), computed=lambda: clocks["now"])
+    comm = Mock(simulated=False, traffic=Traffic(), now=float, computed=lambda: clocks["now"])
     monkeypatch.setattr(stopwatch.Path, "read_text", lambda _: f"0 {clocks['queued']} 0")
     clock = Mock(process_time=lambda: clocks["others"], thread_time=float)
     monkeypatch.setattr(stopwatch, "time", clock)

@@ -13,6 +13,7 @@ class Clock:
     """As much of a single worker's communicator as a probe needs."""
 
     seconds = 0.0
+    rank = part = 0
 
     def now(self):
         return self.seconds
@@ -33,7 +34,7 @@ def probed(seconds_of):
 
         return work
 
-    return Prober(clock)._probe(COUNT, task)[1], clock.seconds
+    return Prober(clock)._probe("a task", COUNT, task)[1], clock.seconds
 
 
 def test_pauses_of_a_busy_machine_are_not_taken_for_a_slow_link():

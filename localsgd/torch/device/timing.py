@@ -1,17 +1,37 @@
-"""``DeviceTasks``: what ``AutoSGD`` times to learn the routes of a model on devices."""
+"""What ``AutoSGD`` times on devices: the routes of a model, and the events of its training."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import torch
 
 from localsgd.auto import Task
+from localsgd.auto.timeline import timeline_of
 from localsgd.comm import Communicator
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device.connections import link_for
+from localsgd.torch.device.side_stream import is_capturing
 from localsgd.torch.device.transfers import Download, upload
+
+
+def time_by_device(comm: Communicator, params: Iterable[torch.Tensor]) -> None:
+    """Lets a worker's timeline follow the device of these parameters, if they are on one."""
+    if (param := next((param for param in params if not param.is_cpu), None)) is not None:
+        timeline_of(comm).record = partial(_event_on, param.device)
+
+
+def _event_on(device: torch.device) -> torch.Event | None:
+    if is_capturing(device):
+        return None
+    try:
+        event = torch.Event(device, enable_timing=True)
+        event.record(torch.accelerator.current_stream(device))
+    except (RuntimeError, ValueError):  # the events of some devices have no clock
+        return None
+    return event
 
 
 class DeviceTasks:

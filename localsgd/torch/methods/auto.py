@@ -19,8 +19,7 @@ from localsgd.comm import NON_MEMBER
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.store import Value, weakly
 from localsgd.torch.arrays import ModuleBuffers, adopt
-from localsgd.torch.device import wait_for_devices
-from localsgd.torch.device.timing import DeviceTasks
+from localsgd.torch.device.timing import DeviceTasks, time_by_device
 from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradients
 from localsgd.torch.gradients.stage import After, has_finite_gradients
 from localsgd.torch.methods.front_door import FrontDoor
@@ -70,7 +69,6 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         FrontDoor.__init__(self, inner, recipe, model=model, **given)
         averager, comm = self._auto, self.comm
         averager.arguments = "optimizer, model=model"
-        averager.stopwatch.synchronize = partial(wait_for_devices, inner)
         self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
         self._scales = Scales()
         averager.engine.state.declare(
@@ -84,6 +82,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             self.averager, inner, model, has_levels=levels, has_gradients=has_gradients
         )
         if (chooser := averager.plan.chooser) is not None:
+            time_by_device(comm, model.parameters())
             chooser.expect(adopted.params.arenas)
             chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=has_gradients)
         if has_gradients:

@@ -276,7 +276,12 @@ class Safeguards:
         if not self._succeeds(count_step):
             averager.step = step
             self._restart(may_switch=True)
-        elif averager.plan.setting != setting:
+        elif averager.plan.setting == setting:
+            return
+        elif averager.is_continued(setting, averager.plan.setting):
+            # The anchor stays, so a write that was seen must still restart the rounds.
+            self.seek_pruned()
+        else:
             self.accept_writes()
             # The new setting has not begun, so the optimizer has had equal gradients so far.
             if averager.plan.setting.period and (cause := self._causes.communication()):

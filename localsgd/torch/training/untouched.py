@@ -39,7 +39,9 @@ class Pruned:
     def among(self, params: Mapping[str, Tensor], sample: Tensor) -> set[int]:
         """Their ids; ``sample`` has a row for each parameter. Collective if they are sought."""
         if self.next_step is not None and self._averager.step >= self.next_step:
-            lacks_zero = self._averager.plan.setting.bits in (1, 2)
+            setting = self._averager.plan.setting
+            # Anchor and momentum may still have what such a codec has made of the zeros.
+            lacks_zero = setting.bits in (1, 2) or setting.continues
             self.names = self._find(params, sample) if lacks_zero else []
             self.next_step = self._averager.step + _PRUNED_STEPS if self.names else None
         return {id(params[name]) for name in self.names if name in params}

@@ -75,6 +75,9 @@ class Shards:
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return [self.sources.get(id(param), local_of(param)) for param in params]
 
+    def local_device_bytes(self) -> int:
+        return 0
+
     def buffers(self, *, with_statistics: bool = False) -> dict[str, Tensor]:
         """Sharding leaves each rank its own."""
         return {}
@@ -102,9 +105,7 @@ class Shards:
         training.figures.count_pass(parts * sum(gradient.nbytes for gradient in gradients))
         if self._route is not None:
             with training.averager.stopwatch.waiting():
-                begin_s = time.monotonic()
                 self._route.average(gradients)
-            training.figures.waited_s += time.monotonic() - begin_s
 
     def training_for(self, optimizer: Optimizer, *, has_closure: bool) -> Training | None:
         """The training in which an optimizer is about to step. Collective if it is new."""

@@ -1,28 +1,31 @@
 """The program's collectives count as waiting, and are named, also if they return at once."""
 
 import time
-from types import SimpleNamespace
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
-import pytest
 import torch
 import torch.distributed as dist
 
+from localsgd import solo
+from localsgd.auto import Setting
+from localsgd.auto.timeline import Activity
 from localsgd.wrap import stalls
+from localsgd.wrap.report import Report
 from torch_ranks import run_ranks
 
 
 def watched(step, device, steps):
     """The seconds that the report gets in local steps, and the warnings."""
-    waits, said = [], []
-    report = SimpleNamespace(steps=0, is_local=True, trainings=[], add_wait=waits.append)
+    said, comm = [], solo()
+    report = Report()
+    report.add(comm).setting = Setting(period=4)
     with patch.object(stalls, "say_once", said.append):
         watch = stalls.Stalls(report, dist.HashStore(), torch.device(device))
         for _ in range(steps):
             step()
-            report.steps += 1
+            report.trainings[0].steps += 1
         watch.stop()
-    return sum(waits), said
+    return report.timeline.read()[Activity.IN_COLLECTIVES], said
 
 
 def test_the_wait_for_the_first_of_several_collectives_counts():
@@ -39,17 +42,3 @@ def test_the_wait_for_the_first_of_several_collectives_counts():
         return watched(step, "cpu", 1)[0]
 
     assert run_ranks(2, body)[0] > 0.25
-
-
-def test_the_time_between_events_of_a_device_counts():
-    """The simulated device has no clock. Here each start and each wait takes 100 s."""
-
-    def body(rank):
-        event = Mock(query=lambda: True, elapsed_time=lambda end: 100_000.0)
-        with patch("torch.Event", return_value=event), patch("torch.accelerator.current_stream"):
-            return watched(lambda: dist.all_reduce(torch.ones(1)), "meta", 6)
-
-    seconds, (warning,) = run_ranks(2, body)[0]
-    # The events of the last wait have not been read.
-    assert seconds == pytest.approx(1100, abs=10)
-    assert f"most of all at {__file__}:" in warning
