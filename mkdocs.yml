@@ -67,6 +67,7 @@ nav:
   - Overview: index.md
   - Installation: install.md
   - I have a command:
+      - Will it help me?: will-it-help.md
       - Two machines: two-machines.md
       - Wrap a DDP program: wrap.md
       - Training tools: tools.md
@@ -80,7 +81,7 @@ nav:
       - Checkpoints: checkpoints.md
       - Trainers: frameworks.md
       - Checkpoints of trainers: trainer-checkpoints.md
-      - Troubleshooting: errors.md
+      - Errors in your own loop: errors.md
   - For both:
       - AutoSGD: autosgd.md
       - What local steps cost: loss.md
