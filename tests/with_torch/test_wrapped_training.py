@@ -40,3 +40,11 @@ def test_without_rounds_it_learns_nothing_from_the_other_host(results):
 
 def test_each_setting_averages_the_gradients_of_its_ranks(tmp_path):
     assert_switches(tmp_path, "2+1")
+
+
+def test_hosts_go_back_to_averaging_gradients_if_the_optimizer_undoes_rounds(tmp_path):
+    job = Job(["interventions.py", "masters_in_attribute"], tmp_path, fixed(period=4))
+    run_forked([job], wrapped=True)
+    first, second = (job.result(f"figures-{rank}.pt")["masters_in_attribute"] for rank in range(2))
+    assert first == second and first["error"] < 0.05
+    assert "So from step 17 on, workers average their gradients" in job.said

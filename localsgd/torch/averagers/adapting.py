@@ -7,11 +7,11 @@ counts steps and averages. So each of its averagers also works in PyTorch.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from torch import Tensor
 from torch.autograd import profiler
@@ -45,9 +45,6 @@ from localsgd.torch.averagers.selecting import Params, params_in, tensors_in, tr
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
 from localsgd.torch.device import host_access, may_link, to_device
 
-if TYPE_CHECKING:
-    from localsgd.torch.training.guarded_rounds import GuardedRounds
-
 # Averagers whose rounds only replace the parameters by their mean.
 _MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
 
@@ -71,6 +68,16 @@ class ModelAverager(ABC):
     @abstractmethod
     def average_parameters(self, params: Params) -> object:
         """Counts a local step, and averages the parameters if a round is due."""
+
+
+class Guarding(Protocol):
+    """Makes the averager's calls, with safeguards around them."""
+
+    def count_step(
+        self, arenas: Sequence[Arena], count: Callable[[], bool], *, is_due: bool
+    ) -> bool: ...
+
+    def flush(self, arenas: Sequence[Arena], flush: Callable[[], bool]) -> bool: ...
 
 
 def _identities(params: Params) -> list[int]:
@@ -113,7 +120,7 @@ class CoreAverager(ModelAverager):
     _layout: tuple[list[Any], list[Tensor]] | None = None
     _outer_on_device = False
     # The safeguards of ``AutoSGD``.
-    guarded: GuardedRounds | None = None
+    guarded: Guarding | None = None
 
     def __init__(self, averager: core.ModelAverager, *, outer_on_device: bool = False) -> None:
         """Not collective.

@@ -78,7 +78,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             return
         adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
         levels = has_gradients and has_levels(comm, options)
-        self.averager.guarded = GuardedRounds(
+        self.averager.guarded = self._sync.guarded = GuardedRounds(
             self.averager, inner, model, has_levels=levels, has_gradients=has_gradients
         )
         if (chooser := averager.plan.chooser) is not None:

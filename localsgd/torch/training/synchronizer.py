@@ -16,6 +16,7 @@ from localsgd.engine import ModelAverager
 from localsgd.gradients import warmup_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.device import host_access, wait_for_devices
+from localsgd.torch.training.guarded_rounds import GuardedRounds
 from localsgd.torch.training.replicas import Replicas
 from localsgd.torch.training.scales import begin_with_equal_scales
 from localsgd.torch.training.state import reset_state
@@ -31,6 +32,8 @@ class TensorSynchronizer(Synchronizer):
     averager: CoreAverager  # type: ignore[assignment]
     # The last step that was announced within ``uneven()`` before its gradients were averaged.
     announced = 0
+    # The safeguards of ``AutoSGD``.
+    guarded: GuardedRounds | None = None
 
     def __init__(self, optim: Any, averager: Any) -> None:
         super().__init__(optim, averager)
@@ -70,8 +73,8 @@ class TensorSynchronizer(Synchronizer):
                     warmup=warmup if is_alone else 0,
                     replaces_ddp=self.gradients is not None,
                 )
-            if averager.guarded is not None:
-                averager.guarded.before_change()
+            if self.guarded is not None:
+                self.guarded.before_change()
             averager.begin(groups)
             group = None if self.gradients is None else self.gradients.group
             # A worker that joins begins while the others train.
@@ -94,10 +97,9 @@ class TensorSynchronizer(Synchronizer):
                 for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"):
                     if hooks := getattr(optim, name, None):
                         stack.enter_context(self._unadjusted_in(hooks))
-            guarded = None if self.core is None else self.averager.guarded
-            if guarded is None:
+            if self.guarded is None:
                 return super().step_inner(closure)
-            return guarded.take_step(super().step_inner, closure)
+            return self.guarded.take_step(super().step_inner, closure)
 
     @contextmanager
     def _unadjusted_in(self, hooks: dict[int, Callable[..., Any]]) -> Iterator[None]:
@@ -113,8 +115,8 @@ class TensorSynchronizer(Synchronizer):
             hooks.update({key: hook for key, hook in own.items() if key in hooks})
 
     def restart(self) -> None:
-        if self.core is not None and self.averager.guarded is not None:
-            self.averager.guarded.safeguards.accept_writes()
+        if self.guarded is not None:
+            self.guarded.safeguards.accept_writes()
         super().restart()
 
     def close(self) -> None:

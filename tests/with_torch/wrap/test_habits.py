@@ -8,12 +8,19 @@ import re
 import pytest
 import torch
 
-from wrapped_jobs import PROGRAMS, SYNCHRONOUS, Job, fixed, run_forked
+from wrapped_jobs import PROGRAMS, SYNCHRONOUS, Job, fixed, run_forked, run_ported
 
 # The first test waits for all jobs.
 pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 
 HABITS = re.findall(r"^@habit\ndef (\w+)", (PROGRAMS / "habits.py").read_text(), re.MULTILINE)
+# The others are about DDP's options and objects, or need a change that docs/pytorch.md lists, as
+# skip_step() for the model's zero_grad().
+PORTABLE = [
+    *("accumulation", "unused_parameters", "checkpoints", "join"),
+    *("teacher_that_is_never_trained", "gan", "fused_optimizer_with_scaler"),
+    *("plateau_of_each_rank", "own_collectives"),
+]
 # The entries that differ between ranks after a last round with exact means, by a part of the name.
 OF_EACH_RANK = {
     "buffers": ("running_",),
@@ -80,6 +87,15 @@ def learned_from_other_host(states, name, habit):
 def test_in_local_steps_rank_0_learns_what_only_the_other_host_sees(states, habit):
     """Adam gives such weights half of its step, and clipping each rank's gradient shortens it."""
     assert learned_from_other_host(states, "local", habit) > 0.3
+
+
+@pytest.mark.parametrize("way", ["AutoSGD", "attach"])
+def test_it_does_so_in_a_ported_program_too(states, way, tmp_path):
+    job = run_ported(way, "habits", PORTABLE, tmp_path, {0: {"period": 4}})
+    states = {**states, way: [job.result(f"states-{rank}.pt") for rank in range(2)]}
+    for habit in PORTABLE:
+        assert learned_from_other_host(states, way, habit) > 0.3, habit
+    assert "start again" not in job.said and "average their gradients" not in job.said
 
 
 def test_it_does_not_without_rounds(states):

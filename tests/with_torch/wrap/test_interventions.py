@@ -162,3 +162,21 @@ def test_blocking_rounds_between_unequal_hosts_are_protected_too(tmp_path):
     assert all(max(of_ranks(job, name, "error")) < 0.05 for name in names)
     assert of_ranks(job, "nan_on_one_host", "has_seen_nan") == [True, True, False]
     assert of_ranks(job, "pruned_zeros", "masked") == [120] * 3
+
+
+def test_sam_keeps_rounds_that_fall_on_its_discards_and_the_check_notices_if_not(tmp_path):
+    name = "sharpness_aware_later"
+    jobs = [
+        Job(["erased_rounds.py", it, name], tmp_path / it, SLOW_LINK) for it in ("defers", "writes")
+    ]
+    run_forked(jobs, wrapped=True)
+    deferred, written = jobs
+    assert of_ranks(deferred, name, "error")[0] < 0.05
+    assert "average their gradients" not in deferred.said and "start again" not in deferred.said
+    # The first round ends in a restart. The four after it arrive in steps 20, 28, 36 and 44.
+    assert UNDONE in written.said and "from step 45 on" in written.said
+
+
+def test_wrap_soon_stops_counting_the_discards_of_sam(tmp_path):
+    """5 plain steps, 120 with SAM, and the discards before the first 16 of these."""
+    assert "took 141 steps" in run(tmp_path, SLOW_LINK, "sharpness_aware_later").said
