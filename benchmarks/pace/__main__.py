@@ -7,7 +7,8 @@ from benchmarks.race.entries import POST_LOCAL, TORCHFT
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
 
-_REPEATS, _TRL_STEPS = 5, 80
+_REPEATS, _TRL_STEPS = 10, 80
+_FIRST_STEPS = 4
 
 
 def _percent(share: float) -> str:
@@ -15,7 +16,8 @@ def _percent(share: float) -> str:
 
 
 def _cells(ours: Run) -> list[str]:
-    return [briefly(ours.setting), f"{_percent(ours.late)} ({_percent(ours.whole)})"]
+    shares = f"{_percent(ours.late)} ({_percent(ours.whole)})"
+    return [briefly(ours.setting), f"{ours.first_s:.1f} s", shares]
 
 
 def _streaming(row: Row, period: int) -> float:
@@ -31,12 +33,15 @@ def _streaming(row: Row, period: int) -> float:
 def computing() -> Report:
     question = (
         "What share of the time do workers compute in the second half of a run? Parentheses have "
-        "the whole run of one or two minutes, with its probes and compilation."
+        "the whole run of one or two minutes, with its probes. The compiled loops are on disk, as "
+        "from the second job on a machine."
     )
     report = Report("pace", question, command="make bench-pace")
-    report.columns = ["parameters, step", "link", "it chose", "localsgd wrap", TORCHFT, POST_LOCAL]
-    report.columns += ["limit for both", "limit for DDP"]
+    report.columns = ["parameters, step", "link", "it chose", "first step", "localsgd wrap"]
+    report.columns += [TORCHFT, POST_LOCAL, "limit without compression", "limit for DDP"]
     for row in ROWS:
+        # It leaves the compiled loops on disk.
+        row._replace(steps=_FIRST_STEPS).wrapped()
         ours, name = row.wrapped(), f"{row}, {row.link}"
         period = ours.setting.period or 8
         peers = _streaming(row, period), row.of_peer(POST_LOCAL, period)
@@ -45,6 +50,8 @@ def computing() -> Report:
         shares = map(_percent, [*peers, min(1, period * row.step_s / row.sending_s), ddp])
         report.rows.append([str(row), str(row.link), *_cells(ours), *shares])
         report.goals.append(Goal("computing", name, ours.late, 0.9, True, "of the time"))
+        report.goals.append(Goal("whole run", name, ours.whole, 0.85, True, "of the time"))
+        report.goals.append(Goal("first step", name, ours.first_s, 5, False, "s"))
         report.goals.append(Goal("period", name, period, 12, False, "steps"))
         if row.link.rate_mbit <= 1000:
             report.goals.append(Goal("peer", name, ours.late / max(peers), 1.5, True, "times"))
@@ -58,9 +65,13 @@ def computing() -> Report:
     runs = [ROWS[0].wrapped(number=it) for it in range(_REPEATS)]
     periods = [it.setting.period or 1 for it in runs]
     report.goals.append(Goal("spread", "periods", max(periods) / min(periods), 1.5, False, "times"))
+    shares_of_runs = [it.late for it in runs]
+    corrections = max(it.settings for it in runs) - 1
+    report.goals.append(Goal("corrections", "first row", corrections, 1, False, "times"))
     report.notes.append(
-        f"{_REPEATS} runs of the first row chose periods of {', '.join(map(str, periods))}, and "
-        f"computed for {', '.join(_percent(it.late) for it in runs)}."
+        f"{_REPEATS} runs of the first row ended with periods of {min(periods)} to {max(periods)}, "
+        f"and computed for {_percent(min(shares_of_runs))} to {_percent(max(shares_of_runs))}. "
+        f"None changed its first setting more than {corrections} time{'s' * (corrections != 1)}."
     )
     return report
 

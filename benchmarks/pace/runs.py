@@ -18,11 +18,17 @@ DISTANT = Link(50, 40)
 
 
 class Run(NamedTuple):
-    """The share of the time spent computing, in all steps and in their second half."""
+    """The share of the time spent computing, in all steps and in their second half.
+
+    Attributes:
+        setting, settings: the last one, and how many were chosen.
+    """
 
     whole: float
     late: float
+    first_s: float
     setting: Setting
+    settings: int
 
 
 def run(
@@ -37,7 +43,7 @@ def run(
         result["bare_s"] * len(it) / sum(it) for it in (seconds, seconds[len(seconds) // 2 :])
     )
     options = {key: literal_eval(value) for key, value in re.findall(r"(\w+)=([^,]+)", last)}
-    return Run(whole, late, Setting(**options))
+    return Run(whole, late, seconds[0], Setting(**options), said.count("To repeat this run"))
 
 
 def briefly(setting: Setting) -> str:

@@ -160,14 +160,15 @@ class Chooser:
         is_known = self._began_s is not None and self._size is not None
         return is_known and len(self._comm.topology.hosts) > 1 and not self._comm.growable
 
-    def add_to_step(self, seconds: float, *, factor: float = 1.0) -> None:
-        """Before ``look_ahead``, adds computation from before this chooser was made.
+    def describe_step(self, computed_s: float, *, factor: float = 1.0) -> None:
+        """Call it before ``look_ahead`` if more is known of the current step.
 
         Args:
+            computed_s: how long it had taken before this chooser was made; 0 if it began later.
             factor: how many times as long as so far the whole step will probably take.
         """
-        assert self._began_s is not None
-        self._began_s -= seconds
+        if computed_s:
+            self._began_s = self._computed_s() - computed_s
         self._step_factor = factor
 
     def look_ahead(self, step: int) -> Setting | None:

@@ -8,6 +8,7 @@ parameters, or with zeros.
 
 from __future__ import annotations
 
+import math
 import mmap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -120,14 +121,15 @@ class Arrays:
             values, arrays = mean_of(buffer, comm) if of_mean else buffer.flat, {}
             for name, keep in keeps.items():
                 first = keep.first(buffer, values)
+                shape = first.shape if keep.place is None else (keep.place.size(comm, first.size),)
+                arrays[name] = allocate(math.prod(shape), first.dtype).reshape(shape)
+                # Parts that are never written take no memory.
                 if keep.start == "zeros":
-                    # Parts that are never written take no memory.
-                    count = first.size if keep.place is None else keep.place.size(comm, first.size)
-                    arrays[name] = allocate(count, first.dtype)
+                    continue
+                if keep.place is None:
+                    arrays[name][...] = first
                 else:
-                    own = first if keep.place is None else keep.place.of(first, comm)
-                    arrays[name] = allocate(own.size, own.dtype).reshape(own.shape)
-                    arrays[name][...] = own
+                    keep.place.of(first, comm, out=arrays[name])
             made.of.append(arrays)
         return made
 

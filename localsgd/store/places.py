@@ -68,14 +68,14 @@ class Place:
         """How many elements of an array a rank stores."""
         return sum(part.stop - part.start for part in self.parts(rank, count))
 
-    def of(self, whole: Array, rank: Rank) -> Array:
-        """The parts of a whole array that a rank stores; may be a view."""
+    def of(self, whole: Array, rank: Rank, out: Array | None = None) -> Array:
+        """The parts of a whole array that a rank stores; without ``out``, it may be a view."""
         if self.counting is not self.parts:
             given, whole = whole, np.zeros_like(whole)
             for part in self.counting(rank, whole.size):
                 whole[part] = given[part]
         stored = [whole[part] for part in self.parts(rank, whole.size)]
-        return stored[0] if len(stored) == 1 else np.concatenate(stored)
+        return stored[0] if len(stored) == 1 and out is None else np.concatenate(stored, out=out)
 
     def known(
         self, count: int, stored: Sequence[tuple[Rank, Array]], empty: Array

@@ -132,7 +132,7 @@ class Training:
         if (chooser := self._plan.chooser) is not None and chooser.looks_ahead:
             # A backward pass takes about as long as two forward passes.
             factor = 3 * forward_passes / (3 * forward_passes - 2) if forward_passes else 1.0
-            chooser.add_to_step(computed_s, factor=factor)
+            chooser.describe_step(computed_s, factor=factor)
             self.averager.before_gradients(lambda work: work())
             if self._plan.setting != self.setting:
                 self.rounds.has_begun = False
