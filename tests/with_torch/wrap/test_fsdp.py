@@ -30,7 +30,8 @@ def found(folder):
         "exact": ["flat_parameters", "from_meta_with_buffers"],
         "local": ["flat_parameters", "rough", "nan_and_reset"],
     }
-    return {mode: figures(folder / mode, mode, *SAVED, *others[mode]) for mode in MODES}
+    # In fewer steps, outer momentum has not yet made up for the lower rate.
+    return {it: figures(folder / it, it, *SAVED, *others[it], STEPS="29") for it in MODES}
 
 
 @pytest.mark.parametrize("name", [*SAVED, "flat_parameters"])
