@@ -110,11 +110,16 @@ def wrap_is_like_ddp(kind):
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
         torchrun += ["--master-addr", "127.0.0.1", "--master-port", variables["MASTER_PORT"]]
         with TemporaryDirectory() as folder:
-            subprocess.run([*prefix, *torchrun, *script], cwd=folder, env=variables, check=True)
-            return results_in(folder)
+            options = {"cwd": folder, "env": variables, "stderr": subprocess.PIPE, "text": True}
+            ended = subprocess.run([*prefix, *torchrun, *script], **options)
+            print(ended.stderr, end="", file=sys.stderr)
+            ended.check_returncode()
+            return results_in(folder, ended.stderr)
 
     try:
-        assert_like_ddp(result(), result(*WRAP, "--settings", "{}"), result(*WRAP, **SLOW_LINK))
+        assert_like_ddp(
+            result(), result(*WRAP, "--settings", "{}"), result(*WRAP, "--debug", **SLOW_LINK)
+        )
     except (AssertionError, subprocess.CalledProcessError):
         traceback.print_exc()
         return False

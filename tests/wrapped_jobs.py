@@ -63,7 +63,7 @@ class Job:
 
     def results(self):
         assert {*self.codes} == {0}, self.said
-        return results_in(self.folder)
+        return results_in(self.folder, self.said)
 
 
 def run_forked(jobs, *, wrapped, imports=()):
@@ -106,8 +106,14 @@ def assert_switches(folder, hosts, *arguments):
             assert found == [[it, it] for it in means for _ in range(3)], (name, rank, found)
 
 
-def results_in(folder):
-    """What ``task.save`` has written on the two ranks."""
+def assert_no_fallback(said):
+    """A job whose rounds have no effect also learns, since it goes back to averaging gradients."""
+    assert "workers average their gradients in every step" not in said, said
+
+
+def results_in(folder, said):
+    """What ``task.save`` has written on the two ranks of a job with this log."""
+    assert_no_fallback(said)
     load = import_module("torch").load
     return [load(Path(folder, name)) for name in ("result.pt", "result-1.pt")]
 

@@ -8,7 +8,7 @@ import torch
 
 from accelerator import SIM, assert_same, simulated
 from localsgd.cli.wrapping import settings_in
-from wrapped_jobs import SYNCHRONOUS, Job, fixed, run_forked
+from wrapped_jobs import SYNCHRONOUS, Job, assert_no_fallback, fixed, run_forked
 
 BACKGROUND = {"period": 8, "bits": 2, "fragments": 4, "delay": 2, "outer_momentum": 0.5}
 
@@ -26,6 +26,7 @@ def test_it_chooses_local_steps_on_two_hosts_and_its_line_repeats_them_on_the_cp
     # pytest shows it if the test fails.
     print(job.said)
     results = [job.result(name) for name in ("result.pt", "result-2.pt")]
+    assert_no_fallback(job.said)
     for kind in ("probe of a mean between devices", "review after step", "a round that ends"):
         assert kind in job.said
     assert all(result["fall"] > 0.3 and result["foreign"].abs().max() > 0.01 for result in results)

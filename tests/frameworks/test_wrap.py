@@ -17,6 +17,7 @@ from wrapped_jobs import (
     WRAP,
     Job,
     assert_like_ddp,
+    assert_no_fallback,
     environment,
     free_port,
     run_forked,
@@ -62,6 +63,7 @@ def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(
         offline = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "cache")}
         ended = run_program(command, cwd=tmp_path, env=environment(**offline, **variables))
         assert ended.returncode == 0, ended.stderr
+        assert_no_fallback(ended.stderr)
         folders = [tmp_path / name / f"checkpoint-{step}" for step in (8, 24)]
         log = json.loads((folders[1] / "trainer_state.json").read_text())["log_history"]
         return [load_file(it / "model.safetensors") for it in folders], [it["loss"] for it in log]
@@ -87,6 +89,7 @@ def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path):
     imports = ["peft", "bitsandbytes", "torchao.optim", "transformers.models.llama.modeling_llama"]
     run_forked([ddp], wrapped=False, imports=imports)
     run_forked(wrapped, wrapped=True, imports=imports)
+    assert_no_fallback(wrapped[1].said)
     for name, ((first, first_foreign), (last, last_foreign)) in ddp.result().items():
         (synchronous, _), (local, foreign) = (job.result()[name][1] for job in wrapped)
         assert first_foreign - foreign > 0.5 * (first_foreign - last_foreign) > 0

@@ -6,7 +6,7 @@ import pytest
 
 from pages import ROOT
 from slurm.cluster import submit
-from wrapped_jobs import PROGRAMS
+from wrapped_jobs import PROGRAMS, assert_no_fallback
 
 BIN, LIMIT_S = ROOT / ".venv-frameworks/bin", 300
 # As scripts for Slurm do it. wrap must find the interface, and that the nodes are two hosts.
@@ -24,7 +24,7 @@ PREFIXES = {
 COMPARE = """
 import sys
 from wrapped_jobs import assert_like_ddp, results_in
-assert_like_ddp(*map(results_in, sys.argv[1:]))
+assert_like_ddp(*(results_in(folder, "") for folder in sys.argv[1:]))
 """
 
 
@@ -38,5 +38,6 @@ def test_a_program_gives_the_weights_of_ddp_and_learns_in_local_steps(slurm, tmp
         assert batch.ends(timeout_s=LIMIT_S)["JobState"] == "COMPLETED", batch.output()
         assert batch.count("for 2 workers on 2 hosts") == (mode != "ddp"), batch.output()
         assert batch.count("not wrapped|nothing was wrapped") == 0, batch.output()
+        assert_no_fallback(batch.output())
     folders = [tmp_path / mode for mode in PREFIXES]
     subprocess.run([BIN / "python", "-c", COMPARE, *folders], cwd=PROGRAMS.parent, check=True)

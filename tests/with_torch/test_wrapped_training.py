@@ -48,3 +48,12 @@ def test_hosts_go_back_to_averaging_gradients_if_the_optimizer_undoes_rounds(tmp
     first, second = (job.result(f"figures-{rank}.pt")["masters_in_attribute"] for rank in range(2))
     assert first == second and first["error"] < 0.05
     assert "So from step 17 on, workers average their gradients" in job.said
+
+
+def test_local_steps_have_the_rate_and_the_outer_momentum_of_their_setting(tmp_path):
+    """A period moves the mean by 1.5. The momentum adds half of 1.5, and then half of 2.25."""
+    job = Job(
+        ["constant_gradient.py"], tmp_path, fixed(period=2, lr_factor=0.5, outer_momentum=0.5)
+    )
+    run_forked([job], wrapped=True)
+    assert [job.result(f"result-{rank}.pt") for rank in range(2)] == [(4.875, 1.0)] * 2

@@ -89,7 +89,7 @@ def test_so_does_a_subclass_in_spawned_processes(tmp_path):
         ended = run_program(command, cwd=tmp_path, env=environment(**variables))
         assert ended.returncode == 0, ended.stderr
         assert ended.stderr.count("AutoSGD took 128 steps") == bool(prefix)
-        return results_in(tmp_path)
+        return results_in(tmp_path, ended.stderr)
 
     assert_like_ddp(result(), result(*WRAP, "--settings", "{}"), result(*WRAP, **SLOW_LINK))
 
