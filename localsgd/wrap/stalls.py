@@ -25,6 +25,7 @@ from localsgd.auto.timeline import Activity
 from localsgd.comm.log import log
 from localsgd.torch.comm.collectives import caller, watching
 from localsgd.wrap.messages import say_once
+from localsgd.wrap.remedies import OF_STREAMS, remedy_for
 from localsgd.wrap.report import OWN_DECISIONS, Report
 
 # A line is named if it has taken this share of the time and this long, in this many steps.
@@ -34,9 +35,6 @@ _STEPS_ON_DEVICES = 16
 # How often a rank looks whether it still waits, and for how long the ranks' waits must then
 # contradict each other. A slow link may still be delivering a collective.
 _LOOK_S, _STUCK_S = 1.5, 20.0
-_REMEDY = (
-    "Turn off the option that needs it, call it less often, or accumulate more batches in each step"
-)
 
 
 class Wait(NamedTuple):
@@ -80,6 +78,7 @@ class Stalls:
         # how many in a row led to it.
         self._seconds: defaultdict[str, float] = defaultdict(float)
         self._steps, self._runs = Counter[str](), dict[str, tuple[int, int]]()
+        self._remedies: dict[str, str] = {}
         self._since_s, self._has_warned = 0.0, False
         self._patches, self._stopped = ExitStack(), threading.Event()
         self._patches.enter_context(watching(self._size, self._start))
@@ -112,6 +111,7 @@ class Stalls:
         wait = Wait(self._report.steps, name, line)
         last, run = self._runs.get(line, (-1, 0))
         if self._report.is_local and last != wait.steps:
+            self._remedies[line] = remedy_for(frame)
             self._steps[line] += 1
             self._runs[line] = wait.steps, run + 1 if last == wait.steps - 1 else 1
         if (work := self._timed(wait, collective)) is not None:
@@ -133,8 +133,10 @@ class Stalls:
             self._current = None
             self._report.end_collective()
         _, run = self._runs.get(wait.line, (-1, 0))
-        if is_local and self._is_on_devices and run >= _STEPS_ON_DEVICES:
-            self._warn(f"every local step waits for the program's collective at {wait.line}")
+        # Batches take the link from rounds, however short the wait for them is.
+        sends_batches = self._remedies.get(wait.line) == OF_STREAMS and run >= _STEPS
+        if is_local and (sends_batches or (self._is_on_devices and run >= _STEPS_ON_DEVICES)):
+            self._warn("every local step waits for the program's collective", wait.line)
         return result
 
     def _add(self, wait: Wait, seconds: float) -> None:
@@ -146,13 +148,14 @@ class Stalls:
         if (total_s := sum(frequent.values())) > max(_LONG_S, _SHARE * local_s):
             self._warn(
                 f"local steps wait for {total_s / local_s:.0%} of the time in the program's own "
-                f"collectives, most of all at {max(frequent, key=frequent.__getitem__)}"
+                "collectives, most of all",
+                max(frequent, key=frequent.__getitem__),
             )
 
-    def _warn(self, finding: str) -> None:
+    def _warn(self, finding: str, line: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            say_once(f"{finding}. {_REMEDY}")
+            say_once(f"{finding} at {line}. {self._remedies[line]}")
 
     def _run(self) -> None:
         # The store is gone if rank 0 has ended.
