@@ -132,3 +132,11 @@ def assert_like_ddp(ddp, synchronous, local):
         assert of_local["fall"] > 0.75 * of_ddp["fall"]
         # Only one of the two workers moves these weights, and Adam's steps do not make up for it.
         assert taught_share(of_local, of_ddp) > 0.3
+
+
+def run_signaled(folder, *words, hosts="2", imports=()):
+    """Runs ``signaled.py`` with a round every 50 steps; returns each rank's result, and the job."""
+    job = Job(["signaled.py", *words], folder, fixed(period=50), hosts)
+    run_forked([job], wrapped=True, imports=imports)
+    assert {*job.codes} == {0}, job.said
+    return [json.loads(it.read_text()) for it in sorted(folder.glob("found-*.json"))], job

@@ -63,6 +63,15 @@ class Stopping:
         """Asks all ranks to stop, at most once for each reason; safe in a signal handler."""
         self._wanted.append(reason)
 
+    def share(self, topic: str, value: int | None) -> dict[int, int]:
+        """Sends a value if it is new, and returns the latest of each rank; None withdraws it."""
+        with self._lock:
+            values = self._records[topic]
+            if values.get(self._channel.rank) != value:
+                self._send(topic, value)
+            self._receive()
+            return {rank: latest for rank, latest in values.items() if latest is not None}
+
     def after_step(self) -> list[str]:
         """The reasons to stop after this step, which are equal on all ranks."""
         with self._lock:

@@ -158,9 +158,11 @@ def _step(original: Original, optimizer: Optimizer, /, *arguments: Any, **named:
             return step(None)
         if training.is_replayed:
             _average_replay(training)
-        return training.step(optimizer, step, closure, is_scaled=is_scaled)
+        loss = training.step(optimizer, step, closure, is_scaled=is_scaled)
     finally:
         _JOB.is_stepping = False
+    _JOB.after_step()
+    return loss
 
 
 def _average_replay(training: Training) -> None:
@@ -186,6 +188,7 @@ def _step_scaled(
         if not training.params.isdisjoint(params_of(optimizer)):
             own = optimizer if optimizer in training.optimizers else None
             training.step(own, None, is_scaled=True)
+            _JOB.after_step()
     return result
 
 
@@ -196,6 +199,7 @@ def _zero_grad(original: Original, owner: Any, /, *arguments: Any, **named: Any)
             params = owner.parameters() if isinstance(owner, nn.Module) else params_of(owner)
             if not training.params.isdisjoint(params):
                 training.discard()
+                _JOB.after_step()
     return original(owner, *arguments, **named)
 
 

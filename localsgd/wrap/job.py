@@ -5,9 +5,9 @@ from __future__ import annotations
 import gc
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
@@ -22,10 +22,12 @@ from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import obstacle_among, params_of
 from localsgd.wrap.outcome import Outcome
 from localsgd.wrap.passes import Passes
+from localsgd.wrap.preemption import follow_trainers
 from localsgd.wrap.replica import Wrappers
 from localsgd.wrap.report import Report
 from localsgd.wrap.resuming import compare_checkpoints
 from localsgd.wrap.sharded.shards import Shards
+from localsgd.wrap.signals import Signals
 from localsgd.wrap.trainers import following_trainer
 from localsgd.wrap.training import Replica, Training
 
@@ -56,6 +58,8 @@ class Job:
         self._compared: WeakSet[Optimizer] = WeakSet()
         # Each engine of DeepSpeed has its own.
         self._all_shards: WeakSet[Shards] = WeakSet()
+        self._signals: Signals | None = None
+        self._last_training: Callable[[], Training | None] = lambda: None
 
     def trainings(self) -> list[Training]:
         found = [*{it.passes.training: None for it in [*WRAPPERS.values()] if it.passes}]
@@ -216,7 +220,27 @@ class Job:
         with following_trainer(len(self.report.trainings), self._newest, has_hosts=has_hosts):
             training = Training(replica, optimizers, self._options, self.report, self.scales)
         self.outcome.record_training(training)
+        self._follow_signals(training)
         return training
+
+    def after_step(self) -> None:
+        """Call it when a step is complete; it may run the program's signal handlers."""
+        if self._signals is not None:
+            self._signals.after_step(self.report.steps)
+
+    def _follow_signals(self, training: Training) -> None:
+        """Collective."""
+        self._last_training = ref(training)
+        if self._signals is None or self._signals.comm is not ranks.world():
+            if self._signals is not None:
+                self._signals.close()
+            self._signals = Signals(ranks.world(), self.report.steps, self._is_local)
+        follow_trainers(self._signals, len(self.report.trainings), self._is_local)
+
+    def _is_local(self) -> bool:
+        """Whether the newest training takes local steps; any thread may ask."""
+        training = self._last_training()
+        return training is not None and training.setting.period is not None
 
     def _newest(self) -> Training | None:
         """The last training, unless it has ended; ranks free older ones at different times."""
