@@ -55,6 +55,8 @@ class _Entry:
     def __init__(self, tensor: Tensor) -> None:
         self.tensor, self.form = tensor, Form.of(local_of(tensor))
         self.host = torch.empty_permuted(self.form.shape, self.form.order, device="meta")
+        # Where it is between passes. FSDP1 moves an offloaded one while a round is running.
+        self.device = tensor.device
 
     @property
     def memory(self) -> Tensor:
@@ -64,6 +66,7 @@ class _Entry:
                 f"a parameter must stay {self.form} during training, got {Form.of(values)}: "
                 "convert the model before you pass it to DistributedDataParallel"
             )
+        self.device = values.device
         return values
 
 
@@ -254,5 +257,5 @@ def weights_of(
 
 def _device_of(entries: Collection[_Entry]) -> torch.device | None:
     """The accelerator with all these tensors; None if there is none."""
-    device, *others = {entry.tensor.device for entry in entries} or [torch.device("cpu")]
+    device, *others = {entry.device for entry in entries} or [torch.device("cpu")]
     return None if others or device.type == "cpu" else device

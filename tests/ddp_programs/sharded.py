@@ -11,6 +11,7 @@ from itertools import islice
 from pathlib import Path
 from runpy import run_path
 
+import fsdp_on_cpu  # noqa: F401
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -76,16 +77,20 @@ def with_fsdp(name, net, whole, clip, no_sync=nullcontext, bad_step=None):
     return figures(whole(), norms, loaded)
 
 
-def fsdp2(name="fsdp2", seed=1, bad_step=None, **options):
+def fsdp2(name="fsdp2", seed=1, bad_step=None, clips=True, **options):
     net = network(seed)
     options.setdefault("mesh", init_device_mesh(DEVICE.type, (dist.get_world_size(),)))
     for part in (net[0], net):
         fsdp.fully_shard(part, **options)
+
+    def clip(most):
+        return nn.utils.clip_grad_norm_(net.parameters(), most).full_tensor()
+
     return with_fsdp(
         name,
         net,
-        lambda: {name: it.full_tensor() for name, it in net.state_dict().items()},
-        lambda most: nn.utils.clip_grad_norm_(net.parameters(), most).full_tensor(),
+        lambda: {name: it.to(DEVICE).full_tensor() for name, it in net.state_dict().items()},
+        clip if clips else torch.tensor,
         bad_step=bad_step,
     )
 
@@ -169,12 +174,20 @@ def step_in_backward():
     next(losses(net)).backward()
 
 
+def divide_context(mesh):
+    from torch.distributed.tensor.experimental import context_parallel
+
+    with context_parallel(mesh, buffers=[torch.arange(8)], buffer_seq_dims=[0]):
+        pass
+
+
 def fsdp_errors():
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
+    fsdp.fully_shard(network())
+    divide_context(mesh["tensor"])
     return [
         error_of(fsdp2, None, mesh=mesh["data"]),
-        error_of(fsdp2, None, offload_policy=fsdp.CPUOffloadPolicy(pin_memory=False)),
-        error_of(fsdp1, None, cpu_offload=fsdp.CPUOffload(offload_params=True)),
+        error_of(divide_context, mesh["data"]),
         error_of(fsdp1, None, sharding_strategy=fsdp.ShardingStrategy.NO_SHARD),
         error_of(step_in_backward),
     ]
@@ -224,7 +237,7 @@ def fsdp1(name="fsdp1", use_orig_params=True, **options):
         auto_wrap_policy=ModuleWrapPolicy([nn.Linear]),
         use_orig_params=use_orig_params,
         device_id=DEVICE,
-        device_mesh=init_device_mesh("cpu", (4,)),
+        device_mesh=init_device_mesh(DEVICE.type, (4,)),
         **options,
     )
     return with_fsdp(name, net, net.state_dict, net.clip_grad_norm_, net.no_sync)
@@ -234,10 +247,26 @@ def flat_parameters():
     return fsdp1(None, use_orig_params=False)
 
 
+def offloaded1():
+    """FSDP1 can only offload from an accelerator."""
+    return fsdp1(None, cpu_offload=fsdp.CPUOffload(offload_params=DEVICE.type != "cpu"))
+
+
+def unclipped2():
+    """Clipping offloaded gradients needs a backend for the CPU, which NCCL is not."""
+    return offloaded2(clips=False)
+
+
+def offloaded2(clips=True):
+    return fsdp2(None, clips=clips, offload_policy=fsdp.CPUOffloadPolicy(pin_memory=False))
+
+
 def config_of(stage, **options):
     options.update(stage=stage, reduce_bucket_size=5000, stage3_param_persistence_threshold=100)
     sizes = {"train_batch_size": 128, "train_micro_batch_size_per_gpu": 16}
-    return {**sizes, "gradient_clipping": 0.4, "zero_optimization": options}
+    # Otherwise offloading needs DeepSpeed's own Adam, which it compiles.
+    others = {"gradient_clipping": 0.4, "zero_force_ds_cpu_optimizer": False}
+    return {**sizes, **others, "zero_optimization": options}
 
 
 def engine_of(net, config):
@@ -250,15 +279,17 @@ def gathered(net):
         return {name: it.detach().clone() for name, it in net.named_parameters()}
 
 
-def zero(stage, folder):
-    config = config_of(stage, stage3_gather_16bit_weights_on_model_save=True)
+def zero(stage, folder, **options):
+    config = config_of(stage, stage3_gather_16bit_weights_on_model_save=True, **options)
     pretrained = network().state_dict()
     with deepspeed.zero.Init(config_dict_or_path=config, enabled=stage == 3):
-        net = network(seed=2)
+        net = network(seed=2 + RANK)
+    drawn = gathered(net[3])["weight"]
     # As transformers loads a model.
     with deepspeed.zero.GatheredParameters([*net.parameters()], modifier_rank=0):
         if RANK == 0:
             net.load_state_dict(pretrained)
+    early = gathered(net)
     engine = engine_of(net, config)
     if resumes := os.path.exists(folder):
         assert engine.load_checkpoint(folder)[0]
@@ -277,6 +308,10 @@ def zero(stage, folder):
     with deepspeed.zero.GatheredParameters([net[2].bias], modifier_rank=0):
         if RANK == 0:
             net[2].bias.data.fill_(5)
+    found |= {
+        "drawn": drawn,
+        "read early": all(map(torch.equal, early.values(), pretrained.values())),
+    }
     return {**found, "written": gathered(net)["2.bias"]}
 
 
@@ -308,16 +343,20 @@ def zero_errors():
     deepspeed.get_accelerator().is_fp16_supported = lambda: True
     configs = [
         {**config_of(2), "fp16": {"enabled": True}},
-        config_of(2, offload_optimizer={"device": "cpu"}),
+        config_of(2, offload_optimizer={"device": "nvme", "nvme_path": "swap"}),
+        config_of(3, offload_optimizer={"device": "cpu", "ratio": 0.5}),
+        config_of(3, zero_hpz_partition_size=4),
         config_of(3, zero_quantized_gradients=True),
-        config_of(0),
     ]
+    # It serves as a frozen model, until the program trains it.
+    loss = next(losses(reference := engine_of(network(), config_of(0))))
     experts = deepspeed.moe.layer.MoE(4, nn.Linear(4, 4), num_experts=2, ep_size=2)
     stages = deepspeed.PipelineModule([nn.Linear(4, 4), nn.Linear(4, 4)], num_stages=2)
     sizes = {"vocab_size": 8, "hidden_size": 8, "intermediate_size": 8}
     llama = LlamaModel(LlamaConfig(num_hidden_layers=1, num_attention_heads=2, **sizes))
     return [
         *(error_of(engine_of, network(), config) for config in configs),
+        error_of(reference.backward, loss),
         *(error_of(engine_of, net, config_of(1)) for net in (experts, stages)),
         error_of(engine_of, llama, {**config_of(1), "tensor_parallel": {"autotp_size": 2}}),
     ]
@@ -334,6 +373,15 @@ def zero2():
 
 def zero3():
     return zero(3, "zero3")
+
+
+def offloaded_zero2():
+    return zero(2, "offloaded2", offload_optimizer={"device": "cpu"})
+
+
+def offloaded_zero3():
+    on_cpu = {"device": "cpu"}
+    return zero(3, "offloaded3", offload_optimizer=on_cpu, offload_param=on_cpu)
 
 
 RANK = int(os.environ["RANK"])

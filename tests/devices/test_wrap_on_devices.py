@@ -66,11 +66,13 @@ def test_each_value_leaves_the_devices_of_a_host_once_per_period(tmp_path, round
 
 
 @pytest.mark.skipif(torch.accelerator.device_count() < 4, reason="needs 4 devices")
-def test_fsdp2_within_hosts_gives_the_result_of_the_cpu(tmp_path):
+def test_fsdp_within_hosts_gives_the_result_of_the_cpu_also_if_it_offloads(tmp_path):
+    names = "unsaved", "unclipped2", "offloaded1"
     settings = {2: {"period": 4, "bits": 8, "fragments": 2, "delay": 1}}
     options = {"LOCALSGD_WRAP": json.dumps({"shard_per_host": True, "settings": settings})}
     on_cpu, on_devices = (
-        sharded_jobs.figures(tmp_path, "exact", "unsaved", STEPS="8", **options, **where)[0]
+        sharded_jobs.figures(tmp_path, "exact", *names, STEPS="8", **options, **where)[0]
         for where in ({}, {"ON_DEVICES": "1"})
     )
-    sharded_jobs.assert_close(on_devices["unsaved"], on_cpu["unsaved"])
+    for name in names:
+        sharded_jobs.assert_close(on_devices[name], on_cpu[name])

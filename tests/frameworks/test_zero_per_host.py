@@ -7,7 +7,7 @@ import pytest
 from sharded_jobs import PERIOD_2, assert_close, assert_learns, assert_refused, figures
 
 pytestmark = pytest.mark.limit_s(1200)
-STAGES = "zero1", "zero2", "zero3"
+STAGES = "zero1", "zero2", "zero3", "offloaded_zero2", "offloaded_zero3"
 run = partial(figures, imports=["cpu_deepspeed", "transformers.trainer", "peft"])
 
 
@@ -62,6 +62,11 @@ def test_gathered_parameters_cross_the_link_after_a_write_but_not_after_saving(l
     assert (second["written"] == 5).all() and not first["weights"].equal(second["weights"])
 
 
+def test_before_an_engine_exists_all_hosts_read_what_rank_0_has_drawn_or_loaded(exact):
+    first, second = (of_host["zero3"] for of_host in exact)
+    assert first["drawn"].equal(second["drawn"]) and first["read early"] and second["read early"]
+
+
 def test_lora_summed_gradients_and_a_trainer_with_fsdp2_equal_the_plain_run(plain, exact):
     for of_host in exact:
         assert_close(of_host["trainer"], plain["trainer"])
@@ -83,6 +88,9 @@ def test_a_round_reaches_the_model_of_each_engine_and_of_a_trainer(after_round):
 
 
 def test_what_cannot_work_is_refused(after_round):
-    remedies = "use bf16", "remove offload", "quantized", "stage 2", "expert", "pipeline", "tensor"
+    remedies = (
+        *("use bf16", "instead of nvme", "remove ratio", "zero_hpz_partition_size", "quantized"),
+        *("stage 2", "expert", "pipeline", "tensor"),
+    )
     for of_host in after_round:
         assert_refused(of_host["zero_errors"], remedies)

@@ -9,12 +9,17 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, _runtime_utils
+from torch.distributed.fsdp import (
+    FullyShardedDataParallel,
+    ShardingStrategy,
+    _init_utils,
+    _runtime_utils,
+)
 from torch.distributed.fsdp._flat_param import FlatParamHandle
 
-from localsgd.torch.versions import SHARDING_TORCH, current_accelerator, require_version
+from localsgd.torch.versions import current_accelerator
 from localsgd.wrap.sharded import hosts
-from localsgd.wrap.sharded.fsdp2 import TESTED, save_first_host
+from localsgd.wrap.sharded.checkpoints import load_on_each_host, save_first_host
 from localsgd.wrap.sharded.shards import Shards
 
 _HYBRID = {"FULL_SHARD": "HYBRID_SHARD", "SHARD_GRAD_OP": "_HYBRID_SHARD_ZERO2"}
@@ -39,18 +44,17 @@ def intercept(shards: Shards) -> None:
         (FullyShardedDataParallel, "__init__"): _construct,
         (FlatParamHandle, "init_flat_param_attributes"): prepare,
         (_runtime_utils, "_reduce_grad"): reduce,
+        (_init_utils, "_sync_module_params_and_buffers"): _sync_module,
+        (_init_utils, "_sync_params_and_buffers"): _sync_tensors,
     }
-    hosts.replace_all(replacements, (FullyShardedDataParallel, "__init__"), TESTED)
+    hosts.replace_all(replacements, (FullyShardedDataParallel, "__init__"), hosts.TESTED_TORCH)
 
 
 def _construct(original: Any, /, *arguments: Any, **named: Any) -> None:
     given = signature(original).bind(*arguments, **named).arguments
-    require_version("torch", SHARDING_TORCH, "--shard-per-host")
     strategy = (given.get("sharding_strategy") or ShardingStrategy.FULL_SHARD).name
     if strategy == "NO_SHARD" or len(hosts.workers().ranks_of(0)) == 1:
         raise hosts.refusal("FSDP1 to shard over several ranks of a host", "use DDP or FSDP2")
-    if getattr(given.get("cpu_offload"), "offload_params", False):
-        raise hosts.refusal("the shards on their devices", "turn off FSDP's CPU offloading")
     groups = given.get("device_mesh") or given.get("process_group") or dist.group.WORLD
     hosts.require_all_ranks(prod(it.size() for it in _as_tuple(groups)))
     device = given.get("device_id")
@@ -58,8 +62,20 @@ def _construct(original: Any, /, *arguments: Any, **named: Any) -> None:
         device = current_accelerator() or torch.device("cpu")
     _alone()
     save_first_host()
+    load_on_each_host(device.type)
     hybrid, mesh = ShardingStrategy[_HYBRID.get(strategy, strategy)], hosts.mesh_of(device.type)
     original(**{**given, "process_group": None, "device_mesh": mesh, "sharding_strategy": hybrid})
+
+
+def _sync_module(original: Any, module: Any, params: Any, group: dist.ProcessGroup) -> None:
+    """Between hosts, ``sync_module_states`` would send the whole module to each rank."""
+    if dist.get_process_group_ranks(group) == [*hosts.workers().ranks_of(hosts.workers().rank)]:
+        original(module, params, group)
+
+
+def _sync_tensors(original: Any, group: Any, tensors: Any, *others: Any, **named: Any) -> None:
+    hosts.copy_to_first_ranks(tensors)
+    original(group, tensors, *others, **named)
 
 
 def _as_tuple(groups: Any) -> tuple[Any, ...]:
@@ -69,4 +85,5 @@ def _as_tuple(groups: Any) -> tuple[Any, ...]:
 @cache
 def _alone() -> Any:
     """A group of only this rank. At first collective."""
-    return dist.new_subgroups(1)[0]  # type: ignore[no-untyped-call]
+    with hosts.keeping_timeout():
+        return dist.new_subgroups(1)[0]  # type: ignore[no-untyped-call]

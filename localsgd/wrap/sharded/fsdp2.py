@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from functools import cache, partial
 from importlib import import_module
-from inspect import signature
+from inspect import signature, unwrap
 from typing import Any
 
 from torch import Tensor
 
-from localsgd.torch.versions import SHARDING_TORCH, require_version
 from localsgd.wrap.sharded import hosts
+from localsgd.wrap.sharded.checkpoints import save_first_host
 from localsgd.wrap.sharded.shards import Shards
 
-TESTED = "torch 2.13 or 2.14"
 _PACKAGE = "torch.distributed.fsdp._fully_shard"
-_REDUCE_ARGUMENTS = {"fsdp_params", "all_reduce_group", "gradient_divide_factor"}
+_REDUCE_ARGUMENTS = {"fsdp_params", "all_reduce_group"}
 
 
 def intercept(shards: Shards) -> None:
@@ -24,16 +23,24 @@ def intercept(shards: Shards) -> None:
     )
     of_reduce = signature(getattr(groups, "foreach_reduce", lambda: None))
 
-    def mesh_info(original: Any, mesh: Any, dimensions: Any = None) -> Any:
-        require_version("torch", SHARDING_TORCH, "--shard-per-host")
+    def per_host(mesh: Any) -> Any:
         if not _REDUCE_ARGUMENTS.issubset(of_reduce.parameters):
-            raise hosts.refusal("another foreach_reduce than this torch has", f"install {TESTED}")
+            need = "another foreach_reduce than this torch has"
+            raise hosts.refusal(need, f"install {hosts.TESTED_TORCH}")
         hosts.require_all_ranks(mesh.size())
-        if dimensions is not None:
-            raise hosts.refusal("a mesh with only data parallelism", "remove dp_mesh_dims=")
         save_first_host()
-        wanted = hosts.mesh_of(mesh.device_type)
-        return original(mesh if mesh.mesh.tolist() == wanted.mesh.tolist() else wanted, None)
+        _distribute_once()
+        _keep_contexts_on_hosts()
+        return mesh if hosts.is_grid(mesh) else hosts.mesh_of(mesh.device_type)
+
+    def mesh_info(original: Any, mesh: Any, *dimensions: Any) -> Any:
+        if any(it is not None for it in dimensions):
+            raise hosts.refusal("a mesh with only data parallelism", "remove dp_mesh_dims=")
+        return original(per_host(mesh), *dimensions)
+
+    def former_mesh_info(original: Any, mesh: Any, **dimensions: int) -> Any:
+        """Before ``_get_mesh_info``, ``fully_shard`` chose between two classes itself."""
+        return groups.HSDPMeshInfo(per_host(mesh), shard_mesh_dim=1, replicate_mesh_dim=0)
 
     def post_forward_info(original: Any, ranks: bool | int, info: Any) -> Any:
         """A program may ask to keep the shards of more ranks than a host has."""
@@ -42,8 +49,6 @@ def intercept(shards: Shards) -> None:
     def lazy_init(original: Any, group: Any) -> None:
         original(group)
         for param in group.fsdp_params:
-            if param.offload_to_cpu:
-                raise hosts.refusal("the shards on their devices", "turn off FSDP's CPU offloading")
             if param.sharded_param.device_mesh.shape != hosts.mesh_of(group.device.type).shape:
                 raise hosts.refusal("one mesh for all parameters", "turn off other parallelism")
         hosts.copy_from_first(param.sharded_param._local_tensor for param in group.fsdp_params)
@@ -53,30 +58,53 @@ def intercept(shards: Shards) -> None:
         given = of_reduce.bind(*arguments, **named).arguments
         for param in given["fsdp_params"] if given.get("all_reduce_grads", True) else ():
             shards.reduced[id(param)] = partial(_gradient_of, param)
-        factor = given["gradient_divide_factor"]
-        factor = factor and factor / hosts.workers().size
-        return original(**{**given, "all_reduce_group": None, "gradient_divide_factor": factor})
+        if given.get("gradient_divide_factor"):
+            given["gradient_divide_factor"] /= hosts.workers().size
+        elif given.get("reduce_scatter_reduce_op") is not None:
+            raise hosts.refusal("torch 2.8 for a divide factor of gradients", "upgrade torch")
+        return original(**{**given, "all_reduce_group": None})
 
     replacements: Any = {
-        (entry, "_get_mesh_info"): mesh_info,
         (entry, "_get_post_forward_mesh_info"): post_forward_info,
         (groups.FSDPParamGroup, "lazy_init"): lazy_init,
         (groups, "foreach_reduce"): reduce,
     }
-    hosts.replace_all(replacements, (groups.FSDPParamGroup, "__init__"), TESTED)
+    if hasattr(entry, "_get_mesh_info"):
+        replacements[entry, "_get_mesh_info"] = mesh_info
+    else:
+        replacements[entry, "FSDPMeshInfo"] = replacements[entry, "HSDPMeshInfo"] = former_mesh_info
+    hosts.replace_all(replacements, (groups.FSDPParamGroup, "__init__"), hosts.TESTED_TORCH)
 
 
 @cache
-def save_first_host() -> None:
-    """torch.distributed.checkpoint would take some pieces from each host, whose models differ."""
+def _distribute_once() -> None:
+    """``distribute_tensor`` would send the whole tensor to each rank of the other hosts."""
 
-    def lowest_ranks(original: Any, plans: Any, *others: Any, **named: Any) -> Any:
-        return original(plans, True)
+    def broadcast(original: Any, tensor: Tensor, mesh: Any, mesh_dim: int = 0, **named: Any) -> Any:
+        if mesh_dim or named.get("group_src") or not hosts.is_grid(mesh):
+            return original(tensor, mesh, mesh_dim, **named)
+        # Next, the first rank of each host gives the others their parts.
+        return hosts.copy_to_first_ranks([tensor])
 
-    planner = import_module("torch.distributed.checkpoint.default_planner")
-    if not hasattr(planner, "dedup_save_plans"):
-        raise hosts.refusal("a version with dedup_save_plans", f"install {TESTED}")
-    vars(planner)["dedup_save_plans"] = partial(lowest_ranks, planner.dedup_save_plans)
+    placements = import_module("torch.distributed.tensor.placement_types")
+    hosts.replace(placements, "mesh_broadcast", broadcast)
+
+
+@cache
+def _keep_contexts_on_hosts() -> None:
+    """Ranks that divide a sequence must have the same weights, which only those of a host do."""
+
+    def divide(original: Any, mesh: Any, *others: Any, **named: Any) -> Any:
+        workers = hosts.workers()
+        if not {*mesh.mesh.flatten().tolist()} <= {*workers.ranks_of(workers.rank)}:
+            remedy = "choose a size for it that divides the number of ranks on a host"
+            raise hosts.refusal("context parallelism within each host", remedy)
+        return original(mesh, *others, **named)
+
+    context = import_module("torch.distributed.tensor.experimental").context_parallel
+    # Its module has moved.
+    module = import_module(unwrap(context).__globals__["__name__"])
+    hosts.replace(module, "_context_parallel_buffers", divide)
 
 
 def _gradient_of(param: Any) -> Tensor | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
@@ -46,7 +47,7 @@ class Shards:
         self.reduced: dict[object, Callable[[], Tensor | None]] = {}
         self.sources: dict[int, Tensor] = {}
         self.training: Training | None = None
-        self._route: Route | None = None
+        self._setting = Setting()
         self._optimizers: Sequence[Optimizer] = ()
         self._param_count = 0
         self._known: WeakSet[Optimizer] = WeakSet()
@@ -54,6 +55,10 @@ class Shards:
     @property
     def is_connected(self) -> bool:
         return self._begin_s > 0
+
+    @property
+    def is_local(self) -> bool:
+        return self._setting.period is not None
 
     @property
     def _has_grown(self) -> bool:
@@ -69,8 +74,7 @@ class Shards:
         self._begin_s = time.monotonic()
 
     def follow(self, setting: Setting) -> None:
-        route = Route(lambda: self.group, self.comm, setting.codec)
-        self._route = None if setting.period else route
+        self._setting = setting
 
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return [self.sources.get(id(param), local_of(param)) for param in params]
@@ -96,16 +100,21 @@ class Shards:
     def average(self, gradients: Sequence[Tensor]) -> None:
         """Averages gradients between the hosts, unless the step is a local one. Collective."""
         if (training := self.training) is None:
-            assert self._route is not None
-            self._route.average(gradients)
+            self._average_between_hosts(gradients)
             return
         training.look_ahead()
         training.is_step_due = training.has_unused_gradients = True
         parts = len(self.comm.ranks_of(0))
         training.figures.count_pass(parts * sum(gradient.nbytes for gradient in gradients))
-        if self._route is not None:
+        if not self.is_local:
             with training.averager.stopwatch.waiting():
-                self._route.average(gradients)
+                self._average_between_hosts(gradients)
+
+    def _average_between_hosts(self, gradients: Sequence[Tensor]) -> None:
+        """Those of offloaded shards are on the CPU."""
+        for device_type in sorted({gradient.device.type for gradient in gradients}):
+            route = Route(partial(hosts.across, device_type), self.comm, self._setting.codec)
+            route.average([it for it in gradients if it.device.type == device_type])
 
     def training_for(self, optimizer: Optimizer, *, has_closure: bool) -> Training | None:
         """The training in which an optimizer is about to step. Collective if it is new."""
@@ -114,12 +123,12 @@ class Shards:
             raise hosts.refusal("optimizer.step() after backward()", remedy)
         is_used = has_closure or self.training is not None
         if self.is_connected and is_used and (optimizer not in self._optimizers or self._has_grown):
-            was_local = self._route is None
+            was_local = self.is_local
             # One that returns takes turns with the others; a new one replaces them.
             self._choose(
                 [*self._optimizers, optimizer] if optimizer in self._known else [optimizer]
             )
-            if was_local and self._route is not None and not has_closure:
+            if was_local and not self.is_local and not has_closure:
                 params = self.params.values()
                 self.average([local_of(it.grad) for it in params if it.grad is not None])
         return self.training if optimizer in self._optimizers else None

@@ -30,12 +30,15 @@ _NAMES = {
         *("_reassign_or_swap_out_partitioned_parameters", "sub_group_to_group_id"),
     ),
 }
+_OF_OFFLOADING = "norm_for_param_grads", "grad_position"
 
 
 @cache
 def intercept(job: Job, shards: Shards) -> None:
     deepspeed = import_module("deepspeed")
     engine = deepspeed.DeepSpeedEngine
+    # The numbers of the partitioned parameters that the other hosts have got from the first.
+    equal: set[int] = set()
 
     def of_host(original: Any = None) -> dist.ProcessGroup:
         return hosts.mesh_of(deepspeed.get_accelerator().device_name()).get_group(1)
@@ -48,19 +51,38 @@ def intercept(job: Job, shards: Shards) -> None:
             named["data_parallel_group"] = of_host()
         return original(*arguments, **named)
 
+    def make_equal(params: Sequence[Any]) -> None:
+        hosts.copy_from_first(getattr(it, "ds_tensor", it) for it in params)
+        equal.update(it.ds_id for it in params if hasattr(it, "ds_id"))
+
+    def begin_gathering(original: Any, gathered: Any) -> None:
+        """Each host has drawn its own values; those that are about to be loaded need no copy."""
+        is_reading = gathered.enabled and gathered.src_rank is None
+        if is_reading and (new := [it for it in gathered.params if it.ds_id not in equal]):
+            make_equal(new)
+        original(gathered)
+
     def end_gathering(original: Any, gathered: Any, *error: Any) -> None:
-        """Only one rank of the job may have changed them. A new engine copies its whole model."""
-        if not (gathered.enabled and gathered.src_rank is not None and shards.is_connected):
+        """Only one rank of the job may have changed them."""
+        if not gathered.enabled or gathered.src_rank is None:
             original(gathered, *error)
             return
         # The only rank of a host may have written to its partitions directly.
-        is_alone = of_host().size() == 1
-        before = {it: it.ds_tensor.clone() for it in gathered.params if not is_alone}
+        is_unknown = of_host().size() == 1 or any(it.ds_id not in equal for it in gathered.params)
+        before = {it: it.ds_tensor.clone() for it in gathered.params if not is_unknown}
         original(gathered, *error)
         # Code that only reads names a modifier, too; save_16bit_model does for the whole model.
-        is_changed = is_alone or not all(it.ds_tensor.equal(old) for it, old in before.items())
-        if any(hosts.workers().collect_ranks(is_changed, label="gathered parameters")):
-            hosts.copy_from_first(param.ds_tensor for param in gathered.params)
+        is_changed = not all(it.ds_tensor.equal(old) for it, old in before.items())
+        if is_unknown or any(
+            hosts.workers().collect_ranks(is_changed, label="gathered parameters")
+        ):
+            make_equal(gathered.params)
+
+    def make_secondary_groups(original: Any, size: int) -> None:
+        if (ranks := of_host().size()) % size:
+            need = f"a zero_hpz_partition_size that divides the {ranks} ranks of a host, got {size}"
+            raise hosts.refusal(need, "remove that option")
+        original(size)
 
     def configure_model(original: Any, made: Any, model: Any) -> None:
         original(made, model)
@@ -71,17 +93,18 @@ def intercept(job: Job, shards: Shards) -> None:
             raise hosts.refusal("ZeRO's plain reduction", "remove zero_quantized_gradients")
         # Its data loader and its batch size must count all ranks.
         made.dp_world_size = dist.get_world_size()
-        hosts.copy_from_first(getattr(it, "ds_tensor", it) for it in model.parameters())
+        make_equal([*model.parameters()])
         shards.connect(made.device.type)
 
     def configure_optimizer(original: Any, made: Any, *arguments: Any) -> None:
+        if not made.zero_optimization():
+            # A frozen model often gets a copy of the configuration, with its optimizer.
+            original(made, *arguments)
+            made.backward = made.step = _refuse_stage_0
+            return
         if made.fp16_enabled():
             raise hosts.refusal("ZeRO without loss scaling", "use bf16 instead of fp16")
-        offloads = made.zero_offload_optimizer(), made.zero_offload_param()
-        if any(it is not None and it.device != "none" for it in offloads):
-            raise hosts.refusal(
-                "ZeRO without offloading", "remove offload_optimizer and offload_param"
-            )
+        _check_offloading(made)
         original(made, *arguments)
         # Engines may take turns, as an actor and a critic do.
         (own := Shards(job)).connect(made.device.type)
@@ -94,12 +117,29 @@ def intercept(job: Job, shards: Shards) -> None:
     replacements: Any = {
         (deepspeed.utils.groups, "_clone_world_group"): of_host,
         (deepspeed.zero.Init, "__init__"): partition,
+        (deepspeed.utils.groups, "_create_zero_param_parallel_group"): make_secondary_groups,
+        (deepspeed.zero.GatheredParameters, "__enter__"): begin_gathering,
         (deepspeed.zero.GatheredParameters, "__exit__"): end_gathering,
         (engine, "_configure_distributed_model"): configure_model,
         (engine, "_configure_optimizer"): configure_optimizer,
         (engine, "save_checkpoint"): _save,
     }
     hosts.replace_all(replacements, (engine, "__init__"), _TESTED)
+
+
+def _refuse_stage_0(*arguments: Any, **named: Any) -> None:
+    raise hosts.refusal("ZeRO's own optimizer", "choose stage 2 or 3")
+
+
+def _check_offloading(engine: Any) -> None:
+    """Rounds need the partitions in memory, and one optimizer that steps when it is called."""
+    optimizer = engine.zero_offload_optimizer()
+    if any(
+        it is not None and it.device == "nvme" for it in (optimizer, engine.zero_offload_param())
+    ):
+        raise hosts.refusal("ZeRO's partitions in memory", "offload to cpu instead of nvme")
+    if getattr(optimizer, "ratio", 1) != 1 or getattr(optimizer, "super_offload", False):
+        raise hosts.refusal("plain offloading of the optimizer", "remove ratio and super_offload")
 
 
 class _Partitions:
@@ -109,12 +149,15 @@ class _Partitions:
         self._job, self._shards, self._zero, self._own_step = job, shards, zero, zero.step
         names = _NAMES.get(type(zero).__name__)
         if names is None or "Muon" in type(zero.optimizer).__name__:
-            raise hosts.refusal("ZeRO's own optimizer", "choose stage 2 or 3, without Muon")
-        for name in (*names, "averaged_gradients"):
+            raise hosts.refusal(
+                "ZeRO's own optimizer", "choose stage 2 or 3, without Muon or ZenFlow"
+            )
+        self._is_stage_3 = "sub_group_to_group_id" in names
+        self._offloads = bool(zero.offload_optimizer if self._is_stage_3 else zero.cpu_offload)
+        for name in (*names, *(_OF_OFFLOADING if self._offloads else ["averaged_gradients"])):
             if not hasattr(zero, name):
                 raise hosts.refusal(f"a version with {name}", f"install {_TESTED}")
         self._masters_name = names[0]
-        self._is_stage_3 = "sub_group_to_group_id" in names
         # For each group of the inner optimizer: its partitions, and their pieces.
         self._shown: list[list[Tensor]] = []
         self._pieces: list[Tensor] = []
@@ -141,19 +184,40 @@ class _Partitions:
             stack.enter_context(self._attached())
             if is_first:
                 shards.start([zero.optimizer], self._pieces)
-            numbers = range(len(self._masters))
-            gradients = [it for number in numbers for it in zero.averaged_gradients[number]]
-            shards.average(gradients)
-            if not getattr(zero, "gradient_average", True):
-                for gradient in gradients:
-                    gradient.mul_(shards.comm.size)
+            self._average_gradients()
             if (training := shards.training) is None:
                 return step(None)
             meets = training.averager.is_due()
             training.step(zero.optimizer, step)
         if meets:
             self._update_model()
+        self._job.after_step()
         return None
+
+    def _average_gradients(self) -> None:
+        zero, shards = self._zero, self._shards
+        if self._offloads:
+            # The copies to the CPU may still be running.
+            import_module("deepspeed").get_accelerator().synchronize()
+            gradients: list[Any] = [master.grad for master in self._masters]
+        else:
+            numbers = range(len(self._masters))
+            gradients = [it for number in numbers for it in zero.averaged_gradients[number]]
+        shards.average(gradients)
+        is_sum = not getattr(zero, "gradient_average", True)
+        for gradient in gradients if is_sum else ():
+            gradient.mul_(shards.comm.size)
+        if self._offloads and (is_sum or not shards.is_local):
+            self._measure_again(gradients)
+
+    def _measure_again(self, gradients: Sequence[Tensor]) -> None:
+        """ZeRO clips by the norms that it took when it offloaded this host's gradients."""
+        norms = self._zero.norm_for_param_grads
+        for param, before in norms.items():
+            partition, *_, offset, count = self._zero.grad_position[param]
+            norms[param] = gradients[partition].narrow(0, offset, count).double().norm().to(before)
+            if not self._is_stage_3 and not norms[param].isfinite():
+                self._zero.local_overflow = True
 
     def _divide(self, groups: int) -> None:
         self._shown = [[] for _ in range(groups)]

@@ -5,16 +5,11 @@ import json
 import pytest
 import torch
 
-from localsgd.torch.versions import SHARDING_TORCH, is_older
 from sharded_jobs import MODES, PERIOD_2, assert_close, assert_learns, assert_refused, figures, run
 from watchdog import run_program
 from wrapped_jobs import SLOW_LINK, WRAP, Job, run_forked
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.limit_s(1200),
-    pytest.mark.skipif(is_older(torch.__version__, SHARDING_TORCH), reason="needs a newer torch"),
-]
+pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 SAVED = "fsdp2", "fsdp1"
 
 
@@ -27,20 +22,20 @@ def folder(tmp_path_factory):
 def found(folder):
     others = {
         "plain": ["from_meta_with_buffers"],
-        "exact": ["flat_parameters", "from_meta_with_buffers"],
-        "local": ["flat_parameters", "rough", "nan_and_reset"],
+        "exact": ["flat_parameters", "from_meta_with_buffers", "offloaded2"],
+        "local": ["flat_parameters", "rough", "nan_and_reset", "offloaded2"],
     }
     # In fewer steps, outer momentum has not yet made up for the lower rate.
     return {it: figures(folder / it, it, *SAVED, *others[it], STEPS="29") for it in MODES}
 
 
-@pytest.mark.parametrize("name", [*SAVED, "flat_parameters"])
+@pytest.mark.parametrize("name", [*SAVED, "offloaded2", "flat_parameters"])
 def test_synchronous_steps_give_the_weights_and_norms_of_the_plain_run(found, name):
     for of_host in found["exact"]:
         assert_close(of_host[name], found["plain"][0]["fsdp2"])
 
 
-@pytest.mark.parametrize("name", [*SAVED, "flat_parameters", "rough"])
+@pytest.mark.parametrize("name", [*SAVED, "offloaded2", "flat_parameters", "rough"])
 def test_in_local_steps_a_host_learns_what_only_the_other_sees(found, name):
     first, second = (of_host[name] for of_host in found["local"])
     assert_learns(first, found["plain"][0]["fsdp2"])
@@ -79,6 +74,33 @@ def test_a_checkpoint_has_the_first_hosts_model_and_resumes_with_and_without_wra
 
 
 @pytest.fixture(scope="module")
+def states(folder):
+    """Those of each rank, for ``sharded_states.py``."""
+    job = Job(["sharded_states.py"], folder / "states", PERIOD_2, "2+2")
+    run_forked([job], wrapped=True, imports=["torch.distributed.checkpoint.state_dict"])
+    return [job.result(f"found-{rank}.pt") for rank in range(4)]
+
+
+def test_each_route_of_a_checkpoint_restores_the_first_hosts_weights_and_moments(states):
+    for of_rank in states:
+        assert len(of_rank["routes"]) >= 12
+        for route, loaded in of_rank["routes"].items():
+            assert loaded.equal(states[0]["saved"][route[:5]]), route
+    assert not states[0]["saved"]["fsdp2"].equal(states[2]["saved"]["fsdp2"])
+
+
+@pytest.mark.parametrize("name", ["distribute_tensor", "sync_module_states"])
+def test_a_model_crosses_the_link_once_and_only_if_the_other_host_lacks_it(states, name):
+    for of_rank in states:
+        (lacking, is_loaded), (having, is_kept) = of_rank[name]
+        assert is_loaded and is_kept and 1 <= lacking < 1.1 and having < 0.1
+
+
+def test_the_groups_of_a_host_wait_as_long_as_the_program_allows(states):
+    assert all(of_rank["timeouts_s"] == [7200] * 3 for of_rank in states)
+
+
+@pytest.fixture(scope="module")
 def unusual(folder):
     names = "added_group", "master_weights", "fsdp_errors"
     return figures(folder / "unusual", "local", *names, **PERIOD_2)
@@ -90,7 +112,7 @@ def test_hosts_share_weights_that_the_optimizer_did_not_have_at_first(unusual, n
 
 
 def test_what_cannot_work_is_refused(unusual):
-    remedies = "turn off tensor", "offloading", "offloading", "use DDP", "in the backward pass"
+    remedies = "turn off tensor", "divides the number", "use DDP", "in the backward pass"
     for of_host in unusual:
         assert_refused(of_host["fsdp_errors"], remedies)
 
