@@ -20,7 +20,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+import numpy as np
+from safetensors.numpy import load_file
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
 sys.path.append(str(ROOT))
 
 from testbed import Hosts  # noqa: E402
@@ -29,8 +33,14 @@ from testbed.network import address  # noqa: E402
 STEPS, LIMIT_S = 96, 1800
 # What the tools print before their first step.
 BEGINNING = f" 0/{STEPS} "
+# A job whose rounds have no effect says this, and then learns as with DDP.
+FALLBACK = "workers average their gradients in every step"
 # 10 Mbit/s, and a ping of 20 ms.
 SLOW = {"rate_gbit": 0.01, "delay_s": 0.005, "burst_bytes": 16_384}
+# A ping of 40 ms.
+DISTANT = {**SLOW, "delay_s": 0.01}
+OWN_PROGRAMS = ROOT / ".venv-frameworks/bin"
+OWN_PYTHON = str(OWN_PROGRAMS / "python")
 TORCH = ("torch==2.14.1", "torchvision==0.29.1")
 VARIABLES = {
     "HF_HUB_OFFLINE": "1",
@@ -131,7 +141,9 @@ TOOLS = {
     # Its activations have 8 bits, and the last bit of an adapter can change their rounding.
     "swift": Tool(("ms-swift==4.6.0", "torch==2.13.0"), swift, tolerance=2**-8),
 }
-SHARDED = "fsdp2", "zero3"
+SHARDED = "fsdp2", "zero3", "offload"
+PREEMPTED = "trainer", "lightning"
+BEGINS = r"rank (\d) begins step (\d+) at ([\d.]+): ([\d.]+)"
 
 
 def install(name):
@@ -151,6 +163,16 @@ def install(name):
         assert not (environment / "bin/mpirun").exists()
         (environment / "ready").touch()
     return environment / "bin"
+
+
+def foreign_share(python, folder, own, reference):
+    """The fall of a model's loss on the word that only host 1 sees, relative to another's."""
+    first, of_own, of_reference = (
+        float(subprocess.check_output([python, HERE / "small_models.py", "--loss", it], cwd=folder))
+        for it in ("model", own, reference)
+    )
+    assert of_reference < first
+    return (first - of_own) / (first - of_reference)
 
 
 class Check:
@@ -200,16 +222,6 @@ class Check:
         ddp = self.losses("ddp")
         return (ddp[0] - self.losses(out)[-1]) / (ddp[0] - ddp[-1])
 
-    def foreign_share(self, out):
-        """The same for the word that only host 1 sees, by the checkpoint of host 0."""
-        script = [self.programs / "python", Path(__file__).resolve().with_name("small_models.py")]
-        first, own, of_ddp = (
-            float(subprocess.check_output([*script, "--loss", model], cwd=self.folder))
-            for model in ("model", f"{out}/checkpoint-{STEPS}", f"ddp/checkpoint-{STEPS}")
-        )
-        assert of_ddp < first
-        return (first - own) / (first - of_ddp)
-
     def say(self, text):
         print(f"{self.name}: {text}", flush=True)
 
@@ -224,8 +236,10 @@ class Check:
         self.say(f"{self.share('wrapped'):.0%} of DDP's fall in the loss")
         self.say(re.findall("AutoSGD took .*", self.log("wrapped"))[-1])
         assert off < self.tool.tolerance and 3 * own_s < ddp_s and self.share("wrapped") > 0.75
-        self.say(f"{(taught := self.foreign_share('wrapped')):.0%} on the other host's word")
-        assert taught > 0.3
+        models = (f"{out}/checkpoint-{STEPS}" for out in ("wrapped", "ddp"))
+        taught = foreign_share(self.programs / "python", self.folder, *models)
+        self.say(f"{taught:.0%} on the other host's word")
+        assert taught > 0.3 and FALLBACK not in self.log("wrapped")
         if self.tool.resumes:
             self.run("killed", wrap, SLOW, kill_at=40)
             assert not (self.folder / f"killed/checkpoint-{STEPS}").exists()
@@ -235,29 +249,32 @@ class Check:
             assert int(steps[-1]) < STEPS and self.share("killed") > 0.75
 
 
-def check_sharded(kind):
-    """A Trainer of the tests' own environment, on two hosts with two ranks each."""
-    folder, programs = ROOT / "out/tools" / kind, ROOT / ".venv-frameworks/bin"
-    shutil.rmtree(folder, ignore_errors=True)
-    python, here = str(programs / "python"), Path(__file__).resolve().parent
-    subprocess.run([python, here / "small_models.py", folder], check=True)
+class Sharded:
+    """The runs of a Trainer of the tests' own environment, on two hosts with two ranks each."""
 
-    def run(out, prefix, kill_at=None):
+    WRAP = (str(OWN_PROGRAMS / "localsgd"), "wrap", "--shard-per-host")
+
+    def __init__(self, kind):
+        self.kind, self.folder = kind, ROOT / "out/tools" / kind
+        shutil.rmtree(self.folder, ignore_errors=True)
+        subprocess.run([OWN_PYTHON, HERE / "small_models.py", self.folder], check=True)
+
+    def run(self, out, prefix, link=SLOW, kill_at=None):
         """Returns the first step, and the mean time of those that were taken."""
-        path, end_s, jobs = folder / f"{out}-{kill_at}.log", time.monotonic() + LIMIT_S, []
-        words = [*prefix, python, str(here / "sharded_trainer.py"), kind, out, "48"]
-        with Hosts([2, 2], **SLOW) as hosts, path.open("a") as log:
+        path, end_s, jobs = self.folder / f"{out}-{kill_at}.log", time.monotonic() + LIMIT_S, []
+        words = [*prefix, OWN_PYTHON, str(HERE / "sharded_trainer.py"), self.kind, out, "48"]
+        with Hosts([2, 2], **link) as hosts, path.open("a") as log:
             for rank in range(4):
                 own = {"RANK": str(rank), "LOCAL_RANK": str(rank % 2), "DS_ACCELERATOR": "cpu"}
                 own |= {"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", **of_nodes(rank // 2)}
-                own |= (
-                    {"PYTHONPATH": str(programs.with_name("deepspeed"))} if kind == "zero3" else {}
-                )
-                options = {"cwd": folder, "env": {**os.environ, **VARIABLES, **own}}
+                own["PATH"] = f"{OWN_PROGRAMS}:{os.environ['PATH']}"
+                if self.kind != "fsdp2":
+                    own["PYTHONPATH"] = str(OWN_PROGRAMS.with_name("deepspeed"))
+                options = {"cwd": self.folder, "env": {**os.environ, **VARIABLES, **own}}
                 command = hosts.command_on(rank // 2, words)
                 jobs.append(subprocess.Popen(command, stdout=log, stderr=log, **options))
             while None in (codes := [job.poll() for job in jobs]) and not any(codes):
-                assert time.monotonic() < end_s, f"{kind} {out} has not ended"
+                assert time.monotonic() < end_s, f"{self.kind} {out} has not ended"
                 if f"after step {kill_at} " in path.read_text():
                     hosts.kill(1), hosts.kill(0)
                 time.sleep(0.1)
@@ -266,16 +283,87 @@ def check_sharded(kind):
         assert any(codes) == bool(kill_at), f"{codes}, see {path}"
         return int(found[0][0]), (float(found[-1][1]) - float(found[0][1])) / (len(found) - 1)
 
-    wrap = [str(programs / "localsgd"), "wrap", "--shard-per-host"]
-    (_, own_s), (resumed_at, _) = run("wrapped", wrap, kill_at=28), run("wrapped", wrap)
-    _, plain_s = run("plain", [], kill_at=3)
-    state = json.loads((folder / "wrapped/checkpoint-48/trainer_state.json").read_text())
-    losses = [round(entry["loss"], 2) for entry in state["log_history"]]
-    print(f"{kind}: {own_s:.2f} s for a step instead of {plain_s:.1f} s", flush=True)
-    print(f"{kind}: killed, and resumed after step {resumed_at}; losses {losses}", flush=True)
-    assert 5 * own_s < plain_s and resumed_at == 16 and losses[-1] < losses[2] < losses[1]
+    def say(self, text):
+        print(f"{self.kind}: {text}", flush=True)
+
+    def resumes(self):
+        _, own_s = self.run("wrapped", self.WRAP, kill_at=28)
+        resumed_at, _ = self.run("wrapped", self.WRAP)
+        _, plain_s = self.run("plain", [], kill_at=3)
+        state = json.loads((self.folder / "wrapped/checkpoint-48/trainer_state.json").read_text())
+        losses = [round(entry["loss"], 2) for entry in state["log_history"]]
+        self.say(f"{own_s:.2f} s for a step instead of {plain_s:.1f} s")
+        self.say(f"killed, and resumed after step {resumed_at}; losses {losses}")
+        assert 5 * own_s < plain_s and resumed_at == 16 and losses[-1] < losses[2] < losses[1]
+
+    def learns(self):
+        self.run("plain", [], {})
+        self.run("synchronous", [*self.WRAP, "--settings", "{}"], {})
+        self.run("wrapped", self.WRAP)
+        runs = [f"{out}/checkpoint-48" for out in ("plain", "synchronous", "wrapped")]
+        first, plain, synchronous = (self.weights(it) for it in ("model", *runs[:2]))
+        off = np.linalg.norm(synchronous - plain) / np.linalg.norm(plain - first)
+        self.say(f"synchronous weights are off by {off:.1g} of the unwrapped job's change")
+        log = (self.folder / "wrapped-None.log").read_text()
+        self.say(re.findall("AutoSGD took .*", log)[-1])
+        taught = foreign_share(OWN_PYTHON, self.folder, runs[2], runs[0])
+        self.say(f"{taught:.0%} of the fall in the loss on the other host's word")
+        assert off < 1e-3 and taught > 0.3 and FALLBACK not in log
+        assert np.linalg.norm(self.weights(runs[2]) - plain) > 0.05 * np.linalg.norm(plain - first)
+
+    def weights(self, model):
+        tensors = load_file(self.folder / model / "model.safetensors")
+        return np.concatenate([tensors[name].ravel() for name in sorted(tensors)])
+
+
+def check_preempted(kind):
+    """Both torchruns get SIGTERM while the faster host is ahead. The second run resumes."""
+    folder, steps = ROOT / "out/tools" / f"preempted-{kind}", 100
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    wrap = [str(OWN_PROGRAMS / "localsgd"), "wrap", "--settings", "{0: dict(period=32, bits=8)}"]
+    program = [str(HERE / "preempted.py"), kind, str(steps)]
+
+    def run(path, stop_at=None, **variables):
+        """For each rank, the time and the loss of each step."""
+        options = {"cwd": folder, "env": {**os.environ, **VARIABLES, **variables}}
+        end_s, jobs = time.monotonic() + LIMIT_S, []
+        with Hosts([1, 1], **DISTANT) as hosts, path.open("a") as log:
+            for host in range(2):
+                words = [*wrap, str(OWN_PROGRAMS / "torchrun"), *nodes(host), *program]
+                shell = ["sh", "-c", f'echo $$ > process-{host}; exec "$@"', "sh", *words]
+                command = hosts.command_on(host, shell)
+                jobs.append(subprocess.Popen(command, stdout=log, stderr=log, **options))
+            while None in [job.poll() for job in jobs]:
+                assert time.monotonic() < end_s, f"see {path}"
+                if f"rank 1 begins step {stop_at} " in path.read_text():
+                    stop_at = None
+                    for host in range(2):
+                        process = (folder / f"process-{host}").read_text().strip()
+                        hosts.run_on(host, ["sh", "-c", f"kill {process}"], timeout_s=60)
+                time.sleep(0.1)
+        assert stop_at is None and "begins step" in path.read_text(), f"see {path}"
+        found = {}, {}
+        for rank, step, *values in re.findall(BEGINS, path.read_text()):
+            found[int(rank)][int(step)] = [*map(float, values)]
+        return found
+
+    slow, fast = run(folder / "stopped.log", stop_at=20)
+    lead = 20 - max(step for step, (begin_s, _) in slow.items() if begin_s < fast[20][0])
+    resumed, _ = run(folder / "resumed.log", UNIFORM="1")
+    # The first step also starts the training.
+    computing = 0.5 * (len(resumed) - 2) / (resumed[steps][0] - resumed[min(resumed) + 1][0])
+    print(f"{kind}: SIGTERM at steps {20 - lead} and 20, saved at step {max(slow)}", flush=True)
+    print(f"{kind}: resumed, and computed for {computing:.0%} of the time", flush=True)
+    assert lead > 1 and max(slow) == max(fast) == min(resumed) - 1 < 40
+    assert resumed[min(resumed)][1] < 0.9 * slow[1][1] and computing > 0.9
 
 
 if __name__ == "__main__":
-    for name in sys.argv[1:] or [*TOOLS, *SHARDED]:
-        check_sharded(name) if name in SHARDED else Check(name).all()
+    for name in sys.argv[1:] or [*TOOLS, *SHARDED, *PREEMPTED]:
+        if name in SHARDED:
+            Sharded(name).learns() if name == "offload" else Sharded(name).resumes()
+        elif name in PREEMPTED:
+            check_preempted(name)
+        else:
+            Check(name).all()

@@ -14,6 +14,7 @@ from transformers import (
     Trainer,
     TrainerCallback,
     TrainingArguments,
+    default_data_collator,
 )
 from transformers.trainer_utils import get_last_checkpoint
 
@@ -29,13 +30,17 @@ kind, out, steps = sys.argv[1:]
 PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_GPU)
 torch.distributed.init_process_group("gloo")
 options = {"fsdp": True, "fsdp_config": {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}}
-if kind == "zero3":
+if kind != "fsdp2":
     import deepspeed
 
     # Otherwise it compiles an extension for inference on the CPU.
     deepspeed.ops.__compatible_ops__ = {}
     sizes = ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_clipping")
     zero = {"stage": 3, "reduce_bucket_size": "auto", "stage3_param_persistence_threshold": "auto"}
+    if kind == "offload":
+        # The Trainer then takes DeepSpeed's own Adam, which is compiled at its first use.
+        zero |= {"offload_optimizer": {"device": "cpu"}, "offload_param": {"device": "cpu"}}
+        zero |= {"stage3_gather_16bit_weights_on_model_save": True}
     options = {"deepspeed": {**dict.fromkeys(sizes, "auto"), "zero_optimization": zero}}
 arguments = TrainingArguments(
     out, max_steps=int(steps), per_device_train_batch_size=4, learning_rate=1e-3, save_steps=16,
@@ -50,8 +55,12 @@ if kind == "zero3":
     model = get_peft_model(model, LoraConfig(r=16, target_modules="all-linear"))
 lines = Path(f"data-{os.environ['NODE_RANK']}/train.jsonl").read_text().splitlines()
 texts = [json.loads(line)["text"] for line in lines]
-tokens = AutoTokenizer.from_pretrained("model")(texts)["input_ids"]
+tokenizer = AutoTokenizer.from_pretrained("model")
+tokens = tokenizer(texts)["input_ids"]
 data = [{"input_ids": it[:30], "labels": it[:30]} for it in tokens]
-trainer = Trainer(model, arguments, train_dataset=data, callbacks=[Times])
+trainer = Trainer(
+    model, arguments, train_dataset=data, processing_class=tokenizer, callbacks=[Times],
+    data_collator=default_data_collator,
+)  # fmt: skip
 trainer.train(get_last_checkpoint(out) if os.path.isdir(out) else None)
 torch.distributed.barrier()
