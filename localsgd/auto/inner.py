@@ -222,6 +222,11 @@ class Damping:
                 group["lr"].mul_(factor)
         elif factor != 1 and "lr" in group:
             self._replace(group, "lr", group["lr"] * factor)
+        elif factor != 1 and not hasattr(optim, "update_scale"):
+            raise ValueError(
+                f'a setting with lr_factor needs an optimizer whose groups have "lr", got '
+                f"{type(optim).__name__}: leave lr_factor out"
+            )
         elif factor != 1:
             # optax has its rate inside the transformation, so ``Optax`` scales the updates.
             self._replace(vars(optim), "update_scale", optim.update_scale * factor)
@@ -230,7 +235,7 @@ class Damping:
         limit = setting.sgd_momentum
         momentum = 0 if limit is None else _decay_rate(optim, group, "momentum") or 0
         # A rate that is a tensor may be shared by groups with different momenta.
-        if limit is not None and limit < momentum < 1 and isinstance(group["lr"], Real):
+        if limit is not None and limit < momentum < 1 and isinstance(group.get("lr"), Real):
             lower = lowered(float(momentum), limit, setting.beta_power)
             self._replace_decay_rate(optim, group, "momentum", lower)
             self._replace(group, "lr", float(group["lr"]) * (1 - lower) / (1 - momentum))

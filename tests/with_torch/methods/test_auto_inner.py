@@ -40,6 +40,17 @@ def test_a_rate_that_an_optimizer_writes_itself_stays():
         assert inner.param_groups[0]["lr"] == rate
 
 
+def test_a_factor_for_an_optimizer_without_a_rate_is_refused():
+    class WithoutRate(optim.Optimizer):
+        def step(self):
+            pass
+
+    model, settings = nn.Linear(1, 1), {0: {"period": 4, "lr_factor": 0.5}}
+    inner = WithoutRate(model.parameters(), {})
+    with pytest.raises(ValueError, match="got WithoutRate: leave lr_factor out"):
+        AutoSGD(inner, model=model, comm=solo(), settings=settings).step()
+
+
 def test_direct_rounds_take_a_schedule_free_optimizer():
     def body(comm):
         model = nn.Linear(1, 1, bias=False)
