@@ -68,6 +68,7 @@ nav:
   - Installation: install.md
   - I have a command:
       - Will it help me?: will-it-help.md
+      - wrap, attach or AutoSGD?: three-ways.md
       - Two machines: two-machines.md
       - Wrap a DDP program: wrap.md
       - Training tools: tools.md

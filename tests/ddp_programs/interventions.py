@@ -578,6 +578,18 @@ def gradual_pruning():
 
 
 @program
+def lottery_ticket():
+    """Prunes the smaller half by each rank's own weights, and rewinds the rest to the start."""
+    weight = (run := Run()).net.weight
+    first = weight.data.clone()
+    run.train(101)
+    mask = weight.abs() > weight.abs().median()
+    weight.data = first * mask
+    run.train(120, lambda step: weight.mul_(mask))
+    return run.figures()
+
+
+@program
 def reptile():
     """Keeps only a part of what each task has learned."""
     weight = (run := Run()).net.weight

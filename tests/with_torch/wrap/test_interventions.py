@@ -26,7 +26,7 @@ ONLY_WRAPPED = {
 RESTARTED = {
     *("relora", "checkpoint_after_spike", "search_for_rate", "shrink_and_perturb"),
     *("lookahead_by_hand", "best_model_then_unfrozen", "recovery_from_nan", "nan_on_one_host"),
-    *("switch_to_average", "gradual_pruning", "reptile"),
+    *("switch_to_average", "gradual_pruning", "reptile", "lottery_ticket"),
 }
 UNDONE = "has undone the last rounds in parameter 'weight'"
 PULLED = "pulls parameter 'weight' back to its own copy"
