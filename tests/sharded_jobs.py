@@ -2,7 +2,7 @@
 
 import json
 
-from wrapped_jobs import SLOW_LINK, Job, run_forked
+from wrapped_jobs import SLOW_LINK, Job, assert_no_fallback, run_forked
 
 MODES = {
     "plain": {},
@@ -23,6 +23,7 @@ def run(folder, mode, *names, hosts="2+2", imports=(), **variables):
 def figures(*arguments, **options):
     """Those of the first rank of each host."""
     job = run(*arguments, **options)
+    assert_no_fallback(job.said)
     return job.result("figures-0.pt"), job.result("figures-2.pt")
 
 
