@@ -38,13 +38,14 @@ def efficiencies(runs: Runs, seeds: Sequence[int]) -> Report:
             share = 100 * runs.efficiency(task, seeds, loss)
             cells[hosts] = f"{share:.0f} % ({loss:.3f})"
             shares.get(hosts, []).append(share)
-        leads.append(alone - max(losses.values()))
+        leads.append(alone - losses[2])
         name = task.name + " *" * (row.task in KEPT_ASIDE)
         of_hosts = [cells.get(hosts, "") for hosts in (1, 2, 4)]
         report.rows.append([name, f"{task.lr:g}", f"{runs.mean(task, seeds):.3f}", *of_hosts])
     report.notes.append("Tasks with * had no local steps until the rule was fixed.")
+    report.notes.append("One machine is one of two hosts, so it has half of the batch.")
     report.goals = [
-        Goal("ahead of one machine", "the closest row", min(leads), 0, True, "in loss"),
+        Goal("ahead of one machine", "2 hosts, the closest row", min(leads), 0, True, "in loss"),
         Goal("the worst task", "2 hosts", min(shares[2]), 85, True, "%"),
         Goal("the worst task", "4 hosts", min(shares[4]), 70, True, "%"),
         Goal("the mean", "2 hosts", fmean(shares[2]), 95, True, "%"),

@@ -17,6 +17,7 @@ def _pythia(name: str, size: str, text: str, lr: float, lora_rank: int = 0) -> T
     return Task(name, model, lambda: data.text(text)[0], lr)
 
 
+# FULL and LORA have DDP's best rate among those a factor of 2 apart, and CNN the best of three.
 FULL = _pythia("Pythia-14m", "14m", "code", 1e-4)
 LORA = _pythia("Pythia-14m, LoRA", "14m", "code", 1e-3, lora_rank=8)
 HALF = replace(FULL, name="Pythia-14m, bfloat16", lr=2e-4, dtype=torch.bfloat16)
