@@ -42,10 +42,12 @@ CAUSES = {
     "optimizer_that_communicates_sometimes": "Occasional communicates in its step",
 }
 # Without the other host, the error stays above 0.6. In the first four, each host keeps a part of
-# the model that no round reaches, such as merged adapters. The last has 0.06 with DDP.
+# the model that no round reaches, such as merged adapters. binary_connect has 0.06 with DDP.
+# A trust region keeps the hosts apart after they go back to gradients, and a warning says so.
 LIMITS = {
     **dict.fromkeys(["relora", "lookahead_by_hand", "reptile", "switch_to_average"], 0.3),
     "binary_connect": 0.15,
+    "trust_region": 0.06,
 }
 
 
