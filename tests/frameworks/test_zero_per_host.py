@@ -7,6 +7,8 @@ import pytest
 from sharded_jobs import PERIOD_2, assert_close, assert_learns, assert_refused, figures
 
 pytestmark = pytest.mark.limit_s(1200)
+# In fewer steps, outer momentum has not yet made up for the lower rate.
+STEPS = "45"
 STAGES = "zero1", "zero2", "zero3", "offloaded_zero2", "offloaded_zero3"
 run = partial(figures, imports=["cpu_deepspeed", "transformers.trainer", "peft"])
 
@@ -18,17 +20,17 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def plain(folder):
-    return run(folder / "plain", "plain", "zero1", "engines", "trainer")[0]
+    return run(folder / "plain", "plain", "zero1", "engines", "trainer", STEPS=STEPS)[0]
 
 
 @pytest.fixture(scope="module")
 def exact(folder):
-    return run(folder / "exact", "exact", *STAGES, "engines", "trainer")
+    return run(folder / "exact", "exact", *STAGES, "engines", "trainer", STEPS=STEPS)
 
 
 @pytest.fixture(scope="module")
 def local(folder):
-    return run(folder / "local", "local", *STAGES)
+    return run(folder / "local", "local", *STAGES, STEPS=STEPS)
 
 
 @pytest.fixture(scope="module")
