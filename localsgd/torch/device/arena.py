@@ -140,8 +140,8 @@ def free_bytes(device: torch.device) -> float:
 
 
 def share_of(change: Tensor, mixing: float, dtype: np.dtype[Any]) -> Tensor:
-    """``(1 - mixing) · change``, rounded as the host rounds arrays of this dtype."""
-    return change * float(dtype.type(1 - mixing)) if mixing else change
+    """``(1 - mixing) · change`` in place, rounded as the host rounds arrays of this dtype."""
+    return change.mul_(float(dtype.type(1 - mixing))) if mixing else change
 
 
 def _device_of(slots: Sequence[Slot]) -> torch.device | None:
