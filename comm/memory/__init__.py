@@ -1,7 +1,7 @@
 """Memory that the ranks of a host share."""
 
 from .available import available_bytes
-from .memfd import Bytes, free_pages, why_not_shared
+from .memfd import Bytes, free_pages, inherited_bytes, use_huge_pages, why_not_shared
 from .sharing import CannotMap, Regions, share, share_again
 
 __all__ = [
@@ -10,7 +10,9 @@ __all__ = [
     "Regions",
     "available_bytes",
     "free_pages",
+    "inherited_bytes",
     "share",
     "share_again",
+    "use_huge_pages",
     "why_not_shared",
 ]

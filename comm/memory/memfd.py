@@ -34,6 +34,7 @@ _MADV_DONTNEED, _MADV_REMOVE, _MADV_COLLAPSE = 4, 9, 25
 _MAP_FIXED = 0x10
 _MAP_NORESERVE = 0x4000
 _PROT_NONE = 0
+_NO_FILE = -1
 _FAILED = ctypes.c_void_p(-1).value
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -122,6 +123,27 @@ def open_block(address: Address, nbytes: int) -> Bytes:
         os.close(opened)
 
 
+def inherited_bytes(nbytes: int) -> Bytes:
+    """Zeroed bytes, shape ``(nbytes,)``, which a forked process shares instead of copying them.
+
+    Only pages that are used take memory.
+    """
+    return _array_on(_mapped(_NO_FILE, nbytes))
+
+
+def use_huge_pages(array: Array) -> None:
+    """Allocates the pages of a contiguous array that is about to be written; no value changes.
+
+    That takes a fraction of the time of a fault for each small page.
+    """
+    skipped = -address_of(array) % HUGE_BYTES
+    length = (array.nbytes - skipped) // HUGE_BYTES * HUGE_BYTES
+    if length > 0:
+        # As in ``create_block``, each huge page needs a small one.
+        array.reshape(-1).view(np.uint8)[skipped : skipped + length : HUGE_BYTES].sum()
+        _libc.madvise(address_of(array) + skipped, length, _MADV_COLLAPSE)
+
+
 def why_not_shared() -> str | None:
     """Why this system cannot share memory between processes; None if it can."""
     if _memfd_create is None:
@@ -165,13 +187,14 @@ def _unmap(address: int, length: int) -> None:
 def _map(fd: int, length: int) -> int:
     """Maps ``length`` bytes of a file, in huge pages if it is large; returns the address."""
     access = mmap.PROT_READ | mmap.PROT_WRITE
+    shared = mmap.MAP_SHARED | (mmap.MAP_ANONYMOUS if fd == _NO_FILE else 0)
     if length < HUGE_BYTES:
-        return _mmap(0, length, access, mmap.MAP_SHARED, fd)
+        return _mmap(0, length, access, shared, fd)
     # Reserves enough space for an aligned start, and frees the rest on both sides.
     private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE
-    reserved = _mmap(0, _pages(length) + HUGE_BYTES, _PROT_NONE, private, -1)
+    reserved = _mmap(0, _pages(length) + HUGE_BYTES, _PROT_NONE, private, _NO_FILE)
     address = -(-reserved // HUGE_BYTES) * HUGE_BYTES
-    _mmap(address, length, access, mmap.MAP_SHARED | _MAP_FIXED, fd)
+    _mmap(address, length, access, shared | _MAP_FIXED, fd)
     if address > reserved:
         _libc.munmap(reserved, address - reserved)
     if address < reserved + HUGE_BYTES:

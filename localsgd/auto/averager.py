@@ -133,7 +133,8 @@ class AutoAverager(ModelAverager):
         if self._is_dormant:
             return
         # Two kinds of GPU round a synchronous step differently.
-        if is_incomplete or self.begins_late or self._switched_after == self.step > 0:
+        equalizes = is_incomplete or self.begins_late or self._switched_after == self.step > 0
+        if equalizes:
             with self.stopwatch.paused():
                 self._rule.equalize(arenas)
         elif plan.keeps_equal or not self.step:
@@ -141,8 +142,10 @@ class AutoAverager(ModelAverager):
                 # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
                 if self._replicas.compare(arenas, self.step) and plan.setting.period:
                     self._rule.equalize(arenas)
+        streams = self.engine.arrays
+        assert isinstance(streams, Streams)
         # Another optimizer may be timing its step.
-        with self.stopwatch.paused():
+        with self.stopwatch.paused(), streams.of_equal_workers() if equalizes else nullcontext():
             super().begin(params)
 
     @property

@@ -190,7 +190,7 @@ class Chooser:
             if wait_s < max(_HOPELESS_S, _HOPELESS_STEPS * computed_s):
                 return None
 
-            meter.costs = meter.with_compression(costs, size, begin_s)
+            meter.costs = meter.with_estimate(costs, size, begin_s)
             findings = self._findings(meter.costs, size)
             best = choose(findings.costs, findings.trainee, self._waiting)
             chosen = self._fitting(best, Setting(), findings, size, self._arenas)

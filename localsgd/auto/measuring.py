@@ -18,6 +18,7 @@ from localsgd.auto.setting import Setting
 from localsgd.auto.siblings import Registration, Siblings
 from localsgd.auto.stopwatch import Laps, Stopwatch
 from localsgd.comm.contract import Communicator
+from localsgd.comm.cores import thread_count
 from localsgd.data.feed import own_feed
 
 # So many steps, or a wait that is this long, are no noise.
@@ -27,6 +28,8 @@ CLEAR_S = 1.0
 _RESERVE = 0.3
 # First steps that wait for more than this many times what a probe predicts are not believed.
 _MOST_CORRECTION = 4
+# With those of compression, probes take about this many times as long as the exact ones.
+_ALL_PROBES = 3
 
 
 @dataclass(frozen=True)
@@ -165,6 +168,19 @@ class Meter:
             costs = self.prober.with_compression(costs, size)
             own_s = self._comm.now() - begin_s - self.prober.compiling_s
             self.probes_s = max(self._comm.collect_ranks(own_s, label=LABEL))
+        return self._with_reserve(costs)
+
+    def with_estimate(self, costs: Costs, size: Size, begin_s: float) -> Costs:
+        """As ``with_compression``, but estimates it. Collective.
+
+        A probe of it would delay the first step by seconds, and real rounds are timed soon.
+        """
+        own = [self._comm.now() - begin_s, thread_count()]
+        seconds, threads = zip(*self._comm.collect_ranks(own, label=LABEL), strict=True)
+        self.probes_s = _ALL_PROBES * max(seconds)
+        return self._with_reserve(self.prober.with_estimate(costs, size, min(threads)))
+
+    def _with_reserve(self, costs: Costs) -> Costs:
         return replace(costs, reserve=0.0 if self._comm.simulated else _RESERVE)
 
     def with_rounds(self, costs: Costs, times: Times) -> Costs:

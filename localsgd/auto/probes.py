@@ -35,6 +35,8 @@ _GROWTH = 4
 _SLOW_S = 0.25
 # A link that needs this long for an exact value limits a compressed round more than any codec.
 _SLOW_VALUE_S = 1e-6
+# For a value on one core; processors differ by a factor of 2 (``benchmarks/round_floor.py``).
+_DIRECT_S, _THROUGH_OWNERS_S = 5e-9, 8e-9
 
 # Prepares to work on a number of values, and returns a function that does it and waits for it.
 Task = Callable[[int], Callable[[], None]]
@@ -77,6 +79,17 @@ class Size(NamedTuple):
 
 def _dtype_of(size: Size) -> np.dtype[Any]:
     return np.dtype(size.dtype or ("bfloat16" if size.nbytes < 3 * size.values else "float32"))
+
+
+def core_s(size: Size, *, is_direct: bool) -> float:
+    """About how long one core works for a compressed round of the whole model."""
+    return size.values * (_DIRECT_S if is_direct else _THROUGH_OWNERS_S)
+
+
+def _compressed(costs: Costs, compressed_s: float, latency_s: float) -> Costs:
+    # Compressed rounds carry the optimizer's state only as often as buffers.
+    costs = replace(costs, state_s=0.0, buffers_s=costs.buffers_s + costs.state_s)
+    return replace(costs, compressed_s=compressed_s, latency_s=latency_s)
 
 
 class Prober:
@@ -140,13 +153,7 @@ class Prober:
         comm, hosts = self._comm, len(self._comm.topology.hosts)
         if hosts == 1:
             return costs
-        if not comm.simulated:
-            # A host sends all but its own share of the values twice.
-            rate = 16 * size.nbytes * (1 - 1 / hosts) / max(1e-9, costs.exact_s)
-            peers = (hosts - 1) * len(comm.topology.neighbours(comm.rank))
-            # Two hosts swap their values in one trip; more need two.
-            ping_s = costs.latency_s * (2 if hosts == 2 else 1)
-            self.advice = tcp_advice(ping_s, rate, peers=peers)
+        self._find_advice(costs, size)
         is_slow = costs.exact_s > _SLOW_VALUE_S * size.values
         values = min(size.values, _FEWEST_VALUES) if is_slow else size.values
         dtype, begin_s = _dtype_of(size), comm.now()
@@ -154,9 +161,31 @@ class Prober:
         self.compiling_s = comm.now() - begin_s
         name = f"a compressed round of {dtype}"
         latency_s, compressed_s = self._probe(name, values, partial(self._round, dtype))
-        # Compressed rounds carry the optimizer's state only as often as buffers.
-        costs = replace(costs, state_s=0.0, buffers_s=costs.buffers_s + costs.state_s)
-        return replace(costs, compressed_s=compressed_s, latency_s=latency_s)
+        return _compressed(costs, compressed_s, latency_s)
+
+    def with_estimate(self, costs: Costs, size: Size, threads: int) -> Costs:
+        """As ``with_compression``, but at once, by the usual speed of the codec.
+
+        Args:
+            threads: how many a rank has for it.
+        """
+        comm, hosts = self._comm, len(self._comm.topology.hosts)
+        self._find_advice(costs, size)
+        # The probe of two hosts has swapped its values without a handshake.
+        latency_s = costs.latency_s * (2 if hosts == 2 else 1)
+        one_core_s = core_s(size, is_direct=fewest_bits(hosts) == 1)
+        codec_s = 0.0 if comm.simulated else one_core_s / (threads * self._fewest_ranks)
+        return _compressed(costs, latency_s + codec_s, latency_s)
+
+    def _find_advice(self, costs: Costs, size: Size) -> None:
+        comm, hosts = self._comm, len(self._comm.topology.hosts)
+        if not comm.simulated:
+            # A host sends all but its own share of the values twice.
+            rate = 16 * size.nbytes * (1 - 1 / hosts) / max(1e-9, costs.exact_s)
+            peers = (hosts - 1) * len(comm.topology.neighbours(comm.rank))
+            # Two hosts swap their values in one trip; more need two.
+            ping_s = costs.latency_s * (2 if hosts == 2 else 1)
+            self.advice = tcp_advice(ping_s, rate, peers=peers)
 
     def prepare_for(self, setting: Setting, size: Size) -> None:
         """Starts compiling for a large model's gradients in 8 bits; rounds do that themselves."""

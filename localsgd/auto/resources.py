@@ -1,4 +1,4 @@
-"""What the rounds of a setting need on a host: memory, and the time of its cores."""
+"""The memory that the rounds of a setting need on a host and on its devices."""
 
 from __future__ import annotations
 
@@ -13,8 +13,6 @@ from localsgd.comm.memory import available_bytes
 from localsgd.comm.units import size_in_words
 from localsgd.engine.fragment import can_divide
 
-# For a value on one core; processors differ by a factor of 2 (``benchmarks/round_floor.py``).
-_DIRECT_S, _THROUGH_OWNERS_S = 5e-9, 8e-9
 # Needs below this are not worth a collective.
 _SMALL_BYTES = 64 << 20
 
@@ -41,11 +39,6 @@ class Room(NamedTuple):
         is_in_place = all(arena.has_memory for arena in arenas)
         local_bytes = max((arena.local_device_bytes() for arena in arenas), default=0)
         return cls(min(on_devices, default=None), is_in_place, can_divide(arenas), local_bytes)
-
-
-def core_s(setting: Setting, size: Size) -> float:
-    """About how long one core works for a round of the whole model."""
-    return size.values * (_DIRECT_S if setting.direct else _THROUGH_OWNERS_S)
 
 
 def host_bytes(setting: Setting, size: Size, hosts: int, ranks: int = 1) -> int:

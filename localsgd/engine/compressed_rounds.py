@@ -103,15 +103,19 @@ class CompressedRounds:
         """Whether anything is compressed: there are a codec and more than one host."""
         return self.kept.is_needed
 
-    def begin(self, buffers: Sequence[Flat]) -> None:
+    def begin(self, buffers: Sequence[Flat], *, are_equal: bool = False) -> None:
         """Starts from the current values of the buffers, or from loaded ones. Collective.
+
+        Args:
+            are_equal: whether the ranks have just compared their values.
 
         Raises:
             TypeError, ValueError, MismatchError: if the codec does not work with a buffer, or the
                 ranks' values differ.
         """
         if self._codec is not None and self.acts:
-            require_equal(buffers, self._codec, self._comm, is_loaded=self.kept.is_loaded)
+            compares = not (are_equal or self.kept.is_loaded)
+            require_equal(buffers, self._codec, self._comm, compares=compares)
         self.kept.begin(buffers)
 
     def use(self, codec: Codec) -> None:
@@ -138,14 +142,14 @@ class CompressedRounds:
 
 
 def require_equal(
-    buffers: Sequence[Flat], codec: Codec, comm: Communicator, *, is_loaded: bool
+    buffers: Sequence[Flat], codec: Codec, comm: Communicator, *, compares: bool
 ) -> None:
-    """Checks that the codec can encode the buffers, and that new ones are equal. Collective."""
+    """Checks that the codec can encode the buffers, and compares them if asked. Collective."""
 
     def prepare() -> list[str]:
         for buffer in buffers:
             check(codec, buffer.dtype, buffer.layout.count)
-        if is_loaded or any(getattr(it, "is_divided", False) for it in buffers):
+        if not compares or any(getattr(it, "is_divided", False) for it in buffers):
             return []
         return [f"parameters with digest {digest_of(b.flat)[:16]}" for b in buffers]
 

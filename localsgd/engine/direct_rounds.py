@@ -35,9 +35,10 @@ class DirectRounds:
         self._codec, self._outer, self._comm = codec, outer, comm
         self.kept = Kept(comm)
 
-    def begin(self, buffers: Sequence[Flat]) -> None:
+    def begin(self, buffers: Sequence[Flat], *, are_equal: bool = False) -> None:
         """Checks the buffers before their values become the anchor. Collective."""
-        require_equal(buffers, self._codec, self._comm, is_loaded=self._outer.kept.is_loaded)
+        compares = not (are_equal or self._outer.kept.is_loaded)
+        require_equal(buffers, self._codec, self._comm, compares=compares)
 
     def use(self, codec: Codec) -> None:
         """Replaces the codec; what the former one has not sent is sent later."""

@@ -70,12 +70,12 @@ class Stream:
         self.is_running, self.held, self.traffic = False, True, Traffic()
         self.samples: int | None = None
 
-    def begin(self, fragment: Fragment, arenas: Sequence[Arena]) -> None:
+    def begin(self, fragment: Fragment, arenas: Sequence[Arena], *, are_equal: bool) -> None:
         """Uses the current parameters, or loaded values, as anchor. Collective."""
         self.fragment, self._has_fragment = fragment, True
         needs_mean = any(kept.starts_from_mean for kept in self._kept.values())
         fragment.take(arenas, divides=can_divide(arenas) and not needs_mean)
-        self._compressed.begin(fragment.parts)
+        self._compressed.begin(fragment.parts, are_equal=are_equal)
         self._outer.kept.begin(fragment.parts)
         if self._merges is not None:
             self._merges.kept.begin(fragment.parts)

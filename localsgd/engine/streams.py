@@ -48,6 +48,7 @@ class Streams(KeptArrays):
     _codec: Codec | None = None
     _is_direct = False
     _shared_as: _Sharing | None = None
+    _are_equal = False
 
     def divide(
         self,
@@ -112,10 +113,19 @@ class Streams(KeptArrays):
             by_part=True,
         )
         for stream, fragment in zip(self.streams, self._shared(plan, arenas), strict=True):
-            stream.begin(fragment, arenas)
+            stream.begin(fragment, arenas, are_equal=self._are_equal)
         for stream in self.streams:
             stream.resume()
         self._compile_for(arenas)
+
+    @contextmanager
+    def of_equal_workers(self) -> Iterator[None]:
+        """A block right after the workers were made equal, in which ``begin`` need not compare."""
+        self._are_equal = True
+        try:
+            yield
+        finally:
+            self._are_equal = False
 
     def continue_with_codec(self, codec: Codec, arenas: Sequence[Arena]) -> None:
         """Keeps all arrays for another codec, ``optimizer`` and ``serial``. Collective.

@@ -22,8 +22,8 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from localsgd.auto import CODECS, Costs, Trainee, choose, fewest_bits
-from localsgd.auto.probes import Size
-from localsgd.auto.resources import core_s, host_bytes
+from localsgd.auto.probes import Size, core_s
+from localsgd.auto.resources import host_bytes
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm.dtypes import FLOATS
 from localsgd.simulate.candidates import Candidate, automatic, catalogue
@@ -190,7 +190,7 @@ def _automatic(job: Workload, target: float) -> tuple[Candidate, Needs | None]:
     needs = Needs(
         host_bytes(setting, size, cluster.hosts, cluster.workers),
         costs.round_s(setting.bits, trainee.value_bytes, copies=copies),
-        core_s(setting, size),
+        core_s(size, is_direct=setting.direct),
     )
     chosen = automatic(setting, has_levels=has_levels, waiting=waiting)
     return chosen, needs if setting.period else None

@@ -9,7 +9,6 @@ parameters, or with zeros.
 from __future__ import annotations
 
 import math
-import mmap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol, TypeAlias
@@ -20,6 +19,7 @@ from localsgd.arrays import Layout
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
+from localsgd.comm.memory import inherited_bytes, use_huge_pages
 from localsgd.resizing import gathered
 from localsgd.store.places import Place, Rank, RankOf
 
@@ -98,11 +98,13 @@ class Arrays:
         memory: the memory of ``shared`` arrays, which the ranks of this host can read; equally long
             on all ranks. Empty for others.
         mark: the version of shared arrays, plus 1, shape ``(1,)``; 0 while they are written.
+        has_pages: whether ``allocate_pages`` has run.
     """
 
     of: list[dict[str, Array]] = field(default_factory=list)
     memory: list[dict[str, Array]] = field(default_factory=list)
     mark: Array = field(default_factory=lambda: np.zeros(1, np.int64))
+    has_pages: bool = False
 
     @staticmethod
     def made(
@@ -123,15 +125,24 @@ class Arrays:
                 first = keep.first(buffer, values)
                 shape = first.shape if keep.place is None else (keep.place.size(comm, first.size),)
                 arrays[name] = allocate(math.prod(shape), first.dtype).reshape(shape)
-                # Parts that are never written take no memory.
+                # Zeros take no memory until a round needs them.
                 if keep.start == "zeros":
                     continue
+                use_huge_pages(arrays[name])
                 if keep.place is None:
                     arrays[name][...] = first
                 else:
                     keep.place.of(first, comm, out=arrays[name])
             made.of.append(arrays)
         return made
+
+    def allocate_pages(self) -> None:
+        """Call it before a round writes the arrays; only the first call takes time."""
+        if not self.has_pages:
+            self.has_pages = True
+            for arrays in self.of:
+                for array in arrays.values():
+                    use_huge_pages(array)
 
     def shared(self, comm: Communicator) -> Arrays:
         """Copies the arrays to memory that the ranks of this host can read. Collective."""
@@ -226,7 +237,7 @@ def zeros_without_forked_copy(count: int, dtype: np.dtype[Any]) -> Array:
     """
     if count * dtype.itemsize < _MAPPED_BYTES:
         return np.zeros(count, dtype)
-    return np.frombuffer(mmap.mmap(-1, count * dtype.itemsize), np.uint8).view(dtype)
+    return inherited_bytes(count * dtype.itemsize).view(dtype)
 
 
 def mean_of(buffer: Flat, comm: Communicator) -> Array:

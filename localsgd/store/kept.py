@@ -303,6 +303,8 @@ class Kept:
 
     def open(self) -> None:
         """Copies the current arrays to those to which a round writes."""
+        if self._now is not None:
+            self._now.allocate_pages()
         if self._now is not None and self._next is not None:
             self._next.mark[0] = 0
             self._next.take(self._now.of)
