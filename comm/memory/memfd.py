@@ -126,8 +126,10 @@ def open_block(address: Address, nbytes: int) -> Bytes:
 def inherited_bytes(nbytes: int) -> Bytes:
     """Zeroed bytes, shape ``(nbytes,)``, which a forked process shares instead of copying them.
 
-    Only pages that are used take memory.
+    Only pages that are used take memory. If this process has too many mappings, they are private.
     """
+    if len(_MAPPED) >= _MOST_MAPPED:
+        return np.zeros(nbytes, np.uint8)
     return _array_on(_mapped(_NO_FILE, nbytes))
 
 

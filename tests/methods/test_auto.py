@@ -94,6 +94,21 @@ def test_it_takes_the_mildest_setting_that_waits_a_tenth_of_the_time(wait, bits,
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("workers", [2, 4])
+def test_a_first_guess_probes_no_compression_and_needs_no_correction(workers, messages, caplog):
+    caplog.set_level(logging.DEBUG, "localsgd")
+
+    def work(comm):
+        params, training = start(comm)
+        train(params, training, 60)
+        return training.averager.plan.past
+
+    past = on_link(100, work, workers=workers).results[0]
+    assert [*past] == [0] and past[0].period
+    probes = [message.partition(":")[0] for message in messages if message.startswith("probe")]
+    assert probes == ["probe of an exact mean"]
+
+
 def test_a_larger_share_of_waiting_allows_a_milder_setting():
     def work(comm):
         params, training = start(comm, waiting=0.6)

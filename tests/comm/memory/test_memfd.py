@@ -11,7 +11,7 @@ import pytest
 
 from localsgd import Communicator, run_threads
 from localsgd.comm.memory import memfd
-from localsgd.comm.memory.memfd import HUGE_BYTES, create_block
+from localsgd.comm.memory.memfd import HUGE_BYTES, create_block, inherited_bytes, use_huge_pages
 
 
 @pytest.mark.parametrize("nbytes", [0, 1, 4097, HUGE_BYTES - 1, HUGE_BYTES, 3 * HUGE_BYTES + 5])
@@ -21,6 +21,28 @@ def test_a_new_block_is_zero_and_all_of_its_memory_is_taken(nbytes: int) -> None
     assert not block.any()
     found = os.stat(f"/proc/{pid}/fd/{fd}")
     assert found.st_blocks * 512 >= found.st_size == max(nbytes, 1)
+
+
+def resident_bytes(array):
+    """Those of the mapping that starts at this array."""
+    with open("/proc/self/smaps") as file:
+        found = re.search(rf"^{array.ctypes.data:x}-.*?^Rss: +(\d+)", file.read(), re.M | re.S)
+    return 1024 * int(found[1])
+
+
+def test_inherited_bytes_take_memory_only_when_they_are_used_and_keep_their_values():
+    values = inherited_bytes(3 * HUGE_BYTES + 5)
+    assert resident_bytes(values) == 0
+    values[HUGE_BYTES + 7] = 9
+    use_huge_pages(values)
+    # Without huge pages, each of the three has a small one.
+    assert resident_bytes(values) >= 3 * 4096
+    assert np.flatnonzero(values).tolist() == [HUGE_BYTES + 7]
+
+
+def test_inherited_bytes_are_private_if_no_mapping_is_left(monkeypatch):
+    monkeypatch.setattr(memfd, "_MOST_MAPPED", 0)
+    assert inherited_bytes(5).tolist() == [0] * 5
 
 
 def averages(comm: Communicator, count: int) -> int:
