@@ -62,6 +62,8 @@ class Transport(ABC):
         called: what the job passed to ``call`` when it started this single worker, if it did.
         names: the numbers by which people know the ranks, in the world; set by the group.
         next_number: a number that this rank has not used for a group, nor any higher one.
+        delays_long_messages: whether a message of more than a chunk takes a further round trip, as
+            in MPI's rendezvous protocol. It must be equal on all ranks.
     """
 
     rank: int
@@ -72,6 +74,7 @@ class Transport(ABC):
     called: Call | None = None
     names: Sequence[int] = ()
     next_number = 1
+    delays_long_messages = False
 
     @abstractmethod
     def send(self, data: Array, dest: int, tag: int) -> Pending:

@@ -15,7 +15,8 @@ Two hosts *swap* their values of a short plain reduction, and both combine all c
 one step instead of two, and twice the arithmetic. With a direct codec, any number of hosts swap.
 
 A message costs more than a chunk's arithmetic, so a batch of chunks takes each of these stages
-together. Compressed ones use compiled passes if that pays off (``fused.py``).
+together. Compressed ones use compiled passes if that pays off (``fused.py``). Exact ones have no
+batches under MPI, where their length would cost a round trip.
 
 Where nothing has to be converted, a rank sends from the memory of the buffers and receives into it.
 """
@@ -50,8 +51,8 @@ _BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, 8
 _BATCHES_AHEAD = 4
 # Exact values need more memory in transit, and should stay in the cache.
 _EXACT_BATCH_BYTES = 2 << 20
-# From this length, processor time matters more than latency: exact values are not swapped, and
-# their batches are this long.
+# From this length, processor time matters more than latency: batches of exact values are not
+# swapped, and are this long.
 _LONG_BYTES = 16 << 20
 
 
@@ -77,8 +78,9 @@ class PassBetweenHosts(Pass):
         # Suits the network. Each chunk in transit needs a buffer per other host.
         nbytes = _DIRECT_BYTES if self._is_direct else BLOCK_BYTES
         self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
-        self._is_plain = is_plain = job.op is not None and job.codec is None and job.update is None
-        self._is_long = is_plain and count * dtype.itemsize >= _LONG_BYTES
+        is_plain = job.op is not None and job.codec is None and job.update is None
+        self._batches_exact = is_plain and not mail.delays_long_messages
+        self._is_long = self._batches_exact and count * dtype.itemsize >= _LONG_BYTES
         may_swap = len(topology.hosts) == 2 and is_plain and job.spread and not self._is_long
         self._swaps = self._is_direct or may_swap
         self._owned = [(i, a) for i, a in self._held if self._swaps or a.home == self._home]
@@ -179,8 +181,10 @@ class PassBetweenHosts(Pass):
         self._end, nbytes = self.chunks, length * self._dtype.itemsize
         if self._is_long:
             self._batch = max(1, _LONG_BYTES // (nbytes * len(self._atoms)))
-        elif self._scaled is not None or self._is_plain:
-            values = _EXACT_BATCH_BYTES // self._dtype.itemsize if self._is_plain else _BATCH_VALUES
+        elif self._scaled is not None or self._batches_exact:
+            values = (
+                _EXACT_BATCH_BYTES // self._dtype.itemsize if self._batches_exact else _BATCH_VALUES
+            )
             most = values // max(1, length * len(self._atoms))
             self._batch = max(1, min(most, self.chunks // _FEWEST_BATCHES))
         if self._scaled is not None and len(self._weights) == 1:

@@ -43,6 +43,7 @@ class MpiTransport(Transport):
     """
 
     fault_tolerant = FAULT_TOLERANT
+    delays_long_messages = True
 
     def __init__(
         self,

@@ -25,12 +25,14 @@ class Mail:
         sent, received: bytes of payload so far.
         control: bytes of headers and JSON values sent so far.
         is_direct: whether messages were sent outside of collectives.
+        delays_long_messages: as in ``Transport``.
     """
 
     def __init__(self, transport: Transport, waiter: Waiter) -> None:
         self._transport, self._waiter = transport, waiter
         self.sent = self.received = self.control = 0
         self.is_direct = False
+        self.delays_long_messages = transport.delays_long_messages
 
     def send(
         self, data: Array, dest: int, tag: int, control: int | None = None

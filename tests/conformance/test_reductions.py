@@ -11,6 +11,8 @@ import pytest
 
 from backends import Workers
 from localsgd.comm import BFLOAT16, Communicator
+from localsgd.comm.transports.settings import OPEN_MPI
+from localsgd.comm.waiting import Mail
 from oracle import (
     Array,
     every,
@@ -292,3 +294,23 @@ def test_non_finite_values_reach_every_rank_and_no_other_element(
         assert len(set(comm.collect(str(np.isnan(buffer).nonzero()[0].tolist())))) == 1
 
     workers.run(body)
+
+
+def test_under_mpi_the_messages_of_a_long_exact_mean_need_no_rendezvous(workers, monkeypatch):
+    """Each would cost a distant link a round trip. Other transports gain from long messages."""
+    lengths, send = [0], Mail.send
+
+    def recording(mail, data, *arguments):
+        lengths.append(data.nbytes)
+        return send(mail, data, *arguments)
+
+    def body(comm):
+        values = comm.allocate(5 << 20, np.float32)
+        values[:] = 2 * comm.rank
+        comm.allreduce(values, "mean")
+        assert np.allclose(values, comm.size - 1)
+
+    monkeypatch.setattr(Mail, "send", recording)
+    workers.run(body)
+    is_eager = max(lengths) < int(OPEN_MPI["OMPI_MCA_btl_tcp_eager_limit"])
+    assert is_eager == (workers.backend == "processes" or "+" not in workers.hosts)
