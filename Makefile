@@ -28,7 +28,7 @@ WITHOUT_QUICK := $(addprefix --deselect=,$(MAIN_PATH) $(OTHER_PACKAGES) $(MAIN_P
 WITH_PROCESSES := $(addprefix tests/,checkpoint cli comm decoupled integration released simulate telemetry)
 # Python compiles a module when it is first imported, which is a small part of what is installed.
 INSTALL := pip install --quiet --no-compile --editable
-# The one environment with torch grows as needed: its stamps are torch, tools, ready, ray and race.
+# The one environment with torch grows as needed: its stamps are torch, tools, ready, ray and peers.
 TORCH := .venv-frameworks
 ADD := $(TORCH)/bin/python -m pip install --quiet --no-compile -c tests/requirements-torch.txt
 
@@ -155,27 +155,17 @@ check: lint docs test ## Run lint, docs and test
 bench: $(TORCH)/torch .venv-bench-mpich/ready ## Measure the speed of rounds (root); NAMES=host_mpi
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks $(NAMES)
 
-# It continues from the results in out/race. AGAIN=PowerSGD measures the runs with that name again.
-# Time and bytes to the same loss, against DDP and torchft (needs root; an hour).
-bench-race: $(TORCH)/race
-	$(TORCH)/bin/python -m benchmarks.race $(if $(AGAIN),--again '$(AGAIN)')
-
 # It continues from the results in out/two; delete that folder after a change to the library.
-bench-two: $(TORCH)/ready ## Fine-tune a model on one machine and on two (root)
-	$(TORCH)/bin/python -m benchmarks.two
+bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (root)
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.two
 
 # It continues from the results in out/pace.
-bench-pace: $(TORCH)/race ## Compare wrap with its peers at the pace of a GPU (root)
+bench-pace: $(TORCH)/peers ## Compare wrap with its peers at the pace of a GPU (root)
 	$(TORCH)/bin/python -m benchmarks.pace
 
 # It continues from its results in out/; delete those of local steps after a change to the library.
 bench-loss: $(TORCH)/ready ## Measure what local steps cost on pretrained models
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.loss
-
-# It repeats no trial that is in benchmarks/race/trials.jsonl; without that file it takes an hour.
-# Tune all methods of the race by one search, on simulated trainings.
-bench-tuning: $(TORCH)/ready
-	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.race.search
 
 # It continues from out/tasks.jsonl; delete that file after a change to the library.
 bench-tasks: $(TORCH)/ready ## Measure what local steps cost on 20 tasks
@@ -250,6 +240,6 @@ $(TORCH)/deepspeed/ready: $(TORCH)/ready
 	DS_BUILD_OPS=0 $(ADD) --no-deps --upgrade --target $(@D) deepspeed==0.20.4 einops hjson py-cpuinfo
 	touch $@
 
-$(TORCH)/race: $(TORCH)/ready benchmarks/race/requirements.txt
-	$(ADD) -r benchmarks/race/requirements.txt
+$(TORCH)/peers: $(TORCH)/ready benchmarks/pace/requirements.txt
+	$(ADD) -r benchmarks/pace/requirements.txt
 	touch $@

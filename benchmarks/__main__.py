@@ -15,8 +15,6 @@ from benchmarks.readme import rewrite
 from benchmarks.report import Report
 
 SCRIPTS = ("host_mpi", "hosts_distant", "hosts_peers")
-# Whole trainings and simulations, of up to half an hour: only when they are asked for.
-LONG = ("simulate", "gpt_loss", "decoupled", "decoupled_quality")
 
 
 def main() -> int:
@@ -24,9 +22,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--rounds", type=int, help="turns of each way; default: the script's own")
     parser.add_argument("--keep", action="store_true", help="leave benchmarks/README.md as it is")
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(SCRIPTS + LONG)}")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(SCRIPTS)}")
     asked = parser.parse_args()
-    unknown = [name for name in asked.names if name not in SCRIPTS + LONG]
+    unknown = [name for name in asked.names if name not in SCRIPTS]
     if unknown:
         parser.error(f"there is no benchmark {unknown[0]!r}")
     reports, failed = [], 0

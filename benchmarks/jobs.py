@@ -81,11 +81,6 @@ def run_on_hosts(
         return _answer(hosts.run(_command(python, module, options), timeout_s=LIMIT_S, env=env))
 
 
-def run_alone(module: str, options: Mapping[str, Any], limit_s: float = LIMIT_S) -> Any:
-    """What a worker that needs no MPI returned, from a fresh process."""
-    return _answer(_run(_command(Path(sys.executable), module, options), {}, limit_s))
-
-
 def script(
     measure: Callable[[int], Report],
     worker: Callable[[Mapping[str, Any]], Any],

@@ -6,7 +6,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from testbed.network import address
 
 WRAP = (sys.executable, "-m", "localsgd.cli", "wrap")
 _LIMIT_S = 1500
+_QUIET = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1", "RUST_LOG": "error"}
 
 
 class Link(NamedTuple):
@@ -36,39 +37,45 @@ def launch(command: Sequence[str], link: Link | None, result: Path) -> tuple[Any
         The JSON in that file, and the messages of rank 0.
     """
     if not result.exists():
+        result.parent.mkdir(parents=True, exist_ok=True)
+        print(result.stem, flush=True)
+        size = 2 if link else 1
         try:
-            _run(command, link, result)
-        except NotAvailable as reason:
-            sys.exit(str(reason))
+            ended = run_on_hosts([command] * size, link, [_of_rank(it, size) for it in range(size)])
+        except SystemExit:
+            result.unlink(missing_ok=True)
+            raise
+        result.with_suffix(".log").write_text(ended.stderr)
     return json.loads(result.read_text()), result.with_suffix(".log").read_text()
 
 
-def _run(command: Sequence[str], link: Link | None, result: Path) -> None:
-    result.parent.mkdir(parents=True, exist_ok=True)
-    size, cores = 2 if link else 1, sorted(os.sched_getaffinity(0))
+def run_on_hosts(
+    commands: Sequence[Sequence[str]], link: Link | None, variables: Sequence[Mapping[str, str]]
+) -> subprocess.CompletedProcess[str]:
+    """Runs a command on each host, and returns the first one's output; exits if one fails."""
+    cores = sorted(os.sched_getaffinity(0))
     rate_gbit, delay_s = (link.rate_mbit / 1000, link.ping_ms / 4000) if link else (None, 0.0)
 
     def on_host(host: int) -> subprocess.CompletedProcess[str]:
-        pinned = ["taskset", "-c", str(cores[host]), "env", "-u", "LOCALSGD_LISTEN", *command]
-        return hosts.run_on(host, pinned, timeout_s=_LIMIT_S, env=_variables(host, size))
+        pinned = ["taskset", "-c", str(cores[host]), "env", "-u", "LOCALSGD_LISTEN"]
+        own = {**_QUIET, "GLOO_SOCKET_IFNAME": INTERFACE, "OMP_NUM_THREADS": "1", **variables[host]}
+        return hosts.run_on(host, [*pinned, *commands[host]], timeout_s=_LIMIT_S, env=own)
 
-    print(result.stem, flush=True)
-    with (
-        Hosts([1] * size, rate_gbit=rate_gbit, delay_s=delay_s) as hosts,
-        ThreadPoolExecutor() as pool,
-    ):
-        ended = [*pool.map(on_host, range(size))]
-    result.with_suffix(".log").write_text(ended[0].stderr)
+    try:
+        with (
+            Hosts([1] * len(commands), rate_gbit=rate_gbit, delay_s=delay_s) as hosts,
+            ThreadPoolExecutor() as pool,
+        ):
+            ended = [*pool.map(on_host, range(len(commands)))]
+    except NotAvailable as reason:
+        sys.exit(str(reason))
     if any(process.returncode for process in ended):
-        result.unlink(missing_ok=True)
         sys.exit("".join(process.stderr for process in ended))
+    return ended[0]
 
 
-def _variables(rank: int, size: int) -> dict[str, str]:
-    """Those of torchrun, and what keeps the libraries quiet."""
-    variables = {"RANK": rank, "WORLD_SIZE": size, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
-    named = {"MASTER_ADDR": address(0), "MASTER_PORT": 29500, "GLOO_SOCKET_IFNAME": INTERFACE}
-    quiet = {"HF_HUB_OFFLINE": 1, "HF_HUB_DISABLE_PROGRESS_BARS": 1, "RUST_LOG": "error"}
-    return {
-        name: str(it) for name, it in (variables | named | quiet | {"OMP_NUM_THREADS": 1}).items()
-    }
+def _of_rank(rank: int, size: int) -> dict[str, str]:
+    """The variables of torchrun."""
+    ranks = {"RANK": rank, "WORLD_SIZE": size, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
+    master = {"MASTER_ADDR": address(0), "MASTER_PORT": "29500"}
+    return {name: str(number) for name, number in ranks.items()} | master

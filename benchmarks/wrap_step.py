@@ -17,7 +17,23 @@ from typing import Any
 
 # The steps in a block, and the blocks of each job.
 MODELS = {"small": (4, 200), "LoRA": (1, 20)}
+_BATCH, _CONTEXT = 2, 128
+_NO_DROPOUT: dict[str, Any] = {"attn_pdrop": 0, "embd_pdrop": 0, "resid_pdrop": 0}
 _WRAP = [sys.executable, "-m", "localsgd.cli", "wrap", "--waiting", "0.99"]
+
+
+def model_of(kind: str) -> Any:
+    """A GPT of 182,000 parameters, or adapters for distilgpt2."""
+    import torch
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
+
+    torch.manual_seed(0)
+    if kind == "small":
+        config = GPT2Config(vocab_size=256, n_layer=2, n_embd=64, n_head=2, **_NO_DROPOUT)
+        return GPT2LMHeadModel(config)
+    model = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", **_NO_DROPOUT)
+    return get_peft_model(model, LoraConfig(r=16, target_modules="all-linear"))
 
 
 def train(kind: str) -> None:
@@ -25,14 +41,12 @@ def train(kind: str) -> None:
     import torch
     import torch.distributed as dist
 
-    from benchmarks.two.train import BATCH, CONTEXT, model_of
-
     dist.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(model_of(kind), gradient_as_bucket_view=True)
     optimizer = torch.optim.AdamW([it for it in model.parameters() if it.requires_grad], fused=True)
     while sys.stdin.readline():
         begin_s = time.perf_counter()
-        for tokens in torch.randint(256, (MODELS[kind][0], BATCH // 2, CONTEXT)):
+        for tokens in torch.randint(256, (MODELS[kind][0], _BATCH, _CONTEXT)):
             optimizer.zero_grad()
             model(tokens, labels=tokens).loss.backward()
             optimizer.step()

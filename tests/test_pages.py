@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
+from benchmarks.headline import headline
 from localsgd.cli.commands import localsgd
 from localsgd.cli.launcher import AS_ROOT, PLACEMENT
 from pages import (
@@ -171,10 +172,38 @@ def test_no_program_of_a_page_is_left_out() -> None:
     assert START in WITH_PROGRAM
 
 
-def test_the_speed_of_the_readme_was_measured() -> None:
-    """Each row of its table is one that bench-pace has written, without the setting."""
-    text = (ROOT / "benchmarks/README.md").read_text()
-    table = dict(re.findall(r"^<!-- (\w+) -->$(.*?)^<!-- end", text, re.M | re.S))["pace"]
-    measured = re.sub(r"\| period [^|]*", "", table).splitlines()
-    rows = re.findall(r"^\| .*bit/s.*$", (ROOT / "README.md").read_text(), re.M)
-    assert len(rows) == 4 and {*rows} <= {*measured}
+def test_the_table_of_the_readme_follows_from_the_measured_ones() -> None:
+    assert f"-->\n\n{headline()}\n\n<!--" in (ROOT / "README.md").read_text()
+
+
+def test_the_table_of_the_readme_has_the_times_that_are_worked_out_by_hand(tmp_path, monkeypatch):
+    pace = """| parameters, step | link | it chose | localsgd wrap | limit for DDP |
+|---|---|---|---|---|
+| float32 | slow | period 8, bits 2 | 80 % (70 %) | 10 % |
+"""
+    loss = """| task | one machine | 2 hosts |
+|---|---|---|
+| accumulates | 40 % (3.5) | 125 % (3.1) |
+| halves its batch | 60 % (3.4) | 50 % (3.5) |
+| bfloat16 | 90 % (3.2) | 10 % (3.9) |
+"""
+    for name, text in {"benchmarks/README.md": pace, "docs/loss.md": loss}.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr("benchmarks.headline.ROOT", tmp_path)
+    # Under wrap the tasks take 1 and 2.5, alone 2 and 1 / 0.6, and with DDP 10.
+    assert headline().endswith("| 80 % | 50 to 125 % | 0.50 to 1.50 | 0.10 to 0.25 |")
+
+
+@pytest.mark.parametrize("term", ["round", "fragment", "outer momentum"])
+def test_a_term_is_explained_where_a_page_first_uses_it(term: str) -> None:
+    """It is a link to the glossary, or in italics beside its meaning."""
+    unexplained = []
+    for page in set(PAGES) - {ROOT / "docs/concepts.md"}:
+        text = page.read_text("utf-8")
+        text = re.sub(r"\[([^]]*)\]\([^)]*#glossary\)|(?<!\*)\*([\w ]+)\*", r"<\1\2>", text)
+        prose = re.sub(r"```.*?```|`[^`]*`|\[[^]]*\]\([^)]*\)|(?m:^#[^\n]*)", "", text, flags=re.S)
+        first = re.search(rf"(<[^<>]*)?\b{term}s?\b(?! trip)", prose, re.I)
+        if first and not first[1]:
+            unexplained.append(page.name)
+    assert not unexplained

@@ -13,11 +13,18 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from benchmarks.loss.data import UNKNOWN, Samples
-from benchmarks.race.tasks import rate
 from localsgd.comm import Communicator, NotFiniteError
 from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD
 from localsgd.tuning import Inner, Setting
+
+
+def rate(step: int, steps: int) -> float:
+    """A factor that warms up for a twentieth of training, then decays to 0.05 along a cosine."""
+    rise = max(1, steps // 20)
+    if step < rise:
+        return (step + 1) / rise
+    return 0.525 + 0.475 * math.cos(math.pi * (step - rise) / (steps - rise))
 
 
 @dataclass(frozen=True)

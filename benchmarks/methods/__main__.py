@@ -15,7 +15,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from benchmarks.jobs import ROOT, run_here
 from benchmarks.methods import orderings, page, settings
 from benchmarks.methods.results import Result
-from benchmarks.readme import commit, machine
+from benchmarks.readme import machine, release
 
 WORKERS = 4
 TASKS = {"digits": settings.digits, "chars": settings.chars}
@@ -41,7 +41,7 @@ def main() -> None:
     modules = {task: importlib.import_module(f"benchmarks.methods.{task}") for task in TASKS}
     measures = {task: module.MEASURES for task, module in modules.items()}
     page.write(
-        asked.into, results, measures, goals, f"`make bench-methods`, {commit()}; {machine()}"
+        asked.into, results, measures, goals, f"`make bench-methods`, {release()}; {machine()}"
     )
     for goal in goals:
         print(goal)

@@ -30,7 +30,7 @@ def write(
 
     Args:
         measures: of every task, in words.
-        made: command, machine and commit, in words.
+        made: command, version and machine, in words.
     """
     lines = ["# Loss and bytes by method", "", *_INTRODUCTION, ""]
     for task, found in results.items():

@@ -1,9 +1,9 @@
-"""Runs what is not in out/pace yet, and rewrites the table. Needs root."""
+"""Runs what is not in out/pace yet, and rewrites its table and the README's. Needs root."""
 
 from __future__ import annotations
 
+from benchmarks.headline import rewrite_headline
 from benchmarks.pace.runs import DISTANT, ROWS, Row, Run, briefly, run
-from benchmarks.race.entries import POST_LOCAL, TORCHFT
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
 
@@ -13,6 +13,10 @@ _FIRST_STEPS = 4
 
 def _percent(share: float) -> str:
     return f"{100 * share:.0f} %"
+
+
+def _range(shares: list[float]) -> str:
+    return f"{100 * min(shares):.0f} to {_percent(max(shares))}"
 
 
 def _cells(ours: Run) -> list[str]:
@@ -25,7 +29,7 @@ def _streaming(row: Row, period: int) -> float:
     fewest = next(it for it in range(2, period + 1) if period % it == 0)
     outer = {"outer_lr": 0.7, "outer_momentum": 0.9}
     return max(
-        row.of_peer(TORCHFT, period, fragments=it, delay=period // it - 1, **outer)
+        row.of_peer("torchft", period, fragments=it, delay=period // it - 1, **outer)
         for it in (1, fewest)
     )
 
@@ -38,13 +42,14 @@ def computing() -> Report:
     )
     report = Report("pace", question, command="make bench-pace")
     report.columns = ["parameters, step", "link", "it chose", "first step", "localsgd wrap"]
-    report.columns += [TORCHFT, POST_LOCAL, "limit without compression", "limit for DDP"]
+    report.columns += ["torchft's DiLoCo", "torch's post-local SGD"]
+    report.columns += ["limit without compression", "limit for DDP"]
     for row in ROWS:
         # It leaves the compiled loops on disk.
         row._replace(steps=_FIRST_STEPS).wrapped()
         ours, name = row.wrapped(), f"{row}, {row.link}"
         period = ours.setting.period or 8
-        peers = _streaming(row, period), row.of_peer(POST_LOCAL, period)
+        peers = _streaming(row, period), row.of_peer("post-local", period)
         # DDP can send during the backward pass.
         ddp = row.step_s / max(row.step_s, row.step_s / 3 + row.sending_s)
         shares = map(_percent, [*peers, min(1, period * row.step_s / row.sending_s), ddp])
@@ -65,16 +70,18 @@ def computing() -> Report:
     runs = [ROWS[0].wrapped(number=it) for it in range(_REPEATS)]
     periods = [it.setting.period or 1 for it in runs]
     report.goals.append(Goal("spread", "periods", max(periods) / min(periods), 1.5, False, "times"))
-    shares_of_runs = [it.late for it in runs]
+    late = _range([it.late for it in runs])
+    whole = _range([it.whole for it in runs])
     corrections = max(it.settings for it in runs) - 1
     report.goals.append(Goal("corrections", "first row", corrections, 1, False, "times"))
     report.notes.append(
-        f"{_REPEATS} runs of the first row ended with periods of {min(periods)} to {max(periods)}, "
-        f"and computed for {_percent(min(shares_of_runs))} to {_percent(max(shares_of_runs))}. "
-        f"None changed its first setting more than {corrections} time{'s' * (corrections != 1)}."
+        f"{_REPEATS} runs of the first row ended with a period of at most {max(periods)}, "
+        f"and computed for {late} ({whole}). "
+        f"The most corrections of the first setting in one run: {corrections}."
     )
     return report
 
 
 if __name__ == "__main__":
     publish([computing()])
+    rewrite_headline()

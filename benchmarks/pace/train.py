@@ -67,10 +67,10 @@ def distributed(given: argparse.Namespace, model: nn.Module) -> Iterator[tuple[n
     """The module and the optimizer for the loop."""
     optimizer = AdamW(model.parameters())
     if given.peer:
-        from benchmarks.race.methods import METHODS
+        from benchmarks.pace.peers import PEERS
 
-        with METHODS[given.peer](model, [optimizer], **given.options) as training:
-            yield training.module, training.optimizers[0]
+        with PEERS[given.peer](model, optimizer, **given.options) as stepping:
+            yield model, stepping
     else:
         yield DistributedDataParallel(model), optimizer
 
@@ -94,7 +94,7 @@ def main() -> None:
     parser.add_argument("dtype", type=lambda name: getattr(torch, name))
     parser.add_argument("step_s", type=float)
     parser.add_argument("--collectives", type=int, default=0, help="small ones, in every step")
-    parser.add_argument("--peer", help="a method of the race instead of DDP")
+    parser.add_argument("--peer", help="one of peers.py instead of DDP")
     parser.add_argument("--options", type=json.loads, default={}, help="the peer's")
     given = parser.parse_args()
     dist.init_process_group("gloo")

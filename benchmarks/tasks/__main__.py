@@ -2,15 +2,11 @@
 training, its schedule shortened, reaches the same held-out loss. Means are geometric.
 
     tasks     all tasks with 2, 4 and 16 workers, at the bytes of 2 bits every 8, 32 and 128 steps
-    race      the race's GPT, simulated, with 100 times fewer bytes than DDP
     programs  the fixed costs on a slow link, and a GAN in torch
     many      two tasks with 64 workers
-    links     AutoSGD itself chooses on simulated links; speed is efficiency · share of computing.
-              It has 2 and 4 workers on one link; tasks kept aside also have 16, or other links
 
-These parts only run if you name them:
+This part only runs if you name it:
 
-    all-links all cells of that table, which takes hours
     tune      the best rate, beta2 and decay of synchronous training
 """
 
@@ -31,7 +27,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("parts", nargs="*", default=["tasks", "race", "programs", "many", "links"])
+    parser.add_argument("parts", nargs="*", default=["tasks", "programs", "many"])
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS), metavar="NAME")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--processes", type=int, default=os.cpu_count())

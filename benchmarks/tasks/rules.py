@@ -15,7 +15,7 @@ def plain(task: Task, workers: int, period: int) -> Setting:
 
 
 def fixed(task: Task, workers: int, period: int) -> Setting:
-    """The same numbers for any workers, tuned on the race's GPT: AutoSGD of commit 5cfa8ccd."""
+    """The same numbers for any workers, tuned on one small GPT: AutoSGD of version 0.1.0."""
     if task.inner == "muon":
         return Setting(period, 2, outer_momentum=0.6 if period > 24 else 0.5, lr_factor=0.6)
     if task.inner == "adam":

@@ -11,7 +11,6 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.tasks.baselines import SHARES, efficiency, synchronous
-from benchmarks.tasks.library import Outcome, trained
 from benchmarks.tasks.simulation import simulated
 from benchmarks.tasks.suite import TASKS
 from benchmarks.tasks.task import Task
@@ -34,12 +33,6 @@ class Runs:
     def simulated(self, name: str, setting: Setting, workers: int) -> float:
         task, words = TASKS[name], f"{workers} workers, {setting}"
         return fmean(self._each(name, task, words, partial(simulated, task, setting, workers)))
-
-    def in_library(self, name: str, workers: int, link_steps: float) -> Outcome:
-        task, words = TASKS[name], f"{workers} workers, link of {link_steps} steps"
-        found = self._each(name, task, words, lambda it: trained(task, workers, link_steps, it))
-        losses, shares, settings = zip(*found, strict=True)
-        return Outcome(fmean(losses), fmean(shares), settings[0])
 
     def efficiency(self, name: str, loss: float) -> float:
         task = TASKS[name]

@@ -10,13 +10,9 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import redirect_stdout
 from functools import partial
-from itertools import chain, product
-from statistics import fmean, geometric_mean
+from itertools import product
+from statistics import geometric_mean
 
-from benchmarks.race import entries
-from benchmarks.race.runs import Entry
-from benchmarks.race.search import SEEDS
-from benchmarks.race.simulation import last_loss
 from benchmarks.report import Goal
 from benchmarks.tasks.baselines import tuned
 from benchmarks.tasks.programs import error_of_gan, share_of_computing
@@ -27,7 +23,7 @@ from benchmarks.tasks.task import Task
 from localsgd.tuning import Setting
 
 Rule = Callable[[Task, int, int], Setting]
-WORKERS, PERIODS, LINKS = (2, 4, 16), (8, 32, 128), (100, 400, 1600)
+WORKERS, PERIODS = (2, 4, 16), (8, 32, 128)
 
 
 def _percent(values: Iterable[float]) -> str:
@@ -105,36 +101,6 @@ def many(runs: Runs, names: Sequence[str]) -> None:
         _row(name, *(_percent(map(cell, PERIODS)) for cell in rules))
 
 
-def links(runs: Runs, names: Sequence[str], *, is_whole: bool = False) -> None:
-    def cell(of: Sequence[str], workers: int, link: int, *, is_speed: bool) -> str:
-        if not is_whole and (link != 400) + (workers == 16) > (of[0] in KEPT_ASIDE):
-            return "-"
-        outcomes = ((name, runs.in_library(name, workers, link)) for name in of)
-        found = (runs.efficiency(n, it.loss) * it.computing**is_speed for n, it in outcomes)
-        return _percent([geometric_mean(found)])
-
-    def row(title: str, of: Sequence[str]) -> None:
-        columns = product(WORKERS, (False, True))
-        _row(title, *("/".join(cell(of, n, it, is_speed=s) for it in LINKS) for n, s in columns))
-
-    title = f"AutoSGD itself, in %, if an exact average takes {'/'.join(map(str, LINKS))} steps"
-    _head(title, "task", *chain(*((f"efficiency, {it} workers", "speed") for it in WORKERS)))
-    for title, group in _groups(names).items():
-        for name in group:
-            row(name, [name])
-        row(f"**{title}**", group)
-
-
-def race(runs: Runs) -> None:
-    def loss(entry: Entry) -> float:
-        key = f"the race's {entry.method}; {entry.settings}"
-        return fmean(runs.once(f"{key}, seed {it}", partial(last_loss, entry, it)) for it in SEEDS)
-
-    above = 100 * (loss(entries.FEW_BYTES) / loss(entries.BASELINE) - 1)
-    goal = Goal("the race's GPT", "simulated", above, 2.5, False, "% above synchronous loss")
-    print(f"\n{goal}")
-
-
 def programs(runs: Runs) -> None:
     share = 100 * runs.once("fixed costs", share_of_computing)
     error = max(runs.once(f"GAN in torch, seed {it}", partial(error_of_gan, it)) for it in (0, 1))
@@ -155,11 +121,9 @@ def tune(runs: Runs, names: Sequence[str]) -> None:
 OF_TASKS: dict[str, Callable[[Runs, Sequence[str]], None]] = {
     "tasks": tasks,
     "many": many,
-    "links": links,
-    "all-links": partial(links, is_whole=True),
     "tune": tune,
 }
-OTHERS = {"race": race, "programs": programs}
+OTHERS = {"programs": programs}
 
 
 def report(given: argparse.Namespace, parts: Sequence[str], names: Sequence[str]) -> None:

@@ -1,1 +1,1 @@
-"""Is a second machine worth it? Fine-tunes a real model on one host and on two: make bench-two."""
+"""The worked run of docs/two-machines.md, on one host and on two: make bench-two."""

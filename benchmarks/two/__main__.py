@@ -1,105 +1,146 @@
-"""Runs what is not in out/two yet, and rewrites the tables. Needs root."""
+"""Runs what is not in out/two yet, and rewrites the page's table and picture. Needs root."""
 
 from __future__ import annotations
 
+import argparse
+import os
 import re
+import shutil
+import subprocess
 import sys
 import sysconfig
-from collections.abc import Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from statistics import fmean
+from typing import NamedTuple
 
-import numpy as np
 import torch
-from transformers import AutoTokenizer
+from matplotlib.figure import Figure
+from plain_trainer import HELD_OUT, samples_of
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.jobs import ROOT
-from benchmarks.readme import publish
-from benchmarks.report import Goal, Report, shown
-from benchmarks.two.train import CONTEXT, PRETRAINED, STEPS, model_of
-from benchmarks.two_hosts import WRAP, Link, launch
+from benchmarks.readme import processor, with_part
+from benchmarks.two_hosts import Link, run_on_hosts
+from testbed.network import address
 
-_COMMAND, _FOLDER = "make bench-two", ROOT / "out/two"
-_TOKENS = _FOLDER / "tokens.pt"
-_FAST, _SLOW = Link(10_000), Link(100, 30)
-# The loss to reach, relative to that of one machine, or of equal ones.
-_TARGET = 1.01
+_FOLDER = ROOT / "out/two"
+_TEXT = _FOLDER / "text.txt"
+_MODEL, _LENGTH = "distilbert/distilgpt2", 128
+_LINK = Link(1000)
+_ALONE, _DDP, _WRAPPED = "one machine", "DDP on two", "wrap on two"
+_COLORS = {_ALONE: "#66788a", _DDP: "#2a6fb0", _WRAPPED: "#d1341f"}
+
+
+class Run(NamedTuple):
+    """The times and losses of a training's evaluations, and the loss of its saved model."""
+
+    seconds: list[float]
+    losses: list[float]
+    saved_loss: float
 
 
 def prepare() -> None:
-    """Fetches the model, since the hosts reach only each other, and tokenizes Python's source."""
-    if _TOKENS.exists():
-        return
-    model_of("whole")
+    """Fetches the model, since the hosts reach only each other, and makes the page's text."""
+    AutoTokenizer.from_pretrained(_MODEL)
+    AutoModelForCausalLM.from_pretrained(_MODEL)
     paths = sorted(Path(sysconfig.get_path("stdlib")).glob("[a-f]*.py"))
-    text = " ".join("".join(path.read_text("utf-8") for path in paths).split())
-    tokens = AutoTokenizer.from_pretrained(PRETRAINED)(text, verbose=False)["input_ids"]
-    rows = torch.tensor(tokens[: len(tokens) // CONTEXT * CONTEXT]).view(-1, CONTEXT)
     _FOLDER.mkdir(parents=True, exist_ok=True)
-    torch.save(rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))], _TOKENS)
+    text = "".join(path.read_text("utf-8") for path in paths)
+    _TEXT.write_text(re.sub(" +", " ", text), "utf-8")
 
 
-def _run(program: str, link: Link | None, prefix: Sequence[str] = ()) -> tuple[Any, str]:
-    """Its result and its messages."""
-    path = _FOLDER / f"{program}-{link.rate_mbit if link else 'alone'}.json"
-    command = [sys.executable, "-m", f"benchmarks.two.{program}", str(_TOKENS), str(path)]
-    return launch([*prefix, *command], link, path)
+def commands(way: str) -> list[list[str]]:
+    """Those of the page, for each host."""
+    script = [str(ROOT / "examples/plain_trainer.py"), str(_TEXT)]
+    if way == _ALONE:
+        return [["python", *script]]
+    launcher = ["localsgd", "wrap", "torchrun"] if way == _WRAPPED else ["torchrun"]
+    job = ["--nnodes", "2", "--master-addr", address(0)]
+    return [[*launcher, *job, "--node-rank", str(host), *script] for host in range(2)]
 
 
-def trainings() -> Report:
-    question = (
-        f"An unchanged DDP script fine-tunes `{PRETRAINED}` (82 M parameters) for {STEPS} steps of "
-        "512 tokens: on one machine, and under `localsgd wrap` on two."
+def run(way: str, programs: Path) -> Run:
+    """Each host has its own folder, and finds the commands in ``programs``."""
+    folder = _FOLDER / way.replace(" ", "-")
+    log = folder / "log.txt"
+    if not log.exists():
+        print(way, flush=True)
+        shutil.rmtree(folder, ignore_errors=True)
+        in_folders = []
+        for host, command in enumerate(commands(way)):
+            (folder / str(host)).mkdir(parents=True)
+            in_folders.append(["env", "--chdir", str(folder / str(host)), *command])
+        variables = [{"PATH": f"{programs}:{os.environ['PATH']}"}] * len(in_folders)
+        ended = run_on_hosts(in_folders, None if way == _ALONE else _LINK, variables)
+        log.write_text(ended.stderr + ended.stdout)
+    found = re.findall(r"held-out loss ([\d.]+) after (\d+) s", log.read_text())
+    return Run(
+        seconds=[float(seconds) for _, seconds in found],
+        losses=[float(loss) for loss, _ in found],
+        saved_loss=held_out_loss(folder / "0/finetuned"),
     )
-    report = Report("two", question, command=_COMMAND)
-    report.columns = [
-        "link",
-        "seconds",
-        "forward pass",
-        "held-out loss",
-        "it ended with",
-        "waiting",
+
+
+@torch.no_grad()
+def held_out_loss(saved: Path) -> float:
+    model = AutoModelForCausalLM.from_pretrained(saved)
+    samples = samples_of(_TEXT, AutoTokenizer.from_pretrained(saved), _LENGTH)[:HELD_OUT]
+    rows = torch.stack([sample["input_ids"] for sample in samples])
+    # The Trainer divides by all tokens, also the first of a sequence, which is never predicted.
+    return fmean(
+        model(batch, labels=batch, num_items_in_batch=batch.numel()).loss.item()
+        for batch in torch.split(rows, 4)
+    )
+
+
+def versions(programs: Path) -> str:
+    """Those in the environment that has trained."""
+    names = "localsgd", "torch", "transformers"
+    code = f"from importlib.metadata import version; print(*map(version, {names}))"
+    found = subprocess.check_output([programs / "python", "-I", "-c", code], text=True).split()
+    return ", ".join(f"{name} {version}" for name, version in zip(names, found, strict=True))
+
+
+def table(runs: Mapping[str, Run], programs: Path) -> str:
+    lines = [
+        "| | seconds | relative to one machine | held-out loss of the saved model |",
+        "|---|---|---|---|",
     ]
-    for link in (None, _FAST, _SLOW):
-        run, said = _run("train", link, WRAP if link else ())
-        ended = re.findall(r"in the end with (.*?)\. .* waited for (\d+%)", said) or [("", "")]
-        times = f"{run['seconds']:.0f}", shown(run["forward_s"])
-        report.rows.append([str(link or "one machine"), *times, f"{run['loss']:.3f}", *ended[0]])
-    report.notes.append(
-        "These are single runs, and the speed of a core drifts by a quarter; the forward pass "
-        "shows it. The rate was not tuned, so a lower loss is no gain. Waiting includes the start."
-    )
-    return report
+    for way, found in runs.items():
+        seconds = found.seconds[-1]
+        relative = seconds / runs[_ALONE].seconds[-1]
+        lines.append(f"| {way} | {seconds:.0f} | {relative:.2f} | {found.saved_loss:.3f} |")
+    method = f"`make bench-two` on {processor()}, with {versions(programs)}."
+    return "\n".join(["", *lines, "", method, ""])
 
 
-def unlike() -> Report:
-    question = (
-        "How much does a slower second machine add with `by_speed=True`? A GPT of 3.7 M "
-        f"parameters trains at {_SLOW}, with 3,072 tokens per step, and busy processes take the "
-        "second machine's core. These are samples per second."
+def draw(runs: Mapping[str, Run], path: Path) -> None:
+    figure = Figure(figsize=(6.4, 3.4), layout="constrained")
+    axes = figure.subplots()
+    for way, found in runs.items():
+        # The loss before training would flatten the rest.
+        axes.plot(found.seconds[1:], found.losses[1:], "o-", color=_COLORS[way], label=way)
+    axes.set(xlabel="seconds", ylabel="held-out loss", xlim=(0, None))
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(alpha=0.2)
+    axes.legend(frameon=False)
+    figure.savefig(path, dpi=130)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--environment", type=Path, default=sys.prefix, help="the virtual environment that trains"
     )
-    report, runs = Report("two_unlike", question, command=_COMMAND), _run("unlike", _SLOW)[0]
-    report.columns = ["slower by", "first", "second", "both", "whole run", "batches", "loss"]
-    batch, equal_loss = 2 * runs["1"]["samples"][0], runs["1"]["loss"]
-    for slowdown, run in runs.items():
-        first, second = (batch / it for it in run["alone_s"])
-        seconds, own = run["seconds"], run["samples"][-1]
-        both, whole = (batch / np.mean(it) for it in (seconds[len(seconds) // 3 :], seconds))
-        rates = [f"{it:.1f} ({it / (first + second):.0%})" for it in (both, whole)]
-        cells = [f"{first:.1f}", f"{second:.1f}", *rates, f"{own} and {batch - own}"]
-        report.rows.append([slowdown, *cells, f"{run['loss']:.3f}"])
-        report.goals += [
-            Goal("sum", slowdown, both / (first + second), 0.9, True, "of both machines"),
-            Goal("faster", slowdown, both / first, 1, True, "times the first machine"),
-            Goal("unlike-loss", slowdown, run["loss"] / equal_loss, _TARGET, False, "times"),
-        ]
-    report.notes.append(
-        f"Runs have {len(seconds)} steps and begin with equal batches; *both* leaves out the "
-        "first third. Parentheses are relative to the sum of the machines, each with a whole batch."
-    )
-    return report
+    programs = parser.parse_args().environment.resolve() / "bin"
+    prepare()
+    runs = {way: run(way, programs) for way in (_ALONE, _DDP, _WRAPPED)}
+    page = ROOT / "docs/two-machines.md"
+    page.write_text(with_part(page.read_text(), "two", table(runs, programs)))
+    draw(runs, ROOT / "docs/pictures/two-machines.png")
+    print(table(runs, programs))
 
 
 if __name__ == "__main__":
-    prepare()
-    publish([trainings(), unlike()])
+    main()

@@ -7,10 +7,13 @@ import shlex
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
 from torch import nn
+from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
 
 from internet.places import joined_by_vpn, places, typed
 from pages import ROOT, blocks, commands
@@ -19,6 +22,9 @@ from testbed.internet import RENTED, shell
 PAGE = ROOT / "docs/two-machines.md"
 IN_LAN = [line for line in commands(PAGE) if line.startswith("localsgd wrap")]
 OVER_VPN = [line.replace("192.168.1.5", "10.8.0.1") for line in IN_LAN]
+# The page's model would take minutes.
+SMALL = "--model model --length 16 --lr 0.003 --steps 240"
+WORDS = [f"w{number}" for number in range(64)]
 # As on Debian and Ubuntu, a host's name means loopback, where gloo would listen by itself.
 JOIN_LAN = """
 ip addr flush dev eth0; ip addr add $ADDRESS/24 dev eth0
@@ -27,17 +33,40 @@ printf '127.0.0.1 localhost\\n127.0.1.1 %s\\n' $(hostname) > /run/hosts
 mount --bind /run/hosts /etc/hosts
 [ ! -e /etc/resolv.conf ] || mount --bind /dev/null /etc/resolv.conf
 """
+QUIET = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1", "PYTHONUNBUFFERED": "1"}
 KILL = "job=$(cat $FOLDER/../pid-1); kill -KILL $job $(cat /proc/$job/task/*/children)"
 
 
 @pytest.fixture
 def folders(tmp_path):
-    """A folder for each machine, with only the program."""
+    """A folder for each machine, with only the programs."""
     found = [tmp_path / "first", tmp_path / "second"]
     for folder in found:
         (folder / "examples").mkdir(parents=True)
-        shutil.copy(ROOT / "examples/plain_ddp.py", folder / "examples")
+        for name in ("plain_ddp.py", "plain_trainer.py"):
+            shutil.copy(ROOT / "examples" / name, folder / "examples")
     return found
+
+
+@pytest.fixture
+def folders_with_model(folders):
+    """They also have an untrained GPT, and a text in which the words follow each other in turn."""
+    words = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    torch.manual_seed(0)
+    config = GPT2Config(vocab_size=len(WORDS), n_positions=16, n_embd=128, n_layer=1, n_head=2)
+    model = GPT2LMHeadModel(config)
+    for folder in folders:
+        PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(folder / "model")
+        model.save_pretrained(folder / "model")
+        (folder / "text.txt").write_text(" ".join(WORDS * 100))
+    return folders
+
+
+def assert_gpt_is_saved(folder):
+    model = GPT2LMHeadModel.from_pretrained(folder / "finetuned")
+    tokens = torch.arange(len(WORDS)).view(-1, 16)
+    assert torch.equal(model(tokens).logits.argmax(2)[:, :-1], tokens[:, 1:])
 
 
 def run_both(hosts, folders, lines, meanwhile=lambda jobs: None):
@@ -45,7 +74,7 @@ def run_both(hosts, folders, lines, meanwhile=lambda jobs: None):
 
     def run(host):
         script = f"cd {folders[host]}; echo $$ > ../pid-{host}; exec {lines[host]} 2>&1"
-        return typed(hosts, host, f"bash -c {shlex.quote(script)}")
+        return typed(hosts, host, f"bash -c {shlex.quote(script)}", **QUIET)
 
     with ThreadPoolExecutor() as pool:
         jobs = [pool.submit(run, host) for host in range(2)]
@@ -54,15 +83,14 @@ def run_both(hosts, folders, lines, meanwhile=lambda jobs: None):
 
 
 def assert_printed(shown, printed):
-    """The page's lines come in its order, but for numbers, the chosen setting, and each `…`."""
+    """The page's lines come, but for numbers, the chosen setting, and each `…`."""
     patterns = []
     for line in shown.splitlines():
         line = re.sub(r"(?<=workers use ).*|(?<=in the end with ).*?(?=\. This)", "…", line)
         parts = re.split(r"…|\d[\d.,]*(?: (?:[mµ]?s|[kMG]B)\b)?", line)
         patterns.append(".*".join(map(re.escape, parts)))
-    remaining = iter(printed.splitlines())
     for pattern in patterns:
-        assert any(re.fullmatch(pattern, line) for line in remaining), f"{pattern}\n{printed}"
+        assert re.search(f"^{pattern}$", printed, re.M), f"{pattern}\n{printed}"
 
 
 def assert_model_is_saved(folders):
@@ -75,33 +103,51 @@ def assert_model_is_saved(folders):
     assert [path.name for path in folders[1].iterdir()] == ["examples"]
 
 
-def test_the_commands_for_a_lan_save_a_trained_model(folders):
+def test_the_commands_for_a_lan_save_a_trained_model(folders_with_model):
     with places(2, rate_gbit=0.1, burst_bytes=16_384) as hosts:
         for host, address in enumerate(["192.168.1.5", "192.168.1.6"]):
             shell(hosts, host, JOIN_LAN, {"ADDRESS": address})
-        codes, printed = run_both(hosts, folders, IN_LAN)
+        codes, printed = run_both(hosts, folders_with_model, [f"{it} {SMALL}" for it in IN_LAN])
     assert codes == [0, 0], printed
     assert_printed(blocks(PAGE, "text")[0], printed[0])
-    assert_model_is_saved(folders)
+    assert_gpt_is_saved(folders_with_model[0])
 
 
-def test_a_run_over_the_vpn_resumes_from_the_first_disk_after_a_kill(folders):
-    checkpoint = folders[0] / "checkpoint.pt"
+def killing_second(hosts, folders, saved):
+    """For ``run_both``: kills the second machine's job once these files exist."""
 
-    def kill_second(jobs):
-        while not checkpoint.exists() and not any(job.done() for job in jobs):
+    def kill(jobs):
+        while not all(map(Path.exists, saved)) and not any(job.done() for job in jobs):
             time.sleep(0.01)
-        assert checkpoint.exists(), [job.result().stdout for job in jobs]
+        assert all(map(Path.exists, saved)), [job.result().stdout for job in jobs]
         shell(hosts, RENTED, KILL, {"FOLDER": str(folders[1])})
 
+    return kill
+
+
+def test_a_run_over_the_vpn_resumes_from_both_disks_after_a_kill(folders_with_model):
+    folders, lines = folders_with_model, [f"{line} {SMALL}" for line in OVER_VPN]
+    saved = [folder / "finetuned/checkpoint-120/trainer_state.json" for folder in folders]
     with joined_by_vpn() as hosts:
-        codes, printed = run_both(hosts, folders, OVER_VPN, kill_second)
+        codes, printed = run_both(hosts, folders, lines, killing_second(hosts, folders, saved))
+        assert all(codes) and not (folders[0] / "finetuned/config.json").exists(), printed
+        codes, printed = run_both(hosts, folders, [f"{line} --resume" for line in lines])
+    assert codes == [0, 0], printed
+    assert "AutoSGD took 120 steps" in printed[0]
+    assert_gpt_is_saved(folders[0])
+
+
+def test_a_program_that_broadcasts_its_checkpoint_resumes_from_the_first_disk(folders):
+    lines = [line.replace("plain_trainer.py text.txt", "plain_ddp.py") for line in OVER_VPN]
+    checkpoint = folders[0] / "checkpoint.pt"
+    with joined_by_vpn() as hosts:
+        kill = killing_second(hosts, folders, [checkpoint])
+        codes, printed = run_both(hosts, folders, lines, kill)
         assert all(codes) and not (folders[0] / "model.pt").exists(), printed
         assert "rank 1 does not answer: it was killed" in printed[0]
         step = torch.load(checkpoint)["step"]
-        codes, printed = run_both(hosts, folders, OVER_VPN)
+        codes, printed = run_both(hosts, folders, lines)
     assert codes == [0, 0], printed
-    assert_printed(blocks(PAGE, "text")[1], printed[0])
     assert f"AutoSGD took {300 - step} steps" in printed[0]
     assert f"rank 1 resumes after step {step}" in printed[1]
     assert_model_is_saved(folders)

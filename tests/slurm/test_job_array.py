@@ -1,6 +1,7 @@
 """The job array of ``docs/sites.md``, which jobs of a higher partition preempt."""
 
 import json
+import re
 from pathlib import Path
 
 from pages import ROOT, blocks
@@ -8,7 +9,11 @@ from site_jobs import assert_once_per_epoch, merges
 from slurm.cluster import LIMIT_S, submit
 from testbed.slurm import GRACE_S, Slurm
 
-(SCRIPT,) = [it for it in blocks(ROOT / "docs/sites.md", "bash") if it.startswith("#!")]
+(SCRIPT,) = [it for it in blocks(ROOT / "docs/slurm.md", "bash") if "--requeue" in it]
+CHANGES = re.findall(r"^\| `(.+)` \| `([^`]+)` \|$", (ROOT / "docs/sites.md").read_text(), re.M)
+for old, new in CHANGES:
+    assert old in SCRIPT, old
+    SCRIPT = SCRIPT.replace(old, new)
 # It trains slowly until the test creates a file.
 PROGRAM = """
 import json, time

@@ -1,0 +1,85 @@
+"""The peers, each set up as its own documentation says; they yield the optimizer for the loop.
+
+All workers start from the same parameters, so peers are told not to broadcast them.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+import torchft.local_sgd
+from torch import nn
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.optim import PostLocalSGDOptimizer
+from torch.optim import Optimizer
+from torchft.coordination import LighthouseServer
+
+from localsgd.torch import world
+
+
+@contextmanager
+def post_local(model: nn.Module, inner: Optimizer, *, period: int) -> Iterator[Optimizer]:
+    """Without a synchronous phase, in which it is DDP; so it needs neither DDP nor the hook."""
+    averager = PeriodicModelAverager(period, warmup_steps=period - 1)
+    yield PostLocalSGDOptimizer(inner, averager)
+
+
+@contextmanager
+def torchft_diloco(
+    model: nn.Module,
+    inner: Optimizer,
+    *,
+    period: int,
+    outer_lr: float,
+    outer_momentum: float,
+    fragments: int = 1,
+    delay: int = 0,
+) -> Iterator[Optimizer]:
+    """Each worker is a replica group. Its servers listen within the host's network namespace."""
+    # It warns of NCCL's flight recorder, also without NCCL.
+    logging.getLogger("torchft").setLevel(logging.ERROR)
+    comm, own = world(), socket.gethostbyname(socket.gethostname())
+    lighthouse = LighthouseServer(f"{own}:0", comm.size) if comm.rank == 0 else None
+    store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
+    manager = torchft.Manager(
+        torchft.ProcessGroupGloo(timedelta(seconds=60)),
+        load_state_dict=None,
+        state_dict=None,
+        min_replica_size=comm.size,
+        use_async_quorum=False,
+        rank=0,
+        world_size=1,
+        store_addr=own,
+        store_port=store.port,
+        lighthouse_addr=comm.collect(lighthouse and lighthouse.address())[0],
+        replica_id=str(comm.rank),
+        hostname=own,
+        heartbeat_interval=timedelta(seconds=1),
+        init_sync=False,
+    )
+    manager.start_quorum()
+    parts = [nn.ParameterList() for _ in range(fragments)]
+    for param in sorted(model.parameters(), key=torch.numel, reverse=True):
+        min(parts, key=lambda part: sum(map(torch.numel, part))).append(param)
+    outer = [torch.optim.SGD(part, outer_lr, outer_momentum, nesterov=True) for part in parts]
+    options = {"pin_memory": False, "use_bucketization": True}
+    streaming = {"fragment_sync_delay": delay}
+    with torchft.local_sgd.DiLoCo(manager, parts, inner, outer, period, **options, **streaming):
+        yield inner
+    assert manager.errored() is None and manager.num_participants() == comm.size
+    comm.barrier()
+    manager.shutdown(wait=False)
+    if lighthouse is not None:
+        lighthouse.shutdown()
+
+
+PEERS: dict[str, Callable[..., AbstractContextManager[Optimizer]]] = {
+    "post-local": post_local,
+    "torchft": torchft_diloco,
+}

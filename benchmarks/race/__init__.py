@@ -1,1 +1,0 @@
-"""The race: which method trains the same model to the same loss first, over which link?"""
