@@ -30,6 +30,8 @@ _RESERVE = 0.3
 _MOST_CORRECTION = 4
 # With those of compression, probes take about this many times as long as the exact ones.
 _ALL_PROBES = 3
+# With fewer values, headers and short blocks are much of a round, which only a probe shows.
+_ESTIMATED_VALUES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -171,10 +173,12 @@ class Meter:
         return self._with_reserve(costs)
 
     def with_estimate(self, costs: Costs, size: Size, begin_s: float) -> Costs:
-        """As ``with_compression``, but estimates it. Collective.
+        """As ``with_compression``, but estimates it for all but tiny models. Collective.
 
         A probe of it would delay the first step by seconds, and real rounds are timed soon.
         """
+        if size.values < _ESTIMATED_VALUES:
+            return self.with_compression(costs, size, begin_s)
         own = [self._comm.now() - begin_s, thread_count()]
         seconds, threads = zip(*self._comm.collect_ranks(own, label=LABEL), strict=True)
         self.probes_s = _ALL_PROBES * max(seconds)

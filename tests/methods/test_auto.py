@@ -99,11 +99,17 @@ def test_a_first_guess_probes_no_compression_and_needs_no_correction(workers, me
     caplog.set_level(logging.DEBUG, "localsgd")
 
     def work(comm):
-        params, training = start(comm)
-        train(params, training, 60)
-        return training.averager.plan.past
+        params = Arena({name: np.zeros(1 << 18, np.float32) for name in "abcd"}, comm)
+        training = AutoSGD(optim.AdamW(params, lr=0.01))
+        params.grad.flat[:] = comm.rank + 1
+        for _ in range(48):
+            training.step()
+        return training.averager.plan.past, 48 / comm.computed()
 
-    past = on_link(100, work, workers=workers).results[0]
+    # Exact gradients take about 100 steps.
+    link = {"network": "wan=400kbit/s,1ms", "step_time_s": 1.0}
+    past, computing = simulate(work, workers=workers, **link).results[0]
+    assert computing > 0.8
     assert [*past] == [0] and past[0].period
     probes = [message.partition(":")[0] for message in messages if message.startswith("probe")]
     assert probes == ["probe of an exact mean"]
