@@ -171,10 +171,6 @@ bench-loss: $(TORCH)/ready ## Measure what local steps cost on pretrained models
 bench-tasks: $(TORCH)/ready ## Measure what local steps cost on 20 tasks
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.tasks
 
-# Compare the methods on digits and characters; rewrites benchmarks/methods/README.md.
-bench-methods: $(TORCH)/torch
-	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.methods
-
 # Measure SharedDiLoCo against its goals and GradientMail; takes 12 minutes.
 bench-sites: .venv-sites/ready $(TORCH)/ready .venv-seaweedfs/ready
 	PYTHONPATH=examples .venv-sites/bin/python -m benchmarks.sites

@@ -111,9 +111,7 @@ nav:
       - numpy: numpy.md
       - Notebooks: notebook.md
       - mpi4py and scikit-learn: libraries.md
-  - Benchmarks:
-      - Speed: benchmarks/README.md
-      - Methods compared: benchmarks/methods/README.md
+  - Benchmarks: benchmarks/README.md
   - API reference:
       - localsgd: reference/localsgd.md
       - arrays: reference/localsgd.arrays.md

@@ -31,18 +31,9 @@ def pythons() -> dict[Library, Path]:
 
 
 def run_here(
-    module: str,
-    ranks: int,
-    options: Mapping[str, Any],
-    library: Library = "openmpi",
-    environment: Mapping[str, str] | None = None,
-    limit_s: float = LIMIT_S,
+    module: str, ranks: int, options: Mapping[str, Any], library: Library = "openmpi"
 ) -> Any:
     """What rank 0 of a job on this machine returned.
-
-    Args:
-        environment: variables that the job has besides.
-        limit_s: seconds after which the job is ended.
 
     Raises:
         RuntimeError: with the job's output, if it failed.
@@ -52,7 +43,7 @@ def run_here(
     launch = [str(python.with_name("mpirun")), *placing, "-n", str(ranks)]
     root = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
     command = [*launch, *_command(python, module, options)]
-    return _answer(_run(command, {**root, **(environment or {})}, limit_s))
+    return _answer(_run(command, root))
 
 
 def run_on_hosts(
@@ -112,7 +103,7 @@ def _command(python: Path, module: str, options: Mapping[str, Any]) -> list[str]
 
 
 def _run(
-    command: Sequence[str], environment: Mapping[str, str], limit_s: float
+    command: Sequence[str], environment: Mapping[str, str]
 ) -> subprocess.CompletedProcess[str]:
     """A job on this machine, with a thread for every worker."""
     threads = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
@@ -123,7 +114,7 @@ def _run(
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=limit_s,
+        timeout=LIMIT_S,
         check=False,
     )
 

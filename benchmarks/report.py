@@ -81,25 +81,15 @@ class Report:
     command: str = ""
 
     def add_times(
-        self,
-        setting: str,
-        times: Mapping[str, Sequence[float]],
-        baseline: str = OURS,
-        *,
-        only_ratios: bool = False,
+        self, setting: str, times: Mapping[str, Sequence[float]], baseline: str = OURS
     ) -> dict[str, Spread]:
-        """Adds medians of one setting, with ratios to the baseline; returns the spreads.
-
-        Args:
-            only_ratios: leaves out the baseline, whose time another report has, and all seconds.
-        """
+        """Adds medians of one setting, with ratios to the baseline; returns the spreads."""
         spreads = {name: Spread.of(seconds) for name, seconds in times.items()}
         for name, spread in spreads.items():
             cell, ratio = in_cell(spread), spread.median / spreads[baseline].median
             if name != baseline:
-                cell = f"{ratio:.2f} times" if only_ratios else f"{cell} ({ratio:.2f})"
-            if name != baseline or not only_ratios:
-                self.times.setdefault(setting, {})[name] = cell
+                cell = f"{cell} ({ratio:.2f})"
+            self.times.setdefault(setting, {})[name] = cell
         return spreads
 
     def want_faster(
