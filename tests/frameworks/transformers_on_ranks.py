@@ -225,6 +225,13 @@ def test_the_last_checkpoint_is_the_last_that_all_have(comm: Communicator) -> No
     again = trainer(comm, folder, max_steps=3)
     again.train(resume_from_checkpoint=True)
     assert again.averaged.averager.step == 3
+    if comm.size == 1:
+        # As after a kill in mid-save, when ``get_last_checkpoint`` returns this folder.
+        named = trainer(comm, folder, max_steps=3)
+        named.train(resume_from_checkpoint=str(folder / "checkpoint-4"))
+        assert digest(named.model.state_dict()) == digest(again.model.state_dict())
+        # It is no longer the last, so the program must mean this one.
+        (folder / "checkpoint-6").mkdir()
     with pytest.raises((FileNotFoundError, MismatchError)):
         again.train(resume_from_checkpoint=str(folder / "checkpoint-4"))
 
