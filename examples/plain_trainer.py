@@ -82,7 +82,6 @@ def main() -> None:
         eval_steps=max(1, options.steps // 5),
         eval_on_start=True,
         save_steps=max(1, options.steps // 2),
-        save_on_each_node=True,
         use_cpu=not torch.accelerator.is_available(),
         ddp_find_unused_parameters=False,
         disable_tqdm=True,

@@ -104,8 +104,7 @@ def _local(values: Mapping[str, object]) -> dict[str, Tensor]:
 def _error(found: str, ahead: int) -> MismatchError:
     return MismatchError(
         f"all ranks must resume from the same checkpoint, got an optimizer {found}: copy the "
-        f"checkpoint of rank {ahead} to every host. A Trainer of transformers saves on all with "
-        "--save_on_each_node"
+        f"checkpoint of rank {ahead} to every host"
     )
 
 

@@ -7,7 +7,6 @@ import shlex
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import torch
@@ -108,31 +107,33 @@ def test_the_commands_for_a_lan_save_a_trained_model(folders_with_model):
         for host, address in enumerate(["192.168.1.5", "192.168.1.6"]):
             shell(hosts, host, JOIN_LAN, {"ADDRESS": address})
         codes, printed = run_both(hosts, folders_with_model, [f"{it} {SMALL}" for it in IN_LAN])
-    assert codes == [0, 0], printed
+    assert codes == [0, 0], "\n".join(printed)
     assert_printed(blocks(PAGE, "text")[0], printed[0])
     assert_gpt_is_saved(folders_with_model[0])
 
 
 def killing_second(hosts, folders, saved):
-    """For ``run_both``: kills the second machine's job once these files exist."""
+    """For ``run_both``: kills the second machine's job once this file exists."""
 
     def kill(jobs):
-        while not all(map(Path.exists, saved)) and not any(job.done() for job in jobs):
+        while not saved.exists() and not any(job.done() for job in jobs):
             time.sleep(0.01)
-        assert all(map(Path.exists, saved)), [job.result().stdout for job in jobs]
+        assert saved.exists(), [job.result().stdout for job in jobs]
         shell(hosts, RENTED, KILL, {"FOLDER": str(folders[1])})
 
     return kill
 
 
-def test_a_run_over_the_vpn_resumes_from_both_disks_after_a_kill(folders_with_model):
+def test_a_run_over_the_vpn_resumes_from_a_copied_checkpoint_after_a_kill(folders_with_model):
     folders, lines = folders_with_model, [f"{line} {SMALL}" for line in OVER_VPN]
-    saved = [folder / "finetuned/checkpoint-120/trainer_state.json" for folder in folders]
+    saved, copied = (folder / "finetuned/checkpoint-120" for folder in folders)
     with joined_by_vpn() as hosts:
-        codes, printed = run_both(hosts, folders, lines, killing_second(hosts, folders, saved))
+        kill = killing_second(hosts, folders, saved / "trainer_state.json")
+        codes, printed = run_both(hosts, folders, lines, kill)
         assert all(codes) and not (folders[0] / "finetuned/config.json").exists(), printed
+        shutil.copytree(saved, copied, dirs_exist_ok=True)
         codes, printed = run_both(hosts, folders, [f"{line} --resume" for line in lines])
-    assert codes == [0, 0], printed
+    assert codes == [0, 0], "\n".join(printed)
     assert "AutoSGD took 120 steps" in printed[0]
     assert_gpt_is_saved(folders[0])
 
@@ -141,13 +142,13 @@ def test_a_program_that_broadcasts_its_checkpoint_resumes_from_the_first_disk(fo
     lines = [line.replace("plain_trainer.py text.txt", "plain_ddp.py") for line in OVER_VPN]
     checkpoint = folders[0] / "checkpoint.pt"
     with joined_by_vpn() as hosts:
-        kill = killing_second(hosts, folders, [checkpoint])
+        kill = killing_second(hosts, folders, checkpoint)
         codes, printed = run_both(hosts, folders, lines, kill)
         assert all(codes) and not (folders[0] / "model.pt").exists(), printed
         assert "rank 1 does not answer: it was killed" in printed[0]
         step = torch.load(checkpoint)["step"]
         codes, printed = run_both(hosts, folders, lines)
-    assert codes == [0, 0], printed
+    assert codes == [0, 0], "\n".join(printed)
     assert f"AutoSGD took {300 - step} steps" in printed[0]
     assert f"rank 1 resumes after step {step}" in printed[1]
     assert_model_is_saved(folders)
