@@ -93,7 +93,6 @@ def test_it_takes_the_mildest_setting_that_waits_a_tenth_of_the_time(wait, bits,
     assert max(waiting for _, waiting in found) < 0.1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("workers", [2, 4])
 def test_a_first_guess_probes_no_compression_and_needs_no_correction(workers, messages, caplog):
     caplog.set_level(logging.DEBUG, "localsgd")
@@ -115,6 +114,7 @@ def test_a_first_guess_probes_no_compression_and_needs_no_correction(workers, me
     assert probes == ["probe of an exact mean"]
 
 
+@pytest.mark.long
 def test_a_larger_share_of_waiting_allows_a_milder_setting():
     def work(comm):
         params, training = start(comm, waiting=0.6)
