@@ -161,6 +161,7 @@ METHODS: dict[str, tuple[str, Callable[[], Mapping[str, Any]]]] = {
 _LOCAL = {"period": 4, "bits": 2, "outer_momentum": 0.5, "lr_factor": 0.5}
 _DIRECT = {**_LOCAL, "bits": 1, "direct": True, "outer_ramp": 2, "short_flush": True}
 _FOR_ADAM = {"beta1": 0.5, "beta2_root": 3, "decay_factor": 0.5, "moment_period": 2}
+_MIXING = {**_DIRECT, "delay": 2, "mixing": 0.25, "beta_power": 2.0, "compensated": True}
 # The settings of ``AutoSGD``, by the name of the training.
 SETTINGS: dict[str, dict[int, dict[str, Any]]] = {
     "AutoSGD, synchronous": {},
@@ -176,6 +177,11 @@ SETTINGS: dict[str, dict[int, dict[str, Any]]] = {
     "AutoSGD, direct fragments": {1: {**_DIRECT, "bits": 8, "fragments": 2, "delay": 1}},
     "AutoSGD, direct, then synchronous": {0: {**_DIRECT, "bits": 2, "delay": 3}, 6: {}},
     "AutoSGD, direct with AdamW": {0: {**_DIRECT, **_FOR_ADAM, "period": 2, "delay": 2}},
+    "AutoSGD, mixing": {0: _MIXING},
+    "AutoSGD, continued": {0: _MIXING, 6: {**_MIXING, "period": 2, "bits": 4, "continues": True}},
+    "AutoSGD, mixing with AdamW": {2: {**_MIXING, **_FOR_ADAM}},
+    "AutoSGD, local at the save": {SAVED_AFTER: _MIXING},
+    "AutoSGD, from 8 bits to exact after local steps": {0: _MIXING, 3: {"bits": 8}, 7: {}},
 }
 
 # Inner optimizers, with their arguments except the learning rate.
