@@ -6,26 +6,9 @@ LIMIT := timeout --kill-after=10 600
 JOBS := 2
 # Quick tests often wait for processes, so a third job keeps two cores busy.
 QUICK_JOBS := 3
-# What `make test` runs besides the MPI suites: the main path, and a training of each other package.
-MAIN_PATH := $(addprefix tests/,arrays/ averagers/ comm/ outer/ training/ cli/test_wrap.py \
-	methods/test_fused_rounds.py released/test_interface.py \
-	test_pages.py::test_the_program_of_the_readme_learns_under_mpirun) \
-	$(wildcard tests/methods/test_auto*.py)
-OTHER_PACKAGES := $(addprefix tests/,checkpoint/test_checkpoints.py checkpoint/test_disks.py \
-	data/test_shards.py \
-	decoupled/test_decoupled_averager.py elastic/test_survival.py \
-	gossip/test_closed_forms_of_gossip.py gradients/test_trajectories.py \
-	methods/test_front_doors.py optim/test_adamw.py schedules/test_fixed.py \
-	simulate/test_wall_clock.py telemetry/test_telemetry.py \
-	sites/test_training.py::test_rounds_take_nesterov_steps_with_the_mean_weighted_by_samples)
-MAIN_PATH_OF_TORCH := $(addprefix tests/with_torch/,averagers/ wrap/ test_wrapped_training.py \
-	test_framework_tensors.py training/test_state.py \
-	training/test_wrapper.py \
-	test_pages_with_torch.py::test_the_import_of_the_readme_replaces_the_classes_of_torch) \
-	$(wildcard tests/with_torch/methods/test_auto*.py)
-WITHOUT_QUICK := $(addprefix --deselect=,$(MAIN_PATH) $(OTHER_PACKAGES) $(MAIN_PATH_OF_TORCH))
-# About half of the time of test-single.
-WITH_PROCESSES := $(addprefix tests/,checkpoint cli comm decoupled integration released simulate telemetry)
+NOT_SLOW := not long and not faults
+# The markers of the tests that the suites run.
+MARKS := $(NOT_SLOW)
 # Python compiles a module when it is first imported, which is a small part of what is installed.
 INSTALL := pip install --quiet --no-compile --editable
 # The one environment with torch grows as needed: its stamps are torch, tools, ready, ray and peers.
@@ -50,40 +33,24 @@ demo-torch: $(TORCH)/torch ## Train a GPT in PyTorch on 4 ranks, by every method
 	$(TORCH)/bin/localsgd run -n 4 --layout 1+1+1+1 examples/gpt.py --method all
 
 test: ## Run the tests of the main path
-	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target test-main-torch test-main test-2 test-3-mpich
+	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target MARKS='main and $(NOT_SLOW)' suite-torch suite-numpy test-2 test-3-mpich
 
-test-main: .venv/ready .venv-mpich/ready
-	.venv/bin/pytest -q $(ALSO) $(MAIN_PATH) $(OTHER_PACKAGES)
-
-test-main-torch: $(TORCH)/torch
-	$(TORCH)/bin/pytest -q $(ALSO) $(MAIN_PATH_OF_TORCH)
-
-test-wide: test ## Run all tests that are not marked as slow
-	$(MAKE) test-others
-
-test-others:
-	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target ALSO="$(ALSO) $(WITHOUT_QUICK)" test-torch test-processes test-numbers
+test-wide: ## Run all tests that are not marked as slow
+	$(MAKE) --jobs=$(QUICK_JOBS) --output-sync=target suite-torch suite-numpy test-2 test-3-mpich
 
 test-all: ## Run the slow tests too, or continue (root); MINUTES=20 ONLY=wrap
 	$(PYTHON) tests/run_all.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only '$(ONLY)')
 
-test-long: test-all
-
 # Test every combination of parameters, number of ranks and layout of hosts, on both MPIs.
 test-every:
-	$(MAKE) --jobs=$(JOBS) --output-sync=target LIMIT="timeout --kill-after=10 3600" ALSO="--every -m 'not faults'" test-single test-torch test-threads $(CONFORMANCE)
+	$(MAKE) --jobs=$(JOBS) --output-sync=target LIMIT="timeout --kill-after=10 3600" ALSO="--every -m 'not faults'" suite-numpy suite-torch $(CONFORMANCE)
+	.venv/bin/pytest -q --every -m 'not faults' tests/conformance
 
-test-single: .venv/ready .venv-mpich/ready
-	.venv/bin/pytest -q $(ALSO) --ignore=tests/conformance
+suite-numpy: .venv/ready .venv-mpich/ready
+	.venv/bin/pytest -q -m '$(MARKS)' $(ALSO) --ignore=tests/conformance
 
-test-processes: .venv/ready .venv-mpich/ready
-	.venv/bin/pytest -q $(ALSO) $(WITH_PROCESSES)
-
-test-numbers: .venv/ready .venv-mpich/ready
-	.venv/bin/pytest -q $(ALSO) --ignore=tests/conformance $(WITH_PROCESSES:%=--ignore=%)
-
-test-threads: .venv/ready
-	.venv/bin/pytest -q $(ALSO) tests/conformance
+suite-torch: $(TORCH)/torch
+	$(TORCH)/bin/pytest -q -m '$(MARKS)' $(ALSO) tests/with_torch tests/auto/with_torch tests/wrap
 
 $(SIZES:%=test-%): test-%: .venv/ready
 	$(LIMIT) .venv/bin/localsgd run -n $* -- .venv/bin/pytest -q --with-mpi $(ALSO) tests/conformance
@@ -91,20 +58,13 @@ $(SIZES:%=test-%): test-%: .venv/ready
 $(SIZES:%=test-%-mpich): test-%-mpich: .venv-mpich/ready
 	$(LIMIT) .venv-mpich/bin/localsgd run -n $* -- .venv-mpich/bin/pytest -q --with-mpi $(ALSO) tests/conformance
 
-# The adapter, with torch's own classes as the oracle, in an environment that has it.
-test-torch: $(TORCH)/torch
-	$(TORCH)/bin/pytest -q $(ALSO) tests/with_torch
-
 # The adapter on a simulated accelerator (needs g++).
 test-devices: $(TORCH)/torch
-	LOCALSGD_TEST_DEVICE=sim $(TORCH)/bin/pytest -q -m "not faults" $(ALSO) tests/devices
+	LOCALSGD_TEST_DEVICE=sim $(TORCH)/bin/pytest -q -m "not faults" $(ALSO) tests/devices tests/*/devices
 
 # SharedDiLoCo with a real S3 server on loopback (needs micromamba).
 test-bucket: .venv/ready .venv-seaweedfs/ready
 	.venv/bin/pytest -q tests/bucket
-
-test-frameworks: $(TORCH)/deepspeed/ready
-	$(TORCH)/bin/pytest -q -m "not faults" tests/frameworks
 
 # Jobs under a real Slurm: launch, signal, requeue (root; installs Debian's packages).
 test-slurm: .venv/ready .venv-mpich4/ready $(TORCH)/ready
@@ -124,10 +84,6 @@ test-tools: .venv/ready $(TORCH)/deepspeed/ready ## Compare wrap with DDP in too
 test-versions: .venv/ready .venv-mpich/ready
 	.venv/bin/python tests/versions.py $(QUICK) $(VERSIONS)
 
-# For CI: the oldest and the newest Python that are installed, with what depends on versions most.
-test-versions-quick: .venv/ready .venv-mpich/ready
-	.venv/bin/python tests/versions.py --quick 3.10 3.13
-
 check-gpu: $(TORCH)/torch ## Run the tests of devices on real GPUs
 	$(TORCH)/bin/python tests/check_gpu.py $(if $(DEVICE),--device $(DEVICE)) -- -m "not faults" $(ALSO)
 
@@ -135,11 +91,6 @@ check-gpu: $(TORCH)/torch ## Run the tests of devices on real GPUs
 soak: .venv/ready .venv-mpich/ready
 	.venv/bin/python tests/soak.py
 	.venv-mpich/bin/python tests/soak.py
-
-# Jobs that lose ranks and hosts, and are started again; no part of test.
-test-faults: .venv/ready .venv-mpich/ready $(TORCH)/torch
-	.venv/bin/pytest -q -m faults
-	$(TORCH)/bin/pytest -q -m faults tests/with_torch
 
 # Train under FAULTS=100 faults from SEED=0 in real processes, from job FROM=0.
 chaos: .venv/ready

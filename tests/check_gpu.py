@@ -30,7 +30,7 @@ import localsgd
 import localsgd.torch as ours
 import simulated_device
 from localsgd.torch.device import link_for
-from wrapped_jobs import PROGRAMS, SLOW_LINK, WRAP, assert_like_ddp, environment, results_in
+from support.wrapped_jobs import PROGRAMS, SLOW_LINK, WRAP, assert_like_ddp, environment, results_in
 
 NO_GPU = 77
 HERE = Path(__file__).resolve().parent
@@ -156,7 +156,8 @@ def main():
         return 0
     kind = accelerator.type
     run = partial(subprocess.run, cwd=HERE.parent, env={**os.environ, "LOCALSGD_TEST_DEVICE": kind})
-    tests = run([sys.executable, "-m", "pytest", "-q", "tests/devices", *asked.options])
+    folders = "tests/devices", "tests/auto/devices", "tests/wrap/devices"
+    tests = run([sys.executable, "-m", "pytest", "-q", *folders, *asked.options])
     wrap_works = wrap_is_like_ddp(kind)
     print("\nFor a report, paste the lines from here on.")
     print(

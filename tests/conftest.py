@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from backends import under_mpi
 from localsgd.comm import compiled
-from watchdog import TEST_S, watched
+from support.backends import under_mpi
+from support.watchdog import TEST_S, watched
 
 # Tests of hosts and clusters use ``testbed``. Last on the path: ``import comm`` must not find the
 # folder of that name here.
@@ -47,7 +47,7 @@ COMPILED = (
     "tests/comm/test_compiled.py",
     "tests/conformance/test_finite.py",
     "tests/conformance/test_reductions.py",
-    "tests/methods/test_fused_rounds.py",
+    "tests/engine/test_fused_rounds.py",
     "tests/optim/test_step_loops.py",
     "tests/outer/test_scalar_steps.py",
     "tests/sites/test_training.py::test_compiled_loops",
@@ -67,8 +67,8 @@ if OWN_ROOT is not None:
 # The errors of the whole run, when those of a test are captured.
 ERRORS = pytest.StashKey[int]()
 
-# Comparisons with torch run where torch is: `make test-torch`.
-collect_ignore = [] if find_spec("torch") else ["with_torch"]
+# Comparisons with torch run where torch is.
+collect_ignore = [] if find_spec("torch") else ["with_torch", "auto/with_torch", "wrap"]
 
 
 @pytest.fixture(autouse=True)
@@ -91,6 +91,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="run every combination of a test's parameters, and every layout of hosts",
     )
+    parser.addoption("--list", action="store_true", help="say of each test whether it is marked ci")
+
+
+def pytest_report_collectionfinish(config: pytest.Config, items: list[pytest.Item]) -> list[str]:
+    listed = items if config.getoption("--list") else []
+    return [
+        f"{it.nodeid.partition('[')[0]} ci={bool(it.get_closest_marker('ci'))}" for it in listed
+    ]
 
 
 @pytest.hookimpl(trylast=True)

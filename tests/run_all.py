@@ -12,33 +12,32 @@ import signal
 import subprocess
 import sys
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 
-from parts import CUT_OFF, FAILED, GRACE_S, JOBS, NOT_RUN, PASSED, Part, run_parts
+from support.parts import CUT_OFF, FAILED, GRACE_S, JOBS, NOT_RUN, PASSED, Part, run_parts
 
 ROOT = Path(__file__).resolve().parents[1]
-# The files of wrap and AutoSGD, which CI always runs.
-ALWAYS = re.compile(r"[/_](wrap|auto)[/_.]")
-SLOW, ANY = "-m 'long or faults'", "-m ''"
+SLOW = "(long or faults)"
 PYTEST, WITH_TORCH = ".venv/bin/pytest", ".venv-frameworks/bin/pytest"
 # Each of its tests runs whole files of tests on ranks, and is a part.
 LAUNCHES = "tests/frameworks/test_launched_frameworks.py"
 
 
 def of_files(files, pytest, needs):
-    """A part for each file. Those that always run share a process with others of their folder."""
-    always, parts = defaultdict(list), []
-    for file in sorted({*files}):
-        if ALWAYS.search(file.partition("::")[0]):
-            always[os.path.dirname(file)].append(file)
-        else:
-            parts.append(Part(file, f"{pytest} -v {file}", needs))
-    for folder, own in always.items():
+    """A part for each file."""
+    return [Part(file, f"{pytest} -v {file}", needs) for file in sorted({*files})]
+
+
+def required_in_folders(files, pytest, needs):
+    """A required part for each folder, whose files share a process."""
+    parts = []
+    for folder in sorted({*map(os.path.dirname, files)}):
+        own = sorted({file for file in files if os.path.dirname(file) == folder})
         command = f"{pytest} -v {' '.join(own)}"
-        parts.append(Part(f"wrap and AutoSGD in {folder}", command, needs, required=True))
+        parts.append(Part(f"marked ci in {folder}", command, needs, required=True))
     return parts
 
 
@@ -48,13 +47,22 @@ def plan(chosen):
     def make(target, *needs, **options):
         return Part(f"make {target}", f"make {target}", needs, **options)
 
-    def listing(name, pytest, where, *needs):
-        def then(output):
-            files = re.findall(r"^(tests/\S+?\.py)::", output, re.MULTILINE)
-            assert files, output
-            return chosen(of_files(files, f"{pytest} {SLOW}", needs))
+    def listing(name, pytest, marks, where, *needs):
+        """A part that collects tests, and then adds the parts that run them."""
 
-        command = f"{pytest} {SLOW} -q --collect-only {where}"
+        def then(output):
+            always, others = [], []
+            for file, test, is_marked in re.findall(r"^(tests/\S+)::(\w+) ci=(\w+)", output, re.M):
+                unit = f"{file}::{test}" if file == LAUNCHES else file
+                (always if is_marked == "True" else others).append(unit)
+            assert always and others, output
+            both = f"{marks} and " if marks else ""
+            return chosen(
+                required_in_folders(always, f"{pytest} -m '{both}ci'", needs)
+                + of_files(others, f"{pytest} -m '{both}not ci'", needs)
+            )
+
+        command = f"{pytest} -m '{marks}' -qq --collect-only --list {where}"
         return Part(f"list the slow tests {name}", command, needs, required=True, then=then)
 
     # No test may use an environment while pip changes it.
@@ -67,26 +75,29 @@ def plan(chosen):
     both = (plain, torch)
     preparing = [
         *(torch, plain, tunnels),
-        listing("without torch", PYTEST, "", plain),
-        listing("with torch", WITH_TORCH, "tests/with_torch", *both),
+        listing("without torch", PYTEST, SLOW, "", plain),
+        listing(
+            "with torch", WITH_TORCH, SLOW, "tests/with_torch tests/*/with_torch tests/wrap", *both
+        ),
+        *(
+            listing(f"of {name}", WITH_TORCH, "", f"tests/{name} tests/*/{name}", *both)
+            for name in ("frameworks", "devices")
+        ),
     ]
     # Together they are `make test-wide`.
-    tests = [make(it, *both, required=True, jobs=JOBS) for it in ("test", "test-others")]
+    tests = [make("test", *both, required=True, jobs=JOBS)]
+    for suite in ("suite-numpy", "suite-torch"):
+        tests.append(make(f"{suite} MARKS='not main and not {SLOW}'", *both, required=True))
     tests += [make(it, torch, required=True) for it in ("lint", "docs")]
-    tests += [make(f"test-{it}", plain) for it in ("threads", "4", "6", "versions-quick")]
+    tests += of_files(["tests/conformance"], PYTEST, (plain,))
+    versions = "test-versions QUICK=--quick VERSIONS='3.10 3.13'"
+    tests += [make(it, plain) for it in ("test-4", "test-6", versions)]
     if shutil.which("micromamba"):
         tests.append(make("test-bucket", plain))
     else:
         print("micromamba is not installed, so make test-bucket does not run.")
-    for folder, needs in {
-        "frameworks": both,
-        "devices": both,
-        "internet": (*both, tunnels),
-    }.items():
-        files = {*map(str, Path("tests", folder).rglob("test_*.py"))} - {LAUNCHES}
-        tests += of_files(files, f"{WITH_TORCH} {ANY}", needs)
-    launches = re.findall(r"^def (test_\w+)", Path(LAUNCHES).read_text(), re.MULTILINE)
-    tests += of_files([f"{LAUNCHES}::{it}" for it in launches], f"{WITH_TORCH} {ANY}", both)
+    internet = map(str, Path("tests/internet").glob("test_*.py"))
+    tests += of_files(internet, f"{WITH_TORCH} -m ''", (*both, tunnels))
     return [*preparing, *chosen(tests)]
 
 
@@ -135,8 +146,8 @@ def run(plan, folder, commit, *, resume, only="", limit_s=math.inf):
 
     def order(part):
         if part.required:
-            # Parts with many files start early, so that none is left to run alone at the end.
-            return not part.then, -part.jobs, -part.command.count(".py")
+            # Suites, and parts with many files, start early, so that none runs alone at the end.
+            return not part.then, -part.jobs, "suite" not in part.name, -part.command.count(".py")
         return sha256(f"{commit} {part.name}".encode()).digest()
 
     def is_late():

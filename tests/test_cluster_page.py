@@ -13,16 +13,16 @@ import pytest
 
 from integration.on_hosts import hosts_up, interpreter
 from localsgd.cli import launcher
-from pages import PAGES, ROOT, blocks, commands
+from support.pages import PAGES, ROOT, blocks, commands
+from support.watchdog import run_program
 from testbed.enter import AGENT
 from testbed.launch import Library, settings
-from watchdog import run_program
 
 pytestmark = pytest.mark.long
 
 PAGE = ROOT / "docs/cluster.md"
 SETTINGS = (ROOT / "docs/settings.md").read_text()
-TRAINING = Path(__file__).with_name("regression.py")
+TRAINING = Path(__file__).parent / "support/regression.py"
 NODES = "node1:2,node2:2"
 LEARNED = "4 workers on hosts 2+2: [1. 2. 3.]\n"
 

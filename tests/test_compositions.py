@@ -34,7 +34,7 @@ from localsgd import (
     quadratic,
     run_threads,
 )
-from workers import outcomes
+from support.workers import outcomes
 
 STEPS, STOP = 10, 5
 OUTER: dict[str, Callable[[optim.Optimizer], outer.OuterOptimizer | None]] = {

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from localsgd import Arena, solo
-from pages import ROOT, name_of, released_examples
-from watchdog import run_program
+from support.pages import ROOT, name_of, released_examples
+from support.watchdog import run_program
 
 Array = NDArray[Any]
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import localsgd
-from pages import ROOT, blocks
+from support.pages import ROOT, blocks
 
 
 @pytest.mark.long

@@ -12,12 +12,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-import by_hand as hand
 import localsgd
-from array_program import ArrayProgram
-from by_hand import LEVELS, LOSSLESS, METHODS, NESTEROV, PERIOD, averager
 from localsgd import gossip, outer, run_threads
-from situations import check_cell, check_lost_worker, uneven_epochs
+from support import by_hand as hand
+from support.array_program import ArrayProgram
+from support.by_hand import LEVELS, LOSSLESS, METHODS, NESTEROV, PERIOD, averager
+from support.situations import check_cell, check_lost_worker, uneven_epochs
 
 # For each row: the options that select the method in any averager, and those of its reference.
 ROWS = {

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import localsgd
-from watchdog import run_program
+from support.watchdog import run_program
 
 ROOT = Path(__file__).parents[1]
 HEAVY = ("torch", "mpi4py.MPI", "click", "rich", "matplotlib", "sklearn")

@@ -14,7 +14,7 @@ import pytest
 from benchmarks.headline import headline
 from localsgd.cli.commands import localsgd
 from localsgd.cli.launcher import AS_ROOT, PLACEMENT
-from pages import (
+from support.pages import (
     PAGES,
     ROOT,
     commands,
@@ -25,7 +25,7 @@ from pages import (
     program,
     released_programs,
 )
-from watchdog import run_program
+from support.watchdog import run_program
 
 WITH_PROGRAM = [
     page
@@ -97,6 +97,7 @@ def test_program_runs_on_ranks(page: Path, ranks: int, tmp_path: Path) -> None:
     assert ran.returncode == 0, ran.stderr
 
 
+@pytest.mark.main
 def test_the_program_of_the_readme_learns_under_mpirun(tmp_path: Path) -> None:
     page = ROOT / "README.md"
     (line,) = [line for line in commands(page) if line.startswith("mpirun")]

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from parts import CUT_OFF, FAILED, NOT_RUN, PASSED, Part, run_parts
 from run_all import of_files, run
+from support.parts import CUT_OFF, FAILED, NOT_RUN, PASSED, Part, run_parts
 
 WAITING = """
 import pathlib, subprocess, time

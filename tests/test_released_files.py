@@ -33,7 +33,7 @@ from released.continuing import (
     releases_with,
     require_same,
 )
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 STATES = {
     release: stored.read(RELEASED / release / "numpy.json")

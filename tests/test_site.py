@@ -6,7 +6,7 @@ import inspect
 import re
 
 import localsgd
-from pages import PAGES, ROOT, program
+from support.pages import PAGES, ROOT, program
 
 NAVIGATION = re.findall(
     r"^ +- (?:.*: )?(\S+\.md)$", (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[2], re.M

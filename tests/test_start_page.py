@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from localsgd.cli.new_program import PROGRAM, TORCH_PROGRAM
-from pages import ROOT, blocks, commands
-from watchdog import run_program
+from support.pages import ROOT, blocks, commands
+from support.watchdog import run_program
 
 PAGE = ROOT / "docs/numpy.md"
 HERE = {"python": [sys.executable], "localsgd": [sys.executable, "-m", "localsgd.cli"]}

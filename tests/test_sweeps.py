@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from array_program import ArrayProgram
-from sweeping import SYNCHRONOUS, check_freed, growth_in_a_sweep
+from support.array_program import ArrayProgram
+from support.sweeping import SYNCHRONOUS, check_freed, growth_in_a_sweep
 
 
 @pytest.mark.parametrize("method", SYNCHRONOUS)

@@ -27,8 +27,8 @@ from localsgd import (
 from localsgd.cli.launcher import AS_ROOT, Mpirun, find_mpirun
 from localsgd.cli.messages import LaunchError
 from localsgd.comm import Communicator
-from pages import ROOT, blocks
-from watchdog import run_program
+from support.pages import ROOT, blocks
+from support.watchdog import run_program
 
 pytestmark = pytest.mark.long
 

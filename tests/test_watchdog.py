@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from watchdog import run_program
+from support.watchdog import run_program
 
 HANGS = """
 import threading
 import pytest
-import watchdog
+from support import watchdog
 from localsgd import run_threads
 
 watchdog._PAUSE_S = 0.1

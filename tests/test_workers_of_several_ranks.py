@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from averager_kinds import KINDS, Kind
 from localsgd import (
     Arena,
     CheckpointError,
@@ -35,7 +34,8 @@ from localsgd import (
     optim,
     run_threads,
 )
-from workers import compute, outcomes
+from support.averager_kinds import KINDS, Kind
+from support.workers import compute, outcomes
 
 # Codecs, ranks of matrices and lengths of tensors are those of a part: these differ by design.
 PART_BY_PART = {

@@ -2,8 +2,8 @@
 
     python tests/versions.py [--quick] [3.10 3.13 torch newest-torch frameworks]
 
-On the interpreters that are installed, by their names on the path or under pyenv: the tests of
-`make test-single`, and the conformance suites on 3 ranks of Open MPI. The first has the oldest
+On the interpreters that are installed, by their names on the path or under pyenv: the quick tests
+without torch, and the conformance suites on 3 ranks of Open MPI. The first has the oldest
 release that is claimed of every package it needs, the others the newest that pip finds. `torch` and
 `frameworks` are the suites of the adapter and of the frameworks, with the oldest of these, on that
 interpreter. `newest-torch` is the adapter, also on the simulated accelerator, with the release that
@@ -78,11 +78,14 @@ def cases(*, quick: bool) -> dict[str, Case]:
     # The others have the MPI packages of ``make test``.
     found += [Case(it, it, (), suites[:1] if quick else suites, ("numpy",)) for it in CLAIMED[1:]]
     # wrap depends on private attributes of DDP.
-    adapter = (("tests/with_torch",), ("-m", "long", "tests/with_torch/wrap"))
+    adapter = (("tests/with_torch", "tests/auto/with_torch"), ("-m", "not faults", "tests/wrap"))
     found.append(Case("torch", OLDEST, OF_FRAMEWORKS[:1], adapter, ("torch", "numpy")))
     frameworks = (("2", "-x", *ON_RANKS), ("-m", "not faults", "tests/frameworks/test_jax.py"))
     here = f"{sys.version_info.major}.{sys.version_info.minor}"
-    on_devices = (*adapter, ("-m", "not faults", "tests/devices"))
+    on_devices = (
+        *adapter,
+        ("-m", "not faults", "tests/devices", "tests/auto/devices", "tests/wrap/devices"),
+    )
     found.append(Case("newest-torch", here, (), on_devices, ("torch", "numpy"), ("torch",)))
     found.append(
         Case("frameworks", OLDEST, OF_FRAMEWORKS, frameworks, OF_FRAMEWORKS, BESIDE_FRAMEWORKS)

@@ -51,7 +51,7 @@ _PERIOD_OF_CHANGES = 16
 # The rate is only lowered if stable outer momentum restores this share of the progress.
 _LEAST_SPEED = 0.85
 # The coefficients of ``_stabilized``, for outer momentum and for the share of a delayed round that
-# workers apply. tests/methods/test_auto_stability.py computes what they bear.
+# workers apply. tests/auto/test_auto_stability.py computes what they bear.
 _OUTER_MOMENTUM = 0.24
 _APPLIED_AFTER_ONE_STEP = 1.3
 _APPLIED_LATER = 0.45

@@ -13,7 +13,9 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Buffers, Communicator, FlatArrays, MismatchError, run_threads, solo
-from workers import LAYOUTS, assert_named_by_all, outcomes
+from support.workers import LAYOUTS, assert_named_by_all, outcomes
+
+pytestmark = pytest.mark.main
 
 DTYPES = [np.float16, ml_dtypes.bfloat16, np.float32, np.float64]
 

@@ -21,7 +21,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import LAYOUTS, assert_named_by_all, gradient, initial_values, outcomes
+from support.workers import LAYOUTS, assert_named_by_all, gradient, initial_values, outcomes
+
+pytestmark = pytest.mark.main
 
 
 def normalisation(dtype: Any = np.float64) -> dict[str, np.ndarray]:

@@ -25,6 +25,8 @@ from localsgd import (
 )
 from localsgd.arrays import WeightedMean
 
+pytestmark = pytest.mark.main
+
 CODES = 4
 RULES = {"var": Variance("mean"), "low": "min", "high": "max", "codes": WeightedMean("used")}
 

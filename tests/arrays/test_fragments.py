@@ -11,6 +11,8 @@ import pytest
 from localsgd import Arena, solo
 from localsgd.arrays import balanced, checked_plan, strided
 
+pytestmark = pytest.mark.main
+
 
 def arena(**sizes: int) -> Arena:
     made = {name.replace("_", "."): np.zeros(size) for name, size in sizes.items()}

@@ -10,6 +10,8 @@ import pytest
 from localsgd import Arena, StreamingDiLoCo, optim, solo
 from localsgd.arrays import balanced, checked_plan, strided
 
+pytestmark = pytest.mark.main
+
 
 class Name(str):
     """Counts how often any of its kind is hashed or compared."""

@@ -18,7 +18,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import assert_named_by_all, outcomes
+from support.workers import assert_named_by_all, outcomes
+
+pytestmark = pytest.mark.main
 
 
 def joined(comm: Communicator, buffers: Buffers, weight: float | None = None) -> dict[str, Any]:

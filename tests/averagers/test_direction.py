@@ -16,7 +16,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import LAYOUTS, outcomes
+from support.workers import LAYOUTS, outcomes
+
+pytestmark = pytest.mark.main
 
 
 def merged(

@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DynamicAverager, Timed, every, run_threads, solo
-from workers import LAYOUTS
+from support.workers import LAYOUTS
+
+pytestmark = pytest.mark.main
 
 
 @pytest.mark.parametrize(("size", "hosts"), LAYOUTS)

@@ -18,7 +18,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import outcomes
+from support.workers import outcomes
+
+pytestmark = pytest.mark.main
 
 
 def values_of_ranks(

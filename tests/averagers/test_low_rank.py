@@ -7,8 +7,10 @@ import pytest
 
 from localsgd import Arena, Communicator, LowRankAverager, every, run_threads, solo
 from localsgd.averagers import ModelAverager
-from marked import long
-from workers import LAYOUTS
+from support.marked import long
+from support.workers import LAYOUTS
+
+pytestmark = pytest.mark.main
 
 
 def moves(rank: int) -> np.ndarray:

@@ -28,8 +28,10 @@ from localsgd import (
 from localsgd.averagers import MovesAverager, weights_of_all
 from localsgd.outer import OuterOptimizer
 from localsgd.store import SHARD, Keep
-from marked import long
-from workers import assert_named_by_all, outcomes
+from support.marked import long
+from support.workers import assert_named_by_all, outcomes
+
+pytestmark = pytest.mark.main
 
 Make = Callable[[Communicator, "OuterOptimizer | None"], ModelAverager]
 

@@ -14,7 +14,9 @@ from localsgd import (
     average_parameters,
     run_threads,
 )
-from workers import assert_named_by_all, filled, outcomes
+from support.workers import assert_named_by_all, filled, outcomes
+
+pytestmark = pytest.mark.main
 
 
 def test_one_average_of_plain_arrays_in_place() -> None:

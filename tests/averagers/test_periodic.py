@@ -17,7 +17,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import LAYOUTS, outcomes
+from support.workers import LAYOUTS, outcomes
+
+pytestmark = pytest.mark.main
 
 
 def calls_that_averaged(averager: PeriodicModelAverager, arena: Arena, upto: int) -> list[int]:

@@ -20,6 +20,8 @@ from localsgd import (
     solo,
 )
 
+pytestmark = pytest.mark.main
+
 
 class Clock:
     """Time that stands still between steps."""

@@ -15,7 +15,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import LAYOUTS, outcomes
+from support.workers import LAYOUTS, outcomes
+
+pytestmark = pytest.mark.main
 
 ONE_OF_FOUR = codecs.TopK(1, 4)
 

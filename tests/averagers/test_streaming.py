@@ -22,9 +22,11 @@ from localsgd import (
     solo,
 )
 from localsgd.averagers import OverlappedAverager, StreamingAverager
-from marked import long
-from watchdog import WAIT_S
-from workers import outcomes
+from support.marked import long
+from support.watchdog import WAIT_S
+from support.workers import outcomes
+
+pytestmark = pytest.mark.main
 
 NESTEROV = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 

@@ -13,9 +13,9 @@ import pytest
 
 from localsgd import solo
 from localsgd.sites import Bucket, Client, stores
-from site_jobs import assert_once_per_epoch, count_samples, in_threads
+from support.site_jobs import assert_once_per_epoch, count_samples, in_threads
+from support.watchdog import WAIT_S, run_program
 from testbed.seaweed import BUCKET, seaweed
-from watchdog import WAIT_S, run_program
 
 
 @pytest.fixture(scope="module")

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
-import kills
 from localsgd import Checkpoints, Communicator, every, run_threads
 from localsgd.checkpoint import folder
+from support import kills
 
 
 @dataclass(frozen=True)

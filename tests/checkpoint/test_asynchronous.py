@@ -23,9 +23,9 @@ from localsgd import (
     run_threads,
 )
 from localsgd.decoupled import admission
-from marked import long
-from watchdog import WAIT_S, run_program
-from workers import compute, outcomes
+from support.marked import long
+from support.watchdog import WAIT_S, run_program
+from support.workers import compute, outcomes
 
 pytestmark = pytest.mark.filterwarnings("ignore:the checkpoint was saved by")
 NEVER = 10**9

@@ -29,7 +29,9 @@ from localsgd import (
     solo,
     when,
 )
-from watchdog import run_program
+from support.watchdog import run_program
+
+pytestmark = pytest.mark.main
 
 
 def saves_of(folder: Path, parts: dict[str, object], comm: Communicator, **how: Any) -> Checkpoints:

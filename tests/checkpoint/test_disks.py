@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from averager_kinds import KINDS, arenas, train
 from checkpoint.saving import Saving, names, saved
 from localsgd import (
     SCAFFOLD,
@@ -35,8 +34,11 @@ from localsgd import (
 from localsgd.checkpoint import disks, files
 from localsgd.checkpoint.folder import CheckpointFolder
 from localsgd.data import RandomStreams
-from marked import long
-from watchdog import run_program
+from support.averager_kinds import KINDS, arenas, train
+from support.marked import long
+from support.watchdog import run_program
+
+pytestmark = pytest.mark.main
 
 METHODS: dict[str, Callable[..., Any]] = {
     "auto": partial(AutoSGD, settings={0: {"period": 4, "bits": 4, "fragments": 2, "delay": 1}}),

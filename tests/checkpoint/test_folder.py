@@ -22,7 +22,7 @@ from localsgd import (
 )
 from localsgd.checkpoint.files import Manifest
 from localsgd.checkpoint.folder import CheckpointFolder
-from watchdog import run_program
+from support.watchdog import run_program
 
 
 def test_a_run_that_goes_back_is_the_one_that_is_resumed(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from watchdog import run_program
+from support.watchdog import run_program
 
 PROGRAM = """
 import os, signal, subprocess

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from averager_kinds import KINDS, arenas, train
 from localsgd import (
     SCAFFOLD,
     Arena,
@@ -29,6 +28,7 @@ from localsgd import (
     run_threads,
 )
 from localsgd.data import RandomStreams
+from support.averager_kinds import KINDS, arenas, train
 
 pytestmark = pytest.mark.long
 

@@ -26,8 +26,8 @@ from localsgd import (
     solo,
 )
 from localsgd.checks import agreed, agreed_at_once
-from optimizers import model
-from workers import assert_named_by_all, outcomes
+from support.optimizers import model
+from support.workers import assert_named_by_all, outcomes
 
 
 class Intracomm:

@@ -18,7 +18,7 @@ from typing import Any
 from click.testing import CliRunner
 
 from localsgd.cli.commands import localsgd
-from watchdog import JOB_S, run_program
+from support.watchdog import JOB_S, run_program
 
 SHARED = Path("/dev/shm")
 COMMAND = [sys.executable, "-m", "localsgd.cli"]

@@ -10,7 +10,7 @@ import pytest
 
 from cli.jobs import run, started
 from integration.on_hosts import interpreter
-from watchdog import JOB_S
+from support.watchdog import JOB_S
 
 pytestmark = pytest.mark.faults
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from localsgd.cli import as_rank
-from watchdog import run_program
+from support.watchdog import run_program
 
 PROGRAMS = {
     "an error": "def load():\n    raise KeyError('no such batch')\nload()",

@@ -11,7 +11,7 @@ import pytest
 from cli.jobs import COMMAND, run, script
 from integration.on_hosts import interpreter
 from localsgd.cli.commands import run as run_command
-from watchdog import JOB_S, run_program
+from support.watchdog import JOB_S, run_program
 
 
 @pytest.mark.long

@@ -12,9 +12,9 @@ import pytest
 
 from cli.jobs import run
 from integration.on_hosts import hosts_up, interpreter
+from support.watchdog import run_program
 from testbed.enter import AGENT, TEMPORARY
 from testbed.launch import settings
-from watchdog import run_program
 
 TRAINING = """
 import ctypes, os, sys

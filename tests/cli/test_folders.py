@@ -11,7 +11,7 @@ import pytest
 
 from cli.jobs import COMMAND, invoke
 from integration.on_hosts import hosts_up
-from watchdog import run_program
+from support.watchdog import run_program
 
 
 def test_a_job_has_both_where_its_user_has_none() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from cli.jobs import run
 from localsgd.cli import info
-from watchdog import run_program
+from support.watchdog import run_program
 
 WORDS = ("MPI library", "thread level", "multiple", "memfd", "fault tolerance", "numpy")
 

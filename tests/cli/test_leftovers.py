@@ -11,7 +11,7 @@ import pytest
 
 from cli.jobs import run, script, waiting_job
 from localsgd.cli.processes import Leftovers
-from watchdog import JOB_S
+from support.watchdog import JOB_S
 
 
 @pytest.mark.long

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from localsgd import Checkpoints, every, solo
-from watchdog import run_program
+from support.watchdog import run_program
 
 PLAN = "plan --parameters 1M --step-time 1"
 SIMULATE = "simulate --network 1Gbit/s"

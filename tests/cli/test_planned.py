@@ -13,7 +13,7 @@ import localsgd
 from cli.jobs import invoke
 from localsgd import Arena, optim
 from localsgd.simulate import Level, Machine
-from pages import ROOT, blocks, commands
+from support.pages import ROOT, blocks, commands
 
 JOB = ("plan", "--parameters", "124e6", "--step-time", "0.35")
 NETWORK = ("--network", "host=50GB/s,1us; wan=100Mbit/s,50ms")

@@ -15,9 +15,9 @@ import pytest
 
 from integration.on_hosts import hosts_up, interpreter
 from localsgd.cli.processes import descendants
+from support.watchdog import JOB_S
 from testbed.enter import AGENT
 from testbed.launch import settings
-from watchdog import JOB_S
 
 # Each rank has its batches read by a pool. After step 3 it waits for the signal, whoever sends it.
 TRAINING = """

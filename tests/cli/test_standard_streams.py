@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from integration.on_hosts import interpreter
-from watchdog import run_program
+from support.watchdog import run_program
 
 PROGRAM = """
 import os, sys

@@ -10,7 +10,7 @@ import pytest
 
 from cli.jobs import SHARED, ignoring, waiting_job
 from localsgd.comm.meeting import state_of
-from watchdog import JOB_S
+from support.watchdog import JOB_S
 
 # The mask is set before MPI starts threads, which inherit it.
 IGNORE_SIGTERM = (

@@ -1,4 +1,4 @@
-"""``localsgd wrap`` as a command; ``tests/with_torch/wrap/`` tests what it does to DDP."""
+"""``localsgd wrap`` as a command; ``tests/wrap/`` tests what it does to DDP."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ import pytest
 import localsgd
 from cli.jobs import COMMAND, invoke, run
 from localsgd.cli.wrapping import settings_in
+
+pytestmark = [pytest.mark.main, pytest.mark.ci]
 
 # What the command's start needs of torch, in an environment that has none.
 TORCH = """

@@ -11,6 +11,8 @@ from integration.on_hosts import hosts_up, interpreter
 from localsgd.comm.addresses import LISTEN, PORTS, listen, listening_address, own_addresses
 from localsgd.decoupled import DOOR
 
+pytestmark = pytest.mark.main
+
 
 def test_workers_of_one_machine_listen_on_loopback_unless_others_may_join() -> None:
     assert listening_address([], anyone=False) == "127.0.0.1"

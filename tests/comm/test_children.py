@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from watchdog import run_program
+from support.watchdog import run_program
 
 pytestmark = pytest.mark.long
 

@@ -17,8 +17,10 @@ from localsgd import Arena, Communicator, optim, run_threads, solo
 from localsgd.comm.compiled import LARGE_BYTES, Later, compiled, settle
 from localsgd.comm.reduction import mean_loop
 from localsgd.optim import adam
-from oracle import same_bits, shifted_mean, some_values
-from watchdog import WAIT_S, run_program
+from support.oracle import same_bits, shifted_mean, some_values
+from support.watchdog import WAIT_S, run_program
+
+pytestmark = pytest.mark.main
 
 COUNT = LARGE_BYTES // 4 + 3
 

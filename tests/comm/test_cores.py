@@ -6,7 +6,9 @@ import sys
 import pytest
 
 from localsgd.comm import cores
-from watchdog import run_program
+from support.watchdog import run_program
+
+pytestmark = pytest.mark.main
 
 
 @pytest.mark.parametrize(

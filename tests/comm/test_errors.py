@@ -11,6 +11,8 @@ import localsgd
 from localsgd.comm import RankSilent
 from localsgd.simulate.worker import Lost
 
+pytestmark = pytest.mark.main
+
 ARGUMENTS = {
     localsgd.NotFiniteError: ("not finite", [(0, 0), (2, 5)]),
     localsgd.RankFailure: ("lost", [1, 3]),

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from marked import faults
-from watchdog import run_program
+from support.marked import faults
+from support.watchdog import run_program
+
+pytestmark = pytest.mark.main
 
 ROOT = Path(__file__).resolve().parents[2]
 MPICH = Path(os.environ.get("LOCALSGD_MPICH_PYTHON", ROOT / ".venv-mpich/bin/python"))

@@ -10,9 +10,11 @@ import numpy as np
 import pytest
 
 from localsgd import Communicator, MismatchError, RankFailure, run_threads, solo
-from marked import long
-from oracle import same_bits, two_level_mean
-from watchdog import WAIT_S, run_program
+from support.marked import long
+from support.oracle import same_bits, two_level_mean
+from support.watchdog import WAIT_S, run_program
+
+pytestmark = pytest.mark.main
 
 COUNT = 1001
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import logging
 
+import pytest
+
 from localsgd.comm.respawn import Respawn
+
+pytestmark = pytest.mark.main
 
 
 def test_messages_go_to_standard_error_unless_the_level_hides_them(capsys, caplog):

@@ -8,7 +8,9 @@ import pytest
 
 from localsgd.comm.compiled import Compiler, compiled
 from localsgd.comm.loop_cache import digest_of
-from watchdog import run_program
+from support.watchdog import run_program
+
+pytestmark = pytest.mark.main
 
 OFFSET = 1
 

@@ -11,7 +11,9 @@ from cli.jobs import run
 from integration.on_hosts import interpreter
 from localsgd.cli.launcher import find_mpirun
 from localsgd.comm import start
-from watchdog import run_program
+from support.watchdog import run_program
+
+pytestmark = pytest.mark.main
 
 TRAIN = """
 

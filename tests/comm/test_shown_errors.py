@@ -10,7 +10,9 @@ import pytest
 from cli.jobs import run
 from integration.on_hosts import interpreter
 from localsgd.cli.launcher import AS_ROOT
-from watchdog import run_program
+from support.watchdog import run_program
+
+pytestmark = pytest.mark.main
 
 PROGRAM = """
 import io, os, sys, threading

@@ -11,9 +11,11 @@ import numpy as np
 import pytest
 
 from localsgd import Communicator, RankFailure, run_threads, solo
-from marked import faults, long
-from oracle import same_bits, two_level_mean
-from watchdog import WAIT_S, run_program
+from support.marked import faults, long
+from support.oracle import same_bits, two_level_mean
+from support.watchdog import WAIT_S, run_program
+
+pytestmark = pytest.mark.main
 
 
 def run_job(words: Sequence[object], ranks: int, layout: str) -> tuple[int, str]:

@@ -10,6 +10,8 @@ from cli.jobs import run
 from integration.on_hosts import interpreter
 from localsgd.comm.waiting import Patience
 
+pytestmark = pytest.mark.main
+
 HANGS = "if os.environ.get('PMIX_RANK', os.environ.get('PMI_RANK')) == '1': signal.pause()\n"
 # The deadline is set late, so that a slow start on a busy machine does not count for the end.
 PROGRAMS = {

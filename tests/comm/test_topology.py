@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from localsgd.comm import Topology
 from localsgd.comm.topology import atoms
 
+pytestmark = pytest.mark.main
+
 
 @pytest.mark.parametrize(
     ("written", "size", "hosts"),

@@ -6,6 +6,8 @@ import pytest
 
 from localsgd.comm.units import rate_in_words, seconds_in_words, size_in_words
 
+pytestmark = pytest.mark.main
+
 
 @pytest.mark.parametrize(
     ("count", "words"),

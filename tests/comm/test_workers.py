@@ -8,7 +8,9 @@ import numpy as np
 import pytest
 
 from localsgd import Communicator, MismatchError, RankFailure, Workers
-from workers import outcomes
+from support.workers import outcomes
+
+pytestmark = pytest.mark.main
 
 
 def test_buffers_go_among_ranks_with_the_same_part_and_json_is_one_value_a_worker() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from backends import LAYOUTS, available, under_mpi
+from support.backends import LAYOUTS, available, under_mpi
 
 # One host, hosts of unequal size and hosts of equal size each stand for one number of ranks; with
 # --every each number has every layout.

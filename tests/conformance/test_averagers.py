@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from averager_kinds import FIRST_AND_LATER, KINDS, arenas, train
-from backends import Workers
 from localsgd import NON_MEMBER, Arena, Communicator
+from support.averager_kinds import FIRST_AND_LATER, KINDS, arenas, train
+from support.backends import Workers
 
 
 def are_equal(comm: Communicator, params: list[Arena]) -> bool:

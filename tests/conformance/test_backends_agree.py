@@ -9,10 +9,10 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd.comm import BFLOAT16, Communicator, run_threads
-from oracle import some_values
-from watchdog import WAIT_S
+from support.backends import Workers
+from support.oracle import some_values
+from support.watchdog import WAIT_S
 
 pytestmark = pytest.mark.long
 

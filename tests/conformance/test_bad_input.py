@@ -7,9 +7,9 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd.comm import Communicator, MismatchError
 from localsgd.comm.codecs import FLOAT16, Int8
+from support.backends import Workers
 
 Call = Callable[[Communicator], object]
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from averager_kinds import KINDS, Kind, arenas, train
-from backends import Workers
 from localsgd import Arena, Checkpoints, Communicator, ModelAverager, every
+from support.averager_kinds import KINDS, Kind, arenas, train
+from support.backends import Workers
 
 pytestmark = pytest.mark.long
 

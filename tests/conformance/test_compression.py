@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd import (
     Arena,
     Communicator,
@@ -20,6 +19,7 @@ from localsgd import (
 )
 from localsgd.averagers import StreamingAverager
 from localsgd.comm.codecs import E3M0, FLOAT16, Codec, Int8, RandomK, Sign, TopK
+from support.backends import Workers
 
 CODECS: dict[str, Callable[[], Codec]] = {
     "E3M0": lambda: E3M0(8),

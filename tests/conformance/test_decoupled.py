@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd import (
     Arena,
     Communicator,
@@ -17,7 +16,8 @@ from localsgd import (
     Quorum,
     optim,
 )
-from on_time import require_streaming
+from support.backends import Workers
+from support.on_time import require_streaming
 
 
 def parameters(comm: Communicator) -> Arena:

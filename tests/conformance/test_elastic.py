@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd import Arena, Communicator, MismatchError, every
 from localsgd.averagers import ElasticAverager
+from support.backends import Workers
 
 STEPS = 9
 

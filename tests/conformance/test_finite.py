@@ -9,10 +9,10 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd.comm import BFLOAT16, FLOAT16, Communicator, MismatchError, NotFiniteError, solo
 from localsgd.comm.contract import Array, ScalarRule
-from oracle import every, same_bits, some_values, two_level_mean
+from support.backends import Workers
+from support.oracle import every, same_bits, some_values, two_level_mean
 
 FLOATS = [np.float16, ml_dtypes.bfloat16, np.float32, np.float64]
 # Shown with the headers; several chunks of every rank, and compiled loops.

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd import Arena, Communicator, MismatchError, ModelAverager, every, gossip
 from localsgd.comm.codecs import FLOAT16
 from localsgd.gossip import (
@@ -18,6 +17,7 @@ from localsgd.gossip import (
     PushSumAverager,
     neighbours,
 )
+from support.backends import Workers
 
 STEPS = 9
 GRAPHS = {

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 import localsgd
-from backends import Workers
 from localsgd import Arena, Communicator, Guard, LocalSGD, ModelAverager, codecs, optim, outer
 from localsgd.comm.contract import Array
-from oracle import every, same_bits, some_values, two_level_mean
+from support.backends import Workers
+from support.oracle import every, same_bits, some_values, two_level_mean
 
 pytestmark = pytest.mark.filterwarnings("ignore:rank.* left out of a round:UserWarning")
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from backends import Workers as Backend
 from localsgd import Arena, Communicator, LocalSGD, NotFiniteError, Workers, optim
-from workers import gradient, initial_values, reference
+from support.backends import Workers as Backend
+from support.workers import gradient, initial_values, reference
 
 STEPS = 6
 

@@ -8,7 +8,6 @@ from typing import Any, Literal
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd import (
     Arena,
     Buffers,
@@ -20,7 +19,8 @@ from localsgd import (
     Variance,
     optim,
 )
-from workers import gradient, initial_values, reference
+from support.backends import Workers
+from support.workers import gradient, initial_values, reference
 
 STEPS, WARMUP = 9, 4
 Groups = Sequence[Sequence[int]]

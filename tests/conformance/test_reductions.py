@@ -9,11 +9,11 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd.comm import BFLOAT16, Communicator
 from localsgd.comm.transports.settings import OPEN_MPI
 from localsgd.comm.waiting import Mail
-from oracle import (
+from support.backends import Workers
+from support.oracle import (
     Array,
     every,
     same_bits,

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd.comm import Communicator, MismatchError
+from support.backends import Workers
 
 COUNTS = [7, 5_000]
 

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd import Arena, Communicator, ModelAverager, every, outer
 from localsgd.averagers import OverlappedAverager, StreamingAverager
-from oracle import every as every_rank
+from support.backends import Workers
+from support.oracle import every as every_rank
 
 STEPS = 19
 NESTEROV = {"lr": 0.7, "momentum": 0.9, "nesterov": True}

@@ -9,7 +9,6 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd import (
     Arena,
     Communicator,
@@ -22,7 +21,8 @@ from localsgd import (
     every,
     optim,
 )
-from workers import gradient, initial_values, reference
+from support.backends import Workers
+from support.workers import gradient, initial_values, reference
 
 STEPS = 9
 

@@ -8,7 +8,6 @@ from typing import Literal
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd import (
     Arena,
     Communicator,
@@ -20,7 +19,8 @@ from localsgd import (
     every,
     optim,
 )
-from workers import gradient, initial_values, reference
+from support.backends import Workers
+from support.workers import gradient, initial_values, reference
 
 BATCHES = [1, 2, 5, 13, 0, 7]
 WARMUP = 3

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from backends import Workers
 from localsgd.comm import NON_MEMBER, Communicator, MismatchError
-from oracle import every, same_bits, some_values
-from watchdog import WAIT_S
+from support.backends import Workers
+from support.oracle import every, same_bits, some_values
+from support.watchdog import WAIT_S
 
 
 def test_allocated_memory_is_zeroed_and_has_the_asked_shape(workers: Workers) -> None:

@@ -22,7 +22,7 @@ from localsgd import (
 )
 from localsgd.data import shards
 from localsgd.simulate import simulate
-from workers import outcomes
+from support.workers import outcomes
 
 NETWORK = "host=100Gbit/s,0s; wan=1Gbit/s,1ms"
 SAMPLE_S = 0.01

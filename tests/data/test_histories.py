@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from localsgd import RandomStreams, ShardSampler, Topology
 from localsgd.resizing import SavedStates
-from workers import Seat
+from support.workers import Seat
 
 
 class Trainer:

@@ -26,7 +26,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import assert_named_by_all, outcomes
+from support.workers import assert_named_by_all, outcomes
+
+pytestmark = pytest.mark.main
 
 
 def shards(size: int, samples: int, batch_size: int, **options: Any) -> list[ShardSampler]:

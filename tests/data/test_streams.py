@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from localsgd import Communicator, MismatchError, RandomStreams, ShardSampler, run_threads, solo
-from workers import outcomes
+from support.workers import outcomes
 
 
 def draws(comm: Communicator, seed: Any = 5) -> tuple[list[float], list[float]]:

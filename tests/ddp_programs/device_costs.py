@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 sys.path.append(str(Path(__file__).parents[1]))
-from accelerator import BACKEND, KIND, SIM, device_of
+from support.accelerator import BACKEND, KIND, SIM, device_of
 
 MODULE = torch.get_device_module(KIND)
 dist.init_process_group(BACKEND)

@@ -11,7 +11,7 @@ from task import DATA, NET, batches, save
 from torch.nn.functional import cross_entropy
 
 sys.path.append(str(Path(__file__).parents[1]))
-from accelerator import BACKEND, SIM, device_of
+from support.accelerator import BACKEND, SIM, device_of
 
 FORM, IS_ON_CPU = sys.argv[1], len(sys.argv) > 2
 STEP_S = 0.0 if IS_ON_CPU else 0.02

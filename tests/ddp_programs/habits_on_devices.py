@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 sys.path.append(str(Path(__file__).parents[1]))
-from accelerator import BACKEND, KIND, device_of
+from support.accelerator import BACKEND, KIND, device_of
 
 dist.init_process_group(f"cpu:gloo,{KIND}:{BACKEND}")
 network, batches, states = habits.network, habits.batches, []

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 sys.path.append(str(Path(__file__).parents[1]))
-from accelerator import BACKEND, SIM, device_of
+from support.accelerator import BACKEND, SIM, device_of
 
 
 def host_bytes():

@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 sys.path.append(str(Path(__file__).parents[1]))
-from accelerator import BACKEND, KIND, SIM, device_of
+from support.accelerator import BACKEND, KIND, SIM, device_of
 
 MODULE = torch.get_device_module(KIND)
 KERNELS = torch.library.Library("slow", "DEF")

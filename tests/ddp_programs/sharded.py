@@ -387,7 +387,7 @@ def offloaded_zero3():
 RANK = int(os.environ["RANK"])
 if "ON_DEVICES" in os.environ:
     sys.path.append(str(Path(__file__).parents[1]))
-    from accelerator import BACKEND, device_of
+    from support.accelerator import BACKEND, device_of
 
     torch.accelerator.set_device_index((DEVICE := device_of(RANK)).index)
 dist.init_process_group("gloo" if DEVICE.type == "cpu" else BACKEND)

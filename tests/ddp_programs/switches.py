@@ -48,7 +48,7 @@ def gradients(option, is_forward_early):
 
 if sys.argv[1:]:
     sys.path.append(str(Path(__file__).parents[1]))
-    from accelerator import BACKEND, device_of
+    from support.accelerator import BACKEND, device_of
 
     dist.init_process_group(BACKEND)
     DEVICE = device_of(dist.get_rank())

@@ -30,8 +30,8 @@ from localsgd.comm.contract import Call
 from localsgd.comm.meeting import is_alive
 from localsgd.comm.transports.calling import CalledProcess
 from localsgd.decoupled import DOOR, admission
-from marked import long
-from workers import compute
+from support.marked import long
+from support.workers import compute
 
 DEADLINE_S, LIMIT_S = 60.0, 120
 

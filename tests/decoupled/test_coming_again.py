@@ -25,9 +25,9 @@ from localsgd.comm import connect
 from localsgd.comm.contract import Call
 from localsgd.comm.transports.calling import CalledProcess
 from localsgd.decoupled import DOOR, NOTES, REPLAY, Replayed, noted_in
-from marked import faults
-from watchdog import WAIT_S
-from workers import compute
+from support.marked import faults
+from support.watchdog import WAIT_S
+from support.workers import compute
 
 # How many steps all take for the model until there is a flush; and until there have been all who
 # are to be lost, each of whom takes a few steps by itself.

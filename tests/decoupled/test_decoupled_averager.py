@@ -30,10 +30,12 @@ from localsgd import (
 from localsgd.comm import RankSilent
 from localsgd.decoupled import Merging, Quorum
 from localsgd.decoupled.merge_log import FORMAT
-from marked import long
-from on_time import PLAN, all_of, nesterov, require_streaming, step
-from watchdog import WAIT_S
-from workers import compute
+from support.marked import long
+from support.on_time import PLAN, all_of, nesterov, require_streaming, step
+from support.watchdog import WAIT_S
+from support.workers import compute
+
+pytestmark = pytest.mark.main
 
 
 def parameters(comm: Communicator, dtype: Any = np.float32) -> Arena:

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DecoupledDiLoCo, RankFailure, optim, run_threads
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 # Its owner may be late on a busy machine.
 pytestmark = pytest.mark.filterwarnings("ignore:fragment 0 must be merged")

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Buffers, DecoupledDiLoCo, Derived, optim, run_threads
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 
 def training_of(comm, buffers):

@@ -21,7 +21,7 @@ from localsgd import (
     outer,
     run_threads,
 )
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 
 @pytest.mark.parametrize("how", ["mean", "directions"])

@@ -15,7 +15,7 @@ from localsgd import (
     outer,
     run_threads,
 )
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 
 @pytest.mark.parametrize("frozen_after", [0, 5])

@@ -11,7 +11,7 @@ from localsgd import Arena, Communicator, DecoupledDiLoCo, MismatchError, optim,
 from localsgd.comm.addresses import listen
 from localsgd.decoupled import handshake, rendezvous
 from localsgd.decoupled.handshake import HandshakeError, ReleaseError, Secret, accept, connect
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 
 async def tried(server: Secret, client: Secret) -> str:

@@ -10,10 +10,10 @@ import pytest
 
 from localsgd import Arena, Communicator, DecoupledAverager, run_threads
 from localsgd.decoupled import Merging, Quorum
-from marked import long
-from on_time import nesterov, require_streaming, step
-from watchdog import WAIT_S
-from workers import compute
+from support.marked import long
+from support.on_time import nesterov, require_streaming, step
+from support.watchdog import WAIT_S
+from support.workers import compute
 
 
 def size_of(hosts: str) -> int:

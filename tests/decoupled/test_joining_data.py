@@ -10,7 +10,7 @@ import pytest
 from localsgd import Arena, DecoupledDiLoCo, RandomStreams, ShardSampler, optim, run_threads, solo
 from localsgd.data import arrive, states_for_joining
 from localsgd.decoupled import admission
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 
 @pytest.mark.parametrize("before", [True, False])

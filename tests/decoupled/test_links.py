@@ -22,7 +22,7 @@ from localsgd.decoupled.handshake import Secret, release
 from localsgd.decoupled.invitation import Endpoint
 from localsgd.decoupled.links import TcpLinks
 from localsgd.decoupled.mirror import Peer
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 KEY = "the key"
 # More than a connection holds while nobody reads.

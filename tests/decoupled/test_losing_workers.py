@@ -17,9 +17,9 @@ from localsgd import Arena, Communicator, DecoupledAverager, RankFailure, outer,
 from localsgd.decoupled import Quorum
 from localsgd.decoupled.history import History
 from localsgd.decoupled.merge_log import FORMAT
-from marked import long
-from watchdog import JOB_S, WAIT_S, run_program
-from workers import compute
+from support.marked import long
+from support.watchdog import JOB_S, WAIT_S, run_program
+from support.workers import compute
 
 SUMS = {"w": 6, "v": 4, "u": 5}
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from asynchronous_sequences import ArrayModel, check_sequences
 from localsgd.decoupled import admission
+from support.asynchronous_sequences import ArrayModel, check_sequences
 
 
 @pytest.mark.long

@@ -27,9 +27,9 @@ from localsgd.comm.contract import Call
 from localsgd.comm.transports.calling import CalledProcess
 from localsgd.decoupled import NOTES, REPLAY, Replayed, noted_in, records_in
 from localsgd.decoupled.offers import Offer
-from marked import long
-from watchdog import WAIT_S
-from workers import compute
+from support.marked import long
+from support.watchdog import WAIT_S
+from support.workers import compute
 
 
 def trained(comm: Communicator, log: Path, steps: Sequence[int] = (14, 5, 9)) -> bytes:

@@ -13,7 +13,7 @@ from localsgd import Arena, Communicator, DecoupledDiLoCo, Quorum, optim
 from localsgd.decoupled.offers import Rhythm
 from localsgd.schedules import Streaming
 from localsgd.simulate import simulate
-from marked import long
+from support.marked import long
 
 PERIOD, STEPS, STEP_S = 16, 160, 0.1
 

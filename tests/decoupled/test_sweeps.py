@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Checkpoints, DecoupledDiLoCo, every, optim, run_threads
-from watchdog import WAIT_S
-from workers import compute
+from support.watchdog import WAIT_S
+from support.workers import compute
 
 
 def resources():

@@ -18,8 +18,8 @@ from localsgd.comm.transports.calling import CalledProcess
 from localsgd.comm.waiting import patience
 from localsgd.decoupled import DOOR
 from localsgd.decoupled.roster import AT_STEP, HAD, Roster, WorkerMonitor
-from watchdog import WAIT_S
-from workers import compute
+from support.watchdog import WAIT_S
+from support.workers import compute
 
 
 def test_only_the_first_worker_that_waits_reports_it() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from accelerator import MODES, SIM, device_of
+from support.accelerator import MODES, SIM, device_of
 from with_torch.conftest import pytest_runtest_call  # noqa: F401
 
 

@@ -9,11 +9,11 @@ from torch.nn import Parameter
 from torch.optim import SGD
 
 import localsgd.torch as ours
-from accelerator import assert_as_on_cpu, assert_same, on_cpu, on_devices, simulated
 from localsgd import Quorum
 from localsgd.torch.device.side_stream import Outgoing
-from watchdog import WAIT_S
-from workers import compute
+from support.accelerator import assert_as_on_cpu, assert_same, on_cpu, on_devices, simulated
+from support.watchdog import WAIT_S
+from support.workers import compute
 
 
 def step(optimizer, params, rank):

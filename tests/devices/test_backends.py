@@ -19,9 +19,9 @@ from torch.optim import SGD, AdamW
 
 import localsgd
 import localsgd.torch as ours
-from accelerator import BACKEND, KIND, SIM, assert_same, on_connected_devices, simulated
 from localsgd.torch.device import Link, connections, link_for, mean
-from torch_ranks import run_ranks
+from support.accelerator import BACKEND, KIND, SIM, assert_same, on_connected_devices, simulated
+from support.torch_ranks import run_ranks
 
 CPU = torch.device("cpu")
 ON_DEVICE = partial(ours.DiLoCo, outer_on_device=True)

@@ -6,8 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from accelerator import simulated
-from watchdog import run_program
+from support.accelerator import simulated
+from support.watchdog import run_program
 
 pytestmark = simulated
 

@@ -13,9 +13,9 @@ from torch.optim import SGD, AdamW
 
 import localsgd
 import localsgd.torch as ours
-from accelerator import SIM, on_connected_devices, on_devices, simulated
 from localsgd import Quorum, every
 from localsgd.torch.device import transfers
+from support.accelerator import SIM, on_connected_devices, on_devices, simulated
 
 pytestmark = simulated
 

@@ -17,11 +17,11 @@ from torch.nn import Parameter
 
 import localsgd
 import localsgd.torch as ours
-from accelerator import on_connected_devices
 from localsgd import MismatchError, NotFiniteError
 from localsgd.comm import FLOAT16, NoWeight
 from localsgd.torch.device import link_for, mean
 from localsgd.torch.versions import method_of
+from support.accelerator import on_connected_devices
 
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 LAYOUTS = ["1", "2", "1+1", "3", "2+1", "1+2", "4", "2+2", "0,3/1,2", "1+2+1"]

@@ -10,9 +10,9 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from torch.optim import SGD, Adam, AdamW
 
 import localsgd.torch as ours
-from accelerator import KIND, SIM, on_connected_devices, on_devices, simulated
 from localsgd import every, lr
 from localsgd.torch.training.state import reset_state
+from support.accelerator import KIND, SIM, on_connected_devices, on_devices, simulated
 
 MODULE = torch.get_device_module(KIND)
 

@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 import torch
 
-from accelerator import BACKEND, KIND
 from localsgd import run_threads
 from localsgd.torch import local_device
-from watchdog import JOB_S
+from support.accelerator import BACKEND, KIND
+from support.watchdog import JOB_S
 
 PROGRAM = """
 import sys
 import torch, torch.distributed as dist
-import accelerator
+from support import accelerator
 import localsgd.torch as ours
 from localsgd.torch.device import link_for
 

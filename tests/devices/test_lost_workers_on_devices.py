@@ -11,8 +11,8 @@ from torch.nn import Parameter
 from torch.optim import SGD
 
 import localsgd.torch as ours
-from accelerator import assert_as_on_cpu, device_of, on_devices
-from workers import compute
+from support.accelerator import assert_as_on_cpu, device_of, on_devices
+from support.workers import compute
 
 
 def fails_after_a_round(optimizer):

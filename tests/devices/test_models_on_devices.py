@@ -19,7 +19,11 @@ from torch.optim import SGD, AdamW
 
 import localsgd
 import localsgd.torch as ours
-from accelerator import (
+from localsgd import NotFiniteError, Quorum, every
+from localsgd.arrays import FlatArrays
+from localsgd.torch.arrays import arranged
+from localsgd.torch.device import host_access, transfers
+from support.accelerator import (
     SIM,
     assert_as_on_cpu,
     assert_same,
@@ -29,10 +33,6 @@ from accelerator import (
     on_devices,
     simulated,
 )
-from localsgd import NotFiniteError, Quorum, every
-from localsgd.arrays import FlatArrays
-from localsgd.torch.arrays import arranged
-from localsgd.torch.device import host_access, transfers
 from with_torch.schedule_free import ScheduleFreeSGD
 
 ON_TIME = {"on_time": True, "quorum": Quorum(2)}

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from accelerator import SIM
-from device_program import CpuProgram, DeviceProgram
-from sequences import check_sequences
+from support.accelerator import SIM
+from support.device_program import CpuProgram, DeviceProgram
+from support.sequences import check_sequences
 
 
 @pytest.mark.limit_s(3600)

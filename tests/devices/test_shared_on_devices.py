@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 import localsgd.torch as ours
-from accelerator import assert_same, on_cpu, on_devices, simulated
 from localsgd.sites import REPLAY
-from site_jobs import in_threads
+from support.accelerator import assert_same, on_cpu, on_devices, simulated
+from support.site_jobs import in_threads
 
 
 def train(comm, device, store):

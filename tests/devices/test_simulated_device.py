@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from accelerator import BACKEND, KIND, SIM, assert_as_on_cpu, device_of, simulated
-from torch_ranks import run_ranks
-from watchdog import run_program
+from support.accelerator import BACKEND, KIND, SIM, assert_as_on_cpu, device_of, simulated
+from support.torch_ranks import run_ranks
+from support.watchdog import run_program
 
 pytestmark = simulated
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from accelerator import MODES, SIM, assert_same
-from by_hand import METHODS
-from device_program import CpuProgram, DeviceProgram
 from localsgd import run_threads
-from situations import SITUATIONS
-from watchdog import WAIT_S
+from support.accelerator import MODES, SIM, assert_same
+from support.by_hand import METHODS
+from support.device_program import CpuProgram, DeviceProgram
+from support.situations import SITUATIONS
+from support.watchdog import WAIT_S
 from with_torch.training.test_situations import OF_TORCH, sparse_gradients
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from array_program import ArrayProgram
 from localsgd import (
     Arena,
     Checkpoints,
@@ -18,8 +17,9 @@ from localsgd import (
     optim,
     run_threads,
 )
-from losing import CALLS, check_loss_in_every_collective
-from marked import long
+from support.array_program import ArrayProgram
+from support.losing import CALLS, check_loss_in_every_collective
+from support.marked import long
 
 pytestmark = pytest.mark.filterwarnings("ignore:the checkpoint was saved by")
 

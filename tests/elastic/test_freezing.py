@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, AutoSGD, DiLoCo, SlowMo, Survival, codecs, optim, run_threads
-from marked import long
+from support.marked import long
 
 ROUNDS = {0: {"period": 2, "bits": 4, "outer_momentum": 0.5, "delay": 1, "direct": True}}
 METHODS = {

@@ -20,7 +20,7 @@ from localsgd import (
     run_threads,
 )
 from localsgd.arrays import Arena as AnyArena
-from marked import long
+from support.marked import long
 
 COUNT, STEPS = 11, 12
 LAYOUTS = ["2+2", *long("4", "3", "2+1", "1+1+1")]

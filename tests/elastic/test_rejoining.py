@@ -30,8 +30,8 @@ from localsgd import (
     outer,
     run_threads,
 )
-from marked import long
-from watchdog import WAIT_S, run_program
+from support.marked import long
+from support.watchdog import WAIT_S, run_program
 
 COUNT = 37
 

@@ -26,8 +26,8 @@ from localsgd import (
     outer,
     run_threads,
 )
-from streams_written_out import SIZES, Loss, Written, noise
-from watchdog import WAIT_S, run_program
+from support.streams_written_out import SIZES, Loss, Written, noise
+from support.watchdog import WAIT_S, run_program
 
 pytestmark = pytest.mark.long
 

@@ -29,8 +29,10 @@ from localsgd import (
     run_threads,
     solo,
 )
-from marked import long
-from watchdog import WAIT_S
+from support.marked import long
+from support.watchdog import WAIT_S
+
+pytestmark = pytest.mark.main
 
 COUNT = 37
 

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from frameworks.attached_lightning_on_ranks import Module
 from frameworks.small import Samples, alike, digest, model_of, shared_folder
-from pages import ROOT, blocks
+from support.pages import ROOT, blocks
 
 DIFFS = dict(
     zip(

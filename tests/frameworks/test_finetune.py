@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from pages import ROOT
+from support.pages import ROOT
 
 LIMIT_S = 600
 EXAMPLE = ROOT / "examples/finetune.py"

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from watchdog import JOB_S
+from support.watchdog import JOB_S
 
 PROGRAM = """
 from functools import partial

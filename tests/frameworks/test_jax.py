@@ -17,8 +17,8 @@ import pytest
 
 from localsgd import Communicator, DiLoCo, LocalSGD, MismatchError, lr, run_threads
 from localsgd.jax import Optax, _seen
-from pages import released_examples
-from watchdog import run_program
+from support.pages import released_examples
+from support.watchdog import run_program
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "jax_digits.py"
 LIMIT_S = 300

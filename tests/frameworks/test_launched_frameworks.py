@@ -1,6 +1,6 @@
 """Runs the files of tests that need a job, under each launcher.
 
-``make test-frameworks`` runs this, where the frameworks are; plain ``pytest`` leaves it out.
+``make test-all`` runs this, where the frameworks are; plain ``pytest`` leaves it out.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from watchdog import run_program
+from support.watchdog import run_program
 
 LIMIT_S = 600
 PROGRAM = """

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pages import ROOT, name_of, needs_frameworks, program, released_programs
+from support.pages import ROOT, name_of, needs_frameworks, program, released_programs
 
 LIMIT_S = 600
 MPI = ["-m", "localsgd.cli", "run", "-n", "2"]

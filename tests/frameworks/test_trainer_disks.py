@@ -16,7 +16,7 @@ from localsgd import CheckpointError
 
 
 def run(root: Path, hosts: str, situation: str) -> str:
-    from forked import TORCH, fork_ranks, torchrun_variables
+    from support.forked import TORCH, fork_ranks, torchrun_variables
 
     imports = [*TORCH, "transformers.trainer", "lightning"]
     ended = fork_ranks([__file__, root, situation], torchrun_variables(hosts), imports=imports)

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.limit_s(900)
     ],
 )
 def test_a_trainer_resumes_after_any_kills(tmp_path: Path, frameworks: str, depth: int) -> None:
-    from forked import TORCH, fork_ranks, torchrun_variables
+    from support.forked import TORCH, fork_ranks, torchrun_variables
 
     ended = fork_ranks(
         [__file__, tmp_path, depth, *frameworks.split()],
@@ -78,7 +78,7 @@ def require_one_save(comm, weight, allowed, *, is_exact: bool) -> int:
 
 
 def explore(comm, depth, jobs, run, check, essence, resumed) -> int:
-    import kills
+    from support import kills
 
     return kills.Sequences(comm, Path.cwd(), jobs, run, check, essence).explore(resumed, depth)
 
@@ -257,9 +257,9 @@ def with_lightning(comm, method, depth) -> int:
 
 
 def main(root: str, depth: str, *frameworks: str) -> None:
-    import kills
     from localsgd.frameworks import connect
     from localsgd.torch import DiLoCo
+    from support import kills
 
     gc.freeze()
     logging.disable(logging.WARNING)

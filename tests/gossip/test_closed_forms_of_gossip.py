@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, ModelAverager, every, gossip, run_threads
-from marked import long
+from support.marked import long
+
+pytestmark = pytest.mark.main
 
 
 @pytest.mark.parametrize("size", [4, 8, 9])

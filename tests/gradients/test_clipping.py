@@ -19,7 +19,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import LAYOUTS, gradient, initial_values
+from support.workers import LAYOUTS, gradient, initial_values
 
 
 @pytest.mark.parametrize(("size", "hosts"), LAYOUTS)

@@ -23,7 +23,14 @@ from localsgd import (
     solo,
     when,
 )
-from workers import assert_named_by_all, begin, continued, gradient, initial_values, outcomes
+from support.workers import (
+    assert_named_by_all,
+    begin,
+    continued,
+    gradient,
+    initial_values,
+    outcomes,
+)
 
 STEPS, WARMUP = 12, 4
 

@@ -19,8 +19,10 @@ from localsgd import (
     optim,
     run_threads,
 )
-from marked import long
-from workers import LAYOUTS, gradient, initial_values, reference
+from support.marked import long
+from support.workers import LAYOUTS, gradient, initial_values, reference
+
+pytestmark = pytest.mark.main
 
 STEPS, WARMUP = 12, 4
 After = Literal["host", "none"]

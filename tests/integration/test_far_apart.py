@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from integration.on_hosts import hosts_up
-from watchdog import JOB_S
+from support.watchdog import JOB_S
 
 DELAY_S, LOSS = 0.025, 0.01
 PROGRAM = """

@@ -17,9 +17,9 @@ import pytest
 from integration.hosts_job import COUNT, digests
 from integration.on_hosts import hosts_up, interpreter
 from localsgd import run_threads
+from support.watchdog import JOB_S
 from testbed.enter import AGENT
 from testbed.launch import library_of, settings
-from watchdog import JOB_S
 
 pytestmark = pytest.mark.long
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from integration.on_hosts import hosts_up, interpreter
+from support.watchdog import JOB_S
 from testbed.enter import AGENT, TEMPORARY
-from watchdog import JOB_S
 
 pytestmark = pytest.mark.long
 

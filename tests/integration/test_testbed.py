@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from integration.on_hosts import ROOT, hosts_up
+from support.watchdog import JOB_S, WAIT_S
 from testbed import Hosts
-from watchdog import JOB_S, WAIT_S
 
 # Sends 8 MB from h0 to h1 and says how long it took.
 _RECEIVE = """

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from integration.on_hosts import hosts_up, interpreter
+from support.watchdog import JOB_S
 from testbed.enter import AGENT
-from watchdog import JOB_S
 
 # Starts a command on a host, as Slurm does: with that host's GPUs.
 BATCH_AGENT = f"""#!/bin/sh

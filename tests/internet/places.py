@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from integration.on_hosts import hosts_up, not_run
-from pages import ROOT, blocks
+from support.pages import ROOT, blocks
+from support.watchdog import JOB_S
 from testbed import Hosts
 from testbed.enter import AGENT, TEMPORARY
 from testbed.internet import DESKTOP, PUBLIC, RENTED, name_hosts, separate, shell
 from testbed.packages import INSTALL_WIREGUARD, missing_for_wireguard
-from watchdog import JOB_S
 
 # Prints the weights when it has learned them.
 TRAINING = """

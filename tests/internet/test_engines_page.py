@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from internet.places import LEARNED, TRAINING, on_both, places, typed
-from pages import ROOT, blocks
+from support.pages import ROOT, blocks
 
 PAGE = ROOT / "docs/engines.md"
 KUBEFLOW, SKYPILOT = map(yaml.safe_load, blocks(PAGE, "yaml"))

@@ -10,7 +10,7 @@ import pytest
 
 from integration.on_hosts import interpreter
 from internet.places import LEARNED, TRAINING, joined_by_vpn, on_both, typed
-from pages import ROOT, commands
+from support.pages import ROOT, commands
 from testbed.internet import DESKTOP, interrupt
 
 PAGE = ROOT / "docs/internet.md"
@@ -37,7 +37,7 @@ def machines():
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "train.py").write_text((ROOT / "tests/regression.py").read_text())
+    (tmp_path / "train.py").write_text((ROOT / "tests/support/regression.py").read_text())
     return tmp_path
 
 

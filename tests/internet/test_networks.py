@@ -9,7 +9,7 @@ import pytest
 
 from integration.on_hosts import interpreter
 from internet.places import TRAINING, on_both, places, typed
-from pages import ROOT
+from support.pages import ROOT
 from testbed.internet import DESKTOP, PUBLIC, RENTED, name_hosts, separate, shell
 
 TRAINED = "2 workers on hosts 1+1: [1. 2. 3.]\n"
@@ -25,7 +25,7 @@ ip addr add 100.64.0.{own}/32 dev vpn{own}; ip route add 100.64.0.{other} dev vp
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "train.py").write_text((ROOT / "tests/regression.py").read_text())
+    (tmp_path / "train.py").write_text((ROOT / "tests/support/regression.py").read_text())
     return tmp_path
 
 

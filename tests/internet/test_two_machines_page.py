@@ -15,7 +15,7 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
 
 from internet.places import joined_by_vpn, places, typed
-from pages import ROOT, blocks, commands
+from support.pages import ROOT, blocks, commands
 from testbed.internet import RENTED, shell
 
 PAGE = ROOT / "docs/two-machines.md"

@@ -20,8 +20,8 @@ from localsgd import (
     run_threads,
     solo,
 )
-from marked import long
-from workers import LAYOUTS, gradient, initial_values
+from support.marked import long
+from support.workers import LAYOUTS, gradient, initial_values
 
 
 @pytest.mark.parametrize("options", [{}, {"momentum": 0.9}, {"momentum": 0.9, "nesterov": True}])

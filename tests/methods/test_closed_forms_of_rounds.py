@@ -18,7 +18,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from marked import long
+from support.marked import long
 
 NUMBERS = 24_576
 PERIOD = 8

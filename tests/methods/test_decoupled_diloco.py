@@ -19,7 +19,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 
 def test_it_is_its_averager_to_the_bit() -> None:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from localsgd import EASGD, Arena, Communicator, NotFiniteError, optim, run_threads, solo
-from workers import LAYOUTS, assert_named_by_all, outcomes
+from support.workers import LAYOUTS, assert_named_by_all, outcomes
 
 PERIOD, STEPS, ETA, MOMENTUM, BETA = 3, 14, 0.05, 0.9, 0.8
 

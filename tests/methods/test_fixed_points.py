@@ -22,7 +22,7 @@ from localsgd import (
     outer,
     run_threads,
 )
-from marked import long
+from support.marked import long
 
 
 @pytest.mark.parametrize("outer_lr", [1.0, 0.5, 1.5])

@@ -34,8 +34,10 @@ from localsgd import (
     run_threads,
     solo,
 )
-from marked import long
-from workers import assert_named_by_all, outcomes
+from support.marked import long
+from support.workers import assert_named_by_all, outcomes
+
+pytestmark = pytest.mark.main
 
 Make = Callable[[optim.Optimizer, Communicator], Any]
 

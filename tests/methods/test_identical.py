@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, LocalSGD, optim, run_threads
-from marked import long
-from oracle import same_bits, some_values
+from support.marked import long
+from support.oracle import same_bits, some_values
 
 FLOATS = [np.float16, ml_dtypes.bfloat16, np.float32, np.float64]
 LAYOUTS = {3: ["3", "2+1"], 5: ["5", "3+2"], 6: ["6", "3+2+1"], 7: ["7", "4+3", "3+2+2"]}

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DiLoCo, codecs, optim, run_threads
-from marked import long
+from support.marked import long
 
 PERIOD, ROUNDS, LR, MOMENTUM = 5, 6, 0.7, 0.6
 INPUTS, OUTPUTS = 24, 16

@@ -18,7 +18,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import LAYOUTS, outcomes
+from support.workers import LAYOUTS, outcomes
 
 PERIOD = 4
 

@@ -10,6 +10,8 @@ import pytest
 
 from localsgd import Arena, optim, solo
 
+pytestmark = pytest.mark.main
+
 
 def test_the_first_step_has_the_length_of_the_learning_rate() -> None:
     """After bias correction m = g and √v = |g|: the step is lr·sign(g), after decay by 1/4·1/2."""

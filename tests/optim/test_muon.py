@@ -9,7 +9,7 @@ import pytest
 
 from localsgd import Arena, Communicator, MismatchError, optim, solo
 from localsgd.optim.muon import orthogonalized
-from workers import outcomes
+from support.workers import outcomes
 
 POLYNOMIAL = (3.4445, -4.7750, 2.0315)
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, MismatchError, optim, run_threads, solo
-from optimizers import KINDS, MAKERS, model, take_steps
-from workers import outcomes
+from support.optimizers import KINDS, MAKERS, model, take_steps
+from support.workers import outcomes
 
 
 @pytest.mark.parametrize("make", MAKERS, ids=KINDS)

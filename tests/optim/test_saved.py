@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, optim, solo
-from optimizers import KINDS, MAKERS, model, take_steps
+from support.optimizers import KINDS, MAKERS, model, take_steps
 
 
 @pytest.mark.parametrize("make", MAKERS, ids=KINDS)

@@ -11,7 +11,7 @@ import pytest
 from localsgd import Arena, optim, solo
 from localsgd.comm.compiled import LARGE_BYTES
 from localsgd.optim import Block
-from marked import long
+from support.marked import long
 
 RULES: list[tuple[type[optim.Optimizer], dict[str, Any]]] = [
     (optim.SGD, {"weight_decay": 0.01}),

@@ -25,6 +25,8 @@ from localsgd import (
     solo,
 )
 
+pytestmark = pytest.mark.main
+
 DILOCO = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 
 

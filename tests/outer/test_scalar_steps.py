@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, ModelAverager, every, outer, run_threads
-from marked import long
+from support.marked import long
+
+pytestmark = pytest.mark.main
 
 # Enough for compiled loops, and shards of different lengths.
 COUNT = 300_001

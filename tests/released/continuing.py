@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from localsgd import run_threads
-from marked import long
 from released import trainings, write_samples
-from watchdog import WAIT_S
+from support.marked import long
+from support.watchdog import WAIT_S
 
 RELEASED = Path(__file__).parent
 # Trainings that load, and whose later parameters differ since a wrong result was corrected: by

@@ -14,8 +14,8 @@ from pathlib import Path
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
-from pages import PAGES, ROOT, program  # noqa: E402
 from released.interface import INTERNAL, not_in, options, stubs  # noqa: E402
+from support.pages import PAGES, ROOT, program  # noqa: E402
 
 
 def is_new(name: str, text: str) -> bool:

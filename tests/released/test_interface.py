@@ -9,8 +9,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 import griffe
+import pytest
 
 from released.interface import entries, not_in, options, stubs
+
+pytestmark = pytest.mark.main
 
 HERE = Path(__file__).parent
 

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from watchdog import run_program
+from support.watchdog import run_program
 
 FILE = "wrap.json"
 MEASURING = "--waiting 0.05"

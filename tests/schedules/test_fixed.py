@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from localsgd import Schedule, aligned, every, post_local
 
+pytestmark = pytest.mark.main
+
 Make = Callable[..., Schedule]
 
 

@@ -28,7 +28,7 @@ from localsgd import (
     solo,
     when,
 )
-from workers import outcomes
+from support.workers import outcomes
 
 
 class Seconds:

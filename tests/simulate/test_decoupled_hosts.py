@@ -9,7 +9,7 @@ import pytest
 
 from localsgd import Arena, Communicator, DecoupledDiLoCo, optim
 from localsgd.simulate import Simulated, simulate
-from on_time import require_streaming
+from support.on_time import require_streaming
 
 NETWORK = "host=50GB/s,1us; wan={rate},10ms"
 RATES = ["250kbit/s", "5Mbit/s"]

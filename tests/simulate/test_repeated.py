@@ -19,7 +19,7 @@ from localsgd import (
 )
 from localsgd.decoupled import Quorum
 from localsgd.simulate import simulate
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 JOB = {"workers": 4, "hosts": "4", "network": "host=50GB/s,1us", "step_time_s": 1.0}
 NETWORK = "host=50GB/s,1us; wan=500Mbit/s,10ms"

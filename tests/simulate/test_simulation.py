@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from averager_kinds import FIRST_AND_LATER, KINDS, Kind, arenas, train
 from localsgd import (
     Arena,
     Communicator,
@@ -35,7 +34,8 @@ from localsgd.comm.codecs import Int8
 from localsgd.comm.contract import Update
 from localsgd.comm.transports.office import Receipt
 from localsgd.simulate import Cluster, Faults, Link, Simulated, Stragglers, simulate
-from watchdog import WAIT_S
+from support.averager_kinds import FIRST_AND_LATER, KINDS, Kind, arenas, train
+from support.watchdog import WAIT_S
 
 MIB_S = 8.0 * 2**20
 HOST = Link("host", 1024 * MIB_S, 2.0**-20)

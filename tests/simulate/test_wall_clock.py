@@ -10,6 +10,8 @@ import pytest
 
 from localsgd.simulate import NETWORKS, Link, wall_clock
 
+pytestmark = pytest.mark.main
+
 # 100 parameters of 16 bits, 10 steps, 4 chips: an all-reduce of all at 240 bit/s takes 10 s.
 SMALL: dict[str, Any] = {
     "parameters": 100,

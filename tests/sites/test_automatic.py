@@ -16,10 +16,10 @@ from localsgd.sites import REPLAY, Client, averager, site, waiting
 from localsgd.sites.ledger import Ledger, Member
 from localsgd.sites.records import Job
 from localsgd.tuning import Setting
-from site_jobs import assert_once_per_epoch, entries, finish, merges, simulated
+from support.site_jobs import assert_once_per_epoch, entries, finish, merges, simulated
+from support.watchdog import WAIT_S
 from testbed.site_links import Line, World
 from testbed.sites import Clock, Memory, Puppet, Watched, count, run_together, tally
-from watchdog import WAIT_S
 
 # Of a model of 512 values in float32.
 BYTES = 2048

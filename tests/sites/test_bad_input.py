@@ -21,9 +21,16 @@ from localsgd import (
     solo,
 )
 from localsgd.sites import Bucket, Client, Folder, Log, Run, averager, open_store, site
-from site_jobs import assert_once_per_epoch, count_samples, finish, merges, puppet, simulated
+from support.site_jobs import (
+    assert_once_per_epoch,
+    count_samples,
+    finish,
+    merges,
+    puppet,
+    simulated,
+)
+from support.watchdog import WAIT_S
 from testbed.sites import Clock, Memory, Watched, run_together, tally
-from watchdog import WAIT_S
 
 FIRST = "log/0000000000"
 

@@ -19,9 +19,16 @@ from localsgd.cli import sites as commands
 from localsgd.cli.commands import localsgd
 from localsgd.sites import REPLAY, Folder
 from released import shared_runs
-from site_jobs import assert_once_per_epoch, count_samples, finish, in_threads, puppet, simulated
+from support.site_jobs import (
+    assert_once_per_epoch,
+    count_samples,
+    finish,
+    in_threads,
+    puppet,
+    simulated,
+)
+from support.watchdog import JOB_S, WAIT_S, run_program
 from testbed.sites import Clock, run_together
-from watchdog import JOB_S, WAIT_S, run_program
 
 LOCALSGD = [sys.executable, "-m", "localsgd.cli"]
 # Prints each batch, and waits for a line from the test after the step in its second argument.

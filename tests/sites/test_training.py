@@ -27,7 +27,7 @@ from localsgd import (
 from localsgd.comm import compiled
 from localsgd.outer import Anchor
 from localsgd.sites import Data, averager, lot, site
-from site_jobs import (
+from support.site_jobs import (
     PLAIN,
     assert_once_per_epoch,
     count_samples,
@@ -38,8 +38,8 @@ from site_jobs import (
     puppet,
     simulated,
 )
+from support.watchdog import WAIT_S
 from testbed.sites import Clock, Memory, Puppet, Watched, count, run_together, tally
-from watchdog import WAIT_S
 
 
 @pytest.fixture
@@ -62,6 +62,7 @@ def constant(store, clock, gradient, samples, *, batch=1, size=3, dtype=np.float
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.main
 @simulated
 def test_rounds_take_nesterov_steps_with_the_mean_weighted_by_samples(dtype):
     store, clock, gradients = Memory(), Clock(), {1: 1.0, 2: -3.0}

@@ -11,10 +11,10 @@ import pytest
 
 from localsgd import lr
 from localsgd.sites import averager, waiting
-from site_jobs import assert_once_per_epoch, entries, finish, merges, puppet, simulated
+from support.site_jobs import assert_once_per_epoch, entries, finish, merges, puppet, simulated
+from support.watchdog import WAIT_S
 from testbed.site_links import run_uneven_sites
 from testbed.sites import Clock, Memory, Watched, run_together, tally
-from watchdog import WAIT_S
 
 
 @pytest.mark.long

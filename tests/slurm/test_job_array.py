@@ -4,9 +4,9 @@ import json
 import re
 from pathlib import Path
 
-from pages import ROOT, blocks
-from site_jobs import assert_once_per_epoch, merges
 from slurm.cluster import LIMIT_S, submit
+from support.pages import ROOT, blocks
+from support.site_jobs import assert_once_per_epoch, merges
 from testbed.slurm import GRACE_S, Slurm
 
 (SCRIPT,) = [it for it in blocks(ROOT / "docs/slurm.md", "bash") if "--requeue" in it]

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from pages import ROOT, blocks
 from slurm.cluster import LIBRARIES, LIMIT_S, PLUGINS, TRAINING, environment, submit
+from support.pages import ROOT, blocks
 from testbed.launch import Library
 from testbed.slurm import Slurm
 
@@ -29,7 +29,7 @@ comm.barrier()
 @pytest.fixture
 def job(tmp_path: Path) -> Path:
     """A folder with a small training."""
-    shutil.copy(ROOT / "tests/regression.py", tmp_path / "train.py")
+    shutil.copy(ROOT / "tests/support/regression.py", tmp_path / "train.py")
     return tmp_path
 
 

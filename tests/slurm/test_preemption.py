@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from pages import ROOT, blocks
 from slurm.cluster import PLUGINS, TRAINING, Batch, submit
 from slurm.training import ALIVE, SAVED_BEFORE, SAVED_ONCE_TOLD
+from support.pages import ROOT, blocks
 from testbed.launch import Library
 from testbed.slurm import GRACE_S, KILL_WAIT_S, Slurm
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from pages import ROOT
 from slurm.cluster import submit
+from support.pages import ROOT
 
 PYTHON, PROGRAM = ROOT / ".venv-frameworks/bin/python", Path(__file__).with_name("trainers.py")
 LIMIT_S = 300

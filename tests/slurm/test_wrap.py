@@ -4,9 +4,9 @@ import subprocess
 
 import pytest
 
-from pages import ROOT
 from slurm.cluster import submit
-from wrapped_jobs import PROGRAMS, assert_no_fallback
+from support.pages import ROOT
+from support.wrapped_jobs import PROGRAMS, assert_no_fallback
 
 BIN, LIMIT_S = ROOT / ".venv-frameworks/bin", 300
 # As scripts for Slurm do it. wrap must find the interface, and that the nodes are two hosts.
@@ -23,7 +23,7 @@ PREFIXES = {
 # The tests' own Python has no torch.
 COMPARE = """
 import sys
-from wrapped_jobs import assert_like_ddp, results_in
+from support.wrapped_jobs import assert_like_ddp, results_in
 assert_like_ddp(*(results_in(folder, "") for folder in sys.argv[1:]))
 """
 

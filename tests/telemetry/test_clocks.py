@@ -11,7 +11,7 @@ import pytest
 from localsgd import Communicator, Telemetry, run_threads
 from localsgd.telemetry import read_runs
 from localsgd.telemetry.telemetry import aligned
-from workers import begin, drift
+from support.workers import begin, drift
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4])

@@ -31,8 +31,10 @@ from localsgd import (
 from localsgd.simulate import simulate
 from localsgd.telemetry import read_runs
 from localsgd.telemetry.summary import levels_of, stragglers
-from watchdog import JOB_S
-from workers import LAYOUTS, begin, drift, outcomes
+from support.watchdog import JOB_S
+from support.workers import LAYOUTS, begin, drift, outcomes
+
+pytestmark = pytest.mark.main
 
 
 def lines(folder: Path, rank: int) -> list[dict[str, Any]]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from localsgd import Communicator, Telemetry, run_threads
 from localsgd.telemetry import RoundLine, Run, read_runs, timeline
-from workers import begin, drift
+from support.workers import begin, drift
 
 
 def traced(folder: Path) -> list[dict[str, Any]]:

@@ -21,7 +21,10 @@ from localsgd import (
     run_threads,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*NaN or infinity", "ignore:the checkpoint was")
+pytestmark = [
+    pytest.mark.main,
+    pytest.mark.filterwarnings("ignore:.*NaN or infinity", "ignore:the checkpoint was"),
+]
 
 LEAVES = Guard("leave out")
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from array_program import ArrayProgram
-from sequences import check_sequences
+from support.array_program import ArrayProgram
+from support.sequences import check_sequences
+
+pytestmark = pytest.mark.main
 
 
 @pytest.mark.long

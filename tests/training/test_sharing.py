@@ -25,6 +25,8 @@ from localsgd import (
     solo,
 )
 
+pytestmark = pytest.mark.main
+
 
 def parts(comm: Communicator, make: Any, lr: float = 1.0) -> tuple[Arena, list[LocalSGD]]:
     arena = Arena({"g": np.zeros(1), "d": np.zeros(1)}, comm)

@@ -6,9 +6,11 @@ from copy import deepcopy
 
 import pytest
 
-from array_program import ArrayProgram
-from by_hand import METHODS
-from situations import SITUATIONS, cells, check_cell
+from support.array_program import ArrayProgram
+from support.by_hand import METHODS
+from support.situations import SITUATIONS, cells, check_cell
+
+pytestmark = pytest.mark.main
 
 
 def a_deep_copy(program):

@@ -15,7 +15,9 @@ from localsgd import (
     optim,
     run_threads,
 )
-from workers import begin, drift
+from support.workers import begin, drift
+
+pytestmark = pytest.mark.main
 
 
 @pytest.mark.parametrize("staged", [False, True])

@@ -20,7 +20,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import assert_named_by_all, gradient, initial_values, outcomes, train
+from support.workers import assert_named_by_all, gradient, initial_values, outcomes, train
+
+pytestmark = pytest.mark.main
 
 
 @pytest.mark.parametrize("policy", ["mean", "reset"])

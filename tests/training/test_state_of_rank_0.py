@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from averager_kinds import KINDS
 from localsgd import (
     SCAFFOLD,
     Arena,
@@ -17,7 +16,10 @@ from localsgd import (
     optim,
     run_threads,
 )
-from workers import gradient, outcomes
+from support.averager_kinds import KINDS
+from support.workers import gradient, outcomes
+
+pytestmark = pytest.mark.main
 
 ADVICE = "Let every rank save its state_dict() in a separate file, or use Checkpoints"
 

@@ -19,7 +19,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import LAYOUTS, outcomes
+from support.workers import LAYOUTS, outcomes
+
+pytestmark = pytest.mark.main
 
 SLOW = {"exp_avg": every(6), "exp_avg_sq": every(12)}
 

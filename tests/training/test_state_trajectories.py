@@ -17,8 +17,10 @@ from localsgd import (
     optim,
     run_threads,
 )
-from marked import long
-from workers import LAYOUTS, continued, gradient, initial_values, train
+from support.marked import long
+from support.workers import LAYOUTS, continued, gradient, initial_values, train
+
+pytestmark = pytest.mark.main
 
 STEPS, LR = 10, 0.1
 Groups = Callable[[int], Sequence[Sequence[int]]]

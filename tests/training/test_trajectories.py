@@ -19,8 +19,10 @@ from localsgd import (
     run_threads,
     solo,
 )
-from marked import long
-from workers import LAYOUTS, continued, initial_values, reference, train
+from support.marked import long
+from support.workers import LAYOUTS, continued, initial_values, reference, train
+
+pytestmark = pytest.mark.main
 
 
 def history(

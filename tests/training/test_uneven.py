@@ -20,7 +20,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import begin, drift, outcomes
+from support.workers import begin, drift, outcomes
+
+pytestmark = pytest.mark.main
 
 BATCHES = [1, 2, 5, 13]
 

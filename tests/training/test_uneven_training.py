@@ -18,7 +18,9 @@ from localsgd import (
     optim,
     run_threads,
 )
-from workers import LAYOUTS, begin, drift, gradient, initial_values
+from support.workers import LAYOUTS, begin, drift, gradient, initial_values
+
+pytestmark = pytest.mark.main
 
 BATCHES = [1, 2, 5, 13]
 

@@ -18,7 +18,9 @@ from localsgd import (
     run_threads,
     when,
 )
-from workers import begin, drift
+from support.workers import begin, drift
+
+pytestmark = pytest.mark.main
 
 BATCHES = [1, 2, 5, 13]
 

@@ -22,7 +22,9 @@ from localsgd import (
     run_threads,
     solo,
 )
-from workers import begin, initial_values, outcomes, train
+from support.workers import begin, initial_values, outcomes, train
+
+pytestmark = pytest.mark.main
 
 
 def build() -> tuple[PostLocalSGDOptimizer, Arena, ModelAverager]:

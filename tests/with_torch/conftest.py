@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-import torch_ranks
+from support import torch_ranks
 
 
 @pytest.hookimpl(wrapper=True)

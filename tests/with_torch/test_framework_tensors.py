@@ -10,6 +10,8 @@ import torch
 from localsgd import Communicator, MismatchError, run_threads
 from localsgd.frameworks.tensors import gathered, reduced
 
+pytestmark = pytest.mark.main
+
 
 def test_tensors_of_other_shapes_are_gathered_as_they_are() -> None:
     """A worker may also have none, as for predictions that it has filtered."""

@@ -15,11 +15,11 @@ import pytest
 import torch
 from gpt_model import GPT, Shape
 
-from forked import run_job
 from localsgd.torch import adopt, world
-from pages import name_of, released_examples
-from torch_ranks import run_ranks
-from watchdog import run_program
+from support.forked import run_job
+from support.pages import name_of, released_examples
+from support.torch_ranks import run_ranks
+from support.watchdog import run_program
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "gpt.py"
 TINY = gpt.Settings(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from watchdog import run_program
+from support.watchdog import run_program
 
 pytestmark = pytest.mark.long
 

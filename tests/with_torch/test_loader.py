@@ -10,8 +10,8 @@ import pytest
 from torch.utils.data import DataLoader
 
 from localsgd import Arena, LocalSGD, ShardSampler, optim, solo
-from watchdog import WAIT_S
-from workers import Seat
+from support.watchdog import WAIT_S
+from support.workers import Seat
 
 # There may be fewer processors than processes, and earlier tests may have left threads.
 pytestmark = pytest.mark.filterwarnings(

@@ -20,7 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 import localsgd.torch as ours
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 ADAPTER = Path(__file__).parents[2] / "localsgd" / "torch"
 SOURCES = sorted({*ADAPTER.glob("**/*.py")} - {*ADAPTER.glob("device/*.py")})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from forked import run_job
+from support.forked import run_job
 
 PROGRAM = """
 import localsgd.frameworks

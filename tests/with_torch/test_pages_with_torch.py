@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from forked import run_job
-from pages import (
+from support.forked import run_job
+from support.pages import (
     PAGES,
     ROOT,
     blocks,
@@ -22,7 +22,7 @@ from pages import (
     released_examples,
     released_programs,
 )
-from watchdog import run_program
+from support.watchdog import run_program
 
 MPI = ["-m", "localsgd.cli", "run", "-n", "2"]
 START = ROOT / "docs/start.md"
@@ -156,6 +156,7 @@ def test_the_first_diff_resumes_bit_for_bit(method: str, options: str, tmp_path:
         torch.testing.assert_close(other, first, rtol=0, atol=0)
 
 
+@pytest.mark.main
 def test_the_import_of_the_readme_replaces_the_classes_of_torch() -> None:
     (diff,) = blocks(ROOT / "README.md", "diff")
     before, after = {}, {}

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from localsgd.torch import DiLoCo, ShardSampler, local_device, world
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 WARMUP, STEPS, MICRO_BATCHES = 6, 10, 2
 

@@ -19,7 +19,7 @@ from released.continuing import (
     require_same,
 )
 from released.torch_trainings import FreezingWorker, TorchWorker
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
 
 STATES = {
     release: stored.read(RELEASED / release / "torch.json")

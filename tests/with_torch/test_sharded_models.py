@@ -19,9 +19,9 @@ from localsgd.frameworks.trainings import check_whole
 from localsgd.gossip import GossipAverager, ring
 from localsgd.schedules import every
 from localsgd.torch.versions import SHARDING_TORCH
-from marked import needs_torch
-from torch_ranks import run_ranks
-from watchdog import run_program
+from support.marked import needs_torch
+from support.torch_ranks import run_ranks
+from support.watchdog import run_program
 
 # test_versions.py shows the refusal with an older one.
 pytestmark = needs_torch(SHARDING_TORCH)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from forked import run_job
-from watchdog import run_program
+from support.forked import run_job
+from support.watchdog import run_program
 
 PROGRAMS = Path(__file__).with_name("sharded_programs.py")
 

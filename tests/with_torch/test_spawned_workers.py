@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from watchdog import run_program
+from support.watchdog import run_program
 
 PROGRAM = """
 import multiprocessing, os, sys

@@ -6,9 +6,9 @@ import os
 
 import pytest
 
-from marked import long
-from sweeping import SYNCHRONOUS, check_freed, growth_in_a_sweep
-from tensor_program import TensorProgram
+from support.marked import long
+from support.sweeping import SYNCHRONOUS, check_freed, growth_in_a_sweep
+from support.tensor_program import TensorProgram
 
 
 @pytest.mark.parametrize("method", [*SYNCHRONOUS[:7], *long(*SYNCHRONOUS[7:])])

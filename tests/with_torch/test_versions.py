@@ -9,7 +9,7 @@ import torch.distributed as dist
 import localsgd.torch as ours
 from localsgd.torch.device.mean import Link
 from localsgd.torch.versions import is_older, method_of
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 
 def test_versions_are_compared_by_number_and_a_preview_counts_as_its_release():

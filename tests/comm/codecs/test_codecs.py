@@ -26,8 +26,10 @@ from localsgd.comm.codecs import (
     keyed,
 )
 from localsgd.comm.compiled import is_ready, settle
-from oracle import same_bits
-from watchdog import WAIT_S
+from support.oracle import same_bits
+from support.watchdog import WAIT_S
+
+pytestmark = pytest.mark.main
 
 
 def chosen_of(count: int) -> int:

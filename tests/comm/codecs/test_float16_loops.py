@@ -8,6 +8,8 @@ import pytest
 from localsgd.comm import compiled
 from localsgd.comm.codecs import FLOAT16
 
+pytestmark = pytest.mark.main
+
 EVERY_CODE = np.arange(1 << 16, dtype=np.uint16).view(np.float16)
 
 

@@ -8,7 +8,9 @@ import pytest
 from localsgd.comm import compiled
 from localsgd.comm.codecs import TopK
 from localsgd.comm.codecs.sparse import largest
-from oracle import same_bits
+from support.oracle import same_bits
+
+pytestmark = pytest.mark.main
 
 RNG = np.random.default_rng(0)
 NORMAL = RNG.normal(size=40_000).astype(np.float32)

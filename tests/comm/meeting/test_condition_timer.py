@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from localsgd.comm.meeting import ConditionTimer
+
+pytestmark = pytest.mark.main
 
 
 def test_only_one_that_is_stopped_at_every_look_is_so_for_too_long() -> None:

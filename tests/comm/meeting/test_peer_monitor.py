@@ -20,6 +20,8 @@ from localsgd.comm.meeting import (
 from localsgd.comm.transports import SoloTransport
 from localsgd.comm.waiting import ADVICE
 
+pytestmark = pytest.mark.main
+
 LABEL = "round after step 8, SGD(lr=1.0)"
 
 

@@ -8,6 +8,8 @@ import pytest
 
 from localsgd.comm.memory.available import _left_in_groups
 
+pytestmark = pytest.mark.main
+
 UNLIMITED_1 = "9223372036854771712"
 
 

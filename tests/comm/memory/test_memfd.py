@@ -13,6 +13,8 @@ from localsgd import Communicator, run_threads
 from localsgd.comm.memory import memfd
 from localsgd.comm.memory.memfd import HUGE_BYTES, create_block, inherited_bytes, use_huge_pages
 
+pytestmark = pytest.mark.main
+
 
 @pytest.mark.parametrize("nbytes", [0, 1, 4097, HUGE_BYTES - 1, HUGE_BYTES, 3 * HUGE_BYTES + 5])
 def test_a_new_block_is_zero_and_all_of_its_memory_is_taken(nbytes: int) -> None:

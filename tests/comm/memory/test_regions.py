@@ -9,8 +9,11 @@ from types import FrameType
 from typing import Any
 
 import numpy as np
+import pytest
 
 from localsgd.comm.memory import Regions
+
+pytestmark = pytest.mark.main
 
 
 def lines_run(work: Callable[[], object]) -> int:

@@ -10,8 +10,10 @@ import pytest
 from localsgd.comm import Op
 from localsgd.comm.reduction import Scratch
 from localsgd.comm.reduction.mean_loop import compiled_mean
-from marked import long
-from oracle import same_bits, shifted_mean, some_values
+from support.marked import long
+from support.oracle import same_bits, shifted_mean, some_values
+
+pytestmark = pytest.mark.main
 
 COUNT = 5_003
 WEIGHTS: dict[str, list[float]] = {

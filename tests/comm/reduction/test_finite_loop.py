@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 
 from localsgd.comm.reduction.mean_loop import compiled_mean
-from marked import long
+from support.marked import long
+
+pytestmark = pytest.mark.main
 
 # No whole number of vectors.
 COUNT = 2501

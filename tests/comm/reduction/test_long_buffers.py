@@ -5,7 +5,9 @@ import numpy as np
 import pytest
 
 from localsgd import run_threads
-from oracle import same_bits, two_level_mean
+from support.oracle import same_bits, two_level_mean
+
+pytestmark = pytest.mark.main
 
 # Two whole batches and a short one.
 NBYTES = (33 << 20) + 12

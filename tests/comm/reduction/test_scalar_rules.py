@@ -9,7 +9,9 @@ import pytest
 
 from localsgd import Communicator, run_threads
 from localsgd.comm.contract import Array, ScalarRule
-from marked import long
+from support.marked import long
+
+pytestmark = pytest.mark.main
 
 # Enough for compiled loops, and for several windows of private memory.
 COUNT = 1_000_003

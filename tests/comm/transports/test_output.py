@@ -9,8 +9,12 @@ import termios
 import threading
 from pathlib import Path
 
+import pytest
+
 from localsgd.comm.transports.output import wait_until_read
-from watchdog import WAIT_S
+from support.watchdog import WAIT_S
+
+pytestmark = pytest.mark.main
 
 
 def test_a_pipe_is_empty_afterwards() -> None:

@@ -18,7 +18,9 @@ from localsgd.comm.transports.settings import (
     settings_in_files,
     spread_messages,
 )
-from watchdog import JOB_S, run_program
+from support.watchdog import JOB_S, run_program
+
+pytestmark = pytest.mark.main
 
 PROGRAM = """
 import json, os, localsgd

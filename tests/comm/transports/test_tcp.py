@@ -5,6 +5,8 @@ import pytest
 from localsgd.comm import tcp_advice
 from localsgd.comm.transports import tcp
 
+pytestmark = pytest.mark.main
+
 USUAL = {
     "tcp_wmem": "4096\t16384\t4194304",
     "tcp_rmem": "4096\t131072\t6291456",

@@ -8,6 +8,8 @@ import pytest
 
 from cli.jobs import run
 
+pytestmark = pytest.mark.main
+
 ONE_THREAD = {"MPI4PY_RC_THREAD_LEVEL": "serialized"}
 PROGRAM = """
 import threading

@@ -12,8 +12,10 @@ import numpy as np
 import pytest
 
 from localsgd.comm import Communicator, RankFailure, run_threads, solo, world
-from marked import long
-from watchdog import WAIT_S
+from support.marked import long
+from support.watchdog import WAIT_S
+
+pytestmark = pytest.mark.main
 
 
 def test_results_come_in_rank_order() -> None:

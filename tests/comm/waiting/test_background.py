@@ -8,6 +8,8 @@ import pytest
 
 from localsgd.comm.waiting import Background
 
+pytestmark = pytest.mark.main
+
 
 @pytest.mark.parametrize("error", [KeyError("no such batch"), TimeoutError("no answer")])
 def test_an_error_is_unseen_until_somebody_has_waited_for_it(error: Exception) -> None:

@@ -8,6 +8,8 @@ import pytest
 
 from localsgd.comm.waiting.patience import Patience, Usual
 
+pytestmark = pytest.mark.main
+
 
 def test_a_deadline_that_is_given_is_kept_whatever_is_usual() -> None:
     patience = Patience(40.0)

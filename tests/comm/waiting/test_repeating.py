@@ -5,9 +5,13 @@ from __future__ import annotations
 import threading
 import time
 
+import pytest
+
 from localsgd import solo
 from localsgd.comm.waiting import Beside
-from watchdog import TEST_S, WAIT_S
+from support.watchdog import TEST_S, WAIT_S
+
+pytestmark = pytest.mark.main
 
 
 def test_turns_are_told_what_the_last_took_and_end_themselves() -> None:

@@ -11,6 +11,8 @@ import pytest
 from localsgd.comm import RankFailure
 from localsgd.comm.waiting import Late, Patience, UnknownRanks, Waiter, waiter
 
+pytestmark = pytest.mark.main
+
 
 @pytest.fixture(autouse=True)
 def naps(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from torch import nn
 
 import localsgd.torch as ours
 from localsgd import MismatchError, run_threads, solo
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 # torch's random numbers are one stream of the process: workers that are threads take turns.
 _DRAWING = threading.Lock()

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import pytest
 
 from localsgd.torch.arrays.allocation import has_setting
-from watchdog import JOB_S
+from support.watchdog import JOB_S
 
 # Pages of the gradients of one step: four layers' of 4 MB each.
 PAGES, STEPS = 4 * 4 * 1024 * 1024 // os.sysconf("SC_PAGE_SIZE"), 10

@@ -26,8 +26,8 @@ from torch.nn.utils.parametrizations import spectral_norm
 
 import localsgd.torch as ours
 from localsgd import run_threads
-from torch_modes import MODES, PASSING, STEPPING, Within, check_trainable, outside
-from torch_ranks import run_ranks
+from support.torch_modes import MODES, PASSING, STEPPING, Within, check_trainable, outside
+from support.torch_ranks import run_ranks
 
 RARELY = 1_000_000
 # The generator is one of all threads.

@@ -12,7 +12,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import run_threads, solo
-from torch_modes import MODES, Within, outside
+from support.torch_modes import MODES, Within, outside
 
 RARELY = 1_000_000
 

@@ -12,7 +12,7 @@ from torch.optim import SGD
 
 import localsgd.torch as ours
 from localsgd import Workers
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 # Pipelines slow down later tests in the same processes, where each optimizer looks for them.
 pytestmark = pytest.mark.long

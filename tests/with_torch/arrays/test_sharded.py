@@ -11,7 +11,7 @@ from torch import nn
 
 import localsgd.torch as ours
 from localsgd import solo
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 
 @pytest.mark.parametrize("use_orig_params", [False, True])

@@ -11,8 +11,10 @@ from torch.distributed.algorithms.model_averaging import hierarchical_model_aver
 
 import localsgd.torch as lt
 from localsgd import solo
-from marked import needs_torch
-from torch_ranks import run_ranks
+from support.marked import needs_torch
+from support.torch_ranks import run_ranks
+
+pytestmark = pytest.mark.main
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,9 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import MismatchError, run_threads
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
+
+pytestmark = pytest.mark.main
 
 
 def parameter(*values: float, dtype: torch.dtype = torch.float32, grad: bool = True) -> Parameter:

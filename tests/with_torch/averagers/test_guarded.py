@@ -11,7 +11,10 @@ from torch import nn
 import localsgd.torch as ours
 from localsgd import Guard, NotFiniteError, run_threads
 
-pytestmark = pytest.mark.filterwarnings("ignore:rank.* left out of a round:UserWarning")
+pytestmark = [
+    pytest.mark.main,
+    pytest.mark.filterwarnings("ignore:rank.* left out of a round:UserWarning"),
+]
 
 
 def stepped(comm: Any, guard: Guard | None, make: Any, **options: Any) -> Any:

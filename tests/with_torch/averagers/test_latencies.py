@@ -10,6 +10,8 @@ from localsgd.comm import Communicator
 from localsgd.simulate import simulate
 from localsgd.torch import DiLoCo, PeriodicModelAverager
 
+pytestmark = pytest.mark.main
+
 
 def test_a_round_of_diloco_takes_two_latencies() -> None:
     """As without torch: nobody asks whether parameters have moved."""

@@ -27,6 +27,8 @@ from localsgd import (
 )
 from localsgd.comm.codecs import Int8, TopK, TwoBit
 
+pytestmark = pytest.mark.main
+
 
 def ticks() -> Callable[[], float]:
     """A clock that goes on by a second whenever it is asked."""

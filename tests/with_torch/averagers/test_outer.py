@@ -14,6 +14,8 @@ import localsgd
 import localsgd.torch as ours
 from localsgd import Arena, ModelAverager, every, optim, outer, run_threads
 
+pytestmark = pytest.mark.main
+
 DILOCO = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 MADE = [
     lambda: outer.SGD(**DILOCO),

@@ -13,7 +13,9 @@ from torch.nn import Parameter
 
 import localsgd.torch as lt
 from localsgd import MismatchError, every, run_threads, solo
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
+
+pytestmark = pytest.mark.main
 
 
 def parameter(value: float) -> Parameter:

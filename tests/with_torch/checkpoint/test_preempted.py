@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from watchdog import JOB_S
+from support.watchdog import JOB_S
 
 # After step 3 it waits for the signal. Its workers are forked, and started as Python 3.14 does.
 PROGRAM = """

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from integration.on_hosts import hosts_up
-from watchdog import JOB_S
+from support.watchdog import JOB_S
 
 PROGRAM = """
 import os, socket

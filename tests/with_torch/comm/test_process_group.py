@@ -20,9 +20,9 @@ from torch.nn import Parameter
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, RankFailure
 from localsgd.torch.comm import communicator
-from marked import long
-from torch_ranks import run_ranks
-from watchdog import JOB_S
+from support.marked import long
+from support.torch_ranks import run_ranks
+from support.watchdog import JOB_S
 
 
 def world_of(hosts: str) -> Communicator:

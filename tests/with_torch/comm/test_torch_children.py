@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from watchdog import run_program
+from support.watchdog import run_program
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from losing import CALLS, check_loss_in_every_collective
-from tensor_program import TensorProgram
+from support.losing import CALLS, check_loss_in_every_collective
+from support.tensor_program import TensorProgram
 
 
 @pytest.mark.long

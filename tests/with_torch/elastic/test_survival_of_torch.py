@@ -23,7 +23,7 @@ from localsgd.torch import (
     adopt,
 )
 from localsgd.torch.elastic.survival import TrainedTensors
-from watchdog import WAIT_S, run_program
+from support.watchdog import WAIT_S, run_program
 
 COUNT, LAYOUTS = 37, ["3", "2+1", "1+1+1"]
 

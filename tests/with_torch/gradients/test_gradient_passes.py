@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 import localsgd.torch as ours
 from localsgd import MismatchError, run_threads, solo
-from torch_gradients import Scaled, averager_of, layers
+from support.torch_gradients import Scaled, averager_of, layers
 
 
 @pytest.mark.parametrize("hosts", ["2", "1+1"])

@@ -11,8 +11,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import localsgd.torch as ours
 from localsgd import run_threads
-from torch_gradients import Scaled, averager_of, layers
-from torch_ranks import run_ranks
+from support.torch_gradients import Scaled, averager_of, layers
+from support.torch_ranks import run_ranks
 
 
 @pytest.mark.parametrize("hosts", ["1", "2", "1+1", "3", "2+1", "4", "2+2"])

@@ -15,7 +15,7 @@ from torch.distributed.algorithms.model_averaging import averagers as torch_aver
 from torch.nn.parallel import DistributedDataParallel
 
 import localsgd.torch as ours
-from torch_ranks import TorchOptimizer, run_ranks
+from support.torch_ranks import TorchOptimizer, run_ranks
 
 WAYS: list[Any] = [
     (ours.PostLocalSGDState, ours.post_localSGD_hook),

@@ -12,7 +12,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import Communicator, run_threads, solo
-from torch_modes import STEPPING, check_trainable, outside
+from support.torch_modes import STEPPING, check_trainable, outside
 
 PERIOD = 4
 Gradients = Callable[[Parameter, int], None]

@@ -8,8 +8,8 @@ from torch import nn
 
 import localsgd.torch as ours
 from localsgd import every, run_threads
-from watchdog import WAIT_S
-from workers import compute
+from support.watchdog import WAIT_S
+from support.workers import compute
 
 
 def build(comm, **options):

@@ -11,8 +11,8 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import Communicator, Quorum, run_threads, solo
-from watchdog import WAIT_S
-from workers import compute
+from support.watchdog import WAIT_S
+from support.workers import compute
 
 
 @pytest.mark.long

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import localsgd.torch
-from asynchronous_sequences import check_sequences
 from localsgd.decoupled import admission
+from support.asynchronous_sequences import check_sequences
 
 
 class TorchModel:

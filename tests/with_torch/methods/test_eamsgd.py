@@ -12,7 +12,7 @@ from torch.nn import Parameter
 import localsgd
 import localsgd.torch as ours
 from localsgd import Arena, Communicator, optim, run_threads
-from workers import assert_named_by_all, outcomes
+from support.workers import assert_named_by_all, outcomes
 
 NESTEROV = {"lr": 0.05, "momentum": 0.9, "nesterov": True}
 

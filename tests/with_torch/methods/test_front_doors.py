@@ -15,7 +15,7 @@ import localsgd
 import localsgd.torch as ours
 from localsgd import Arena, Communicator, Merging, Quorum, optim, run_threads
 from localsgd.arrays import balanced, strided
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 SHAPES = {"a": (3, 2), "b": (5,)}
 PLAN = [["a"], ["b"]]

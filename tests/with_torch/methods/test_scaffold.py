@@ -15,7 +15,7 @@ from torch.nn import Parameter
 import localsgd
 import localsgd.torch as ours
 from localsgd import Arena, Communicator, optim, run_threads
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 PERIOD = 4
 SHAPES: dict[str, tuple[int, ...]] = {"a": (3, 2), "b": (5,), "c": ()}

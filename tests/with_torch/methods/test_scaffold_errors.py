@@ -14,7 +14,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, solo
-from workers import assert_named_by_all, outcomes
+from support.workers import assert_named_by_all, outcomes
 
 
 def test_a_state_dict_that_does_not_fit_changes_nothing() -> None:

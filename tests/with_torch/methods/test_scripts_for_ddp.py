@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD, AdamW, SparseAdam
 
 from localsgd.torch import AutoSGD
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 STEPS, PERIOD, MOMENTUM, FACTOR = 8, 4, 0.5, 0.5
 LOCAL = {0: {"period": PERIOD, "outer_momentum": MOMENTUM, "lr_factor": FACTOR}}

@@ -19,8 +19,8 @@ from localsgd.checkpoint import Preempted
 from localsgd.checkpoint.preemption import SIGNALS
 from localsgd.cli.sites import export_model
 from localsgd.torch import SharedDiLoCo
-from site_jobs import PLAIN, assert_once_per_epoch, in_threads, merges
-from watchdog import JOB_S, WAIT_S
+from support.site_jobs import PLAIN, assert_once_per_epoch, in_threads, merges
+from support.watchdog import JOB_S, WAIT_S
 
 
 class Tally(nn.Module):

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from localsgd import run_threads, solo
 from localsgd.torch import AutoSGD, Checkpoints, LocalSGD, ShardSampler, every
-from workers import outcomes
+from support.workers import outcomes
 
 SYNCHRONOUS = [partial(AutoSGD, settings={}), partial(LocalSGD, period=4, warmup_steps=100)]
 

@@ -16,8 +16,8 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import run_threads, solo
-from torch_models import linear, train, wrapped
-from torch_ranks import TorchOptimizer, run_ranks
+from support.torch_models import linear, train, wrapped
+from support.torch_ranks import TorchOptimizer, run_ranks
 
 
 def test_a_state_dict_is_the_inner_one_with_the_step() -> None:

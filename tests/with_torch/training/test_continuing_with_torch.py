@@ -11,7 +11,7 @@ from torch import nn
 
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, run_threads, solo
-from torch_models import METHODS
+from support.torch_models import METHODS
 
 
 def wrapped(name: str, model: nn.Module, comm: Communicator) -> Any:

@@ -12,7 +12,7 @@ from torch.optim import lr_scheduler
 
 import localsgd.torch as ours
 from localsgd import run_threads
-from torch_models import linear, train, wrapped
+from support.torch_models import linear, train, wrapped
 
 
 @pytest.mark.parametrize("loads", [0, 1])

@@ -13,7 +13,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 import localsgd.torch as ours
-from torch_ranks import run_ranks
+from support.torch_ranks import run_ranks
 
 
 def said(rank: int, how: str) -> list[str]:

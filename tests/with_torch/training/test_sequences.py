@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from sequences import check_sequences
-from tensor_program import TensorProgram
+from support.sequences import check_sequences
+from support.tensor_program import TensorProgram
 
 
 @pytest.mark.long

@@ -8,8 +8,8 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn, get_swa_multi_avg_fn
 
 import localsgd.torch as ours
-from by_hand import ASYNCHRONOUS, METHODS, mean
-from situations import (
+from support.by_hand import ASYNCHRONOUS, METHODS, mean
+from support.situations import (
     AVERAGED_STATE,
     SHAPES,
     SITUATIONS,
@@ -18,7 +18,7 @@ from situations import (
     check_cell,
     check_lost_worker,
 )
-from tensor_program import TensorProgram
+from support.tensor_program import TensorProgram
 from with_torch.schedule_free import ScheduleFreeSGD
 
 

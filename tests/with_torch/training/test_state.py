@@ -13,6 +13,8 @@ import localsgd.torch as ours
 from localsgd import Communicator, run_threads, solo
 from with_torch.schedule_free import ScheduleFreeSGD
 
+pytestmark = pytest.mark.main
+
 RARELY = 1_000_000
 
 

@@ -10,7 +10,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, ModelAverager, every
-from workers import assert_named_by_all, outcomes
+from support.workers import assert_named_by_all, outcomes
 
 SLOW = {"exp_avg": every(6), "exp_avg_sq": every(12)}
 

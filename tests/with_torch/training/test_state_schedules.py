@@ -14,8 +14,8 @@ from torch.nn import Parameter
 import localsgd
 import localsgd.torch as ours
 from localsgd import Arena, Communicator, ModelAverager, every, optim, run_threads
-from torch_ranks import run_ranks
-from workers import LAYOUTS
+from support.torch_ranks import run_ranks
+from support.workers import LAYOUTS
 
 SLOW = {"exp_avg": every(6), "exp_avg_sq": every(12)}
 SHAPES: dict[str, tuple[int, ...]] = {"a": (3, 2), "b": (5,)}

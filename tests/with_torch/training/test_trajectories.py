@@ -15,7 +15,7 @@ from torch.distributed.algorithms.model_averaging import averagers as torch_aver
 from torch.distributed.algorithms.model_averaging import hierarchical_model_averager as torch_levels
 
 import localsgd.torch as ours
-from torch_ranks import TorchOptimizer, run_ranks
+from support.torch_ranks import TorchOptimizer, run_ranks
 
 STEPS = 22
 

@@ -13,8 +13,10 @@ from torch.nn import Parameter
 import localsgd
 import localsgd.torch as ours
 from localsgd import run_threads, solo
-from torch_models import linear, train, wrapped
-from torch_ranks import TorchOptimizer, run_ranks
+from support.torch_models import linear, train, wrapped
+from support.torch_ranks import TorchOptimizer, run_ranks
+
+pytestmark = pytest.mark.main
 
 
 def test_the_mean_is_of_the_stepped_values() -> None:

@@ -1,0 +1,96 @@
+"""On devices, ``AutoSGD`` chooses by itself, and tells computing from waiting."""
+
+import json
+import re
+
+import pytest
+import torch
+
+from localsgd.cli.wrapping import settings_in
+from support.accelerator import SIM, assert_same, simulated
+from support.wrapped_jobs import SYNCHRONOUS, Job, assert_no_fallback, fixed, run_forked
+
+pytestmark = pytest.mark.ci
+
+BACKGROUND = {"period": 8, "bits": 2, "fragments": 4, "delay": 2, "outer_momentum": 0.5}
+
+
+def options(**given):
+    return {"LOCALSGD_WRAP": json.dumps(given)}
+
+
+@pytest.mark.skipif(torch.accelerator.device_count() < 4, reason="needs 4 devices")
+@pytest.mark.parametrize("form", ["plain", "device_id", "fused", "trainer"])
+def test_it_chooses_local_steps_on_two_hosts_and_its_line_repeats_them_on_the_cpu(tmp_path, form):
+    imports = [pytest.importorskip("transformers").__name__ + ".trainer"] * (form == "trainer")
+    job = Job(["first_job.py", form], tmp_path, options(waiting=0.002, debug=True), "2+2")
+    run_forked([job], wrapped=True, imports=imports)
+    # pytest shows it if the test fails.
+    print(job.said)
+    results = [job.result(name) for name in ("result.pt", "result-2.pt")]
+    assert_no_fallback(job.said)
+    for kind in ("probe of a mean between devices", "review after step", "a round that ends"):
+        assert kind in job.said
+    assert all(result["fall"] > 0.3 and result["foreign"].abs().max() > 0.01 for result in results)
+    if SIM:
+        settings = settings_in(re.findall(r"this run:\n  --settings '(.*)'", job.said)[-1])
+        again = Job(["first_job.py", form, "cpu"], tmp_path, options(settings=settings), "2+2")
+        run_forked([again], wrapped=True, imports=imports)
+        assert_same(results, [again.result(name) for name in ("result.pt", "result-2.pt")])
+
+
+def run(folder, program, variables, hosts="1+1"):
+    run_forked([job := Job(["like_a_gpu.py", program], folder, variables, hosts)], wrapped=True)
+    assert {*job.codes} == {0}, job.said
+    return job
+
+
+def waited(job):
+    return int(re.search(r"waited for (\d+)%", job.said)[1])
+
+
+@simulated
+def test_kernels_for_which_a_round_waits_are_not_reported_as_waiting(tmp_path):
+    assert waited(run(tmp_path, "long_kernels", fixed(period=8, bits=2))) < 40
+
+
+@simulated
+def test_means_for_which_only_the_device_waits_are(tmp_path):
+    assert waited(run(tmp_path, "slow_means", SYNCHRONOUS)) > 50
+
+
+@simulated
+def test_so_are_the_collectives_of_the_program_whose_line_is_named(tmp_path):
+    job = run(tmp_path, "slow_collective", fixed(period=8, bits=2))
+    assert waited(job) > 50 and re.search(r"program's .*collective.* at \S+like_a_gpu", job.said)
+
+
+@simulated
+def test_the_first_mean_does_not_count_as_the_second_forward_pass(tmp_path):
+    assert run(tmp_path, "slow_first_pass", options()).result("result-0.pt") == 1
+
+
+@simulated
+def test_groups_are_made_after_the_last_mean_and_in_no_timed_step(tmp_path):
+    job = run(tmp_path, "slow_connection", options(waiting=0.001), "2+1")
+    longest_s, had_ended = job.result("result-0.pt")
+    assert 0 < longest_s < 3 and had_ended == [True, True]
+
+
+@simulated
+def test_a_background_round_selects_only_the_device_of_its_rank(tmp_path):
+    job = run(tmp_path, "old_torch", fixed(period=4, bits=2, delay=1))
+    assert job.result("result-1.pt") == {1}
+
+
+@simulated
+def test_a_full_device_takes_local_steps_that_free_its_buckets(tmp_path):
+    job = run(tmp_path, "full_device", options(settings={3: BACKGROUND}))
+    assert job.result("result-0.pt") < 1
+
+
+@simulated
+def test_but_not_those_that_need_another_communicator(tmp_path):
+    job = Job(["like_a_gpu.py", "full_device"], tmp_path, options(settings={3: BACKGROUND}), "2+1")
+    run_forked([job], wrapped=True)
+    assert job.codes == [1] * 3 and "need 703 MB more memory on the device of rank 0" in job.said
