@@ -16,6 +16,7 @@ from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
+from .changes import Change
 from .codecs import Codec, PlacedCodec
 from .contract import (
     Array,
@@ -30,6 +31,7 @@ from .contract import (
     Update,
 )
 from .dtypes import not_finite, require_buffer, whole_number
+from .errors import RankFailure
 from .meeting import SMALL_BYTES, Header, digest, most_offered
 from .memory import CannotMap, share
 from .messages import Messages
@@ -43,6 +45,7 @@ from .reduction import (
     scaled_weights,
     write,
 )
+from .relay import Relay
 from .topology import Topology
 from .waiting import Beside
 
@@ -51,6 +54,8 @@ T = TypeVar("T")
 
 class Group(Messages):
     """A group of workers; made by ``bootstrap.connect`` and by ``split``."""
+
+    _host: Group | None = None
 
     def __repr__(self) -> str:
         return f"<Communicator: rank {self.rank} of {self.size}, workers by host {self.topology}>"
@@ -66,7 +71,46 @@ class Group(Messages):
         self._scratch, self._host_read, self._host_written = Scratch(), 0, 0
         self._staging: Sequence[Array] | None = None
         self._small_bytes = most_offered(topology)
+        self._close_host_group()
         super()._meet(transport, topology, world_ranks)
+        self.relay = Relay(
+            transport, topology, self._mail, self._background, self._collective, self._handshake
+        )
+
+    def host_group(self) -> Group | None:
+        """The ranks of this host; None if this is the only one. At first collective."""
+        if self._host is None and self.topology.most_neighbours > 1:
+            self._host = self._split(self.topology.host_of[self.rank], Group)
+        return self._host if len(self._neighbours) > 1 else None
+
+    def _close_host_group(self) -> None:
+        if self._host is not None:
+            self._host.close()
+            self._host = None
+
+    def close(self) -> None:
+        super().close()
+        self._close_host_group()
+
+    def fail(self, error: BaseException) -> None:
+        super().fail(error)
+        if self._host is not None:
+            self._host.fail(error)
+
+    def shrink(self, *, silent: Sequence[int] = ()) -> Change:
+        if self._host is not None:
+            # Ranks that wait for this one there must call shrink, too.
+            self._host.fail(RankFailure("this rank continues without the lost ranks", []))
+        return super().shrink(silent=silent)
+
+    def agree_on_weights(self, weight: float, label: str, words: str) -> Sequence[float]:
+        """The scaled weights of all ranks in a mean that ``words`` describe. Collective.
+
+        Raises:
+            NoWeight, MismatchError: as ``allreduce``.
+        """
+        with self._collective:
+            return scaled_weights(self._handshake.enter(Header("mean", label, words, weight)))
 
     @property
     def traffic(self) -> Traffic:

@@ -1,4 +1,4 @@
-"""Fine-tunes pretrained models with DDP, on one machine, and with the rule of AutoSGD.
+"""Fine-tunes pretrained models with DDP, on one machine, in local steps, and in 4 and 2 bits.
 
 Results are kept in out/loss.jsonl, so a second call continues.
 """
@@ -9,6 +9,7 @@ import argparse
 import os
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import product
 from statistics import fmean
 
 import torch
@@ -16,8 +17,9 @@ import transformers
 
 from benchmarks.jobs import ROOT
 from benchmarks.loss.runs import Runs, chosen
-from benchmarks.loss.suite import ENCODER, KEPT_ASIDE, ROWS
+from benchmarks.loss.suite import ENCODER, GRADIENT_ROWS, KEPT_ASIDE, ROWS
 from benchmarks.report import Goal, Report
+from localsgd.tuning import Setting
 
 _ENCODER_SEEDS = range(8)
 # Guessing one of 16 modules has a loss of 2.77.
@@ -53,6 +55,29 @@ def efficiencies(runs: Runs, seeds: Sequence[int]) -> Report:
     return report
 
 
+def gradients(runs: Runs, seeds: Sequence[int]) -> Report:
+    report = Report("gradients", "Compressed gradients: efficiency, and the held-out loss.")
+    shares = {(bits, hosts): list[float]() for bits in (4, 2) for hosts in (2, 4)}
+    names = {(bits, hosts): f"{bits} bits, {hosts} hosts" for bits, hosts in shares}
+    report.columns = ["task", "rate", "DDP", *names.values()]
+    for row in GRADIENT_ROWS:
+        task = replace(row.task, lr=row.factor * row.task.lr)
+        cells = dict.fromkeys(shares, "")
+        for bits, hosts in product((4, 2), row.hosts):
+            loss = runs.mean(task, seeds, hosts, Setting(bits=bits))
+            share = 100 * runs.efficiency(task, seeds, loss)
+            cells[bits, hosts] = f"{share:.0f} % ({loss:.3f})"
+            shares[bits, hosts].append(share)
+        report.rows.append(
+            [task.name, f"{task.lr:g}", f"{runs.mean(task, seeds):.3f}", *cells.values()]
+        )
+    for (bits, hosts), column in shares.items():
+        name = names[bits, hosts]
+        report.goals.append(Goal("the mean", name, fmean(column), {4: 97, 2: 94}[bits], True, "%"))
+        report.goals.append(Goal("the worst task", name, min(column), 88, True, "%"))
+    return report
+
+
 def collapses(runs: Runs) -> Report:
     report = Report("collapses", f"{ENCODER.name}: held-out losses at a rate of {ENCODER.lr:g}.")
     report.columns = ["", "by seed", "mean", f"above {_COLLAPSED}"]
@@ -67,14 +92,19 @@ def collapses(runs: Runs) -> Report:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0], help="of the first table")
-    seeds = parser.parse_args().seeds
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0], help="of the efficiencies")
+    parser.add_argument("--gradients", action="store_true", help="leave out local steps")
+    arguments = parser.parse_args()
     os.environ["LOCALSGD_COMPILE"] = "first"
     torch.set_num_threads(1)
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     runs = Runs(ROOT / "out/loss.jsonl")
-    report = efficiencies(runs, seeds)
+    report = gradients(runs, arguments.seeds)
+    print(report.markdown(), *report.goals, "", sep="\n", flush=True)
+    if arguments.gradients:
+        return
+    report = efficiencies(runs, arguments.seeds)
     print(report.markdown(), *report.goals, "", sep="\n", flush=True)
     print(collapses(runs).markdown())
 

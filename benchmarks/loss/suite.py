@@ -60,3 +60,8 @@ ROWS = [
     Row(LARGER),
     Row(CNN_ADAM, hosts=(2, 4)),
 ]
+
+# Rounding matters more if gradients have little noise, or if those of hosts cancel each other.
+LARGE_BATCH = replace(FULL, name="Pythia-14m, 16 times the batch", batch=128, steps=40)
+CLASSES = replace(CNN_ADAM, name="ResNet, AdamW, hosts with different classes", sorts_classes=True)
+GRADIENT_ROWS = [*ROWS, Row(LARGE_BATCH), Row(CLASSES)]

@@ -35,6 +35,7 @@ class Task:
         batch: the samples in a step of all hosts together.
         inner: "adam" is AdamW with clipped gradients; SGD does not clip.
         dtype: that of the trained parameters and the optimizer's state.
+        sorts_classes: whether each batch is divided among the hosts in the order of its classes.
     """
 
     name: str
@@ -46,6 +47,7 @@ class Task:
     held_out: int = 256
     inner: Inner = "adam"
     dtype: torch.dtype = torch.float32
+    sorts_classes: bool = False
 
 
 def held_out_loss(task: Task, seed: int, hosts: int = 1, setting: Setting | None = None) -> float:
@@ -59,6 +61,8 @@ def held_out_loss(task: Task, seed: int, hosts: int = 1, setting: Setting | None
         param.data = param.data.to(task.dtype)
     samples = task.samples()
     order = torch.randint(task.held_out, len(samples.inputs), (task.steps, task.batch))
+    if task.sorts_classes:
+        order = order.gather(1, samples.targets[order].argsort(dim=1, stable=True))
 
     def train(comm: Communicator | None) -> float:
         torch.set_flush_denormal(True)

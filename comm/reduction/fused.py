@@ -65,13 +65,13 @@ def prepare(
         return
     if not request(kind, partial(_rehearse, scaled, kind), waits=waits):
         if rank == topology.neighbours(rank)[0]:
-            _recommend_numba()
+            recommend_numba()
     elif dtype == _BFLOAT16 and is_placed(codec):
         request(add, _rehearse_adding, waits=waits)
 
 
 @cache
-def _recommend_numba() -> None:
+def recommend_numba() -> None:
     log.warning(
         "without numba, compressing this model takes several times the processor time, for "
         "the same results: pip install numba"

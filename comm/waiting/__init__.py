@@ -3,7 +3,7 @@
 from .background import Background, Beside
 from .launched import is_in_pool, launcher, mark_copy, started_by_rank, take_rank, unconnected
 from .leaving import check_all, end_copy_early, fail_all, leave_all, leave_at_exit
-from .mail import CONTROL, DIRECT, GATHERED, MEAN, RESULT, Mail
+from .mail import CONTROL, DIRECT, GATHERED, MEAN, RELAYED, RESULT, Mail
 from .patience import OnLate, Patience
 from .waiter import ADVICE, Clock, Late, Missing, Monitor, Pace, UnknownRanks, Waiter
 
@@ -13,6 +13,7 @@ __all__ = [
     "DIRECT",
     "GATHERED",
     "MEAN",
+    "RELAYED",
     "RESULT",
     "Background",
     "Beside",

@@ -15,6 +15,8 @@ from ..contract import Array, Arrival, Json, Pending, Transport, as_bytes
 from .waiter import MESSAGE_SPIN_S, Missing, Waiter
 
 CONTROL, MEAN, RESULT, DIRECT, GATHERED = range(5)
+# The transports use the tags between.
+RELAYED = 7
 _PIECE_BYTES = 1 << 30
 
 

@@ -11,6 +11,7 @@ from localsgd.auto.schedule import AutoSchedule
 from localsgd.auto.setting import Setting
 from localsgd.auto.stopwatch import Stopwatch
 from localsgd.comm import Codec
+from localsgd.comm.codecs.levels import Levels
 from localsgd.engine.engine import Engine
 from localsgd.engine.hooks import Hold
 from localsgd.store import Value
@@ -54,8 +55,8 @@ class AutoPolicy:
         return self._plan.averages_gradients
 
     @property
-    def gradient_codec(self) -> Codec | None:
-        return self._plan.setting.codec if self._plan.averages_gradients else None
+    def gradient_codec(self) -> Codec | Levels | None:
+        return self._plan.setting.gradient_codec if self._plan.averages_gradients else None
 
     def communicating(self) -> AbstractContextManager[None]:
         return self._stopwatch.waiting()

@@ -9,6 +9,7 @@ from typing import Any
 
 from localsgd.checks import checked_count, checked_flag, checked_number, make_fields_plain
 from localsgd.comm import Codec, codecs
+from localsgd.comm.codecs.levels import Levels
 from localsgd.engine import FlushOptions, Phase
 from localsgd.outer import SGD, OuterOptimizer
 from localsgd.outer.ramped import Ramped
@@ -38,7 +39,7 @@ class Setting:
 
     Attributes:
         period: local steps per round; None averages gradients in every step instead.
-        bits: per value that hosts send: 8, or with a period also 4, 2 or 1; None is exact.
+        bits: per value that hosts send: 8, 4, 2, or with a period also 1; None is exact.
         fragments: the number of parts of the model whose rounds take turns, at most ``period``.
         delay: the steps during which a round runs in the background, at most ``period``.
         mixing: the share of a round's change that workers leave out, which a later round sends
@@ -99,8 +100,10 @@ class Setting:
         if self.bits is not None and checked_count("bits", self.bits, at_least=1) not in CODECS:
             raise ValueError(f"bits must be 8, 4, 2, 1 or None, got {self.bits}")
         if self.period is None:
-            if self.options() not in ({}, {"bits": 8}):
-                raise ValueError(f"a setting without a period can only have bits=8, got {self}")
+            if self.options() not in ({}, {"bits": 8}, {"bits": 4}, {"bits": 2}):
+                raise ValueError(
+                    f"a setting without a period can only have bits=8, 4 or 2, got {self}"
+                )
             return
         self._check_communication()
         self._check_outer_step()
@@ -154,9 +157,17 @@ class Setting:
 
     @property
     def codec(self) -> Codec | None:
-        if self.bits is None:
+        """That of its all-reduces; gradients in 4 or 2 bits have none."""
+        if self.period is None:
+            return _OF_GRADIENTS if self.bits == 8 else None
+        return None if self.bits is None else CODECS[self.bits]
+
+    @property
+    def gradient_codec(self) -> Codec | Levels | None:
+        """None if gradients are exact, or stay on their hosts."""
+        if self.period is not None or self.bits is None:
             return None
-        return _OF_GRADIENTS if self.period is None else CODECS[self.bits]
+        return self.codec or Levels(self.bits)
 
     @property
     def plain(self) -> Setting:
@@ -194,7 +205,7 @@ class Setting:
     def severity(self) -> float:
         """Orders settings by how much they change training; exact gradients have the least."""
         if self.period is None:
-            return bool(self.bits) / 4
+            return (None, 8, 4, 2).index(self.bits) / 4
         of_bits = _STEPS_OF_ONE_BIT if self.bits == 1 else 0
         return self.period + 3 * self.delay + self.fragments - 1 + of_bits
 

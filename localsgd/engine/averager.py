@@ -23,6 +23,7 @@ from localsgd.checks import (
 )
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.changes import Change
+from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator, Traffic, Update
 from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.counting import Counting
@@ -326,7 +327,7 @@ class ModelAverager:
         return self._policy.averages_gradients
 
     @property
-    def gradient_codec(self) -> Codec | None:
+    def gradient_codec(self) -> Codec | Levels | None:
         return self._policy.gradient_codec
 
     @property

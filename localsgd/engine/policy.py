@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from localsgd.comm import Codec
+from localsgd.comm.codecs.levels import Levels
 from localsgd.engine.counting import Counting
 from localsgd.engine.hooks import Hold
 
@@ -21,7 +22,7 @@ class StepPolicy(Protocol):
         """Whether all workers should average the gradients of the next step."""
 
     @property
-    def gradient_codec(self) -> Codec | None:
+    def gradient_codec(self) -> Codec | Levels | None:
         """How hosts compress these gradients; None sends them exactly."""
 
     @property

@@ -1,4 +1,4 @@
-"""Gradient averaging during a synchronous warm-up."""
+"""Gradient averaging in synchronous steps: exact, or compressed between hosts."""
 
 from localsgd.gradients.stage import GradientStage, divide, is_left_out, measured, warmup_of
 

@@ -26,11 +26,13 @@ import numpy as np
 
 from localsgd.arrays import Arena, Subset
 from localsgd.checks import agreed_among, as_plain, checked_number, workers_of
-from localsgd.comm import NON_MEMBER, NoWeight, Traffic
+from localsgd.comm import NON_MEMBER, Codec, NoWeight, Traffic
+from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import all_finite
 from localsgd.comm.log import log
 from localsgd.engine import ModelAverager
+from localsgd.gradients.exchange import Exchange, codec_among
 
 BLOCK = 32_768
 
@@ -156,16 +158,12 @@ class GradientStage:
             seen = group.weight_of(samples)
             weight = 1.0 if seen is None else float(seen)
             label = f"gradients of step {averager.step + 1}"
+            if seen is not None:
+                label += ", weighted by samples"
+            codec = codec_among(group, averager.gradient_codec)
             try:
                 with measured(averager, group, group.traffic), group.as_one():
-                    for arena in arenas:
-                        group.allreduce(
-                            arena.grad.flat,
-                            "mean",
-                            weight=0.0 if skip else weight,
-                            codec=averager.gradient_codec,
-                            label=label if seen is None else f"{label}, weighted by samples",
-                        )
+                    _average(group, arenas, codec, 0.0 if skip else weight, label)
             except NoWeight:
                 if group is self.comm:
                     averager.forget_samples()
@@ -187,6 +185,24 @@ class GradientStage:
             for flat in gradients:
                 _divide(flat, norm / limit)
         return norm
+
+
+def _average(
+    group: Communicator,
+    arenas: Sequence[Arena],
+    codec: Codec | Levels | None,
+    weight: float,
+    label: str,
+) -> None:
+    if not isinstance(codec, Levels):
+        for arena in arenas:
+            group.allreduce(arena.grad.flat, "mean", weight=weight, codec=codec, label=label)
+        return
+    exchange = Exchange(group, codec)
+    exchange.weigh(weight, label)
+    for arena in arenas:
+        exchange.start([arena.grad[name] for name in arena.names], arena.grad.flat)
+    exchange.wait()
 
 
 def stretches_of(subset: Subset) -> list[slice]:

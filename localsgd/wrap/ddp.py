@@ -16,10 +16,12 @@ from weakref import finalize, ref
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel, distributed
 from torch.utils.hooks import RemovableHandle
 
 from localsgd.auto.timeline import Moment, Timeline
+from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.arrays import is_sharded
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
@@ -63,11 +65,13 @@ class Wrapper:
         timeline: if set, that moment is also marked on the device.
         is_original: whether it has the reducer and the hook that the program has given it.
         is_left_to_torch: whether it gets no training.
+        join_count: counts the ranks with data, if ``join()`` divides the next pass by that number.
     """
 
     passes: Passes | None = None
     timeline: Timeline | None = None
     last_gradient: Moment | None = None
+    join_count: dist.Work | None = None
     expects_pass = is_local = is_left_to_torch = False
     is_original = True
     first_forward_s = 0.0
@@ -125,6 +129,10 @@ class Wrapper:
         """
         is_same = is_local and self.is_local and (route is None) == (self._route is None)
         is_same |= self.is_original and not is_local and route is not None and not route.codec
+        codecs = [None if way is None else way.codec for way in (self._route, route)]
+        # The hook follows the route. In 8 bits, results depend on when the reducer was made.
+        if all(codecs) and overlaps and self._overlaps:
+            is_same |= any(isinstance(codec, Levels) for codec in codecs)
         self._route, self.is_local, self._overlaps, ddp = route, is_local, overlaps, self.ddp
         if is_same or ddp is None:
             return
@@ -142,6 +150,7 @@ class Wrapper:
         """Call it after a backward pass that this wrapper has expected. Collective."""
         ddp, self.expects_pass, self._last = self.ddp, False, self._latest
         self.last_gradient = None
+        self.join_count = None
         self.forward_passes = 0
         # Every pass has the same parameters, so the hook of the last one is enough.
         if len(self._hooks) > 1 and not ddp.find_unused_parameters:
@@ -192,7 +201,18 @@ class Wrapper:
             # torch would end the next pass with this average even in ``no_sync``, and fail.
             ddp._static_graph_delay_allreduce_enqueued = self._is_first_static_pass = True
         if self._route.codec is not None:
-            _DIST._register_comm_hook(ddp.reducer, self._route, Route.start)
+            _DIST._register_comm_hook(ddp.reducer, ref(self), _start_bucket)
+
+
+def _start_bucket(reference: ref[Wrapper], bucket: Any) -> Future[Tensor]:
+    """The communication hook of compressed gradients."""
+    wrapper = reference()
+    assert wrapper is not None and wrapper._route is not None
+    if wrapper.join_count is not None:
+        # A reducer with a hook does not divide, and the route divides by all ranks.
+        (count,) = wrapper.join_count.get_future().wait()
+        bucket.buffer().mul_(dist.get_world_size() / count[0])
+    return wrapper._route.start(bucket)
 
 
 def _remove_hooks(hooks: dict[int, RemovableHandle], kept: int) -> None:
@@ -280,6 +300,12 @@ def intercept() -> None:
         for wrapper in [*WRAPPERS.values()]:
             wrapper.expects_pass |= getattr(wrapper.ddp, "reducer", None) is reducer
 
+    def set_join_count(original: Any, reducer: Any, work: Any, divides_by_all: bool) -> None:
+        original(reducer, work, divides_by_all)
+        for wrapper in [*WRAPPERS.values()]:
+            if getattr(wrapper.ddp, "reducer", None) is reducer:
+                wrapper.join_count = None if divides_by_all else work
+
     def sync_buffers(original: Any, ddp: Any) -> None:
         if id(ddp) not in WRAPPERS or not WRAPPERS[id(ddp)].is_local:
             original(ddp)
@@ -293,6 +319,7 @@ def intercept() -> None:
     replacements: Mapping[tuple[object, str], Callable[..., Any]] = {
         (distributed, "_sync_module_states"): sync_states,
         (_DIST.Reducer, "prepare_for_backward"): prepare_for_backward,
+        (_DIST.Reducer, "_set_forward_pass_work_handle"): set_join_count,
         (DistributedDataParallel, "_pre_forward"): pre_forward,
         (DistributedDataParallel, "_sync_buffers"): sync_buffers,
         (DistributedDataParallel, "register_comm_hook"): register_hook,

@@ -10,6 +10,8 @@ from weakref import WeakValueDictionary
 from torch import Tensor, nn
 
 from localsgd.auto import Setting
+from localsgd.comm.codecs.levels import Levels
+from localsgd.gradients.exchange import codec_among
 from localsgd.wrap import ranks
 from localsgd.wrap.ddp import Wrapper
 from localsgd.wrap.gradients import Route
@@ -50,11 +52,10 @@ class Wrappers:
 
     def follow(self, setting: Setting) -> None:
         is_local, comm, group = setting.period is not None, self.comm, self.group
-        route: Route | None = Route(lambda: group, comm, setting.codec)
+        route = None if is_local else self._route_of_all(setting)
         if self.joining is not None:
             self.joining.follow(is_local=is_local)
         if is_local:
-            route = None
             if self.has_levels and self.joining is None:
                 device = next(iter(self.params.values())).device
                 of_host = ranks.host_group(group, device)
@@ -65,6 +66,20 @@ class Wrappers:
         for wrapper in self._wrappers.values():
             # Collectives of two NCCL groups at once can deadlock.
             wrapper.use(route, is_local=is_local, overlaps=not (is_local and self._has_sync_norm))
+
+    def _route_of_all(self, setting: Setting) -> Route:
+        group = self.group
+        codec = codec_among(self.comm, setting.gradient_codec)
+        devices = None
+        if isinstance(codec, Levels) and self.has_levels:
+            device = next(iter(self.params.values())).device
+            of_host = ranks.host_group(group, device)
+            if of_host.size() > 1:
+                devices = ranks.connected(of_host, device)
+        overlaps = not self._has_sync_norm
+        return Route(
+            lambda: group, self.comm, codec, host_group=devices, overlaps_within_host=overlaps
+        )
 
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return params

@@ -454,7 +454,7 @@ def test_buffers_are_averaged_every_hundred_steps_and_in_a_flush():
         ({"settings": {"period": 8}}, "every key of settings must be an integer, got 'period'"),
         ({"settings": [8]}, "settings must be a dict by step"),
         ({"settings": {0: {"perod": 8}}}, "a setting must be a dict with keys of"),
-        ({"settings": {0: {"bits": 2}}}, "without a period can only have bits=8"),
+        ({"settings": {0: {"bits": 1}}}, "without a period can only have bits=8"),
         ({"settings": {0: {"period": 2, "bits": 3}}}, "bits must be 8, 4, 2, 1 or None, got 3"),
         ({"settings": {0: {"period": 2, "delay": 3}}}, "delay must be at most 2, got 3"),
     ],

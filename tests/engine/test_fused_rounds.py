@@ -199,7 +199,7 @@ def test_a_probe_times_the_loops_that_the_rounds_of_the_model_use(large, monkeyp
 
 def test_one_message_recommends_numba_for_a_large_model(large, monkeypatch, capsys):
     monkeypatch.setattr(compiled, "_has_numba", lambda: False)
-    fused._recommend_numba.cache_clear()
+    fused.recommend_numba.cache_clear()
     counts = []
     for setting in ({}, STREAMING, STREAMING):
         on("1+1", partial(two_periods, setting=setting))

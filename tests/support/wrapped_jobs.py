@@ -140,3 +140,17 @@ def run_signaled(folder, *words, hosts="2", imports=()):
     run_forked([job], wrapped=True, imports=imports)
     assert {*job.codes} == {0}, job.said
     return [json.loads(it.read_text()) for it in sorted(folder.glob("found-*.json"))], job
+
+
+def assert_known_gradients(folder, bits, hosts, where, situations):
+    """Runs ``known_gradients.py``, whose ranks must get the same bits."""
+    job = Job(
+        ["known_gradients.py", str(bits), hosts, where, *situations],
+        folder,
+        fixed(bits=bits),
+        hosts,
+    )
+    run_forked([job], wrapped=True)
+    first, *others = (job.result(f"results-{rank}.pt") for rank in range(len(job.codes)))
+    for other in others:
+        import_module("torch").testing.assert_close(other, first, rtol=0, atol=0)

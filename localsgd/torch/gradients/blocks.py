@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from localsgd.comm.contract import Array, Request
+from localsgd.comm.contract import Array
 from localsgd.torch.arrays import Placed
 
 
@@ -17,14 +17,14 @@ class Block:
     Attributes:
         memory: their memory in the arena, shape ``(n,)``.
         params: their parameters.
+        arrays: the part of ``memory`` for each, with its shape in memory order.
         missing: the parameters whose gradients are not complete yet in this backward pass.
-        request: the reduction, once it has started.
     """
 
     memory: Array
     params: list[Tensor]
+    arrays: list[Array] = field(default_factory=list)
     missing: set[int] = field(default_factory=set)
-    request: Request | None = None
 
 
 def blocks_of(params: Placed, block_bytes: int) -> list[Block]:
@@ -33,11 +33,13 @@ def blocks_of(params: Placed, block_bytes: int) -> list[Block]:
     blocks: list[Block] = []
     for arena in params.names:
         placed = [
-            (arena.slice_of(place.name), param) for param, place in params if place.arena is arena
+            (arena.slice_of(place.name), arena.grad[place.name], param)
+            for param, place in params
+            if place.arena is arena
         ]
         placed.sort(key=lambda entry: entry[0].start)
         end, limit = -1, block_bytes // arena.dtype.itemsize
-        for part, param in placed:
+        for part, array, param in placed:
             full = blocks and blocks[-1].memory.size >= limit
             if part.start != end or full:
                 begin = part.start
@@ -45,4 +47,5 @@ def blocks_of(params: Placed, block_bytes: int) -> list[Block]:
             end = part.stop
             blocks[-1].memory = arena.grad.flat[begin:end]
             blocks[-1].params.append(param)
+            blocks[-1].arrays.append(array)
     return sorted(blocks, key=lambda block: -max(order[id(param)] for param in block.params))

@@ -7,7 +7,8 @@ parameter. On one host, all blocks are reduced at the end of the backward pass, 
 during the pass would only take memory bandwidth from it. The averager's step and schedule decide
 when the warm-up ends.
 
-If a backend connects the workers' devices, blocks are reduced there, always during the pass.
+If a backend connects the workers' devices, blocks are reduced there, always during the pass. In 4
+or 2 bits that is necessary only within each host.
 """
 
 from __future__ import annotations
@@ -30,10 +31,12 @@ from torch.utils.hooks import RemovableHandle
 from localsgd import averagers as core
 from localsgd.checks import agreed_among, checked_count, instances_of
 from localsgd.comm import NON_MEMBER, MismatchError, NoWeight, Traffic, Workers
+from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.memory import free_pages
 from localsgd.comm.waiting import ADVICE
 from localsgd.gradients import is_left_out, measured
+from localsgd.gradients.exchange import Exchange, codec_among
 from localsgd.torch.arrays import adopt, is_sharded, pipelines_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import of_host, outside_modes
@@ -47,6 +50,8 @@ from localsgd.torch.device import (
     upload,
 )
 from localsgd.torch.gradients.blocks import Block, blocks_of
+from localsgd.torch.gradients.compressed import CompressedPass
+from localsgd.torch.gradients.host_pass import HostPass
 from localsgd.torch.gradients.mirror import Mirror
 from localsgd.torch.gradients.sparse import as_sparse, check_sparse, rows_of_any
 from localsgd.training import Holder
@@ -154,7 +159,8 @@ class GradientStage:
         # the traffic before it.
         self._pass: int | None = None
         self._begun, self._weight, self._label, self._traffic = 0, 1.0, "", Traffic()
-        self._linked: LinkedPass | None = None
+        self._linked: LinkedPass | CompressedPass | None = None
+        self._on_host: HostPass | None = None
         close_stage_of(model)
         _STAGES[model], self._is_closed = self, False
 
@@ -169,6 +175,7 @@ class GradientStage:
         self._flats = {id(param): place.arena.grad.flat for param, place in params}
         self._homes = {id(param): place.gradient() for param, place in params}
         self._blocks = blocks_of(params, self._block_bytes)
+        self._has_sparse = any(getattr(layer, "sparse", None) is True for layer in model.modules())
         self._block_of = {id(param): block for block in self._blocks for param in block.params}
         self._used, self._has_memory = np.zeros(len(self._homes), np.int32), True
         for hook in self._hooks:
@@ -276,7 +283,8 @@ class GradientStage:
                 else:
                     self._average_on_devices(params, self._linked)
                 if self.mirror is not None and group is self._comm:
-                    options = {"gives": self._weight > 0, "is_linked": self._linked is not None}
+                    is_linked = isinstance(self._linked, LinkedPass)
+                    options = {"gives": self._weight > 0, "is_linked": is_linked}
                     self._hold(partial(self.mirror.copy_from_first, group, **options))
         except NoWeight:
             return False
@@ -300,16 +308,15 @@ class GradientStage:
             with suppress(NoWeight):
                 if self._linked is not None:
                     self._linked.finish()
-                for block in self._blocks[: self._begun] if self._linked is None else ():
-                    assert block.request is not None
-                    block.request.wait()
+                if self._on_host is not None:
+                    self._on_host.finish(())
             self._follow(model)
             self._begin_pass(group)
 
     def _average_on_host(self, params: Sequence[Tensor]) -> None:
-        reduce = partial(self._reduce, self._prepared(self._blocks[self._begun :]))
+        self._gather(self._blocks[self._begun :])
         copies = []
-        for param, kind in zip(params, self._hold(reduce), strict=True):
+        for param, kind in zip(params, self._hold(self._reduce), strict=True):
             home = self._homes[id(param)].tensor
             if kind == _SPARSE:
                 rows = self._hold(partial(self._rows_of_any, param))
@@ -327,7 +334,9 @@ class GradientStage:
     def _hold(self, work: Callable[[], Any]) -> Any:
         return work() if self.holder is None else self.holder.hold(work)
 
-    def _average_on_devices(self, params: Sequence[Tensor], linked: LinkedPass) -> None:
+    def _average_on_devices(
+        self, params: Sequence[Tensor], linked: LinkedPass | CompressedPass
+    ) -> None:
         for block in self._blocks[self._begun :]:
             for param in block.params:
                 if param.grad is not None:
@@ -338,16 +347,14 @@ class GradientStage:
             if not is_used:
                 param.grad = None
 
-    def _reduce(self, reductions: Sequence[Callable[[Communicator], None]]) -> list[int]:
+    def _reduce(self) -> list[int]:
         """Reduces the remaining blocks of a pass; returns which gradients any worker has."""
-        for block in self._blocks[: self._begun]:
-            assert block.request is not None
-            block.request.wait()
-        group = self.group
-        assert group is not None
-        for reduction in reductions:
-            reduction(group)
+        (self._on_host or self._new_host_pass()).finish(self._blocks[self._begun :])
         return self._used_by_any()
+
+    def _new_host_pass(self) -> HostPass:
+        assert self.group is not None
+        return HostPass(self.group, self._averager.gradient_codec, self._weight, self._label)
 
     def _used_by_any(self) -> list[int]:
         group, scaling = self.group, [self.is_scaled is True, self.is_scaled is False]
@@ -404,12 +411,23 @@ class GradientStage:
         self._label = f"gradients of step {self._averager.step + 1}"
         if samples is not None:
             self._label += ", weighted by samples"
-        self._traffic, params = group.traffic, (it for of in self._blocks for it in of.params)
-        # Only the host has codecs.
-        link = link_for(group, params) if self._averager.gradient_codec is None else None
-        self._linked = None if link is None else LinkedPass(group, link, self._label)
+        self._traffic = group.traffic
+        self._linked = self._device_pass(group)
+        self._on_host = None
         for block in self._blocks:
             block.missing = {id(param) for param in block.params}
+
+    def _device_pass(self, group: Communicator) -> LinkedPass | CompressedPass | None:
+        """None if the gradients go through the host's memory. Collective."""
+        params = [param for block in self._blocks for param in block.params]
+        codec = codec_among(group, self._averager.gradient_codec)
+        if codec is None:
+            link = link_for(group, params)
+            return None if link is None else LinkedPass(group, link, self._label)
+        # Only the host has 8 bits, sparse gradients, and copies for the loss of a worker.
+        if not isinstance(codec, Levels) or self._has_sparse or self.holder is not None:
+            return None
+        return CompressedPass.of(Exchange(group, codec), params, self._label)
 
     def _end_pass(self) -> None:
         self.average()
@@ -452,7 +470,9 @@ class GradientStage:
         while self._begun < len(self._blocks) and not self._blocks[self._begun].missing:
             block = self._blocks[self._begun]
             if self._linked is None:
-                block.request = group.start(*self._prepared([block]))
+                self._gather([block])
+                self._on_host = self._on_host or self._new_host_pass()
+                self._on_host.start(block)
             else:
                 with outside_modes():
                     self._linked.start(block.params, self._weight)
@@ -468,8 +488,8 @@ class GradientStage:
                 free_pages(block.memory)
         self._has_memory = False
 
-    def _prepared(self, blocks: Sequence[Block]) -> list[Callable[[Communicator], None]]:
-        """Moves the gradients of blocks to their memory; returns the reduction of each."""
+    def _gather(self, blocks: Sequence[Block]) -> None:
+        """Moves the gradients of blocks to their memory."""
         copies = []
         for param in (param for block in blocks for param in block.params):
             home = self._homes[id(param)].tensor
@@ -486,12 +506,6 @@ class GradientStage:
                 home.copy_(dense)
         if copies:
             Download(copies).wait()
-        label, weight, codec = self._label, self._weight, self._averager.gradient_codec
-
-        def reduce(block: Block, comm: Communicator) -> None:
-            comm.allreduce(block.memory, "mean", weight=weight, codec=codec, label=label)
-
-        return [partial(reduce, block) for block in blocks]
 
     def _bring(self, param: Tensor) -> None:
         """Checks a gradient; one on the CPU moves to its shared memory, and stays there."""

@@ -15,7 +15,8 @@ from torch.optim import Optimizer
 
 from localsgd.auto import Setting
 from localsgd.comm import Communicator
-from localsgd.torch.arrays import local_of
+from localsgd.comm.codecs.levels import Levels
+from localsgd.torch.arrays import is_sharded, local_of
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import is_shard, params_of
@@ -59,6 +60,11 @@ class Shards:
     @property
     def is_local(self) -> bool:
         return self._setting.period is not None
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether the shards keep their dimensions, which gradients in 4 or 2 bits need."""
+        return any(map(is_sharded, self.params.values()))
 
     @property
     def _has_grown(self) -> bool:
@@ -112,8 +118,14 @@ class Shards:
 
     def _average_between_hosts(self, gradients: Sequence[Tensor]) -> None:
         """Those of offloaded shards are on the CPU."""
+        codec = self._setting.gradient_codec
+        if isinstance(codec, Levels) and not self.has_rows:
+            say_once(
+                "gradients of flat shards have no rows, so they take 8 bits; FSDP2's have rows"
+            )
+            codec = Setting(bits=8).gradient_codec
         for device_type in sorted({gradient.device.type for gradient in gradients}):
-            route = Route(partial(hosts.across, device_type), self.comm, self._setting.codec)
+            route = Route(partial(hosts.across, device_type), self.comm, codec)
             route.average([it for it in gradients if it.device.type == device_type])
 
     def training_for(self, optimizer: Optimizer, *, has_closure: bool) -> Training | None:

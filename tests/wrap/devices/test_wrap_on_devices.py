@@ -8,7 +8,14 @@ import torch
 
 from support import sharded_jobs
 from support.accelerator import SIM, assert_same
-from support.wrapped_jobs import SYNCHRONOUS, Job, assert_switches, fixed, run_forked
+from support.wrapped_jobs import (
+    SYNCHRONOUS,
+    Job,
+    assert_known_gradients,
+    assert_switches,
+    fixed,
+    run_forked,
+)
 
 pytestmark = pytest.mark.ci
 
@@ -78,3 +85,16 @@ def test_fsdp_within_hosts_gives_the_result_of_the_cpu_also_if_it_offloads(tmp_p
     )
     for name in names:
         sharded_jobs.assert_close(on_devices[name], on_cpu[name])
+
+
+@pytest.mark.parametrize(("bits", "hosts"), [(4, "1+1"), (2, "2+1")])
+def test_compressed_gradients_are_those_of_the_formula(tmp_path, bits, hosts):
+    if torch.accelerator.device_count() < sum(map(int, hosts.split("+"))):
+        pytest.skip("needs a device for each rank")
+    situations = ["options_of_ddp", "skipped_last_bucket", "join", "overflow_on_one_rank"]
+    assert_known_gradients(tmp_path, bits, hosts, "devices", situations + ["costs"] * bool(SIM))
+
+
+@pytest.mark.skipif(torch.accelerator.device_count() < 2, reason="needs 2 devices")
+def test_a_pass_in_8_bits_ends_although_ddp_skips_its_last_bucket(tmp_path):
+    assert_known_gradients(tmp_path, 8, "1+1", "devices", ["skipped_last_bucket"])

@@ -1,0 +1,188 @@
+"""Compares DDP's gradients with the formula of compressed ones, in the ways that programs use it.
+
+known_gradients.py BITS HOSTS cpu|devices SITUATION...
+"""
+
+import sys
+import time
+from itertools import count, islice
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+sys.path.append(str(Path(__file__).parents[1]))
+from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
+from support.watchdog import WAIT_S
+
+if sys.argv[3] == "devices":
+    from support.accelerator import BACKEND, SIM, device_of
+
+    dist.init_process_group(BACKEND)
+    DEVICE = device_of(dist.get_rank())
+else:
+    dist.init_process_group("gloo")
+    DEVICE = torch.device("cpu")
+
+BITS = int(sys.argv[1])
+NUMBERS = count()
+HOSTS = [[*islice(NUMBERS, int(size))] for size in sys.argv[2].split("+")]
+RANK = dist.get_rank()
+RANKS = range(dist.get_world_size())
+SHAPES = [(40, 37), (11,), (40, 37), (48, 36)]
+RESULTS = []
+
+
+class Net(nn.Module):
+    """Its gradients are those of ``gradient_of``; the last is a kernel in ``channels_last``."""
+
+    def __init__(self, dtype, unused_rows):
+        super().__init__()
+        self.unused = nn.Parameter(torch.zeros(unused_rows, 512, device=DEVICE), unused_rows > 0)
+        self.given = [torch.tensor(gradient_of(RANK, shape)).to(DEVICE, dtype) for shape in SHAPES]
+        self.given[-1] = self.given[-1].view(48, 3, 3, 4).permute(0, 3, 1, 2)
+        self.weights = nn.ParameterList(map(torch.zeros_like, self.given))
+
+    def forward(self, factor=1.0):
+        pairs = zip(self.weights, self.given, strict=True)
+        return sum((weight * given).sum() for weight, given in pairs) * factor
+
+
+def start(dtype=torch.float32, unused_rows=0, **options):
+    model = DistributedDataParallel(Net(dtype, unused_rows), bucket_cap_mb=0.004, **options)
+    return model, torch.optim.SGD(model.parameters(), 0.01)
+
+
+def step(model, optimizer, factors=None):
+    """Checks the gradients, to which each rank has given its own times its factor."""
+    for weight, shape in zip(model.module.weights, SHAPES, strict=True):
+        grad = weight.grad.cpu().clone()
+        grad = grad.movedim(1, -1).flatten(1) if grad.dim() == 4 else grad
+        dtype = str(grad.dtype).removeprefix("torch.")
+        given = [gradient_of(rank, shape) * (factors[rank] if factors else 1) for rank in RANKS]
+        wanted = mean_by_hand([values.astype(dtype) for values in given], HOSTS, BITS)
+        assert_formula(grad.float().numpy(), wanted, max(1e-5, torch.finfo(grad.dtype).eps))
+        if not factors:
+            RESULTS.append(grad)
+    assert model.module.unused.grad is None
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def options_of_ddp():
+    for options in (
+        {},
+        {"dtype": torch.bfloat16},
+        {"gradient_as_bucket_view": True},
+        {"static_graph": True},
+        {"find_unused_parameters": True, "unused_rows": 8},
+    ):
+        model, optimizer = start(**options)
+        for _ in range(4):
+            model().backward()
+            step(model, optimizer)
+        # The first pass has no reducer, the second one bucket, and later ones have several.
+        assert all(map(torch.equal, RESULTS[-16:], RESULTS[-12:]))
+
+
+def accumulation():
+    model, optimizer = start()
+    for _ in range(3):
+        with model.no_sync():
+            model(0.5).backward()
+        model(0.5).backward()
+        step(model, optimizer)
+
+
+def skipped_last_bucket():
+    options = {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}
+    model, optimizer = start(unused_rows=512, **options)
+    for _ in range(3):
+        model().backward()
+        if BITS != 8:
+            step(model, optimizer)
+        else:
+            assert model.module.weights[0].grad[: len(RANKS)].any(1).all()
+            optimizer.step()
+
+
+def join():
+    # With the simulated backend, torch cannot count the ranks that have data.
+    for divides_by_all in (True,) if DEVICE.type == "sim" else (True, False):
+        model, optimizer = start()
+        factor = 1 if divides_by_all else len(RANKS) / (len(RANKS) - 1)
+        with model.join(divide_by_initial_world_size=divides_by_all):
+            for number in range(4 if RANK else 2):
+                model().backward()
+                step(model, optimizer, [factor * (rank > 0) for rank in RANKS] * (number >= 2))
+
+
+def overflow_on_one_rank():
+    model, optimizer = start()
+    scaler = torch.amp.GradScaler(DEVICE.type, init_scale=4)
+    for number in range(3):
+        model.module.given[0][20, 20] = torch.inf if (number, RANK) == (1, 1) else 1
+        scaler.scale(model()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    assert scaler.get_scale() == 2
+    RESULTS.append(model.module.weights[0].detach().cpu())
+
+
+def compiled():
+    model, optimizer = start()
+    forward = torch.compile(model, backend="aot_eager")
+    for _ in range(3):
+        forward().backward()
+        step(model, optimizer)
+
+
+def sparse_embedding():
+    layers = nn.Sequential(nn.Embedding(8, 32, sparse=True), nn.Linear(32, 32))
+    model = DistributedDataParallel(layers)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.tensor([RANK])).sum().backward()
+        assert layers[0].weight.grad.coalesce().indices().tolist() == [[*RANKS]]
+        optimizer.step()
+    RESULTS.extend(param.detach() for param in model.parameters())
+
+
+def costs():
+    """Messages arrive during the pass, whose thread never waits for the simulated device."""
+    layers = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(4))).to(DEVICE)
+    model = DistributedDataParallel(layers, bucket_cap_mb=0.25)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    x = torch.ones(2, 256, device=DEVICE)
+    for _ in range(3):
+        model(x).sum().backward()
+        optimizer.step()
+    seen = []
+
+    def await_message(_):
+        deadline_s = time.monotonic() + WAIT_S
+        while SIM.counters()["to_device"] == seen[0]["to_device"]:
+            assert time.monotonic() < deadline_s
+            time.sleep(0.01)
+        seen.append(SIM.counters())
+
+    layers[-1].weight.register_hook(lambda _: seen.append(SIM.counters()))
+    layers[0].weight.register_hook(await_message)
+    torch.accelerator.synchronize()
+    with SIM.counting() as used:
+        model(x).sum().backward()
+    assert seen[0]["waits"] == seen[1]["waits"] and used["waits"] == used["pageable"] == 0
+    nbytes = 4 * (256 * 256 * BITS // 8 + 3 * 256)
+    (neighbors,) = (ranks for ranks in HOSTS if RANK in ranks)
+    assert (used["to_host"], used["to_device"]) == (nbytes / len(neighbors), nbytes * len(HOSTS))
+
+
+for name in sys.argv[4:]:
+    globals()[name]()
+torch.save(RESULTS, f"results-{RANK}.pt")
+dist.barrier()

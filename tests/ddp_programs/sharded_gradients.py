@@ -1,0 +1,41 @@
+"""Compares the gradients of FSDP2's shards on 2+2 ranks with the formula for 2 bits."""
+
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+sys.path.append(str(Path(__file__).parents[1]))
+from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
+
+# The second rank of a host has a row less of the first, and nothing of the last.
+SHAPES = [(81, 37), (11,)]
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weights = nn.ParameterList(torch.zeros(shape) for shape in SHAPES)
+        self.last = nn.Parameter(torch.zeros(1, 5))
+
+    def forward(self, rank):
+        terms = (weight * torch.tensor(gradient_of(rank, weight.shape)) for weight in self.weights)
+        return sum(term.sum() for term in terms) + self.last.sum()
+
+
+dist.init_process_group("gloo")
+model = fully_shard(Net())
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for _ in range(3):
+    optimizer.zero_grad()
+    model(dist.get_rank()).backward()
+    for weight, shape in zip(model.weights, SHAPES, strict=True):
+        halves = (torch.tensor(gradient_of(rank, shape)).chunk(2) for rank in range(4))
+        shards = [pair[dist.get_rank() % 2].numpy() for pair in halves]
+        assert_formula(weight.grad.to_local().numpy(), mean_by_hand(shards, [[0, 1], [2, 3]], 2))
+    optimizer.step()
+torch.save(model.weights[0].to_local(), f"result-{dist.get_rank()}.pt")
+dist.barrier()
