@@ -14,8 +14,10 @@ from localsgd.auto.probes import Size
 from localsgd.auto.resources import Memory, Room
 from localsgd.auto.rule import Trainee
 from localsgd.auto.schedule import AutoSchedule, checked_settings
-from localsgd.auto.setting import Setting, can_continue, phase_of
+from localsgd.auto.setting import Setting
+from localsgd.auto.states import Event, State
 from localsgd.auto.stopwatch import Stopwatch
+from localsgd.auto.switch import Switch
 from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
@@ -26,12 +28,11 @@ from localsgd.engine import (
     Guard,
     InPhases,
     ModelAverager,
-    Phase,
     Streams,
     Supports,
 )
 from localsgd.engine.hooks import is_buffers
-from localsgd.engine.replicas import ReplicaCheck, is_compared
+from localsgd.engine.replicas import ReplicaCheck
 from localsgd.store import Value, weakly
 
 ADVICE["round of fragment"] = "a worker that skips a step must call skip_step() instead of step()"
@@ -44,19 +45,16 @@ class AutoAverager(ModelAverager):
         plan: its schedule, with the settings.
         stopwatch: times steps for the next review.
         arguments: the beginning of the arguments in the line that it prints.
-        on_switch: functions that get each new setting, on all workers; they may be collective.
-        begins_late: whether the memory of rounds comes only with the first local setting. The
-            caller must then call ``begin`` after each change of the setting.
+        switch: has the state of the training, and changes its setting.
+        copy_optimizer: gives all workers the optimizer state of the first that passes ``True``.
     """
 
     supports = Supports(update_of=False, new_schedule=False)
     arguments = "optimizer"
-    begins_late = False
+    copy_optimizer: Callable[[bool], None] | None = None
     _arrays_type = Streams
     _rule: InPhases
     _policy: AutoPolicy
-    # The step after which ``_switch_now`` has begun a setting, without comparing the workers.
-    _switched_after = 0
 
     def __init__(
         self,
@@ -84,7 +82,7 @@ class AutoAverager(ModelAverager):
         kinds = repr(replace(trainee, value_bytes=4))
         share, given = agreed_among(comm, "settings", prepare, lambda it: [repr(it), kinds])
         chooses = given is None and comm is not NON_MEMBER and (comm.size > 1 or may_grow)
-        self.stopwatch, self.on_switch = Stopwatch(comm), list[Callable[[Setting], None]]()
+        self.stopwatch = Stopwatch(comm)
         chooser = Chooser(comm, self.stopwatch, trainee, share) if chooses else None
         self.plan = plan = AutoSchedule(given, chooser, has_gradients=trainee.has_gradients)
         super().__init__(plan, comm, guard=guard)
@@ -93,12 +91,13 @@ class AutoAverager(ModelAverager):
         assert isinstance(engine.arrays, Streams)
         self._replicas = ReplicaCheck(comm)
         self._rule = InPhases(self, engine.arrays, plan.companions_due)
-        self._policy = AutoPolicy(engine, plan, self.stopwatch, weakly(self._switch_now))
+        self.switch = Switch(plan, engine, self._rule)
+        self._policy = AutoPolicy(engine, plan, self.stopwatch, weakly(self._take_first_guess))
         state.declare("settings", Value(plan, "saved"))
+        state.declare("switch", Value(self.switch, "saved", missing=None))
         state.declare("reset after", Value(plan, "reset_after", missing=0))
         state.declare("reviews", {} if chooser is None else chooser.entries())
         state.arrange_for, state.after_loading = weakly(self._arrange_for), weakly(self._resume)
-        self._arrange(0)
 
     @property
     def line(self) -> str:
@@ -119,47 +118,70 @@ class AutoAverager(ModelAverager):
         """
         if self.comm is NON_MEMBER:
             return
+        if self._follows_switch:
+            self.begin_from_mean(params)
+            return
+        plan = self.plan
+        arenas = self.engine.trained.of(params)
+        # Another optimizer may be timing its step.
         with self.stopwatch.paused():
             self._replicas.require_same_step(self.step)
-        plan, arenas = self.plan, self.engine.trained.of(params)
-        later = [setting for step, setting in (plan.given or {}).items() if step > self.step]
-        settings = [] if self.comm.joining else [plan.setting, *later]
-        # Later settings were checked with the first, or by the chooser.
-        settings = [] if self.begins_late and self.step else settings
+            self._require_memory(arenas)
+            if is_incomplete := self.engine.state.is_incomplete():
+                self.switch.arrange(self.step)
+                self.equalize(arenas)
+            elif plan.keeps_equal or not self.step:
+                differ_by_rounding = self._replicas.compare(arenas, self.step)
+                # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
+                if differ_by_rounding and plan.setting.period:
+                    self.equalize(arenas)
+            self._begin_rounds(params, are_equal=is_incomplete)
+
+    def begin_from_mean(self, params: Arenas) -> None:
+        """As ``begin``, for workers that may differ: two kinds of GPU round a step differently."""
+        arenas = self.engine.trained.of(params)
+        with self.stopwatch.paused():
+            self._replicas.require_same_step(self.step)
+            # Later settings are checked with the first, or by the chooser.
+            if not self.step:
+                self._require_memory(arenas)
+            if self.engine.state.is_incomplete():
+                self.switch.arrange(self.step)
+            if self._follows_switch or not self.plan.keeps_equal:
+                self.equalize(arenas)
+            self._begin_rounds(params, are_equal=True)
+
+    @property
+    def _follows_switch(self) -> bool:
+        """Whether the next step is the first of a setting that starts from equal workers."""
+        is_first = self.step == max(self.plan.past) > 0
+        return is_first and (self.switch.state is State.GOING_LOCAL or self.plan.setting.equalizes)
+
+    def _require_memory(self, arenas: Sequence[Arena]) -> None:
+        later = [setting for step, setting in (self.plan.given or {}).items() if step > self.step]
+        settings = [] if self.comm.joining else [self.plan.setting, *later]
         if lack := Memory(self.comm, Size.of(arenas), Room.of(arenas), Setting()).lack(settings):
             raise MemoryError(lack)
-        if is_incomplete := self.engine.state.is_incomplete():
-            self._arrange(self.step)
-        if self._is_dormant:
-            return
-        # Two kinds of GPU round a synchronous step differently.
-        equalizes = is_incomplete or self.begins_late or self._switched_after == self.step > 0
-        if equalizes:
-            with self.stopwatch.paused():
-                self._rule.equalize(arenas)
-        elif plan.keeps_equal or not self.step:
-            with self.stopwatch.paused():
-                # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
-                if self._replicas.compare(arenas, self.step) and plan.setting.period:
-                    self._rule.equalize(arenas)
+
+    def _begin_rounds(self, params: Arenas, *, are_equal: bool) -> None:
         streams = self.engine.arrays
         assert isinstance(streams, Streams)
-        # Another optimizer may be timing its step.
-        with self.stopwatch.paused(), streams.of_equal_workers() if equalizes else nullcontext():
+        if self._follows_switch and self.plan.keeps_equal and self.copy_optimizer is not None:
+            self.copy_optimizer(not self.engine.counting.ledger.is_out_of_data)
+        with streams.of_equal_workers() if are_equal else nullcontext():
             super().begin(params)
+        self.switch.report(Event.BEGIN)
 
-    @property
-    def begun(self) -> bool:
-        return self._is_dormant or super().begun
+    def _begin_if_uneven(self) -> None:
+        """A worker that is out of data has no next step before which it could begin."""
+        if self.uneven and not self.begun:
+            assert self.engine.trained.known is not None
+            self.begin(self.engine.trained.known.whole)
 
-    @property
-    def _is_dormant(self) -> bool:
-        return self.begins_late and self.plan.keeps_equal
-
-    def is_continued(self, before: Setting, after: Setting) -> bool:
-        """Whether a switch keeps anchor and outer momentum, and leaves the workers different."""
-        may_fail = self._rule.streams[0].may_fail
-        return after.continues and can_continue(before, after) and not may_fail
+    def group_due(self, step: int) -> Communicator | None:
+        if self.comm is not NON_MEMBER and self.switch.is_due(step):
+            return self.comm
+        return super().group_due(step)
 
     def record_rates(self, optim: Any) -> None:
         """All that ``adjusting`` has to do before the first local setting."""
@@ -182,9 +204,13 @@ class AutoAverager(ModelAverager):
 
     def restart(self, params: Arenas) -> None:
         """After ``reset``, begins the current setting again from equal parameters. Collective."""
-        self._arrange(self.step)
-        if not self._is_dormant:
-            super().begin(params)
+        self.switch.restart()
+        self._begin_rounds(params, are_equal=False)
+
+    def fall_back(self) -> None:
+        """After ``reset``, averages gradients for the rest of the training. Collective."""
+        self.switch.fall_back()
+        self._begin_if_uneven()
 
     def land(self, params: Arenas) -> None:
         """As ``StreamingAverager.land``."""
@@ -194,60 +220,32 @@ class AutoAverager(ModelAverager):
         self, arenas: Sequence[Arena], step: int, group: Communicator, along: Sequence[Companion]
     ) -> bool:
         """Reviews the setting if that is due; then runs the rounds of this step, or switches."""
-        chooser, may_fail = self.plan.chooser, self._rule.streams[0].may_fail
-        wanted = self.plan.wanted_after(step, arenas, may_fail=may_fail)
-        if self.plan.keeps_equal and is_compared(step) and not self.uneven:
+        plan = self.plan
+        chooser = plan.chooser
+        wanted = self.switch.wanted_after(step, arenas)
+        if plan.compares_workers(step) and not self.uneven:
             with self.stopwatch.paused():
                 self._replicas.compare(arenas, step)
-        if wanted is None or wanted == self.plan.setting:
+        if wanted is None or wanted == plan.setting:
             timed = nullcontext() if chooser is None else chooser.around(self.engine.rounds)
             with self.stopwatch.waiting(), timed:
                 self._rule.synchronize(arenas, "round", step, group, along)
-        elif self.is_continued(self.plan.setting, wanted):
-            with self.stopwatch.paused():
-                self._rule.land_all(arenas, along, step)
-                self.plan.add(step, wanted)
-                self._rule.continue_as(arenas, self._phase_from(step), self.plan.streaming)
-                for callback in self.on_switch:
-                    callback(wanted)
         else:
             with self.stopwatch.paused():
-                if not self._is_dormant:
-                    self._rule.end_phase(arenas, along, step)
-                self._adopt(step, wanted)
-                if not self.begins_late:
-                    self.engine.arrays.begin(arenas)
-                for callback in self.on_switch:
-                    callback(wanted)
+                self.switch.to(wanted, step, arenas, along)
+            self._begin_if_uneven()
         if chooser is not None and wanted is not None:
-            chooser.report(step, wanted, self.line)
+            chooser.report(step, plan.setting, self.line)
         return True
 
-    def _switch_now(self, setting: Setting) -> None:
-        """Switches before a step's gradients are averaged; the training then calls ``begin``."""
-        samples, self._switched_after = self.samples_of_step, self.step
-        self._adopt(self.step, setting)
-        if samples is not None:
+    def _take_first_guess(self, setting: Setting) -> None:
+        """Switches within a synchronous step, before its gradients are averaged."""
+        samples = self.samples_of_step
+        self.switch.to(setting, self.step)
+        if samples is not None and not self.plan.keeps_equal:
             self.record_samples(samples)
         assert self.plan.chooser is not None
-        self.plan.chooser.report(self.step, setting, self.line)
-
-    def _adopt(self, step: int, setting: Setting) -> None:
-        self.plan.add(step, setting)
-        self._arrange(step)
-
-    def _arrange(self, step: int) -> None:
-        """Gives the engine the current setting, with periods that count from this step."""
-        phase = self._phase_from(step)
-        self._rule.arrange(phase, self.plan.streaming)
-
-    def _phase_from(self, step: int) -> Phase:
-        """That of the current setting, whose periods count from this step from now on."""
-        plan = self.plan
-        plan.restart(step)
-        if plan.chooser is not None:
-            plan.chooser.follow(plan.setting)
-        return phase_of(plan.setting, keeps_equal=plan.keeps_equal)
+        self.plan.chooser.report(self.step, self.plan.setting, self.line)
 
     # The state
 
@@ -258,18 +256,15 @@ class AutoAverager(ModelAverager):
                 "its 'averager', and training continues from the model"
             )
         if always or state["settings"] != self.plan.saved:
-            self.plan.saved = state["settings"]
-            self._arrange(state["settings"]["since"])
+            self.switch.load_settings(state["settings"])
 
     def _resume(self) -> None:
         if self.plan.chooser is not None:
             self.plan.chooser.resume(self.step)
 
     def start_period(self) -> None:
-        wanted = self.plan.given_after(self.step)
-        if wanted is not None and wanted != self.plan.setting:
+        if self.switch.load_given(self.step):
             # A state without this averager's was loaded, so all starts again from the model.
-            self._adopt(self.step, wanted)
             self.reset()
         self.plan.restart(self.step)
         self.plan.reset_after = 0

@@ -245,7 +245,8 @@ class Chooser:
                 return None
         with self._stopwatch.paused():
             times = self.meter.times_of(message.of_ranks(self._comm))
-            chosen = self._meet(step, replace(current, continues=False), times, arenas)
+            plain = replace(current, continues=False, equalizes=False)
+            chosen = self._meet(step, plain, times, arenas)
         self._stopwatch.start(is_on=self._clock.is_timed)
         if chosen is not None and can_continue(current, chosen) and not may_fail:
             return replace(chosen, continues=True)

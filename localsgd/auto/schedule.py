@@ -6,7 +6,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from localsgd.arrays import Arena
 from localsgd.auto.chooser import Chooser
 from localsgd.auto.setting import Setting
 from localsgd.checks import checked_count
@@ -16,7 +15,7 @@ from localsgd.engine.replicas import is_compared
 from localsgd.schedules import Schedule, Streaming, every
 
 _NEVER = sys.maxsize
-# After local steps the workers' optimizers differ, so equal gradients do not keep them equal.
+# Without ``equalizes`` the workers' optimizers differ, so equal gradients do not keep them equal.
 _PERIOD_AFTER_LOCAL_STEPS = 64
 
 
@@ -29,14 +28,14 @@ class AutoSchedule:
         chooser: measures and chooses; None if settings were given, and with one worker.
         streaming: the rounds of the current setting.
         meets_anyway: whether workers also meet now and then in synchronous training.
-        is_fixed: whether the current setting stays for now.
+        has_gradients: whether synchronous steps can average gradients, instead of parameters.
         reset_after: the last step after which rounds have lost their outer momentum; 0 for none.
         verify: the steps after which they compare their parameters, if they must be equal.
         moments: shares the inner optimizer's second moments; None if that is not possible.
     """
 
     streaming: Streaming
-    meets_anyway = is_fixed = False
+    meets_anyway = False
     reset_after = 0
     verify: Schedule | None = None
     moments: Companion | None = None
@@ -44,7 +43,7 @@ class AutoSchedule:
     def __init__(
         self, given: dict[int, Setting] | None, chooser: Chooser | None, *, has_gradients: bool
     ) -> None:
-        self.given, self.chooser, self._has_gradients = given, chooser, has_gradients
+        self.given, self.chooser, self.has_gradients = given, chooser, has_gradients
         self.past = {0: self.given_after(0) or Setting()}
         self.restart(0)
 
@@ -58,17 +57,22 @@ class AutoSchedule:
 
     @property
     def averages_gradients(self) -> bool:
-        return self.setting.period is None and self._has_gradients
+        return self.setting.period is None and self.has_gradients
 
     @property
     def was_local(self) -> bool:
-        """Whether workers have ever taken local steps, so that their optimizers differ."""
+        """Whether workers have ever taken local steps."""
         return any(each.period for each in self.past.values())
 
     @property
     def keeps_equal(self) -> bool:
         """Whether all workers have the same parameters after every step."""
-        return self.averages_gradients and not self.was_local
+        for setting in reversed(self.past.values()):
+            if setting.period is not None:
+                return False
+            if setting.equalizes:
+                break
+        return self.has_gradients
 
     def inner_setting(self, step: int) -> Setting:
         """The setting for the inner optimizer after this step, which follows restarts of rounds."""
@@ -78,19 +82,10 @@ class AutoSchedule:
 
     def given_after(self, step: int) -> Setting | None:
         """The setting that the program wants after this step, if it has passed any."""
-        if self.given is None or self.is_fixed:
+        if self.given is None:
             return None
         starts = [start for start in self.given if start <= step]
         return self.given[max(starts)] if starts else Setting()
-
-    def wanted_after(self, step: int, arenas: Sequence[Arena], *, may_fail: bool) -> Setting | None:
-        """The given setting, or a new choice; None if there is neither. Collective in a review."""
-        if self.chooser is None or not self.is_reviewed(step):
-            return self.given_after(step)
-        has_round = bool(self.setting.period and self.streaming.leaving(step))
-        return self.chooser.review(
-            step, self.setting, arenas, has_round=has_round, may_fail=may_fail
-        )
 
     def add(self, step: int, setting: Setting) -> None:
         """Makes a setting the current one."""
@@ -102,12 +97,12 @@ class AutoSchedule:
         """Counts the periods of the current setting from this step."""
         setting, period = self.setting, self.period
         if self.averages_gradients:
-            period = _PERIOD_AFTER_LOCAL_STEPS if self.was_local else _NEVER
+            period = _NEVER if self.keeps_equal else _PERIOD_AFTER_LOCAL_STEPS
         self.streaming = Streaming(period, setting.fragments, setting.delay, warmup_steps=step)
 
     def is_reviewed(self, step: int) -> bool:
         """Whether the workers compare their times after this step."""
-        if self.chooser is None or step < self.chooser.next_review or self.is_fixed:
+        if self.chooser is None or step < self.chooser.next_review:
             return False
         # Otherwise they would wait for a round that runs in the background.
         setting, since = self.setting, step - self.streaming.warmup_steps
@@ -115,6 +110,12 @@ class AutoSchedule:
         is_idle |= self.chooser.awaits_message and not setting.delay
         # A first guess may have a period that is far too long to wait for.
         return is_idle or since < self.period // setting.fragments
+
+    def compares_workers(self, step: int) -> bool:
+        """Whether a sample of their parameters is checked after this step."""
+        # The program may have a copy of the weights that a switch could not make equal.
+        is_after_switch = step == self.streaming.warmup_steps + _PERIOD_AFTER_LOCAL_STEPS
+        return (is_compared(step) or is_after_switch) and self.keeps_equal
 
     def meets_in_synchronous_step(self, step: int) -> bool:
         """Whether buffers are averaged, and workers may join, after this step without a round."""
@@ -145,12 +146,11 @@ class AutoSchedule:
         return [*along, self.moments] if shares_moments else along
 
     def due(self, step: int) -> bool:
+        """Whether the current setting needs a meeting after this step."""
         return (
             self.streaming.due(step)
-            or self.is_reviewed(step)
-            or self.given_after(step) not in (None, self.setting)
             or self.meets_in_synchronous_step(step)
-            or (is_compared(step) and self.keeps_equal)
+            or self.compares_workers(step)
             or (self.verify is not None and self.keeps_equal and self.verify.due(step))
         )
 

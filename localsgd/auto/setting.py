@@ -34,8 +34,8 @@ _STEPS_OF_ONE_BIT = 16
 class Setting:
     """How workers synchronize; by default they average exact gradients in every step.
 
-    The first eight attributes say how to communicate, the next two describe the outer step, and the
-    rest change the inner optimizer.
+    The first eight attributes say how to communicate, the next three describe the outer step, and
+    the rest change the inner optimizer.
 
     Attributes:
         period: local steps per round; None averages gradients in every step instead.
@@ -67,6 +67,8 @@ class Setting:
             ``lr_factor`` and ``beta_power`` begin at 1, and return as that momentum builds up.
         moment_period: the steps between exchanges of the second moment's rows and columns.
         cautious: whether to use ``plain`` instead with an optimizer that the rule leaves alone.
+        equalizes: after local steps, gives all workers the optimizer state of the first; only
+            without a period. Otherwise they keep theirs, and average the model every 64 steps.
 
     Raises:
         TypeError, ValueError: for a number out of range.
@@ -94,13 +96,16 @@ class Setting:
     beta_power: float | None = None  # inner optimizer
     compensated: bool = False  # inner optimizer
     continues: bool = False  # outer step
+    equalizes: bool = False  # inner optimizer
 
     def __post_init__(self) -> None:
         make_fields_plain(self)
         if self.bits is not None and checked_count("bits", self.bits, at_least=1) not in CODECS:
             raise ValueError(f"bits must be 8, 4, 2, 1 or None, got {self.bits}")
+        if checked_flag("equalizes", self.equalizes) and self.period is not None:
+            raise ValueError(f"a setting with equalizes=True must have no period, got {self}")
         if self.period is None:
-            if self.options() not in ({}, {"bits": 8}, {"bits": 4}, {"bits": 2}):
+            if self.options().keys() - {"bits", "equalizes"} or self.bits == 1:
                 raise ValueError(
                     f"a setting without a period can only have bits=8, 4 or 2, got {self}"
                 )

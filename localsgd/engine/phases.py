@@ -103,6 +103,7 @@ class InPhases(InTurn):
         self.streaming, self.keeps_progress = streaming, streaming.delay > 0
         self.mixing = phase.mixing
         streams.optimizer = phase.outer
+        streams.has_rounds = not phase.keeps_equal
         is_serial = streaming.fragments * streaming.delay <= streaming.period
         streams.serial = streaming if is_serial and self.averager.guard.verify is None else None
 

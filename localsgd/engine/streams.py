@@ -38,8 +38,10 @@ class Streams(KeptArrays):
         serial: rounds, one at a time, whose buffers nothing reads between them; None for others.
             Unless workers may be lost, their fragments share one buffer, and a blocking round of
             the whole model needs none.
+        has_rounds: if not, parameters outside of arenas get no buffers.
     """
 
+    has_rounds = True
     are_of_fragments = True
     streams: Sequence[Stream] = ()
     serial: Streaming | None = None
@@ -105,6 +107,9 @@ class Streams(KeptArrays):
         Raises:
             ValueError: on every rank, if the fragments do not fit the parameters.
         """
+        if not (self.has_rounds or all(arena.has_memory for arena in arenas)):
+            self.streams[0].begin_alone(Fragment((), ()))
+            return
         plan = agreed_among(
             self._comm,
             "fragments",

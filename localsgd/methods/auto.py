@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from localsgd.auto import AutoAverager, SecondMoments, Setting
@@ -15,6 +16,7 @@ from localsgd.gradients import GradientStage
 from localsgd.lr import Rate
 from localsgd.methods.front_door import FrontDoor, LocalOptimizer, Recipe
 from localsgd.training import as_one, optimizers_in
+from localsgd.training.first_optimizer import copy_first_optimizer
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -36,7 +38,7 @@ class AutoSGD(FrontDoor):
     The first steps average gradients and are timed. Then it continues with the mildest setting that
     waits little enough: exact gradients, gradients in 8 bits, or local steps with compressed rounds
     and outer momentum. The workers of a host always average their gradients. It chooses again if
-    the network or the steps change for a minute or more, and logs every choice with the line of
+    the network or the steps change for ten seconds, and logs every choice with the line of
     Python that repeats the run bit for bit.
 
     >>> import numpy as np
@@ -86,6 +88,7 @@ class AutoSGD(FrontDoor):
         super().__init__(inner, recipe, comm=comm, gradients=stage, **options)  # type: ignore[misc]
         if (chooser := self._auto.plan.chooser) is not None:
             chooser.expect(inner.arenas)
+        self._auto.copy_optimizer = partial(copy_first_optimizer, inner, comm)
 
     @property
     def _auto(self) -> AutoAverager:

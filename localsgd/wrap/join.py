@@ -81,7 +81,7 @@ class Joining:
             leave_join()
             if has_failed:
                 return
-            training.averager.plan.is_fixed = True
+            training.averager.switch.hold()
             if is_local:
                 self._take_part_in_rounds()
             own = training.averager.step, self.has_missed_optimizer
@@ -94,7 +94,8 @@ class Joining:
         finally:
             del self._join._get_num_nonjoined_procs
             training.averager.allow_uneven(False)
-            training.averager.plan.is_fixed, self._replica.joining = False, None
+            training.averager.switch.release()
+            self._replica.joining = None
         self._replica.follow(training.setting)
 
     def _take_part_in_rounds(self) -> None:

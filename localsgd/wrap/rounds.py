@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 from torch.optim import Optimizer
 
+from localsgd.arrays import Arena
 from localsgd.auto import AutoAverager
+from localsgd.auto.states import State
 from localsgd.comm.errors import name_ranks
 from localsgd.engine import Companion
 from localsgd.torch.arrays import local_of
 from localsgd.torch.arrays.places import tied_tensors
-from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import all_finite
 from localsgd.torch.training.copies import copy_differing
 from localsgd.torch.training.safeguards import Safeguards
@@ -33,13 +34,12 @@ if TYPE_CHECKING:
 
 
 class Rounds:
-    """Takes no memory before the first local setting.
+    """The rounds of a wrapped training; they take memory only during local steps.
 
     Attributes:
         arenas: all parameters of the replica, also the frozen ones.
         along: what else rounds carry.
         safeguards: must see every step.
-        has_begun: whether the averager has begun the current setting.
     """
 
     def __init__(self, averager: AutoAverager, replica: Replica, optimizers: Optimizers) -> None:
@@ -52,8 +52,7 @@ class Rounds:
             self,
             optimizers.optimizers,
             has_levels=replica.has_levels,
-            has_gradients=True,
-            repairs_nan=True,
+            repair=self._repair,
         )
         plan = averager.plan
         device = next(iter(self._params.values())).device
@@ -72,42 +71,47 @@ class Rounds:
             self.along.append(CopiedBuffers(replica.buffers))
         self._trained = optimizers.trained(None, 0)
         averager.engine.trained.frozen = self._frozen
-        self.has_begun = False
 
     def prepare(self, optimizer: Optimizer | None) -> None:
-        """Call it before a step changes the weights. Collective if others are frozen now."""
+        """Call it before a step changes the weights.
+
+        Collective if the setting has not begun, or other parameters are frozen now.
+        """
         averager = self._averager
         safeguards = self.safeguards
         trained = self._optimizers.trained(optimizer, averager.step)
-        if self.has_begun and trained == self._trained:
+        if averager.begun and trained == self._trained:
             return
         self._trained = trained
-        if not self.has_begun:
-            averager.engine.trained.frozen = self._frozen
-            self.has_begun = True
-            safeguards.follow()
-            safeguards.run(partial(averager.begin, self.arenas))
-        elif averager.plan.keeps_equal or safeguards.lacks_finite_model:
-            averager.engine.trained.frozen = self._frozen
-        elif self._frozen != averager.engine.trained.frozen:
-            safeguards.settle()
-            safeguards.run(partial(averager.continue_with, self.arenas, frozen=self._frozen))
-            safeguards.follow()
+        of_engine = averager.engine.trained
+        begin = averager.begin_from_mean
+        with averager.switch.holding():
+            if averager.switch.state is State.PAUSED or (
+                averager.begun and averager.plan.keeps_equal
+            ):
+                of_engine.frozen = self._frozen
+            elif not averager.begun:
+                of_engine.frozen = self._frozen
+                safeguards.follow()
+                safeguards.run(partial(begin, self.arenas))
+            elif self._frozen != of_engine.frozen:
+                safeguards.settle()
+                if averager.begun:
+                    change = partial(of_engine.continue_with, self.arenas, self._frozen, begin)
+                    safeguards.run(partial(change, by_name=True))
+                safeguards.follow()
 
     def meet(self) -> None:
         """Counts a step after which the averager is due. Collective."""
         averager = self._averager
-        setting = averager.plan.setting
-        along = self.along if setting.period else ()
-        self.safeguards.prepare_meeting()
+        along = self.along if averager.plan.setting.period else ()
         self.safeguards.meet(partial(averager.average_parameters, self.arenas, along))
-        now = averager.plan.setting
-        if now != setting and not averager.is_continued(setting, now):
-            # The next step begins the new setting, after the program's own writes to the weights.
-            self.has_begun = False
 
     def flush(self) -> None:
         """Gives all workers their mean. Collective."""
+        if self._averager.switch.state is State.PAUSED:
+            self.safeguards.take_mean()
+            return
         self.safeguards.protection.resting = ()
         with self.safeguards.changing(looks=True):
             self.safeguards.run(partial(self._averager.flush, self.arenas, self.along))
@@ -123,15 +127,14 @@ class Rounds:
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return self._replica.in_use(params)
 
-    @outside_modes()
-    def take_mean(self) -> bool:
-        """Gives all workers the mean of the finite models, if there are any. Collective.
+    def _repair(self) -> Sequence[Arena] | None:
+        """If only some workers have NaN, gives all the mean of the others. Collective.
 
-        Running rounds are dropped, since the program may have loaded other weights.
+        Returns:
+            The arenas that may still differ; None if all workers have NaN.
         """
         averager = self._averager
         comm = averager.comm
-        averager.reset()
         frozen = {*averager.engine.trained.frozen}
         trained = {name: it for name, it in self._params.items() if name not in frozen}
         arenas = weights_of(trained, comm)
@@ -139,10 +142,9 @@ class Rounds:
         are_finite = comm.collect_ranks(is_finite, label="finite weights")
         if not any(are_finite):
             say_once("all ranks have NaN or infinity in their weights, so rounds pause")
-            return False
+            return None
         if all(are_finite):
-            averager.equalize(arenas)
-            return True
+            return arenas
         affected = name_ranks([rank for rank, finite in enumerate(are_finite) if not finite])
         say_once(
             f"the weights of {affected} had NaN or infinity, and were replaced by those of the "
@@ -153,7 +155,7 @@ class Rounds:
         copy_differing(self._replica.buffers(with_statistics=True), comm, gives=is_finite)
         for optimizer in () if is_finite else self._optimizers.optimizers:
             reset_state(optimizer)
-        return True
+        return ()
 
     @property
     def _frozen(self) -> list[str]:

@@ -19,6 +19,7 @@ from localsgd.auto import AutoAverager, SecondMoments, Setting
 from localsgd.auto.inner import trainee_of, value_bytes_of
 from localsgd.comm import Communicator, MismatchError, RankFailure
 from localsgd.comm.errors import name_ranks
+from localsgd.store import weakly
 from localsgd.torch.device import is_capturing
 from localsgd.torch.device.timing import DeviceTasks, time_by_device
 from localsgd.torch.training.collectives import Closure, Step
@@ -29,7 +30,7 @@ from localsgd.wrap import ranks
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import Optimizers
 from localsgd.wrap.report import OWN_DECISIONS, Report
-from localsgd.wrap.resuming import copy_training, states_of
+from localsgd.wrap.resuming import states_of
 from localsgd.wrap.rounds import Rounds
 
 _FIRST_RATE_STEPS, _RATE_STEPS = (64, 128), 256
@@ -71,10 +72,9 @@ class Replica(Protocol):
 
 
 class Training:
-    """The steps of optimizers that train one replica.
+    """Takes the steps of the optimizers of one model, counts them, and holds the rounds between.
 
     Attributes:
-        setting: the one that the replica follows.
         is_step_due: whether the model was used since the last counted step. Under DDP a step does
             not communicate, so others may be those of a single rank.
         has_unused_gradients: whether those of a pass have been neither used nor discarded.
@@ -102,7 +102,7 @@ class Training:
         # Shards have no whole rows and columns.
         moments = SecondMoments(inner) if len(comm.ranks_of(0)) == 1 else None
         self.averager = AutoAverager(comm, trainee, moments=moments, **options)
-        self.averager.arguments, self.averager.begins_late = "optimizer, model=model", True
+        self.averager.arguments = "optimizer, model=model"
         self.rounds, self._plan = Rounds(self.averager, replica, inner), self.averager.plan
         self.device = next(iter(replica.params.values())).device
         time_by_device(comm, replica.params.values())
@@ -115,12 +115,19 @@ class Training:
         self._skips = Skips()
         self.has_unused_gradients = False
         self.is_step_due = self.is_replayed = self._is_scaled = False
-        self.setting = self.figures.setting = self._plan.setting
+        self._has_ended = False
+        self.figures.setting = self.setting
         self._is_resumed = any(comm.collect_ranks(bool(states_of(optimizers, replica.params))))
-        self._was_local = self.setting.period is not None
-        # With these rounds, the averager is not due before this step.
-        self._quiet = self._plan.streaming, 0
+        # The averager is not due before this step, while it has these rounds.
+        self._quiet_until = 0
+        self._quiet_rounds = self._plan.streaming
+        self.averager.switch.followers.append(weakly(self._follow))
         replica.follow(self.setting)
+
+    @property
+    def setting(self) -> Setting:
+        """How gradients are averaged now; any thread may ask."""
+        return Setting() if self._has_ended else self._plan.setting
 
     def look_ahead(self, computed_s: float = 0.0, forward_passes: int = 0) -> None:
         """Call it before gradients are averaged; collective in the first two steps.
@@ -134,9 +141,6 @@ class Training:
             factor = 3 * forward_passes / (3 * forward_passes - 2) if forward_passes else 1.0
             chooser.describe_step(computed_s, factor=factor)
             self.averager.before_gradients(lambda work: work())
-            if self._plan.setting != self.setting:
-                self.rounds.has_begun = False
-                self._follow()
 
     def step(
         self,
@@ -152,43 +156,61 @@ class Training:
             step: takes it; None if a ``GradScaler`` skips it on this rank.
             is_scaled: whether a ``GradScaler`` is the caller.
         """
-        rounds, figures, last_steps = self.rounds, self.figures, self._inner.last_steps
+        safeguards = self.rounds.safeguards
+        last_steps = self._inner.last_steps
         if self.is_replayed and optimizer is not None and step is not None:
             if self._plan.keeps_equal and is_capturing(self.device):
                 return step(None)
             check_not_captured(optimizer)
-            self.is_step_due |= last_steps.get(optimizer, figures.steps) == figures.steps
-        counts, loss, self._is_scaled = self.is_step_due or closure is not None, None, is_scaled
+            # Passes are not seen, so a step begins when an optimizer has its turn again.
+            self.is_step_due |= last_steps.get(optimizer) in (None, self.figures.steps)
+        self._is_scaled = is_scaled
+        is_counted = self.is_step_due or closure is not None
 
-        def own_closure() -> Any:
+        safeguards.before_step()
+        if is_counted:
+            # A closure prepares the rounds when it has run.
+            if not self.averager.begun or (self.setting.period and closure is None):
+                self._communicate(self.rounds.prepare, optimizer)
+            if self._mend_first_scales() and is_scaled:
+                step = None
+        loss = None if step is None else self._take_step(optimizer, step, closure)
+        if is_counted:
+            self._communicate(self._count, optimizer)
+            self._skips.record_step()
+        safeguards.after_step()
+
+        if optimizer is not None:
+            last_steps[optimizer] = self.figures.steps
+        return loss
+
+    def _take_step(self, optimizer: Optimizer | None, step: Step, closure: Closure | None) -> Any:
+        """The optimizer's own step, with the rate and the betas of the setting."""
+
+        def preparing_closure() -> Any:
             """It may freeze parameters, or lead to the first setting."""
             assert closure is not None
             with self.averager.unadjusted():
                 loss = closure()
-            rounds.prepare(optimizer)
+            self.rounds.prepare(optimizer)
             return loss
 
-        rounds.safeguards.before_step()
-        if counts and (not rounds.has_begun or (self.setting.period and closure is None)):
-            self._communicate(rounds.prepare, optimizer)
-        is_first = counts and not figures.steps and not self._replica.is_joined
-        if is_first and not self.setting.period and self._scales.differ(self.averager.comm):
-            say_once("the ranks' GradScalers differ, so they skip a step and take the least scale")
-            self._scales.make_equal(self.averager.comm, in_step=is_scaled)
-            step = None if is_scaled else step
-        if step is not None and not self._was_local:
+        own_closure = None if closure is None else preparing_closure
+        if not self._plan.was_local:
             self.averager.record_rates(self._inner)
-            loss = rounds.safeguards.take_step(step, closure and own_closure)
-        elif step is not None:
-            with self.averager.adjusting(self._inner):
-                loss = rounds.safeguards.take_step(step, closure and own_closure)
-        if counts:
-            self._communicate(self._count, optimizer)
-            self._skips.record_step()
-        rounds.safeguards.after_step()
-        if optimizer is not None:
-            last_steps[optimizer] = figures.steps
-        return loss
+            return self.rounds.safeguards.take_step(step, own_closure)
+        with self.averager.adjusting(self._inner):
+            return self.rounds.safeguards.take_step(step, own_closure)
+
+    def _mend_first_scales(self) -> bool:
+        """Returns whether this first step has averaged gradients with different scales."""
+        if self.figures.steps or self.setting.period or self._replica.is_joined:
+            return False
+        if not self._scales.differ(self.averager.comm):
+            return False
+        say_once("the ranks' GradScalers differ, so they skip a step and take the least scale")
+        self._scales.make_equal(self.averager.comm, in_step=self._is_scaled)
+        return True
 
     def discard(self) -> None:
         """Call it before gradients are cleared that no step has used.
@@ -202,11 +224,11 @@ class Training:
         if not (is_skipped and self.is_step_due):
             return
         rounds = self.rounds
-        may_write = not self._plan.keeps_equal and (self.averager.is_due() or not rounds.has_begun)
+        may_write = self._may_write()
         self._is_scaled = False
         # The program expects the weights to change only in a step.
         with rounds.safeguards.deferring() if may_write else nullcontext():
-            if self.setting.period or not rounds.has_begun:
+            if self.setting.period or not self.averager.begun:
                 self._communicate(rounds.prepare, None)
             self._communicate(self._count, None)
         self._skips.record_step(is_skipped=True)
@@ -214,62 +236,83 @@ class Training:
     def set_step(self, step: int) -> None:
         """Counts the steps that others have taken while this rank had no data."""
         self.averager.step = self.figures.steps = step
-        self._quiet = self._plan.streaming, 0
+        self._quiet_until = 0
 
     def end(self) -> None:
         """Leaves equal workers to the next training of these parameters. Collective."""
         if self.setting.period:
-            self.rounds.take_mean()
+            self.rounds.safeguards.take_mean()
             self._scales.make_equal(self.averager.comm, in_step=True)
             self.figures.merged_step = self.figures.steps
-        self.setting = Setting()
+        self._has_ended = True
+
+    def _may_write(self) -> bool:
+        """Whether counting the next step may change the weights."""
+        if not self.averager.begun:
+            return self._plan.was_local
+        return not self._plan.keeps_equal and self.averager.is_due()
 
     def _count(self, optimizer: Optimizer | None) -> None:
-        averager, plan, step = self.averager, self._plan, self.figures.steps + 1
-        is_due = False
-        if plan.streaming is not self._quiet[0] or step >= self._quiet[1]:
-            # After a pass this code has left the processor's caches, so many steps cost as one.
-            ahead = range(step, step + _STEPS_AHEAD)
-            due = next((it for it in ahead if averager.group_due(it) is not None), ahead.stop)
-            self._quiet, is_due = (plan.streaming, due), due == step
-        if is_due:
-            is_complete = self._replica.all_have_data(step)
-            has_fallen_back = self.rounds.safeguards.has_fallen_back
-            plan.is_fixed = self.is_replayed or has_fallen_back or not is_complete
-            is_due = is_complete or self.setting.period is not None
-        if is_due:
+        """Counts a step, with a meeting of the workers if one is due."""
+        step = self.figures.steps + 1
+        if self._is_due(step) and self._can_meet(step):
             if not self.setting.period:
                 self.rounds.prepare(optimizer)
-            # Hosts that resume from local steps have different states, which only rounds can bear.
-            is_chosen = plan.chooser.has_chosen if plan.chooser else not plan.given
-            if self._is_resumed and plan.keeps_equal and is_chosen:
-                self._is_resumed = False
-                with averager.stopwatch.paused():
-                    copy_training(self.optimizers, self._replica.params, averager.comm)
+                self._unite_resumed_hosts()
             self.rounds.meet()
-            self._follow()
+            self.figures.merged_step = self._plan.streaming.warmup_steps
             # In join() a rank may have no next step.
             if self._replica.is_joined:
                 self.rounds.prepare(optimizer)
         else:
-            averager.count_step()
-        compares = step in _FIRST_RATE_STEPS or not step % _RATE_STEPS
-        if compares and self.setting.period and not averager.uneven:
-            ranks.compare_rates(self.optimizers, averager.comm)
-        self.figures.steps, self.is_step_due = step, False
+            self.averager.count_step()
+
+        compares_rates = step in _FIRST_RATE_STEPS or step % _RATE_STEPS == 0
+        if compares_rates and self.setting.period and not self.averager.uneven:
+            ranks.compare_rates(self.optimizers, self.averager.comm)
+        self.figures.steps = step
+        self.is_step_due = False
         self.has_unused_gradients = False
         self._report.last_stepper = self._skips
 
-    def _follow(self) -> None:
-        before, self.setting = self.setting, self._plan.setting
-        self.figures.setting = self.setting
-        self.figures.merged_step = self._plan.streaming.warmup_steps
-        if self.setting != before:
-            self._was_local = self._plan.was_local
-            if before.period and not self.setting.period:
-                self._scales.make_equal(self.averager.comm, in_step=self._is_scaled)
+    def _is_due(self, step: int) -> bool:
+        if self._plan.streaming is self._quiet_rounds and step < self._quiet_until:
+            return False
+        # After a pass this code has left the processor's caches, so many steps cost as one.
+        ahead = range(step, step + _STEPS_AHEAD)
+        due = (later for later in ahead if self.averager.group_due(later) is not None)
+        self._quiet_until = next(due, ahead.stop)
+        self._quiet_rounds = self._plan.streaming
+        return self._quiet_until == step
+
+    def _can_meet(self, step: int) -> bool:
+        """Ranks that have left their loop take part in rounds, but in nothing else."""
+        all_have_data = self._replica.all_have_data(step)
+        if self.is_replayed or not all_have_data:
+            self.averager.switch.hold()
+        return all_have_data or self.setting.period is not None
+
+    def _unite_resumed_hosts(self) -> None:
+        """Hosts that resume from local steps have different states, which only rounds can bear."""
+        plan = self._plan
+        if plan.chooser is not None:
+            stays_synchronous = plan.chooser.has_chosen
+        else:
+            stays_synchronous = not any(setting.period for setting in (plan.given or {}).values())
+        if self._is_resumed and stays_synchronous and not plan.was_local:
+            self._is_resumed = False
+            with self.averager.stopwatch.paused():
+                self.rounds.safeguards.copy_first_worker(gives=True)
+
+    def _follow(self, before: Setting, after: Setting) -> None:
+        self.figures.setting = after
+        self.figures.merged_step = self.averager.step
+        self._quiet_until = 0
+        if before.period and not after.period:
+            self._scales.make_equal(self.averager.comm, in_step=self._is_scaled)
+        if after != before:
             with self.averager.stopwatch.preparing():
-                self._replica.follow(self.setting)
+                self._replica.follow(after)
 
     def _communicate(
         self, work: Callable[[Optimizer | None], None], optimizer: Optimizer | None

@@ -79,7 +79,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
         levels = has_gradients and has_levels(comm, options)
         self.averager.guarded = self._sync.guarded = GuardedRounds(
-            self.averager, inner, model, has_levels=levels, has_gradients=has_gradients
+            self.averager, inner, model, has_levels=levels
         )
         if (chooser := averager.plan.chooser) is not None:
             time_by_device(comm, model.parameters())
@@ -92,7 +92,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             for entry in self.along if comm.size > 1 or comm.growable or comm.joining else ():
                 if isinstance(entry, ModuleBuffers) and entry.affecting_steps():
                     stage.mirror = Mirror(entry)
-        averager.on_switch.append(weakly(self._follow))
+        averager.switch.followers.append(weakly(self._follow))
         self._synchronizes_norms = any(isinstance(it, SyncBatchNorm) for it in model.modules())
         if self._synchronizes_norms and comm.size > 1 and not dist.is_initialized():
             self._sync.say_once(
@@ -126,6 +126,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
                 if self._discards.is_common(self.steps, self.setting.period or 1):
                     return
         self._discards.record_step(is_skipped=True)
+        self._sync.begin()
         self._auto.take_back_samples()
         self._sync.announce_checked(skips=True)
         self._sync.count_step()
@@ -210,9 +211,11 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             loss = loss.new_tensor(mean) if isinstance(loss, Tensor) else mean
         return loss
 
-    def _follow(self, setting: Setting) -> None:
-        """Prepares for a new setting. Collective."""
-        if self._auto.averages_gradients and self._auto.plan.was_local:
+    def _follow(self, before: Setting, after: Setting) -> None:
+        """Prepares for synchronous steps after local ones. Collective."""
+        if before.period is None or after.period is not None:
+            return
+        if self._auto.averages_gradients:
             self._scales.make_equal(self.comm, in_step="found_inf" in vars(self))
-        if isinstance(self.optim, LBFGS) and setting.period is None:
+        if isinstance(self.optim, LBFGS):
             self.optim.state.clear()

@@ -18,15 +18,14 @@ _ADD_UPDATES = "For local steps, use an optimizer that adds updates, such as Ada
 
 
 class Cause(NamedTuple):
-    """What was seen, what the user can do, and whether workers need one optimizer state now."""
+    """Why local steps must end, and what the user can do."""
 
     seen: str
     remedy: str
-    needs_equal_state: bool = True
 
 
 class Causes:
-    """All methods are collective, and return the same on all ranks."""
+    """Turns the ranks' findings into one cause, the same on all. All methods are collective."""
 
     def __init__(
         self, comm: Communicator, optimizers: Sequence[Optimizer], collectives: CollectiveWatch
@@ -56,8 +55,6 @@ class Causes:
         return Cause(
             f"{self._optimizer} communicates in its step, so it needs equal gradients",
             "For local steps, use its version for a single device",
-            # Each rank may keep the state of other parameters.
-            needs_equal_state=False,
         )
 
     def _of_rounds(self, observer: Observer | None) -> tuple[Cause | None, bool]:

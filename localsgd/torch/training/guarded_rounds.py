@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, cast
 from weakref import proxy, ref
 
@@ -25,7 +24,7 @@ from localsgd.training import optimizers_in
 
 
 class GuardedRounds:
-    """The training calls it around the optimizer's step, and the averager around its rounds."""
+    """Runs the steps, rounds and flushes of torch's ``AutoSGD`` under the safeguards."""
 
     def __init__(
         self,
@@ -34,7 +33,6 @@ class GuardedRounds:
         model: Module,
         *,
         has_levels: bool,
-        has_gradients: bool,
     ) -> None:
         self._adapter: CoreAverager = proxy(adapter)
         self._averager = cast(AutoAverager, adapter.averager)
@@ -42,14 +40,7 @@ class GuardedRounds:
         optimizers = optimizers_in(optim)
         # Before a flush, its eval() replaces all weights for a while.
         self._swaps_weights = any(map(is_schedule_free, optimizers))
-        self.safeguards = Safeguards(
-            self._averager,
-            self,
-            optimizers,
-            has_levels=has_levels,
-            has_gradients=has_gradients,
-            repairs_nan=False,
-        )
+        self.safeguards = Safeguards(self._averager, self, optimizers, has_levels=has_levels)
         self._has_looked = False
         state = self._averager.engine.state
         state.declare("safeguards", Value(self.safeguards, "saved", missing={}))
@@ -71,17 +62,16 @@ class GuardedRounds:
     def arenas(self) -> Sequence[Arena]:
         return self._adapter.arenas()
 
-    def take_mean(self) -> bool:
-        self._averager.reset()
-        self._averager.equalize(self.arenas)
-        return True
-
     # What the training calls
 
     def before_change(self) -> None:
         """Call it before training continues with other parameters. Collective."""
         if self._averager.plan.setting.period and self._adapter.begun:
-            with host_access(), self.safeguards.changing(looks=True):
+            with (
+                host_access(),
+                self._averager.switch.holding(),
+                self.safeguards.changing(looks=True),
+            ):
                 self.safeguards.settle()
             self.safeguards.seek_pruned()
         self.safeguards.stop_watching()
@@ -103,9 +93,9 @@ class GuardedRounds:
             if not is_due:
                 return count()
             self._protect(arenas)
-            self.safeguards.prepare_meeting()
-            work = partial(self._preserving, count, self._arriving())
-            self.safeguards.meet(work, asks=not self._can_fail_by_nan)
+            self.safeguards.meet(
+                lambda: self._preserving(count, self._arriving()), asks=not self._can_fail_by_nan
+            )
             return True
         finally:
             hand_back()
@@ -117,7 +107,7 @@ class GuardedRounds:
             return flush()
         self._protect(arenas)
         with self.safeguards.changing(looks=not self._swaps_weights):
-            self.safeguards.settle(may_switch=True)
+            self.safeguards.settle()
             self._preserving(flush, ())
         if self._swaps_weights:
             self.safeguards.stop_watching()

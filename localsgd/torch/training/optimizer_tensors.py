@@ -1,8 +1,11 @@
-"""Finds the tensors that an optimizer keeps, and copies of the weights among them."""
+"""Finds the tensors and numbers that an optimizer keeps, and copies of the weights among them."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from enum import Enum
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -18,6 +21,15 @@ _MOST_DEPTH = 6
 _LEAST_CORRELATION = 0.7
 
 
+class Entry(NamedTuple):
+    """A tensor, or the number ``container[key]``, with a path that is equal on all ranks."""
+
+    path: str
+    container: Any
+    key: Any
+    value: Tensor | int | float
+
+
 @outside_modes()
 def keeps_copy(optimizer: Optimizer) -> bool:
     """Whether it has tensors that resemble at least half of its parameters. Waits for the device.
@@ -27,7 +39,8 @@ def keeps_copy(optimizer: Optimizer) -> bool:
     with_state = [it for it in params_in_order(optimizer) if optimizer.state.get(it) is not None]
     params = _comparable([*map(local_of, with_state or params_in_order(optimizer))])
     layouts = {layout_of(param) for param in params}
-    kept = _comparable([*tensors_of(optimizer, params_in_order(optimizer)).values()])
+    values = (entry.value for entry in entries_in(optimizer, params_in_order(optimizer)))
+    kept = _comparable([value for value in values if isinstance(value, Tensor)])
     kept = [tensor for tensor in kept if layout_of(tensor) in layouts]
     if not kept:
         return False
@@ -49,42 +62,44 @@ def _standardized(rows: Tensor) -> Tensor:
     return centered / centered.square().sum(1, keepdim=True).sqrt()
 
 
-def tensors_of(optimizer: Optimizer, shared: Collection[Tensor]) -> dict[str, Tensor]:
-    """What an optimizer keeps for the shared parameters, by paths that are equal on all ranks.
-
-    Its attributes are included, unless it also trains parameters that are each rank's own.
-    """
-    params = params_in_order(optimizer)
+def shared_params(optimizer: Optimizer, shared: Collection[Tensor]) -> list[Tensor]:
+    """Its parameters, without those that each rank trains for itself."""
     # Shared tensors may be pieces of the optimizer's parameters.
     storages = {_storage_of(tensor) for tensor in shared}
-    is_own = [param.requires_grad and _storage_of(param) not in storages for param in params]
-    kept: object = optimizer
-    if any(is_own):
-        pairs = zip(params, is_own, strict=True)
-        kept = [None if own else optimizer.state.get(param) for param, own in pairs]
-    return dict(_walk(kept, "", {*map(id, params)}, _MOST_DEPTH))
+    params = params_in_order(optimizer)
+    return [param for param in params if not param.requires_grad or _storage_of(param) in storages]
 
 
-def _walk(value: object, path: str, seen: set[int], depth: int) -> Iterator[tuple[str, Tensor]]:
-    if id(value) in seen or not depth:
+def entries_in(owner: object, without: Collection[Tensor] = ()) -> list[Entry]:
+    """The tensors and the assignable numbers in an optimizer, a dict or a list."""
+    return [*_walk(owner, "", {*map(id, without)}, _MOST_DEPTH)]
+
+
+def _walk(owner: object, path: str, seen: set[int], depth: int) -> Iterator[Entry]:
+    if not depth:
         return
-    if isinstance(value, Tensor):
-        seen.add(id(value))
-        yield path, local_of(value)
-        return
-    for key, child in _children_of(value):
-        yield from _walk(child, f"{path}/{key}", seen, depth - 1)
-
-
-def _children_of(value: object) -> list[tuple[object, object]]:
-    if isinstance(value, Optimizer):
+    if isinstance(owner, Optimizer):
         # The order of its state depends on which parameters got gradients first.
-        states = [value.state.get(param) for param in params_in_order(value)]
-        return [("states", states), *vars(value).items()]
+        states = [getattr(owner, "state", {}).get(param) for param in params_in_order(owner)]
+        yield from _walk(states, f"{path}/states", seen, depth - 1)
+        owner = vars(owner)
+    for number, (key, value) in enumerate(_items_of(owner)):
+        name = f"{path}/{key if isinstance(key, str) else number}"
+        if isinstance(value, int | float):
+            if isinstance(owner, dict | list | deque) and not isinstance(value, bool | Enum):
+                yield Entry(name, owner, key, value)
+        elif id(value) not in seen:
+            seen.add(id(value))
+            if isinstance(value, Tensor):
+                yield Entry(name, owner, key, local_of(value))
+            else:
+                yield from _walk(value, name, seen, depth - 1)
+
+
+def _items_of(value: object) -> list[tuple[object, object]]:
     if isinstance(value, Mapping):
-        keys = (key if isinstance(key, str) else number for number, key in enumerate(value))
-        return [*zip(keys, value.values(), strict=True)]
-    return [*enumerate(value)] if isinstance(value, list | tuple) else []
+        return [*value.items()]
+    return [*enumerate(value)] if isinstance(value, list | tuple | deque) else []
 
 
 def params_in_order(optimizer: Optimizer) -> list[Tensor]:

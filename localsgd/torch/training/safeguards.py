@@ -20,20 +20,21 @@ from torch.optim import Optimizer
 
 from localsgd.arrays import Arena
 from localsgd.auto import AutoAverager, Setting
+from localsgd.auto.states import Event, State
 from localsgd.comm import NotFiniteError
 from localsgd.comm.log import log
 from localsgd.comm.waiting import ADVICE
-from localsgd.engine.replicas import ReplicaCheck
+from localsgd.store import weakly
 from localsgd.torch.arrays import local_of
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import all_finite, hand_back
 from localsgd.torch.device.protection import Protection
 from localsgd.torch.training.causes import Cause, Causes
 from localsgd.torch.training.collectives import Closure, CollectiveWatch, Step, is_of_torch
-from localsgd.torch.training.copies import copy_differing
 from localsgd.torch.training.deferral import Deferral
+from localsgd.torch.training.first_worker import copy_first_worker
 from localsgd.torch.training.observer import Observer
-from localsgd.torch.training.optimizer_tensors import keeps_copy, params_in_order, tensors_of
+from localsgd.torch.training.optimizer_tensors import keeps_copy, params_in_order
 from localsgd.torch.training.state import is_schedule_free
 from localsgd.torch.training.untouched import Pruned, resting_in
 
@@ -54,17 +55,15 @@ class Guarded(Protocol):
     def arenas(self) -> Sequence[Arena]:
         """Those that the averager gets."""
 
-    def take_mean(self) -> bool:
-        """Drops running rounds and makes workers equal; False if that is impossible. Collective."""
-
 
 class Safeguards:
-    """Those of one training. Call ``before_step``, ``take_step``, ``meet`` and ``after_step``.
+    """Watches the steps and rounds of a training, and tells its ``Switch`` if rounds do harm.
+
+    In each step, call ``before_step``, ``take_step``, ``meet`` if the averager is due, and
+    ``after_step``.
 
     Attributes:
         protection: what rounds must leave as it is.
-        has_fallen_back: whether local steps have ended for good.
-        lacks_finite_model: whether rounds pause, since all workers have NaN.
     """
 
     def __init__(
@@ -74,30 +73,31 @@ class Safeguards:
         optimizers: Sequence[Optimizer],
         *,
         has_levels: bool,
-        has_gradients: bool,
-        repairs_nan: bool,
+        repair: Callable[[], Sequence[Arena] | None] | None = None,
     ) -> None:
         """Not collective. Make it before the first step.
 
         Args:
             has_levels: whether the ranks of a host average their gradients in local steps.
-            has_gradients: whether synchronous steps can average gradients.
-            repairs_nan: whether ``take_mean`` replaces weights with NaN. Otherwise they are left to
-                the averager's guard.
+            repair: replaces weights that have NaN, and returns the arenas to make equal; None if
+                no worker has finite weights. Without it, NaN is left to the averager's guard.
         """
         self._averager = averager
         self._guarded: Guarded = proxy(guarded)
         self._optimizers = optimizers
-        self._has_gradients = has_gradients
-        self._repairs_nan = repairs_nan
+        self._repair = None if repair is None else weakly(repair)
+        self._repairs_nan = repair is not None
+        self._switch = averager.switch
+        self._switch.followers.append(weakly(self._follow_switch))
+        self._switch.allows_local_steps = weakly(self._allows_local_steps)
+        averager.copy_optimizer = weakly(self.copy_first_worker)
         comm = averager.comm
         team = comm.topology.neighbours(comm.rank) if has_levels else comm.ranks_of(comm.rank)
         self._collectives = CollectiveWatch(optimizers, team)
         self._causes = Causes(comm, optimizers, self._collectives)
         # It is seen first in a step with equal gradients, in which it can do no harm.
-        self._is_on_probation = has_gradients and self._collectives.is_likely
+        self._is_on_probation = averager.plan.has_gradients and self._collectives.is_likely
         self.protection = Protection()
-        self.has_fallen_back = self.lacks_finite_model = False
         self._messages: set[str] = set()
         # It exists only in local steps. Until then, whether the weights are known to be stale.
         self._observer: Observer | None = None
@@ -212,7 +212,7 @@ class Safeguards:
         """What a checkpoint needs."""
         return {
             "is stale": self._is_stale,
-            "has fallen back": self.has_fallen_back,
+            "communicates": self._collectives.has_communicated,
             "pruned": [*self._pruned.names],
             "pruned step": self._pruned.next_step,
         }
@@ -220,7 +220,9 @@ class Safeguards:
     @saved.setter
     def saved(self, saved: Mapping[str, Any]) -> None:
         self._set_stale(saved.get("is stale", False))
-        self.has_fallen_back = self._averager.plan.is_fixed = saved.get("has fallen back", False)
+        self._collectives.has_communicated |= saved.get("communicates", False)
+        if saved.get("has fallen back"):  # in states of 0.5.0
+            self._switch.report(Event.HARM)
         self._pruned.names = [*saved.get("pruned", ())]
         self._pruned.next_step = saved.get("pruned step", 0)
 
@@ -240,13 +242,15 @@ class Safeguards:
     def _keep_next_step_exact(self) -> None:
         """Otherwise the chooser may begin local steps before the gradients of a first step."""
         chooser = self._averager.plan.chooser
-        if chooser is not None and (self._is_on_probation or self.has_fallen_back):
+        if chooser is not None and (
+            self._is_on_probation or self._switch.state is State.FALLEN_BACK
+        ):
             chooser.end_look()
 
     # Meetings of the workers; all of this is collective
 
-    def prepare_meeting(self) -> None:
-        """Updates ``protection``; call it before ``meet``."""
+    def _prepare_meeting(self) -> None:
+        """Updates ``protection``."""
         if self._observer is None:
             return
         self.protection.pruned = self._pruned.among(self._observer.params, self._observer.sample)
@@ -264,44 +268,39 @@ class Safeguards:
             asks: whether the workers first ask each other, since this round cannot fail by NaN.
         """
         averager = self._averager
-        setting = averager.plan.setting
-        if self.lacks_finite_model or (asks and setting.period and self._is_restart_needed()):
+        self._prepare_meeting()
+        step = averager.step + 1
+        is_paused = self._switch.state is State.PAUSED
+        if is_paused or (asks and averager.plan.setting.period and self._is_restart_needed()):
             averager.engine.counting.count_batch()
             averager.count_step()
-            self._restart(may_switch=True)
-            return
-        if self.has_fallen_back:
-            self._compare_workers()
-        step = averager.step + 1
-        if not self._succeeds(count_step):
+            self._recover()
+        elif not self._succeeds(count_step):
             averager.step = step
-            self._restart(may_switch=True)
-        elif averager.plan.setting == setting:
-            return
-        elif averager.is_continued(setting, averager.plan.setting):
-            # The anchor stays, so a write that was seen must still restart the rounds.
-            self.seek_pruned()
-        else:
-            self.accept_writes()
-            # The new setting has not begun, so the optimizer has had equal gradients so far.
-            if averager.plan.setting.period and (cause := self._causes.communication()):
-                averager.reset()
-                self._fall_back(cause)
+            self._recover()
 
     def run(self, work: Callable[[], object]) -> None:
         """Runs something of the averager that counts no step, and may end with a failed round."""
         if not self._succeeds(work):
-            self._restart(may_switch=False)
+            self._recover()
 
-    def settle(self, *, may_switch: bool = False) -> None:
-        """Applies running rounds, and restarts now if the next round would.
-
-        Args:
-            may_switch: False within a step, whose gradients belong to the current setting.
-        """
+    def settle(self) -> None:
+        """Applies running rounds, and recovers now if the next round would fail."""
         land = partial(self._averager.land, self._guarded.arenas)
         if not self._succeeds(land) or self._is_restart_needed():
-            self._restart(may_switch=may_switch)
+            self._recover()
+
+    def take_mean(self) -> bool:
+        """Makes the workers equal; False if none has finite weights.
+
+        Running rounds are dropped, since the program may have loaded other weights.
+        """
+        self._averager.reset()
+        with outside_modes():
+            arenas = self._guarded.arenas if self._repair is None else self._repair()
+            if arenas is not None:
+                self._averager.equalize(arenas)
+        return arenas is not None
 
     def _succeeds(self, work: Callable[[], object]) -> bool:
         """False if a round has failed, and a restart must follow."""
@@ -313,18 +312,19 @@ class Safeguards:
             raise
         return True
 
-    def _restart(self, *, may_switch: bool) -> None:
+    def _recover(self) -> None:
         """Continues from the workers' mean: with new rounds, or without if they do not hold."""
         averager = self._averager
         with averager.stopwatch.paused():
             cause, is_false_alarm = self._causes.find(self._observer)
-            self.lacks_finite_model = not self._guarded.take_mean()
-            if self.lacks_finite_model:
+            if not self.take_mean():
+                self._switch.report(Event.ALL_NAN)
                 return
             self._set_stale(False)
             self.seek_pruned()
-            if cause is not None and may_switch and not averager.plan.is_fixed:
-                self._fall_back(cause)
+            if cause is not None and not self._switch.is_held:
+                self._announce_fallback(cause, averager.step)
+                averager.fall_back()
                 return
             averager.restart(self._guarded.arenas)
         if cause is not None:
@@ -354,44 +354,43 @@ class Safeguards:
         self._set_stale(False)
         return False
 
-    def _fall_back(self, cause: Cause) -> None:
-        """Lets workers with equal weights average their gradients for the rest of the training."""
-        averager = self._averager
-        if not self._has_gradients:
+    # What the switch calls; all of this is collective
+
+    def _follow_switch(self, before: Setting, after: Setting) -> None:
+        if self._switch.state is State.LOCAL:
+            # The anchor stays, so a write that was seen must still restart the rounds.
+            self.seek_pruned()
+        else:
+            self.accept_writes()
+
+    def _allows_local_steps(self, step: int) -> bool:
+        cause = self._causes.communication()
+        if cause is not None:
+            self._announce_fallback(cause, step)
+        return cause is None
+
+    def _announce_fallback(self, cause: Cause, step: int) -> None:
+        if not self._averager.plan.has_gradients:
             raise RuntimeError(
                 f"{cause.seen}, and the workers of a sharded model cannot average their gradients "
                 f"instead. {cause.remedy}"
             )
-        self.has_fallen_back = averager.plan.is_fixed = True
-        self.accept_writes()
-        averager.plan.add(averager.step, Setting())
-        averager.restart(self._guarded.arenas)
-        for callback in averager.on_switch:
-            callback(Setting())
-        if cause.needs_equal_state:
-            self._copy_first_worker()
         self._say_once(
             "fallback",
-            f"{cause.seen}. So from step {averager.step + 1} on, workers average their gradients "
+            f"{cause.seen}. So from step {step + 1} on, workers average their gradients "
             f"in every step. {cause.remedy}",
         )
 
-    def _copy_first_worker(self) -> None:
+    def copy_first_worker(self, gives: bool) -> None:
+        """Gives all workers the weights and optimizer state of the first that ``gives``."""
         hand_back()
-        weights = self._guarded.in_use([*self._guarded.trained().values()])
-        tensors = {str(number): tensor for number, tensor in enumerate(weights)}
-        for number, optimizer in enumerate(self._optimizers):
-            kept = tensors_of(optimizer, weights)
-            tensors.update({f"optimizer {number}{path}": it for path, it in kept.items()})
-        has_data = not self._averager.engine.counting.ledger.is_out_of_data
-        copy_differing(tensors, self._averager.comm, gives=has_data)
-
-    def _compare_workers(self) -> None:
-        """Warns if the program has a copy of the weights that ``_copy_first_worker`` has missed."""
-        streaming = self._averager.plan.streaming
-        step = self._averager.step + 1
-        if step == streaming.warmup_steps + streaming.period:
-            ReplicaCheck(self._averager.comm).compare(self._guarded.arenas, step)
+        copy_first_worker(
+            self._optimizers,
+            self._guarded.in_use([*self._guarded.trained().values()]),
+            self._averager.comm,
+            gives=gives,
+            communicates=self._collectives.has_communicated,
+        )
 
     def _seek_copies(self) -> None:
         """Rounds also average the second weights of a schedule-free optimizer."""

@@ -67,7 +67,7 @@ def test_the_fourth_lost_round_ends_local_steps_for_good(pull, setting, step, se
         model, optimizer = start(comm, lambda params: WithCopy(params, pull), setting)
         model.load_state_dict(saved[0]), optimizer.load_state_dict(saved[1])
         train(model, optimizer, comm.rank, 10)
-        assert optimizer.line.endswith(f", {step}: dict()}})")
+        assert optimizer.line.endswith(f", {step}: dict(equalizes=True)}})")
         return model.weight.tolist(), optimizer.state[model.weight]["copy"].tolist()
 
     first, second = run_threads(2, work, hosts="1+1")
