@@ -112,8 +112,7 @@ class Rounds:
         if self._averager.switch.state is State.PAUSED:
             self.safeguards.take_mean()
             return
-        self.safeguards.protection.resting = ()
-        with self.safeguards.changing(looks=True):
+        with self.safeguards.flushing(looks=True):
             self.safeguards.run(partial(self._averager.flush, self.arenas, self.along))
 
     def trained(self) -> dict[str, Tensor]:

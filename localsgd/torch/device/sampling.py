@@ -26,20 +26,34 @@ class Sampler:
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         """There must be at least one tensor, and none may be empty."""
         self.device = tensors[0].device
-        self._places = [_places_in(tensor.numel()) for tensor in tensors]
+        self._shapes = [(min(tensor.numel(), SAMPLES),) for tensor in tensors]
+        self._strides = [(_stride_in(tensor.numel()),) for tensor in tensors]
+        # On a GPU, cat takes one kernel for many tensors only if they have one dtype.
+        groups: dict[object, list[int]] = {}
+        for row, tensor in enumerate(tensors):
+            groups.setdefault((tensor.dtype, tensor.device), []).append(row)
+        self._groups = [*groups.values()]
         with torch.device("cpu"):
-            counts = torch.tensor([shape for shape, _ in self._places])
-            index = counts.cumsum(0) - counts + torch.arange(SAMPLES) % counts
+            counts = torch.tensor(self._shapes)
+            order = torch.tensor([row for rows in self._groups for row in rows])
+            ends = counts[order].cumsum(0)[order.argsort()]
+            index = ends - counts + torch.arange(SAMPLES) % counts
             repeats = SAMPLES / counts[:, 0]
         self._index, self.repeats = to_device([index, repeats], [self.device] * 2)
 
     def __call__(self, tensors: Sequence[Tensor]) -> Tensor:
         """A sample of shape ``(tensors, 64)`` in float32, of tensors laid out as the first ones."""
-        pairs = zip(tensors, self._places, strict=True)
-        views = [tensor.data.as_strided(shape, stride) for tensor, (shape, stride) in pairs]
-        if any(view.device != self.device or view.is_complex() for view in views):
-            views = [view.real.to(self.device).float() for view in views]
-        return torch.cat(views).float()[self._index]
+        # Views are cheapest in this mode. Keeping them would hold memory that the program frees.
+        with torch.inference_mode():
+            views = [*map(torch.as_strided, tensors, self._shapes, self._strides)]
+            values = [self._joined([views[row] for row in rows]) for rows in self._groups]
+        return torch.cat(values).take(self._index)
+
+    def _joined(self, views: list[Tensor]) -> Tensor:
+        # A library may offload some of the tensors for a while.
+        if len({*map(Tensor.get_device, views)}) > 1:
+            views = [view.to(self.device) for view in views]
+        return torch.cat(views).real.to(self.device, torch.float32)
 
 
 def layout_of(tensor: Tensor) -> object:
@@ -50,9 +64,7 @@ def layout_of(tensor: Tensor) -> object:
 
 
 @cache
-def _places_in(numel: int) -> tuple[tuple[int], tuple[int]]:
-    """The shape and stride of a view that reaches different rows and columns."""
-    if numel <= SAMPLES:
-        return (numel,), (1,)
-    strides = range(numel // SAMPLES, 0, -1)
-    return (SAMPLES,), (next(stride for stride in strides if math.gcd(stride, numel) == 1),)
+def _stride_in(numel: int) -> int:
+    """The stride of a view that reaches different rows and columns."""
+    strides = range(numel // SAMPLES, 1, -1)
+    return next((stride for stride in strides if math.gcd(stride, numel) == 1), 1)

@@ -11,8 +11,9 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from localsgd.torch.device.sampling import Sampler
+from localsgd.torch.device.sampling import SAMPLES, Sampler
 from localsgd.torch.device.transfers import to_device
+from localsgd.torch.device.write_history import WriteHistory
 
 # A clamp takes back at most the last step, in some of the values. So a write counts if it is this
 # many times as long as a step, or the smaller multiple if it changes nearly all that moved.
@@ -27,6 +28,7 @@ class WriteWatch:
     Attributes:
         sampler: reads the sample.
         sample: the values that it has seen last, shape ``(tensors, 64)``.
+        history: the writes that the program does not make in every step.
     """
 
     def __init__(self, tensors: Callable[[], Sequence[Tensor]]) -> None:
@@ -42,25 +44,51 @@ class WriteWatch:
         self._step = self._write = self._moved = torch.zeros(len(first), device=device)
         self._checks = 0
         self.sample = self.read()
+        self.history = WriteHistory(self.sample)
 
     def read(self) -> Tensor:
         """The current values, without recording them."""
         return self.sampler(self._tensors())
 
-    def before_step(self) -> Tensor:
-        """Returns whether there was a large change or NaN, as a boolean on the device."""
+    def before_step(self, step: int, period: int) -> Tensor:
+        """Returns whether there was a harmful write or NaN, as a boolean on the device.
+
+        Args:
+            step: the number of steps so far.
+            period: the steps per round.
+        """
+        regular = self.history.harmless_length(self.sample, step, period)
         change = self._change()
+        changed = change.count_nonzero(1)
         write = torch.linalg.vector_norm(change, dim=1)
-        is_whole = change.count_nonzero(1) >= torch.maximum(_NEARLY_ALL * self._moved, self._fewest)
+        rounding = self._rounding * torch.linalg.vector_norm(self.sample, dim=1)
+        limit = torch.maximum(self._limit(write, changed), regular) + rounding
+        unexplained = change.masked_fill(self._is_clamped(change, changed), 0)
+        self.history.record(write > 2 * self._write + rounding, self.sample, step)
+        self._write = torch.maximum(write.nan_to_num(0, 0), self._write / 2)
+        return torch.all(torch.linalg.vector_norm(unexplained, dim=1) <= limit).logical_not()
+
+    def _limit(self, write: Tensor, changed: Tensor) -> Tensor:
+        """For each tensor, the length up to which a write is a part of the last step."""
+        is_whole = changed >= torch.maximum(_NEARLY_ALL * self._moved, self._fewest)
         # A projection changes all values, too, but after every step.
         is_whole &= write > _RARE_WRITES * self._write
         is_whole &= self._checks > 1
         self._checks += 1
         limit = self._step * (_STEPS_IF_PARTIAL - is_whole * (_STEPS_IF_PARTIAL - _STEPS_IF_WHOLE))
-        limit = torch.maximum(limit, _USUAL_WRITES * self._write)
-        limit += self._rounding * torch.linalg.vector_norm(self.sample, dim=1)
-        self._write = torch.maximum(write.nan_to_num(0, 0), self._write / 2)
-        return torch.all(write <= limit).logical_not()
+        return torch.maximum(limit, _USUAL_WRITES * self._write)
+
+    def _is_clamped(self, change: Tensor, changed: Tensor) -> Tensor:
+        """True for values that were only kept within a bound, as by a clamp or by ``max_norm``.
+
+        They have returned a part of their way since the last write, or have shrunk, but not to 0.
+        Either counts only if other values of the tensor have stayed.
+        """
+        has_returned = change * (self.sample - self.history.values) <= 0
+        has_returned &= (changed < _NEARLY_ALL * self._moved)[:, None]
+        has_shrunk = change * self.sample < 0
+        has_shrunk &= (changed < SAMPLES / 2)[:, None]
+        return has_returned | has_shrunk
 
     def after_step(self) -> None:
         """Call it after the step's round, if there is one."""

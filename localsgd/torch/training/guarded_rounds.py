@@ -106,9 +106,9 @@ class GuardedRounds:
         if not self._averager.plan.setting.period:
             return flush()
         self._protect(arenas)
-        with self.safeguards.changing(looks=not self._swaps_weights):
+        with self.safeguards.flushing(looks=not self._swaps_weights):
             self.safeguards.settle()
-            self._preserving(flush, ())
+            flush()
         if self._swaps_weights:
             self.safeguards.stop_watching()
         return True

@@ -26,6 +26,7 @@ class Observer:
         params: those that it watches, by name; none is empty.
         is_stale: a boolean on the device, which stays true once a check has found something.
         check: has the findings about rounds.
+        history: has the program's earlier writes.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class Observer:
         self._averager = averager
         self.params = params
         self._watch = WriteWatch(in_use)
+        self.history = self._watch.history
         sampler = self._watch.sampler
         self.check = RoundCheck(sampler, self.sample, has_peers=averager.comm.size > 1)
         self.is_stale = torch.zeros((), dtype=torch.bool, device=sampler.device)
@@ -49,6 +51,7 @@ class Observer:
         self._had_round = False
         self._rounds_at_period = averager.rounds
         self._copied_count = 0
+        self._resting: Collection[int] = ()
 
     @property
     def sample(self) -> Tensor:
@@ -60,12 +63,18 @@ class Observer:
 
     def before_step(self, *, counts_nan: bool) -> None:
         self._start = self.sample
-        is_written = self._watch.before_step()
+        is_written = self._watch.before_step(self._averager.step, self._averager.plan.period)
         self.is_stale |= is_written if counts_nan else is_written & self.sample.isfinite().all()
         self._before = self.sample
 
-    def before_meeting(self, copied: Collection[int]) -> None:
-        """``copied`` are the ids of parameters whose optimizer keeps a copy of the weights."""
+    def before_meeting(self, copied: Collection[int], resting: Collection[int]) -> None:
+        """Call it between the optimizer's step and a meeting of the workers.
+
+        Args:
+            copied: the ids of parameters whose optimizer keeps a copy of the weights.
+            resting: the ids of those that get no results.
+        """
+        self._resting = resting
         self._stepped = self._watch.read()
         if len(copied) != self._copied_count:
             self._copied_count = len(copied)
@@ -77,6 +86,7 @@ class Observer:
         stepped = self.sample if self._stepped is None else self._stepped
         step = Step(self._start, self._before, stepped, self.sample)
         self._stepped = None
+        self.check.record_step(step)
         is_judged = self._previous is not None and (self._had_round or self._copied_count > 0)
         if self._previous is not None and is_judged:
             gradient = self._gradient()
@@ -119,7 +129,7 @@ class Observer:
             self._rounds_at_period = averager.rounds
         # While others are out of data, rounds may leave this worker as it is.
         if is_complete and not averager.uneven:
-            self.check.end_period(step.end)
+            self.check.end_period([id(param) in self._resting for param in self.params.values()])
 
     def _gradient(self) -> Tensor:
         """A sample of the gradients, with zeros for those that are missing or sparse."""

@@ -86,23 +86,38 @@ class RoundCheck:
         self._undone = self._judged = self._shares = self._unreached = zeros
         self._has_copy = self._is_reached = zeros > 0
         self._most_unreached = _ROUNDS if has_peers else math.inf
-        # The samples around each parameter's previous round, and at the start of this period.
-        self._earlier_before = self._earlier_stepped = self._period_start = sample
+        # The samples around each parameter's previous round.
+        self._earlier_before = self._earlier_stepped = sample
+        # The values that the optimizer has changed in this period.
+        self._is_trained = torch.zeros_like(sample, dtype=torch.bool)
         self._last_change = torch.zeros_like(sample)
 
     def expect_pull(self, has_copy: Sequence[bool]) -> None:
         """Says of each parameter whether its optimizer keeps a copy of the weights."""
         (self._has_copy,) = to_device([torch.tensor(has_copy, device="cpu")], [self._enough.device])
 
+    def record_step(self, step: Step) -> None:
+        """Call it for each step."""
+        self._is_trained = self._is_trained | (step.stepped != step.before)
+
     def record_round(self, step: Step) -> None:
         """Call it for each step with a round."""
         self._is_reached = self._is_reached | (step.end != step.stepped).any(1)
 
-    def end_period(self, sample: Tensor) -> None:
-        """Call it whenever all parameters have had another round."""
-        is_moving = (sample != self._period_start).sum(1) >= self._enough.clamp(min=SAMPLES / 2)
-        self._unreached = (self._unreached + 1) * (is_moving & ~self._is_reached)
-        self._period_start = sample
+    def end_period(self, resting: Sequence[bool]) -> None:
+        """Call it whenever all parameters have had another round.
+
+        A round leaves a parameter as it is if the workers differ by less than its codec expresses.
+        So that counts only if it has changed no parameter at all, or if it was kept from this one.
+
+        Args:
+            resting: for each parameter, whether rounds are kept from it, since its rate is 0.
+        """
+        (is_resting,) = to_device([torch.tensor(resting, device="cpu")], [self._enough.device])
+        is_missed = ~torch.where(is_resting, self._is_reached, self._is_reached.any())
+        is_trained = self._is_trained.sum(1) >= self._enough.clamp(min=SAMPLES / 2)
+        self._unreached = (self._unreached + 1) * (is_trained & is_missed)
+        self._is_trained = torch.zeros_like(self._is_trained)
         self._is_reached = torch.zeros_like(self._is_reached)
 
     def judge(self, with_round: Step, following: Step, gradient: Tensor) -> None:

@@ -8,6 +8,7 @@ from their mean. If rounds do not hold, they average gradients from then on.
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -36,7 +37,7 @@ from localsgd.torch.training.first_worker import copy_first_worker
 from localsgd.torch.training.observer import Observer
 from localsgd.torch.training.optimizer_tensors import keeps_copy, params_in_order
 from localsgd.torch.training.state import is_schedule_free
-from localsgd.torch.training.untouched import Pruned, resting_in
+from localsgd.torch.training.untouched import Pruned, Resting
 
 # A worker that has skipped a step without saying so is now missed before the round.
 ADVICE["pruned weights"] = ADVICE["writes to the weights"] = ADVICE["round of fragment"]
@@ -102,8 +103,10 @@ class Safeguards:
         # It exists only in local steps. Until then, whether the weights are known to be stale.
         self._observer: Observer | None = None
         self._was_stale = False
+        self._earlier_writes: Mapping[str, Any] = {}
         self._deferral = Deferral()
         self._pruned = Pruned(averager)
+        self._resting = Resting(optimizers)
         # The ids of parameters whose optimizer keeps a copy of the weights. A copy is most alike
         # after the first step, but may be made later, so it is sought before the first round, too.
         self._copied: set[int] = set()
@@ -134,12 +137,14 @@ class Safeguards:
             in_use = partial(Safeguards._in_use, proxy(self), [*params.values()])
             with outside_modes():
                 self._observer = Observer(self._averager, params, in_use)
+                self._observer.history.load([*params], self._earlier_writes)
             self.protection.is_stale = self._observer.is_stale
             self._set_stale(self._was_stale)
 
     def stop_watching(self) -> None:
         """Ignores writes until the next ``follow``; what was seen before still counts."""
         self._was_stale = self._is_stale
+        self._earlier_writes = self._writes
         self._observer = self.protection.is_stale = None
         self.protection.resting = self.protection.pruned = ()
 
@@ -158,6 +163,7 @@ class Safeguards:
         """Looks for writes, and gives the weights the results that skipped steps have left."""
         if self._observer is not None:
             self._observer.before_step(counts_nan=self._repairs_nan)
+            self._resting.record_rates(self._averager.step)
         if not self._deferral.is_pending:
             return
         if self._is_stale:
@@ -207,6 +213,13 @@ class Safeguards:
             yield
             hand_back()
 
+    @contextmanager
+    def flushing(self, *, looks: bool) -> Iterator[None]:
+        """A block that makes workers equal, so that none may keep values. Collective."""
+        self.protection.resting = self.protection.pruned = ()
+        with self.changing(looks=looks), self._pruned.keeping_common_zeros(self._guarded.trained()):
+            yield
+
     @property
     def saved(self) -> dict[str, Any]:
         """What a checkpoint needs."""
@@ -215,6 +228,10 @@ class Safeguards:
             "communicates": self._collectives.has_communicated,
             "pruned": [*self._pruned.names],
             "pruned step": self._pruned.next_step,
+            "last pauses": [*self._resting.last_pauses],
+            "ended pauses": [*self._resting.ended_pauses],
+            # As text, since torch's distributed checkpoints load only keys that exist already.
+            "writes": json.dumps(self._writes),
         }
 
     @saved.setter
@@ -225,6 +242,18 @@ class Safeguards:
             self._switch.report(Event.HARM)
         self._pruned.names = [*saved.get("pruned", ())]
         self._pruned.next_step = saved.get("pruned step", 0)
+        self._resting.last_pauses = [*saved.get("last pauses", ())]
+        self._resting.ended_pauses = [*saved.get("ended pauses", ())]
+        self._earlier_writes = json.loads(saved.get("writes", "{}"))
+        if self._observer is not None:
+            self._observer.history.load([*self._observer.params], self._earlier_writes)
+
+    @property
+    def _writes(self) -> Mapping[str, Any]:
+        """Waits for the device."""
+        if self._observer is None:
+            return self._earlier_writes
+        return self._observer.history.save([*self._observer.params])
 
     @property
     def _is_stale(self) -> bool:
@@ -254,11 +283,13 @@ class Safeguards:
         if self._observer is None:
             return
         self.protection.pruned = self._pruned.among(self._observer.params, self._observer.sample)
-        self.protection.resting = resting_in(self._optimizers)
+        self.protection.resting = self._resting.params(
+            self._averager.step, self._averager.plan.period
+        )
         if not self._has_met:
             self._has_met = True
             self._seek_copies()
-        self._observer.before_meeting(self._copied)
+        self._observer.before_meeting(self._copied, self.protection.resting)
 
     def meet(self, count_step: Callable[[], object], *, asks: bool = False) -> None:
         """Counts a step after which the averager is due.

@@ -1,0 +1,84 @@
+"""``WriteHistory``: remembers a program's writes to its weights, so that regular ones are accepted.
+
+Outer momentum repeats a write, as it repeats the steps. That does no harm if the write takes back
+only a part of these steps, as a renormalization does, or if the next write soon corrects it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.linalg import vector_norm
+
+from localsgd.torch.device.transfers import to_device, to_host
+
+# Writes are frequent up to this many periods apart, or twice as many at equal intervals. They may
+# be this multiple of the way since the last write, and at most this share of the weights.
+_FREQUENT_PERIODS = 2
+_FREQUENT_WAYS = 2.0
+_FREQUENT_SHARE = 0.25
+# Writes at longer, equal intervals may be this share of that way. A rollback takes back all of it.
+_PERIODIC_WAYS = 0.75
+# Beyond this interval, restarts send less than the rounds between them.
+_MOST_PERIODS = 32
+
+
+class WriteHistory:
+    """The last write to each tensor of a sample. Only ``save`` waits for the device.
+
+    Attributes:
+        values: the sample after each tensor's last write, or else the first one.
+    """
+
+    def __init__(self, sample: Tensor) -> None:
+        self.values = sample
+        # The step of the last write, and the steps since the one before; 0 if there was none.
+        self._steps = torch.zeros(len(sample), dtype=torch.int64, device=sample.device)
+        self._intervals = self._steps
+
+    def harmless_length(self, sample: Tensor, step: int, period: int) -> Tensor:
+        """For each tensor, how far a write to ``sample`` may go now; 0 if none is expected."""
+        way = vector_norm(sample - self.values, dim=1)
+        interval = self._interval_until(step)
+        is_periodic = (interval == self._intervals) & (interval <= _MOST_PERIODS * period)
+        is_frequent = interval <= _FREQUENT_PERIODS * period * (1 + is_periodic)
+        is_frequent &= self._steps > 0
+        # Any write is a large share of a bias that is almost 0.
+        sizes = vector_norm(sample, dim=1)
+        sizes = torch.maximum(sizes, sizes.median())
+        frequent = torch.minimum(_FREQUENT_WAYS * way, _FREQUENT_SHARE * sizes)
+        length = torch.maximum(frequent * is_frequent, _PERIODIC_WAYS * way * is_periodic)
+        return length.nan_to_num(0, 0)
+
+    def record(self, is_written: Tensor, sample: Tensor, step: int) -> None:
+        """Notes a write after this step to some tensors, which has resulted in ``sample``."""
+        self._intervals = torch.where(is_written, self._interval_until(step), self._intervals)
+        self._steps = self._steps.masked_fill(is_written, step)
+        self.values = torch.where(is_written[:, None], sample, self.values)
+
+    def _interval_until(self, step: int) -> Tensor:
+        """One write may be missing, since a resumed job has not seen that before its checkpoint."""
+        elapsed = step - self._steps
+        return torch.where(elapsed == 2 * self._intervals, self._intervals, elapsed)
+
+    def save(self, names: Sequence[str]) -> dict[str, Any]:
+        """Plain values for each tensor that was written, by its name."""
+        columns = to_host([self._steps, self._intervals, self.values])
+        written = columns[0].nonzero().flatten().tolist()
+        return {names[row]: [column[row].tolist() for column in columns] for row in written}
+
+    def load(self, names: Sequence[str], saved: Mapping[str, Any]) -> None:
+        """Continues from the result of ``save``, which may be that of other tensors."""
+        self._steps = self._intervals = torch.zeros_like(self._steps)
+        rows = [row for row, name in enumerate(names) if name in saved]
+        if not rows:
+            return
+        columns = [rows, *zip(*(saved[names[row]] for row in rows), strict=True)]
+        on_host = [torch.tensor(column, device="cpu") for column in columns]
+        index, steps, intervals, values = to_device(on_host, [self.values.device] * len(columns))
+        self._steps = self._steps.index_copy(0, index, steps)
+        self._intervals = self._intervals.index_copy(0, index, intervals)
+        self.values = self.values.index_copy(0, index, values.float())
