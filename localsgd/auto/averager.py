@@ -9,6 +9,7 @@ from typing import Any
 
 from localsgd.arrays import Arena, Arenas
 from localsgd.auto.chooser import Chooser, rehearsal
+from localsgd.auto.full_rate import FullRate
 from localsgd.auto.policy import AutoPolicy
 from localsgd.auto.probes import Size
 from localsgd.auto.resources import Memory, Room
@@ -21,6 +22,7 @@ from localsgd.auto.switch import Switch
 from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
+from localsgd.comm.log import log
 from localsgd.comm.waiting import ADVICE
 from localsgd.engine import (
     RAISING,
@@ -46,6 +48,7 @@ class AutoAverager(ModelAverager):
         stopwatch: times steps for the next review.
         arguments: the beginning of the arguments in the line that it prints.
         switch: has the state of the training, and changes its setting.
+        full_rate: keeps the rate of a program that changes its weights itself.
         copy_optimizer: gives all workers the optimizer state of the first that passes ``True``.
     """
 
@@ -91,10 +94,12 @@ class AutoAverager(ModelAverager):
         assert isinstance(engine.arrays, Streams)
         self._replicas = ReplicaCheck(comm)
         self._rule = InPhases(self, engine.arrays, plan.companions_due)
-        self.switch = Switch(plan, engine, self._rule)
+        self.full_rate = FullRate(comm, plan, trainee, is_automatic=settings is None)
+        self.switch = Switch(plan, engine, self._rule, self.full_rate)
         self._policy = AutoPolicy(engine, plan, self.stopwatch, weakly(self._take_first_guess))
         state.declare("settings", Value(plan, "saved"))
         state.declare("switch", Value(self.switch, "saved", missing=None))
+        state.declare("full rate", Value(self.full_rate, "is_needed", missing=False))
         state.declare("reset after", Value(plan, "reset_after", missing=0))
         state.declare("reviews", {} if chooser is None else chooser.entries())
         state.arrange_for, state.after_loading = weakly(self._arrange_for), weakly(self._resume)
@@ -103,6 +108,10 @@ class AutoAverager(ModelAverager):
     def line(self) -> str:
         """The Python code that repeats the settings so far."""
         return f"AutoSGD({self.arguments}, settings={self.plan.as_code})"
+
+    def expect_differences(self, names: Sequence[str]) -> None:
+        """Names the parameters that each worker's forward pass changes, also before step 1."""
+        self._replicas.may_differ = names
 
     def check_companions(self, along: Sequence[Companion]) -> None:
         self.plan.meets_anyway |= any(map(is_buffers, along))
@@ -133,7 +142,7 @@ class AutoAverager(ModelAverager):
             elif plan.keeps_equal or not self.step:
                 differ_by_rounding = self._replicas.compare(arenas, self.step)
                 # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
-                if differ_by_rounding and plan.setting.period:
+                if (differ_by_rounding or self._replicas.may_differ) and plan.setting.period:
                     self.equalize(arenas)
             self._begin_rounds(params, are_equal=is_incomplete)
 
@@ -222,7 +231,9 @@ class AutoAverager(ModelAverager):
         """Reviews the setting if that is due; then runs the rounds of this step, or switches."""
         plan = self.plan
         chooser = plan.chooser
-        wanted = self.switch.wanted_after(step, arenas)
+        with self.stopwatch.waiting():
+            at_full_rate = None if self.switch.is_held else self.full_rate.review(step)
+        wanted = self.switch.wanted_after(step, arenas) or at_full_rate
         if plan.compares_workers(step) and not self.uneven:
             with self.stopwatch.paused():
                 self._replicas.compare(arenas, step)
@@ -234,6 +245,11 @@ class AutoAverager(ModelAverager):
             with self.stopwatch.paused():
                 self.switch.to(wanted, step, arenas, along)
             self._begin_if_uneven()
+        if at_full_rate is not None and self.comm.rank == self.comm.part == 0:
+            log.info(
+                "the program regularly changes its weights outside of optimizer.step(), so from "
+                f"step {step + 1} on workers use its own learning rate"
+            )
         if chooser is not None and wanted is not None:
             chooser.report(step, plan.setting, self.line)
         return True

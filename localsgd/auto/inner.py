@@ -161,6 +161,34 @@ def _states_in(tree: Any) -> Iterator[str]:
             yield from _states_in(child)
 
 
+def changes_in_words(setting: Setting) -> str:
+    """Sentences on how local steps change the optimizer, with a space after each.
+
+    >>> changes_in_words(Setting(8, lr_factor=0.5))
+    'Inside optimizer.step(), the learning rate is multiplied by 0.5. '
+    """
+    if setting.period is None:
+        return ""
+    changes = []
+    if setting.lr_factor != 1:
+        recovery = " (by up to 1 as it falls)" if setting.lr_recovery else ""
+        changes.append(f"the learning rate is multiplied by {setting.lr_factor:g}{recovery}")
+    for name, limit in (("beta1", setting.beta1), ("momentum", setting.sgd_momentum)):
+        if limit is not None and setting.beta_power != 1:
+            lower = lowered(USUAL_MOMENTUM, limit, setting.beta_power)
+            changes.append(f"{name} is lowered ({USUAL_MOMENTUM} becomes {lower:.2g})")
+    if setting.beta2_root != 1:
+        changes.append(f"beta2 is raised (0.99 becomes {_root(0.99, setting.beta2_root):.3g})")
+    if setting.decay_factor != 1:
+        changes.append(f"decoupled weight decay is multiplied by {setting.decay_factor:g}")
+    words = "Learning rate, betas and weight decay stay as they are. "
+    if changes:
+        words = f"Inside optimizer.step(), {'; '.join(changes)}. "
+    if setting.outer_momentum:
+        words += f"Rounds add an outer momentum of {setting.outer_momentum:g}. "
+    return words
+
+
 class Damping:
     """Applies a setting's changes of rate, betas and weight decay to an optimizer.
 

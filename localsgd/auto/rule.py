@@ -339,7 +339,12 @@ def with_momentum(
     return found if found == setting else replace(found, cautious=True)
 
 
-def _with_numbers(setting: Setting, trainee: Trainee) -> Setting:
+def with_full_rate(setting: Setting, trainee: Trainee) -> Setting:
+    """The same rounds, with the best numbers that keep the program's learning rate."""
+    return _with_numbers(setting.plain, trainee, keeps_rate=True)
+
+
+def _with_numbers(setting: Setting, trainee: Trainee, *, keeps_rate: bool = False) -> Setting:
     """The best numbers, as far as they are stable and worth a change of the inner optimizer."""
     if setting.period is None:
         return setting
@@ -349,7 +354,7 @@ def _with_numbers(setting: Setting, trainee: Trainee) -> Setting:
     # After a longer delay, the program's own momentum needs much mixing.
     gains_little &= trainee.inner != "sgd" and setting.delay <= 1
     if not (gains_little or trainee.has_mixed_groups or trainee.inner == "other"):
-        wanted = full_rate if trainee.value_bytes < _HALF_PRECISION_BYTES else best
+        wanted = full_rate if keeps_rate or trainee.value_bytes < _HALF_PRECISION_BYTES else best
         changed = _stabilized(wanted, trainee)
         if _speed(changed) >= _LEAST_SPEED:
             return replace(changed, compensated=True)

@@ -18,6 +18,7 @@ from dataclasses import replace
 from typing import Any
 
 from localsgd.arrays import Arena
+from localsgd.auto.full_rate import FullRate
 from localsgd.auto.schedule import AutoSchedule
 from localsgd.auto.setting import Setting, can_continue, phase_of
 from localsgd.auto.states import TRANSITIONS, Event, State
@@ -34,10 +35,13 @@ class Switch:
             collective. If it says no, the training falls back instead.
     """
 
-    def __init__(self, plan: AutoSchedule, engine: Engine, phases: InPhases) -> None:
+    def __init__(
+        self, plan: AutoSchedule, engine: Engine, phases: InPhases, full_rate: FullRate
+    ) -> None:
         self._plan = plan
         self._engine = engine
         self._phases = phases
+        self._full_rate = full_rate
         self._state = _state_with(plan.setting)
         self._is_held = False
         self.followers: list[Callable[[Setting, Setting], None]] = []
@@ -87,7 +91,7 @@ class Switch:
         chosen = plan.chooser.review(
             step, plan.setting, arenas, has_round=has_round, may_fail=self._may_fail
         )
-        return None if chosen is None else self._with_one_model(chosen)
+        return None if chosen is None else self._with_one_model(self._full_rate.instead_of(chosen))
 
     def _is_reviewed(self, step: int) -> bool:
         if self._is_held or self._state is State.FALLEN_BACK:
@@ -97,7 +101,8 @@ class Switch:
     def _given_after(self, step: int) -> Setting | None:
         if self._is_held or self._state is State.FALLEN_BACK:
             return None
-        return self._plan.given_after(step)
+        given = self._plan.given_after(step)
+        return None if given is None else self._full_rate.instead_of(given)
 
     # The switch; all of this is collective
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import numpy as np
 
@@ -26,7 +26,13 @@ def is_compared(step: int) -> bool:
 
 
 class ReplicaCheck:
-    """Compares the steps of workers, and a sample of their parameters; it changes nothing."""
+    """Compares the steps of workers, and a sample of their parameters; it changes nothing.
+
+    Attributes:
+        may_differ: the names of parameters that each worker's forward pass changes.
+    """
+
+    may_differ: Collection[str] = ()
 
     def __init__(self, comm: Communicator) -> None:
         self._comm, self._has_warned = comm, False
@@ -68,6 +74,7 @@ class ReplicaCheck:
             ends = np.stack([own, -own])
             comm.allreduce(ends.reshape(-1), "max", label=label)
             apart = ends.sum(axis=0).max(axis=1) > np.abs(ends).max(axis=(0, 2)) * tolerances
+        apart &= [name not in self.may_differ for name in names]
         if apart.any() and not self._has_warned and comm.rank == 0:
             self._has_warned = True
             log.warning(

@@ -24,10 +24,13 @@ _FREQUENT_SHARE = 0.25
 _PERIODIC_WAYS = 0.75
 # Beyond this interval, restarts send less than the rounds between them.
 _MOST_PERIODS = 32
+# Writing is a habit after this many writes in about this many steps.
+_HABIT_WRITES = 3.5
+_HABIT_STEPS = 256
 
 
 class WriteHistory:
-    """The last write to each tensor of a sample. Only ``save`` waits for the device.
+    """The last write to each tensor of a sample. Only ``save`` and ``is_habit`` wait.
 
     Attributes:
         values: the sample after each tensor's last write, or else the first one.
@@ -38,6 +41,16 @@ class WriteHistory:
         # The step of the last write, and the steps since the one before; 0 if there was none.
         self._steps = torch.zeros(len(sample), dtype=torch.int64, device=sample.device)
         self._intervals = self._steps
+        self._recent_writes = sample.new_zeros(())
+
+    def count_step(self, has_write: Tensor) -> None:
+        """Notes whether the program has changed any tensor after a step, however little."""
+        self._recent_writes = (1 - 1 / _HABIT_STEPS) * self._recent_writes + has_write
+
+    @property
+    def is_habit(self) -> bool:
+        """Whether writes are a part of the program's method."""
+        return bool(self._recent_writes > _HABIT_WRITES)
 
     def harmless_length(self, sample: Tensor, step: int, period: int) -> Tensor:
         """For each tensor, how far a write to ``sample`` may go now; 0 if none is expected."""
@@ -65,18 +78,21 @@ class WriteHistory:
         return torch.where(elapsed == 2 * self._intervals, self._intervals, elapsed)
 
     def save(self, names: Sequence[str]) -> dict[str, Any]:
-        """Plain values for each tensor that was written, by its name."""
+        """The history as plain values, with these names for the tensors."""
         columns = to_host([self._steps, self._intervals, self.values])
         written = columns[0].nonzero().flatten().tolist()
-        return {names[row]: [column[row].tolist() for column in columns] for row in written}
+        last = {names[row]: [column[row].tolist() for column in columns] for row in written}
+        return {"last": last, "recent": self._recent_writes.item()}
 
     def load(self, names: Sequence[str], saved: Mapping[str, Any]) -> None:
         """Continues from the result of ``save``, which may be that of other tensors."""
         self._steps = self._intervals = torch.zeros_like(self._steps)
-        rows = [row for row, name in enumerate(names) if name in saved]
+        self._recent_writes = self.values.new_full((), saved.get("recent", 0.0))
+        last = saved.get("last", {})
+        rows = [row for row, name in enumerate(names) if name in last]
         if not rows:
             return
-        columns = [rows, *zip(*(saved[names[row]] for row in rows), strict=True)]
+        columns = [rows, *zip(*(last[names[row]] for row in rows), strict=True)]
         on_host = [torch.tensor(column, device="cpu") for column in columns]
         index, steps, intervals, values = to_device(on_host, [self.values.device] * len(columns))
         self._steps = self._steps.index_copy(0, index, steps)

@@ -20,6 +20,9 @@ from localsgd.torch.device.write_history import WriteHistory
 _STEPS_IF_PARTIAL, _STEPS_IF_WHOLE, _NEARLY_ALL, _ENOUGH_VALUES = 2.0, 0.5, 0.9, 16
 # What the program does after every step is a part of that step, up to these multiples.
 _USUAL_WRITES, _RARE_WRITES = 4.0, 64.0
+# A change that is undone, as in SAM, leaves less than these shares of the weights and of a step.
+_TRACE_OF_WEIGHTS = 1e-7
+_TRACE_OF_STEP = 1e-4
 
 
 class WriteWatch:
@@ -28,7 +31,7 @@ class WriteWatch:
     Attributes:
         sampler: reads the sample.
         sample: the values that it has seen last, shape ``(tensors, 64)``.
-        history: the writes that the program does not make in every step.
+        history: the program's earlier writes.
     """
 
     def __init__(self, tensors: Callable[[], Sequence[Tensor]]) -> None:
@@ -61,9 +64,13 @@ class WriteWatch:
         change = self._change()
         changed = change.count_nonzero(1)
         write = torch.linalg.vector_norm(change, dim=1)
-        rounding = self._rounding * torch.linalg.vector_norm(self.sample, dim=1)
+        size = torch.linalg.vector_norm(self.sample, dim=1)
+        rounding = self._rounding * size
         limit = torch.maximum(self._limit(write, changed), regular) + rounding
         unexplained = change.masked_fill(self._is_clamped(change, changed), 0)
+
+        trace = _TRACE_OF_WEIGHTS * size + _TRACE_OF_STEP * self._step
+        self.history.count_step((write > trace).any())
         self.history.record(write > 2 * self._write + rounding, self.sample, step)
         self._write = torch.maximum(write.nan_to_num(0, 0), self._write / 2)
         return torch.all(torch.linalg.vector_norm(unexplained, dim=1) <= limit).logical_not()

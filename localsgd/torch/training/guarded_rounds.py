@@ -7,7 +7,7 @@ from typing import Any, cast
 from weakref import proxy, ref
 
 from torch import Tensor
-from torch.nn import Module
+from torch.nn import Embedding, EmbeddingBag, Module
 
 from localsgd.arrays import Arena
 from localsgd.auto import AutoAverager
@@ -42,6 +42,7 @@ class GuardedRounds:
         self._swaps_weights = any(map(is_schedule_free, optimizers))
         self.safeguards = Safeguards(self._averager, self, optimizers, has_levels=has_levels)
         self._has_looked = False
+        self._averager.expect_differences(_tables_with_max_norm(model))
         state = self._averager.engine.state
         state.declare("safeguards", Value(self.safeguards, "saved", missing={}))
         self._resume = state.after_loading
@@ -152,3 +153,10 @@ class GuardedRounds:
         self.safeguards.stop_watching()
         if self._resume is not None:
             self._resume()
+
+
+def _tables_with_max_norm(model: Module) -> list[str]:
+    """A forward pass shortens the rows that it reads, so they differ under DDP, too."""
+    tables = (layer for layer in model.modules() if isinstance(layer, Embedding | EmbeddingBag))
+    weights = {id(table.weight) for table in tables if table.max_norm is not None}
+    return [name for name, param in model.named_parameters() if id(param) in weights]

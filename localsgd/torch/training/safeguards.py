@@ -91,6 +91,7 @@ class Safeguards:
         self._switch = averager.switch
         self._switch.followers.append(weakly(self._follow_switch))
         self._switch.allows_local_steps = weakly(self._allows_local_steps)
+        averager.full_rate.sees_writes = weakly(self._sees_regular_writes)
         averager.copy_optimizer = weakly(self.copy_first_worker)
         comm = averager.comm
         team = comm.topology.neighbours(comm.rank) if has_levels else comm.ranks_of(comm.rank)
@@ -264,6 +265,12 @@ class Safeguards:
         self._was_stale = is_stale
         if self._observer is not None:
             self._observer.is_stale.fill_(is_stale)
+
+    def _sees_regular_writes(self) -> bool | None:
+        """None if rounds must restart first. Waits for the device."""
+        if self._is_stale:
+            return None
+        return self._observer is not None and self._observer.history.is_habit
 
     def _in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return self._guarded.in_use(params)

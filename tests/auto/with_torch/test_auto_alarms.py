@@ -116,12 +116,13 @@ def train_table(comm, table, draw_rows, steps):
     return optimizer
 
 
-def test_an_embedding_may_shorten_the_rows_that_it_reads():
+def test_an_embedding_may_shorten_the_rows_that_it_reads(caplog):
     def work(comm):
         table = nn.Embedding.from_pretrained(4 * START.repeat(8, 1), freeze=False, max_norm=1.0)
-        train_table(comm, table, lambda step: torch.tensor([step // 5 * (7 + comm.rank)]), 40)
+        train_table(comm, table, lambda step: torch.tensor([step // 5 * 7 + comm.rank]), 40)
 
     assert restarts_in(work) == 0
+    assert not caplog.text
 
 
 def test_a_table_that_starts_at_zero_gets_the_rows_of_the_other_worker():
