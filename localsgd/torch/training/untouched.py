@@ -7,12 +7,12 @@ from contextlib import contextmanager
 from numbers import Real
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from localsgd.auto import AutoAverager
+from localsgd.auto.zeros import are_alike, common_zeros
 from localsgd.checks import digest_of
 from localsgd.comm import Communicator, same_part
 from localsgd.torch.arrays import local_of
@@ -24,9 +24,8 @@ _PRUNED_SHARE = 1 / 16
 # Workers compare their zeros again after this many steps, if they have found any.
 _PRUNED_STEPS = 64
 # A sample misses the few rows that workers have filled in a table of zeros. So they also count the
-# other values in some pieces of a matrix, and these counts may differ by this share.
+# other values in this many pieces of a matrix.
 _PIECES = 16
-_COUNT_TOLERANCE = 0.02
 # A group whose rate has risen from 0 within this many periods takes turns with others.
 _TURN_PERIODS = 2
 
@@ -81,30 +80,19 @@ class Pruned:
         }
         of_workers = same_part(self._averager.comm).collect(own, label="pruned weights")
         everywhere = (name for name in own if all(name in other for other in of_workers))
-        return [name for name in everywhere if _are_alike([other[name] for other in of_workers])]
+        return [name for name in everywhere if are_alike([other[name] for other in of_workers])]
 
 
 @outside_modes()
 def _common_zeros(tensor: Tensor, workers: Communicator) -> Tensor:
-    """Sends a bit per value, unless all workers have the same zeros. Collective."""
-    bits = np.packbits(to_host([tensor == 0])[0].numpy())
-    if len({*workers.collect(digest_of(bits), label="pruned weights")}) > 1:
-        bits = np.bitwise_and.reduce(workers.gather(bits))
-    mask = torch.from_numpy(np.unpackbits(bits, count=tensor.numel()).view(bool))
-    return to_device([mask.view(tensor.shape)], [tensor.device])[0]
+    mask = common_zeros(to_host([tensor == 0])[0].numpy(), workers)
+    return to_device([torch.from_numpy(mask)], [tensor.device])[0]
 
 
 @outside_modes()
 def _nonzero_counts(tensor: Tensor) -> list[int]:
     counts = torch.stack([piece.count_nonzero() for piece in tensor.chunk(_PIECES)])
     return to_host([counts])[0].tolist()
-
-
-def _are_alike(patterns: Sequence[tuple[str, list[int]]]) -> bool:
-    """Gets each worker's digest of the sampled zeros, and its counts of other values."""
-    digests, counts = zip(*patterns, strict=True)
-    allowed = _COUNT_TOLERANCE * sum(counts[0])
-    return len({*digests}) == 1 and bool(np.ptp(counts, axis=0).sum() <= allowed)
 
 
 class Resting:
