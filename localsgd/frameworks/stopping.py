@@ -2,7 +2,8 @@
 
 Nothing is sent until a rank gets a signal. It then reports its next step to all others, and each
 answers with its own, from a thread, since it may be waiting in a round. All train up to the highest
-of these steps, where they can save together.
+of these steps, where they can save together. First each confirms that it has all reports, since
+gloo loses the messages of a rank that has ended.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ class Stopping:
         self._saves_alone = False
         # What each rank has sent, by topic.
         self._records: defaultdict[str, dict[int, Any]] = defaultdict(dict)
-        self._lock, self._closed = threading.RLock(), threading.Event()
+        self._is_rank_lost = False
+        self._next_check_s = 0.0
+        self._lock = threading.Condition()
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._listen, name="localsgd-stop", daemon=True)
         self._thread.start()
 
@@ -63,14 +67,23 @@ class Stopping:
         """Asks all ranks to stop, at most once for each reason; safe in a signal handler."""
         self._wanted.append(reason)
 
-    def share(self, topic: str, value: int | None) -> dict[int, int]:
-        """Sends a value if it is new, and returns the latest of each rank; None withdraws it."""
+    def share(self, topic: str, value: int | None) -> None:
+        """Sends a value if it is new, and receives those of the others; None withdraws it."""
         with self._lock:
-            values = self._records[topic]
-            if values.get(self._channel.rank) != value:
+            if self._records[topic].get(self._channel.rank) != value:
                 self._send(topic, value)
             self._receive()
-            return {rank: latest for rank, latest in values.items() if latest is not None}
+
+    def shared(self, topic: str) -> dict[int, int]:
+        """The latest value that has arrived from each rank; safe in a signal handler."""
+        values = self._records[topic].copy()
+        return {rank: value for rank, value in values.items() if value is not None}
+
+    def can_agree(self) -> bool:
+        """False if a rank has ended before the next stop was agreed on."""
+        with self._lock:
+            reports = self._records[f"stop {self._stops}"]
+            return len(reports) == self._channel.size or not self._has_lost_rank()
 
     def after_step(self) -> list[str]:
         """The reasons to stop after this step, which are equal on all ranks."""
@@ -102,12 +115,12 @@ class Stopping:
             self._send("plan", "all" if is_common else "this" if is_first else "other")
             if is_common:
                 # Another rank may have stopped waiting just before the last one failed.
-                self._wait(lambda: len(plans) == size)
-                if {*plans.values()} == {"all"}:
+                self._wait(lambda: len(plans) == size or self._has_lost_rank())
+                if [*plans.values()] == ["all"] * size:
                     return "all"
                 is_first = rank == 0 and "this" not in plans.values()
             if not is_first:
-                self._wait(lambda: bool(self._records["saved"]))
+                self._wait(lambda: bool(self._records["saved"]) or self._has_lost_rank())
             self._saves_alone = is_first
             return "this" if is_first else "other"
 
@@ -122,18 +135,33 @@ class Stopping:
         """Whether the job has the ranks with which training began."""
         return cast(Group, self._comm).transport is self._transport
 
+    def _has_lost_rank(self) -> bool:
+        """Whether a rank has ended. A check may send messages, so it is not made in each call."""
+        if not self._is_rank_lost and time.monotonic() >= self._next_check_s:
+            self._next_check_s = time.monotonic() + _POLL_S
+            try:
+                self._channel.check(range(self._channel.size))
+            except RankFailure:
+                self._is_rank_lost = True
+        return self._is_rank_lost
+
     def _await_reports(self) -> None:
-        """If a rank wants to stop, waits until all have said at which step they are."""
+        """If a rank wants to stop, waits until all know at which steps the others are."""
+        size = self._channel.size
         reports = self._records[f"stop {self._stops}"]
-        if not self._is_whole():
-            # The channel has ended with the lost rank, so each rank acts on its own signal.
-            if {*self._wanted} - {*self.reasons}:
-                reports[self._channel.rank] = [0, [*self._wanted]]
-            return
-        self._answer()
-        if reports and not self._wait(lambda: len(reports) == self._channel.size):
-            missing = sorted({*range(self._channel.size)} - reports.keys())
+        confirmed = self._records[f"confirmed {self._stops}"]
+
+        def is_settled() -> bool:
+            self._answer()
+            return not reports or len(confirmed) == size or self._has_lost_rank()
+
+        if self._is_whole() and not is_settled() and not self._wait(is_settled):
+            missing = sorted({*range(size)} - {*(confirmed or reports)})
             raise RankFailure(f"ranks {missing} have not answered a request to stop", missing)
+        is_cut_off = not self._is_whole() or (self._is_rank_lost and len(reports) < size)
+        # The channel has ended with the lost rank, so each rank acts on its own signal.
+        if is_cut_off and {*self._wanted} - {*self.reasons}:
+            reports[self._channel.rank] = [0, [*self._wanted]]
 
     def _listen(self) -> None:
         # The training notices a lost rank by itself.
@@ -151,6 +179,9 @@ class Stopping:
             self._send(topic, [self._steps + 1, wanted])
             if rank == 0:
                 log.warning("got a signal: training continues until all workers are at one step")
+        confirmation = f"confirmed {self._stops}"
+        if len(reports) == self._channel.size and rank not in self._records[confirmation]:
+            self._send(confirmation, True)
 
     def _send(self, topic: str, value: Any) -> None:
         rank = self._channel.rank
@@ -166,10 +197,10 @@ class Stopping:
                 self._records[topic][rank] = value
 
     def _wait(self, is_done: Callable[[], bool], limit_s: float = _DEADLINE_S) -> bool:
-        """Receives until something holds; returns whether it does."""
+        """Receives until something holds; returns whether it does. Lends out the lock."""
         end_s = time.monotonic() + limit_s
         self._receive()
         while not is_done() and time.monotonic() < end_s:
-            time.sleep(0.005)
+            self._lock.wait(0.005)
             self._receive()
         return is_done()

@@ -22,13 +22,16 @@ from torch.amp.grad_scaler import GradScaler
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.utils.data import _utils, dataloader
 
+from localsgd.comm import RankFailure
 from localsgd.comm.log import log
 from localsgd.torch.training import PostLocalSGDOptimizer
 from localsgd.torch.training.checkpointing import makes_state
 from localsgd.torch.versions import is_older
 from localsgd.wrap import ddp, ranks
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
+from localsgd.wrap.handlers import HANDLERS, delivering_first, delivering_on_error
 from localsgd.wrap.job import Job
 from localsgd.wrap.join import Joining, joined_objects
 from localsgd.wrap.messages import say_once, show_line_as_flag
@@ -40,9 +43,17 @@ Original = Callable[..., Any]
 
 
 class _Calls:
-    """``is_scaled``: whether a ``GradScaler`` takes a step that has not reached an optimizer."""
+    """What one call leaves to the next.
+
+    Attributes:
+        is_scaled: whether a ``GradScaler`` takes a step that has not reached an optimizer.
+        deliveries: those of held signals, up to the end of the last step.
+        failure: that of a round, which the next backward pass raises.
+    """
 
     is_scaled = False
+    deliveries = 0
+    failure: RuntimeError | None = None
 
 
 _JOB = Job(json.loads(os.environ["LOCALSGD_WRAP"]))
@@ -106,7 +117,11 @@ def make_optimizer(original: Original, optimizer: Any, /, *arguments: Any, **nam
 
 # type: torch does not type it
 @torch.compiler.disable  # type: ignore[untyped-decorator]
+@delivering_on_error
 def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
+    if (failure := _Calls.failure) is not None:
+        _Calls.failure = None
+        raise failure
     if torch._C._current_graph_task_id() != -1:  # within another pass
         return original(*arguments, **named)
     trained: dict[Passes, list[Wrapper]] = {}
@@ -134,6 +149,7 @@ def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
     return result
 
 
+@delivering_on_error
 def _step(original: Original, optimizer: Optimizer, /, *arguments: Any, **named: Any) -> Any:
     if _JOB.is_stepping or not dist.is_initialized():
         _OUTCOME.record_step(optimizer)
@@ -159,9 +175,18 @@ def _step(original: Original, optimizer: Optimizer, /, *arguments: Any, **named:
         if training.is_replayed:
             _average_replay(training)
         loss = training.step(optimizer, step, closure, is_scaled=is_scaled)
+    except RuntimeError as error:
+        HANDLERS.deliver_held()
+        if HANDLERS.deliveries == _Calls.deliveries or not isinstance(error.__cause__, RankFailure):
+            raise
+        # A slower rank has stopped at its signal. The program may want to save after this step.
+        log.warning("a rank has ended after a signal, so this step has no round, and is the last")
+        _Calls.failure = error
+        return None
     finally:
         _JOB.is_stepping = False
     _JOB.after_step()
+    _Calls.deliveries = HANDLERS.deliveries
     return loss
 
 
@@ -171,6 +196,7 @@ def _average_replay(training: Training) -> None:
             wrapper.average_now()
 
 
+@delivering_on_error
 def _step_scaled(
     original: Original, self: GradScaler, /, optimizer: Optimizer, *arguments: Any, **named: Any
 ) -> Any:
@@ -192,9 +218,10 @@ def _step_scaled(
     return result
 
 
+@delivering_on_error
 def _zero_grad(original: Original, owner: Any, /, *arguments: Any, **named: Any) -> Any:
     """That of an optimizer or a module."""
-    for training in _JOB.trainings():
+    for training in () if _Calls.failure else _JOB.trainings():
         if training.has_unused_gradients and dist.is_initialized() and not _JOB.is_stepping:
             params = owner.parameters() if isinstance(owner, nn.Module) else params_of(owner)
             if not training.params.isdisjoint(params):
@@ -218,6 +245,7 @@ def _enter_join(original: Original, join: Join) -> Any:
     return original(join)
 
 
+@delivering_on_error
 def _exit_join(original: Original, join: Join, *error: Any) -> None:
     if join not in _JOINS:
         original(join, *error)
@@ -230,8 +258,29 @@ def _exit_join(original: Original, join: Join, *error: Any) -> None:
         _JOB.leave_to_torch(wrapper, reason)
 
 
+@delivering_on_error
+def _pass_on(original: Original, /, *arguments: Any, **named: Any) -> Any:
+    return original(*arguments, **named)
+
+
+def _protect_handlers() -> None:
+    """Lets held signal handlers run in the other places where a training may end."""
+    decorators: dict[tuple[object, str], Callable[[Original], Original]] = {
+        (DistributedDataParallel, "_pre_forward"): partial(ddp.around, replacement=_pass_on),
+        (dataloader._BaseDataLoaderIter, "__next__"): delivering_on_error,
+        # torch calls it on SIGCHLD, wherever the program is.
+        (_utils.signal_handling, "_error_if_any_worker_fails"): delivering_on_error,
+        (dist, "destroy_process_group"): delivering_first,
+        # For a program that has imported that function by name.
+        (dist.distributed_c10d, "_update_default_pg"): delivering_first,
+    }
+    for (owner, name), decorate in decorators.items():
+        setattr(owner, name, decorate(getattr(owner, name)))
+
+
 def _intercept() -> None:
     ddp.intercept()
+    _protect_handlers()
     # Each class of optimizers passes its step through this function, to call hooks. These see the
     # result of a round, so a clamp in one holds.
     with_hooks = Optimizer.profile_hook_step

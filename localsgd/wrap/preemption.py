@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 from weakref import ref
 
-from localsgd.wrap.signals import Signals, handler_of
+from localsgd.wrap.signals import Signals
 
 _LIGHTNING = "lightning.pytorch", "pytorch_lightning"
 
@@ -52,7 +52,7 @@ def _follow_lightning(
     broadcast = partial(type(loop)._broadcast_sigterm_tensor, loop)
     loop._broadcast_sigterm_tensor = _Unless(is_local, broadcast)
     stop = signals.common(f"stop {number}", partial(_call_if_alive, _stop, ref(connector)))
-    handlers = getattr(handler_of(signal.SIGTERM), "signal_handlers", [])
+    handlers = getattr(signal.getsignal(signal.SIGTERM), "signal_handlers", [])
     for index, handler in enumerate(handlers):
         if handler == connector._sigterm_notifier_fn or isinstance(handler, _Unless):
             handlers[index] = _Unless(is_local, connector._sigterm_notifier_fn, stop)

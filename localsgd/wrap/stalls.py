@@ -24,6 +24,7 @@ import torch.distributed as dist
 from localsgd.auto.timeline import Activity
 from localsgd.comm.log import log
 from localsgd.torch.comm.collectives import caller, watching
+from localsgd.wrap.handlers import HANDLERS, delivering_on_error
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.remedies import OF_STREAMS, remedy_for
 from localsgd.wrap.report import OWN_DECISIONS, Report
@@ -35,6 +36,7 @@ _STEPS_ON_DEVICES = 16
 # How often a rank looks whether it still waits, and for how long the ranks' waits must then
 # contradict each other. A slow link may still be delivering a collective.
 _LOOK_S, _STUCK_S = 1.5, 20.0
+_POLL_S = 0.002
 
 
 class Wait(NamedTuple):
@@ -94,11 +96,16 @@ class Stalls:
     def _watch_waits(self, kind: Any) -> None:
         plain = kind.wait
 
+        @delivering_on_error
         def wait(work: Any, *arguments: Any, **options: Any) -> Any:
-            finish, started = (
-                partial(plain, work, *arguments, **options),
-                self._started.pop(work, None),
-            )
+            started = self._started.pop(work, None)
+
+            def finish() -> Any:
+                # No handler can run while torch waits.
+                while HANDLERS.held and started is not None and not work.is_completed():
+                    time.sleep(_POLL_S)
+                return plain(work, *arguments, **options)
+
             return finish() if started is None else self._timed(started, finish)
 
         self._patches.callback(setattr, kind, "wait", vars(kind)["wait"])
@@ -118,6 +125,7 @@ class Stalls:
             self._started[work] = wait
         return work
 
+    @delivering_on_error
     def _timed(self, wait: Wait, work: Callable[[], Any]) -> Any:
         is_in_pass = torch._C._current_graph_task_id() != -1
         # Collectives of other threads, such as those of a save, do not hold up the training.

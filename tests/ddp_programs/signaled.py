@@ -3,6 +3,7 @@
 The ranks send the signals to each other, and wait for files instead of times where they can.
 """
 
+import asyncio
 import json
 import os
 import signal
@@ -93,7 +94,7 @@ def without_steps():
     """How often a handler has run at once, and in the end, while no rank takes a step."""
     found = {}
     loop = Loop(signal.SIGTERM)
-    loop.step(), loop.step()
+    loop.step(), dist.barrier(), loop.step()
     for name, ranks, count in ("alone", [0], 1), ("all", range(SIZE), 1), ("twice", [0], 2):
         dist.barrier()
         loop.seen.clear()
@@ -107,6 +108,39 @@ def without_steps():
         found[name] = [at_once, len(loop.seen)]
         dist.barrier(), time.sleep(3.2 * (name != "twice"))
     return found
+
+
+def in_event_loop():
+    """Rank 0 gets one signal for a handler of asyncio, and one for a plain handler."""
+
+    async def train():
+        calls = []
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, calls.append, None)
+        loop = Loop(signal.SIGUSR1)
+        for _ in range(3):
+            loop.step(), dist.barrier()
+        if RANK == 0:
+            send(signal.SIGTERM, [0]), send(signal.SIGUSR1, [0])
+        while RANK == 0 and not loop.seen:
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(0.2)
+        dist.barrier()
+        return len(calls), len(loop.seen)
+
+    return asyncio.run(train())
+
+
+def chains():
+    """A handler that is installed during the training calls the former one."""
+    loop = Loop(signal.SIGTERM)
+    first = signal.getsignal(signal.SIGTERM)
+    loop.step()
+    former = signal.signal(signal.SIGTERM, lambda *arguments: former(*arguments))
+    assert former is first
+    while not loop.seen and loop.steps < 200:
+        fall_behind(loop.steps + 1)
+        loop.step()
+    return [steps for steps, _ in loop.seen]
 
 
 def without_handler():

@@ -29,3 +29,14 @@ def test_a_signal_arrives_without_further_steps_and_a_second_one_at_once(tmp_pat
 
 def test_without_a_handler_nothing_changes(tmp_path):
     assert run_signaled(tmp_path, "without_handler")[0] == [True, True]
+
+
+@pytest.mark.long
+def test_handlers_run_once_in_an_event_loop(tmp_path):
+    assert run_signaled(tmp_path, "in_event_loop")[0] == [[1, 1], [0, 0]]
+
+
+@pytest.mark.long
+def test_a_handler_may_call_the_one_that_it_has_replaced(tmp_path):
+    (slow,), (fast,) = run_signaled(tmp_path, "chains")[0]
+    assert slow == fast >= 7

@@ -20,7 +20,7 @@ _COLLECTIVES = (
 # Modules that only pass a collective on.
 _BETWEEN = (
     *("torch.", "localsgd.", "contextlib", "lightning_utilities.", "lightning.fabric."),
-    *("lightning_fabric.", "pytorch_lightning.strategies."),
+    *("sitecustomize", "lightning_fabric.", "pytorch_lightning.strategies."),
     *("accelerate.utils.", "accelerate.accelerator", "accelerate.state"),
     *("transformers.trainer_pt_utils", "lightning.pytorch.strategies."),
 )
