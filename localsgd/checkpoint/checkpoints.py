@@ -110,7 +110,7 @@ class Checkpoints:
             if not isinstance(parts, Mapping) or isinstance(parts, Arena):
                 raise TypeError(f"parts must be a dict, as in {{'params': params}}, got {parts!r}")
             made = {name: self._part(name, value) for name, value in parts.items()}
-            return made, CheckpointFolder(folder), as_json(configuration)
+            return made, CheckpointFolder(folder, parts.values()), as_json(configuration)
 
         def words(made: tuple[dict[str, Part], CheckpointFolder, Json]) -> list[str]:
             how = f"{when!r}, keep={keep}, preemption={preemption!r}, {in_words(made[2])}"
@@ -230,6 +230,7 @@ class Checkpoints:
         if self._asynchronous is not None and step <= self._asynchronous.saved_step:
             return False
         step, told = as_plain(step), False
+        self._folder.record_step(step)
         if self._notice is not None and self.preemption is not None and self.preemption.due(step):
             told = self._notice.told_any(self._comm)
         due = (told or self.when.due(step)) and self._comm.called is None

@@ -22,7 +22,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import count
@@ -39,6 +39,7 @@ from localsgd.checkpoint.files import (
     sync_folder,
     write,
 )
+from localsgd.checkpoint.identity import histories_of
 from localsgd.checkpoint.lineage import History, Lineage, advanced, branched, merged
 from localsgd.comm.contract import Communicator, Json
 from localsgd.comm.log import log
@@ -48,10 +49,6 @@ from localsgd.store.tree import Arrays
 _NAME = re.compile(r"step-(\d{9,})")
 _UNFINISHED, _GONE, _REPLACED = ".unfinished-", ".gone-", ".replaced-"
 _SET_ASIDE = ".set-aside"
-
-# By folder, the history that this process has last saved or loaded: a program may make a
-# ``Checkpoints`` for each save.
-_LAST_HISTORY: dict[Path, History] = {}
 
 
 class CheckpointError(RuntimeError):
@@ -71,9 +68,10 @@ class CheckpointFolder:
 
     Args:
         path: resolved now, so later changes of the working folder or of links have no effect.
+        parts: the objects that are saved. It continues the run of an earlier object with these.
     """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
+    def __init__(self, path: str | os.PathLike[str], parts: Iterable[object] = ()) -> None:
         if "://" in os.fspath(path):
             raise ValueError(f"folder must be in a file system, got the URL {path}")
         self.path = folder_at(path)
@@ -81,6 +79,7 @@ class CheckpointFolder:
         self._has_named_others = False
         # That of the checkpoint which this object has last saved or loaded.
         self._history: History = {}
+        self._last_histories = histories_of(parts)
 
     def prepare(self) -> bool:
         """Makes the folder if it does not exist.
@@ -169,8 +168,14 @@ class CheckpointFolder:
                 so other objects for this folder stay with the run that they have.
         """
         self._history = branched(manifest.lineage.history, manifest.step)
-        if is_whole or self.path not in _LAST_HISTORY:
-            _LAST_HISTORY[self.path] = self._history
+        if is_whole or self.path not in self._last_histories:
+            self._last_histories[self.path] = self._history
+
+    def record_step(self, step: int) -> None:
+        """A training that is before its objects' last checkpoint has started over."""
+        last = None if self._history else self._last_histories.get(self.path)
+        if last and step < Lineage(last).step:
+            self._last_histories.pop(self.path, None)
 
     def with_lineage(self, comm: Communicator, manifest: Manifest, *, has_joined: bool) -> Manifest:
         """The manifest of the next checkpoint; first deals with a pending one. Collective.
@@ -195,7 +200,7 @@ class CheckpointFolder:
         is_one_run = len({Lineage(history).run for history in inherited}) == 1
         before = own[0] if own else inherited[0] if is_one_run else {}
         self._history = dict(comm.collect([*advanced(before, step).items()])[0])
-        _LAST_HISTORY[self.path] = self._history
+        self._last_histories[self.path] = self._history
         superseded = merged(seen for _, _, seen in found)
         return replace(manifest, history=self._history, superseded=superseded)
 
@@ -203,7 +208,7 @@ class CheckpointFolder:
         """What an object continues that has neither saved nor loaded; empty for a new run."""
         if has_joined and here:
             return branched(here[0].history, here[0].step)
-        last = _LAST_HISTORY.get(self.path, {})
+        last = self._last_histories.get(self.path, {})
         is_here = any(lineage.is_in(last) for lineage in here)
         return last if is_here and step >= Lineage(last).step else {}
 

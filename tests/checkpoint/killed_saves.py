@@ -62,8 +62,6 @@ def explore(comm: Communicator, root: Path, depth: int, is_as_released: bool) ->
     disk, numbers = root / str(comm.rank), count()
 
     def checkpoints(mark: dict[str, int], keep: int = 2) -> Checkpoints:
-        # As in a new process.
-        folder._LAST_HISTORY.pop(disk, None)
         return Checkpoints(disk, {"mark": mark}, comm, when=every(1), keep=keep)
 
     def oldest() -> int | None:

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 
 from localsgd import Checkpoints, Communicator, every, solo
-from localsgd.checkpoint.folder import _LAST_HISTORY
 
 
 class Saving:
@@ -31,8 +30,7 @@ class Saving:
 
 
 def saved(folder: Path | str, *steps: int, run: int = 0, **how: Any) -> None:
-    """A job that saves after these steps, and ends; as if it were a new process."""
-    _LAST_HISTORY.clear()
+    """A job that saves after these steps, and ends."""
     saving = Saving(folder, **how)
     saving.save(*steps, run=run)
     saving.saves.close()

@@ -12,11 +12,13 @@ import pytest
 
 from checkpoint.saving import Saving, damage, loaded, names, saved
 from localsgd import (
+    Arena,
     CheckpointError,
     Checkpoints,
     Communicator,
     RankFailure,
     every,
+    optim,
     run_threads,
     solo,
 )
@@ -58,15 +60,18 @@ def test_a_run_may_go_back_while_it_runs(tmp_path: Path) -> None:
     saving.saves.close()
 
 
+WEIGHTS = np.zeros(1)
+
+
 def save_once(folder: Path, step: int, comm: Communicator | None = None) -> None:
-    """With a new ``Checkpoints`` of new arrays, and a new object among its parts."""
-    parts = {"value": {"x": np.full(1, float(step))}, "random": np.random.default_rng(step)}
+    """With a new ``Checkpoints`` of the same array, and a new object among its parts."""
+    parts = {"value": {"x": WEIGHTS}, "random": np.random.default_rng(step)}
     with Checkpoints(folder, parts, comm or solo(), when=every(1)) as saves:
         saves.save(step)
 
 
 def load_once(folder: Path, step: int | None = None, **how: list[str]) -> int | None:
-    parts = {"value": {"x": np.zeros(1)}, "random": np.random.default_rng()}
+    parts = {"value": {"x": WEIGHTS}, "random": np.random.default_rng()}
     with Checkpoints(folder, parts, solo(), when=every(1)) as saves:
         return saves.load(step, **how)
 
@@ -112,6 +117,39 @@ def test_a_second_training_of_a_process_is_another_run_if_it_saves_an_earlier_st
     for step in (10, 20, 15, 30, 45):
         save_once(tmp_path, step)
     assert names(tmp_path) == ["10", "20.set-aside", "30", "45"]
+
+
+@pytest.mark.parametrize("shared", ["nothing", "settings", "params"])
+def test_a_second_training_of_a_process_deletes_only_its_own(tmp_path: Path, shared: str) -> None:
+    def body(comm: Communicator) -> None:
+        settings = {"class weights": np.ones(2)}
+        params = Arena({"w": np.ones(2)}, comm)
+        for steps in ((1, 2), (10, 20, 30)):
+            if shared != "params":
+                params = Arena({"w": np.ones(2)}, comm)
+            parts = {"params": params, "optimizer": optim.SGD(params, lr=0.1)}
+            for step in steps:
+                other = settings if shared == "settings" else {"losses": np.ones(step)}
+                with Checkpoints(tmp_path, {**parts, "other": other}, comm, when=every(1)) as saves:
+                    saves.save(step)
+
+    run_threads(2, body)
+    assert names(tmp_path) == ["1", "2", "20", "30"]
+
+
+def test_a_training_that_starts_over_with_the_same_objects_is_another_run(tmp_path: Path) -> None:
+    for period in (2, 10):
+        with Checkpoints(tmp_path, {"value": {"x": WEIGHTS}}, solo(), when=every(period)) as saves:
+            for step in range(1, 3 * period + 1):
+                saves.after(step)
+    assert names(tmp_path) == ["4", "6", "20", "30"]
+
+
+def test_nothing_is_deleted_if_the_training_cannot_be_told(tmp_path: Path) -> None:
+    for step in (1, 2, 3):
+        with Checkpoints(tmp_path, {"value": {"x": 1}}, solo(), when=every(1)) as saves:
+            saves.save(step)
+    assert names(tmp_path) == ["1", "2", "3"]
 
 
 def test_an_object_stays_with_its_run_while_another_loads(tmp_path: Path) -> None:
