@@ -33,6 +33,17 @@ _RANKS_HERE = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "LOCAL_WORLD_SIZ
 _QUOTA_FILES = {2: ("cpu.max",), 1: ("cpu.cfs_quota_us", "cpu.cfs_period_us")}
 
 
+class _Host:
+    """``ranks``: the most that a group has had here; not every launcher has a variable for that."""
+
+    ranks = 1
+
+
+def share_cores(ranks: int) -> None:
+    """Records that so many processes of the job run on this host."""
+    _Host.ranks = max(_Host.ranks, ranks)
+
+
 def in_threads(work: Callable[[slice], T], count: int, *, least: int = LEAST_VALUES) -> list[T]:
     """Calls ``work`` for consecutive parts of ``range(count)``, side by side; returns the results.
 
@@ -65,7 +76,7 @@ def thread_count() -> int:
             raise ValueError(f"LOCALSGD_THREADS must be a whole number above 0, got {given!r}")
         return int(given)
     allowed = _cores_of(0)
-    ranks = max(map(_number, _RANKS_HERE))
+    ranks = max(_Host.ranks, *map(_number, _RANKS_HERE))
     # A launcher that binds each rank to its own cores has divided them already.
     is_bound = allowed * ranks <= _cores_of_launcher()
     cores = min(allowed if is_bound else allowed // ranks, _quota() // ranks)
@@ -90,7 +101,10 @@ def _cores_of_launcher() -> int:
 
 
 def _is_rank(process: int) -> bool:
-    variables = Path(f"/proc/{process}/environ").read_bytes().split(b"\0")
+    try:
+        variables = Path(f"/proc/{process}/environ").read_bytes().split(b"\0")
+    except PermissionError:  # Slurm's launcher belongs to root
+        return False
     return any(os.fsdecode(line.partition(b"=")[0]) in _RANKS_HERE for line in variables)
 
 

@@ -7,6 +7,7 @@ from typing import Literal
 
 from .bootstrap import connect, shown
 from .contract import Transport
+from .cores import share_cores
 from .group import Group
 from .log import log
 from .topology import HostsLike
@@ -81,5 +82,6 @@ def world(
             deadline_s=deadline_s,
             on_late=on_late,
         )
+        share_cores(len(group.topology.neighbours(group.rank)))
         _WORLDS[key] = shown(group, int(os.environ.get("LOCALSGD_RESPAWN", "0")))
     return _WORLDS[key]

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from localsgd import comm as communication
 from localsgd.checks import workers_of
 from localsgd.comm import NON_MEMBER, Communicator
+from localsgd.comm.cores import share_cores
 from localsgd.comm.group import Group
 from localsgd.comm.nonmember import NonMember
 from localsgd.comm.transports import current_group
@@ -55,6 +56,11 @@ def world() -> Communicator:
     if dist.group.WORLD in _INHERITED:
         return communication.world()
     return connect_group(dist.group.WORLD)
+
+
+def has_world() -> bool:
+    """Whether it is settled which workers ``world`` returns, and how they are connected."""
+    return current_group() is not None or launcher() == "MPI" or dist.is_initialized()
 
 
 def communicator(process_group: ProcessGroup) -> Communicator:
@@ -151,6 +157,7 @@ def connect_group(
         transport = GlooTransport.over(process_group)
         known = communication.connect(transport, hosts=hosts or None, deadline_s=deadline_s)
         _CONNECTED[process_group] = known
+        share_cores(len(known.topology.neighbours(known.rank)))
     return known
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
@@ -44,6 +44,8 @@ _TRANSFERS: WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.Work, t
 _FOR_CPU: WeakKeyDictionary[dist.ProcessGroup, dist.ProcessGroup] = WeakKeyDictionary()
 # The number of transfers that transports have started in each group, in any thread.
 _STARTED: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
+# The number of sends and receives between devices in each group.
+_DEVICE_MESSAGES: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
 _COUNTING = threading.RLock()
 
 Result = TypeVar("Result")
@@ -240,14 +242,35 @@ class _Receipt:
 
 def foreign_operations(group: dist.ProcessGroup) -> int:
     """A number that grows with each operation in a group that is not one of a transport."""
-    # Not every backend numbers its operations.
-    with _COUNTING, suppress(RuntimeError):
-        numbered: Any = group
-        total: int = numbered._get_sequence_number_for_group()
-        # In a group with a backend for each device, the number is that of one of them.
-        is_of_gloo = numbered._get_backend_name() == "gloo"
-        return total - _STARTED.get(group, 0) if is_of_gloo else total
-    return 0
+    _count_device_messages()
+    numbered: Any = group
+    with _COUNTING:
+        total = _DEVICE_MESSAGES.get(group, 0)
+        backends = {device.type: numbered._get_backend(device) for device in numbered._device_types}
+        # localsgd's own group has no backends.
+        for backend in {*backends.values()} or {numbered}:
+            # Not every backend numbers its operations.
+            with suppress(RuntimeError):
+                total += backend._get_sequence_number_for_group()
+                if backend is backends.get("cpu"):
+                    total -= _STARTED.get(group, 0)
+    return total
+
+
+@cache
+def _count_device_messages() -> None:
+    """NCCL's number includes only its collectives."""
+
+    def counted(original: Callable[..., dist.Work]) -> Callable[..., dist.Work]:
+        def call(group: dist.ProcessGroup, tensors: Any, *rest: Any, **named: Any) -> dist.Work:
+            if not tensors[0].is_cpu:
+                _DEVICE_MESSAGES[group] = _DEVICE_MESSAGES.get(group, 0) + 1
+            return original(group, tensors, *rest, **named)
+
+        return call
+
+    for name in ("send", "recv"):
+        setattr(dist.ProcessGroup, name, counted(getattr(dist.ProcessGroup, name)))
 
 
 def _with_gloo(process_group: dist.ProcessGroup) -> dist.ProcessGroup:

@@ -12,6 +12,7 @@ from localsgd.comm import Communicator, NoWeight
 from localsgd.torch.device.connections import link_for
 from localsgd.torch.device.mean import Link, agreed_weights
 from localsgd.torch.device.side_stream import aside
+from localsgd.torch.versions import device_index
 
 
 class LinkedPass:
@@ -51,7 +52,9 @@ class LinkedPass:
         """
         if self._event is None:
             raise NoWeight(f"the weights of the {self._label} must not all be 0")
-        torch.accelerator.current_stream(self._event.device).wait_event(self._event)
+        with device_index(self._event.device.index):
+            torch.accelerator.current_stream().wait_event(self._event)
+            self._event = None
 
 
 def mean_of_bucket(comm: Communicator, bucket: Tensor) -> Future[Tensor] | None:

@@ -58,9 +58,12 @@ class Incoming:
         """The next values, as many as a flat tensor has, for use on the current stream."""
         if self._event is not None:
             stream = torch.accelerator.current_stream(self._rest.device)
-            stream.wait_event(self._event)
+            with device_index(stream.device_index):
+                stream.wait_event(self._event)
+                self._event = None
             self._rest.record_stream(stream)
-        taken, self._rest, self._event = self._rest[: like.nbytes], self._rest[like.nbytes :], None
+        taken = self._rest[: like.nbytes]
+        self._rest = self._rest[like.nbytes :]
         return taken.view(like.dtype)
 
 
@@ -73,8 +76,9 @@ def _pairs(packed: Tensor, arrays: Sequence[Array]) -> Iterator[Pair]:
 def aside(device: torch.device) -> Iterator[torch.Stream]:
     """Makes the side stream current, after all that the current one has been given."""
     side = _side_stream(device)
-    side.wait_stream(torch.accelerator.current_stream(device))
+    current = torch.accelerator.current_stream(device)
     with using(side):
+        side.wait_stream(current)
         yield side
 
 

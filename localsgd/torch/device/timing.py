@@ -14,7 +14,7 @@ from localsgd.comm import Communicator
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device.connections import link_for
 from localsgd.torch.device.side_stream import is_capturing
-from localsgd.torch.device.transfers import Download, upload
+from localsgd.torch.device.transfers import Download, record_event, upload
 
 
 def time_by_device(comm: Communicator, params: Iterable[torch.Tensor]) -> None:
@@ -27,11 +27,9 @@ def _event_on(device: torch.device) -> torch.Event | None:
     if is_capturing(device):
         return None
     try:
-        event = torch.Event(device, enable_timing=True)
-        event.record(torch.accelerator.current_stream(device))
+        return record_event(device, enable_timing=True)
     except (RuntimeError, ValueError):  # the events of some devices have no clock
         return None
-    return event
 
 
 class DeviceTasks:

@@ -44,7 +44,7 @@ class Download:
                     here.copy_(there, non_blocking=True)
                 else:
                     self._staged.setdefault(device, []).append((there, here))
-            self._events.append(torch.accelerator.current_stream(device).record_event())
+            self._events.append(record_event(device))
 
     @outside_modes()
     def wait(self) -> None:
@@ -103,6 +103,19 @@ def to_device(values: Sequence[Tensor], devices: Sequence[torch.device]) -> list
     return found
 
 
+def record_event(device: torch.device, *, enable_timing: bool = False) -> torch.Event:
+    """An event on a device's current stream, for the host to wait for.
+
+    A ``torch.Event`` selects the former GPU again when it is recorded, timed or freed, which
+    creates a context there. The class of the device's own module does not.
+    """
+    kind = getattr(torch.get_device_module(device), "Event", torch.Event)
+    with device_index(device.index):
+        event: torch.Event = kind(enable_timing=enable_timing)
+        event.record()
+    return event
+
+
 def _download_in_pieces(device: torch.device, pairs: Sequence[Pair]) -> None:
     running: list[tuple[torch.Event, list[Pair]]] = []
 
@@ -115,7 +128,7 @@ def _download_in_pieces(device: torch.device, pairs: Sequence[Pair]) -> None:
     for piece in _pieces(device, pairs):
         for there, staging, _ in piece:
             staging.copy_(there, non_blocking=staging.is_pinned())
-        event = torch.accelerator.current_stream(device).record_event()
+        event = record_event(device)
         running.append((event, [(staging, here) for _, staging, here in piece]))
         if len(running) == 2:
             finish_oldest()
@@ -127,7 +140,7 @@ def _upload_in_pieces(device: torch.device, pairs: Sequence[Pair]) -> None:
     for piece in _pieces(device, pairs):
         for there, staging, here in piece:
             there.copy_(staging.copy_(here), non_blocking=staging.is_pinned())
-        running.append(torch.accelerator.current_stream(device).record_event())
+        running.append(record_event(device))
         if len(running) == 2:
             # Otherwise a busy device would have the whole model in pinned buffers.
             running.pop(0).synchronize()

@@ -19,6 +19,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, RankFailure
+from localsgd.comm import cores
 from localsgd.torch.comm import communicator
 from support.marked import long
 from support.torch_ranks import run_ranks
@@ -296,3 +297,17 @@ def test_groups_without_gloo_connect_after_a_group_of_some_ranks() -> None:
         return found
 
     assert run_ranks(3, body) == [[[0, 1, 2], [0, 2]], [[0, 1, 2], True], [[0, 1, 2], [0, 2]]]
+
+
+def test_the_ranks_of_a_host_share_its_cores_without_a_variable_of_the_launcher() -> None:
+    def body(rank: int) -> int:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.delenv("LOCAL_WORLD_SIZE", raising=False)
+            # Other tests have used this process.
+            patch.setattr(cores._Host, "ranks", 1)
+            for name in ("_cores_of", "_cores_of_launcher", "_quota"):
+                patch.setattr(cores, name, lambda *unused: 8)
+            world_of("2+1")
+            return cores.thread_count()
+
+    assert run_ranks(3, body) == [4, 4, 8]
