@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 from torch.autograd import profiler
+from torch.distributed.algorithms.model_averaging import averagers as of_torch
 from torch.profiler import record_function
 
 from localsgd import averagers as core
@@ -49,6 +50,7 @@ from localsgd.torch.device import host_access, may_link, to_device
 _MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
 
 
+@of_torch.ModelAverager.register
 class ModelAverager(ABC):
     """Base class of averagers, which are called after each local step.
 

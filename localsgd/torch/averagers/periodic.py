@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping
 
+from torch.distributed.algorithms.model_averaging import averagers, hierarchical_model_averager
+
 from localsgd import averagers as core
 from localsgd.averagers import GroupSize
 from localsgd.comm import Communicator
@@ -16,6 +18,7 @@ from localsgd.torch.averagers.adapting import CoreAverager
 from localsgd.torch.comm import ProcessGroup, communicator, either
 
 
+@averagers.PeriodicModelAverager.register
 class PeriodicModelAverager(CoreAverager):
     """Averages the parameters every ``period`` steps after a warm-up.
 
@@ -76,6 +79,7 @@ class PeriodicModelAverager(CoreAverager):
         self._arguments = arguments
 
 
+@hierarchical_model_averager.HierarchicalModelAverager.register
 class HierarchicalModelAverager(CoreAverager):
     """Averages often in small groups and rarely in large ones.
 

@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as of_torch
 from torch.futures import Future
 
 from localsgd.checks import agreed, caller_level, checked_count, checked_flag
 from localsgd.comm import Communicator
 from localsgd.torch.arrays import Form
 from localsgd.torch.comm import ProcessGroup, communicator, has_this_rank, of_host
+from localsgd.torch.comm.communicators import has_world
 from localsgd.torch.device import mean_of_bucket, to_host, upload
 
 # DDP checks the annotations of a hook and does not accept strings, so this module has no postponed
@@ -29,8 +31,10 @@ else:
     Bucket = getattr(dist, "GradBucket", object)
 
 
-class PostLocalSGDState:
+class PostLocalSGDState(of_torch.PostLocalSGDState):
     """The state of ``post_localSGD_hook``; make one for each model.
+
+    It is an instance of torch's class, for which Lightning starts to average the model.
 
     Attributes:
         process_group: the workers that average during the warm-up, as passed.
@@ -40,14 +44,7 @@ class PostLocalSGDState:
         iter: the number of passes so far; it stops at the end of the warm-up.
     """
 
-    __slots__ = (
-        "_groups",
-        "iter",
-        "post_local_gradient_allreduce",
-        "process_group",
-        "start_localSGD_iter",
-        "subgroup",
-    )
+    __slots__ = ("_groups",)
 
     def __init__(
         self,
@@ -56,7 +53,7 @@ class PostLocalSGDState:
         start_localSGD_iter: int,  # noqa: N803  torch's name
         post_local_gradient_allreduce: bool = True,
     ) -> None:
-        """Collective.
+        """Collective. Before the job is connected, the first backward pass makes the groups.
 
         Args:
             process_group: the workers that average during the warm-up; None for all.
@@ -74,7 +71,11 @@ class PostLocalSGDState:
         self.iter = 0
         # The workers that average gradients in the warm-up, and after it (None: none).
         self._groups: tuple[Communicator, Communicator | None] | None = None
-        self.connect()
+        if process_group is not None or has_world():
+            self.connect()
+        else:
+            # Lightning takes the state before it starts its ranks and chooses their backend.
+            self._check()
 
     def connect(self) -> None:
         """Makes the groups if needed, as at the first use after unpickling. Collective.
@@ -137,7 +138,7 @@ class PostLocalSGDState:
         """A copy with its own counter, for the same workers; not collective."""
         copied = type(self).__new__(type(self))
         memo[id(self)] = copied
-        for name in self.__slots__:
+        for name in (*of_torch.PostLocalSGDState.__slots__, "_groups"):
             setattr(copied, name, getattr(self, name))
         return copied
 
