@@ -180,7 +180,7 @@ def checked_settings(settings: object) -> dict[int, Setting] | None:
         return None
     if not isinstance(settings, Mapping):
         raise TypeError(
-            f"settings must be a dict by step, as {{0: dict(period=8, bits=2)}}, got {settings!r}"
+            f"settings must be a dict by step, as {{0: dict(period=16, bits=8)}}, got {settings!r}"
         )
     # JSON and configuration files have strings as keys.
     steps = (int(it) if isinstance(it, str) and it.isdecimal() else it for it in settings)

@@ -26,7 +26,7 @@ from localsgd.tuning import Setting
 # The variable with the arguments of ``AutoSGD``, as JSON.
 WRAP = "LOCALSGD_WRAP"
 _SITECUSTOMIZE = Path(__file__).resolve().parents[1] / "wrap" / "startup" / "sitecustomize.py"
-_EXAMPLE = "'{0: dict(period=8, bits=2)}'"
+_EXAMPLE = "'{0: dict(period=16, bits=8)}'"
 
 
 def settings_in(text: str) -> dict[int, dict[str, Any]]:

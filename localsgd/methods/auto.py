@@ -66,7 +66,7 @@ class AutoSGD(FrontDoor):
                 of optimizers with different parameters.
             waiting: the share of the time that workers may wait for the network, in (0, 1).
             settings: replaces the choice. For the step after which it begins, each has a dict with
-                attributes of ``localsgd.tuning.Setting``, as in ``{0: dict(period=8, bits=2)}``.
+                attributes of ``localsgd.tuning.Setting``, as in ``{0: dict(period=16, bits=8)}``.
                 Until the first one, training is synchronous.
             options: as in ``LocalSGD``.
 

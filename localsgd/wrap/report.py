@@ -10,9 +10,10 @@ from localsgd.comm import Communicator
 from localsgd.comm.units import size_in_words
 
 OWN_DECISIONS = (
-    "In local steps each rank has its own weights, gradients and loss, so a program that stops "
-    "early or skips a step by such numbers may do that on some ranks only. Let it decide by a "
-    "value that all ranks share, as after dist.all_reduce, or pass --settings {}"
+    "In local steps each rank has its own weights, gradients and loss, and reaches a step at its "
+    "own time. A program that stops, saves or skips a step by such numbers or by its clock may do "
+    "that on some ranks only. Let it decide by the step, or by a value that all ranks share, as "
+    "after dist.all_reduce, or pass --settings {}"
 )
 # A warning follows if rank 0's model lacks more than this share of the others' steps.
 _MOST_UNMERGED = 0.2
@@ -128,11 +129,9 @@ class Report:
         for figures in self.trainings:
             lost, steps = figures.unmerged_steps, figures.steps
             if lost > _MOST_UNMERGED * steps:
-                period = max(1, steps // 10)
                 return (
                     f"the last {lost} of {steps} steps of the other workers were never merged, so "
-                    "the model of rank 0 lacks them. Train for more steps, or hold rounds more "
-                    "often: with a larger --waiting, or with "
-                    f"--settings '{{0: dict(period={period}, bits=2)}}'"
+                    "the model of rank 0 lacks them. Train for more steps, or merge after the "
+                    f"last one: add the entry {steps}: {{}} to this run's --settings"
                 )
         return ""

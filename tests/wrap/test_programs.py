@@ -120,7 +120,7 @@ def test_rank_0_says_what_was_replaced_and_what_that_did(jobs):
 def test_work_that_was_never_merged_is_named_with_a_remedy(jobs):
     said = jobs["long period"].said
     assert "the last 14 of 64 steps of the other workers were never merged" in said
-    assert "--settings '{0: dict(period=6, bits=2)}'" in said
+    assert "add the entry 64: {} to this run's --settings" in said
     assert "never merged" not in jobs["first local"].said
 
 

@@ -1,0 +1,61 @@
+"""Small trainings whose ranks save what must be equal; the argument names one."""
+
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+from torch.distributed.nn import all_gather
+from torch.nn.parallel import DistributedDataParallel
+
+dist.init_process_group("gloo")
+RANK = dist.get_rank()
+layer = torch.nn.Linear(4, 4)
+layer.register_buffer("queue", torch.zeros(2))
+optimizer = torch.optim.AdamW(layer.parameters())
+
+
+def step(model):
+    model(torch.randn(8, 4)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def changes_a_buffer(model):
+    """The buffer after each step."""
+    values = []
+    for _ in range(8):
+        layer.queue += 1 + 9 * RANK
+        step(model)
+        values.append(int(layer.queue[0]))
+    return values
+
+
+def resumes(model):
+    """Each host has the moments of its own checkpoint of step 5."""
+    for param in layer.parameters():
+        moments = {name: torch.rand_like(param) for name in ("exp_avg", "exp_avg_sq")}
+        optimizer.state[param] = {"step": torch.tensor(5.0), **moments}
+    for _ in range(20):
+        step(model)
+    return [layer.state_dict(), optimizer.state_dict()["state"]]
+
+
+def ends_early(model):
+    for _ in range(7):
+        step(model)
+    return layer.weight
+
+
+def gathers_gradients(model):
+    """Rank 0 waits for a collective in the backward pass."""
+    for _ in range(12):
+        loss = torch.cat(all_gather(model(torch.randn(8, 4)))).square().mean()
+        time.sleep(0.3 * RANK)
+        loss.backward()
+        optimizer.step()
+
+
+wrapper = DistributedDataParallel(layer)
+torch.save(globals()[sys.argv[1]](wrapper), f"result{'-1' * RANK}.pt")
+dist.barrier()
