@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from localsgd.auto import Setting
 from localsgd.comm.log import log
+from localsgd.torch.training.max_norm import tables_with_max_norm
 from localsgd.torch.training.scales import Scales
 from localsgd.wrap import ddp, ranks
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
@@ -192,7 +193,8 @@ class Job:
             return
         for passes in earlier:
             passes.training.end()
-        passes = Passes(replica, self.new_training(replica, optimizers))
+        tables = tables_with_max_norm(replica.params, (wrapper.ddp for wrapper in wrappers))
+        passes = Passes(replica, self.new_training(replica, optimizers, tables))
         passes.training.is_step_due = any(it.training.is_step_due for it in earlier)
         passes.training.figures.has_hook = any(it.is_original and it.has_hook for it in wrappers)
         passes.is_latest = any(it.is_latest for it in earlier)
@@ -210,16 +212,19 @@ class Job:
             logging.INFO,
         )
 
-    def new_training(self, replica: Replica, optimizers: Sequence[Optimizer]) -> Training:
-        """Collective."""
+    def new_training(
+        self, replica: Replica, optimizers: Sequence[Optimizer], may_differ: Sequence[str] = ()
+    ) -> Training:
+        """Collective; ``may_differ`` names the parameters that forward passes change."""
         new = [optimizer for optimizer in optimizers if optimizer not in self._compared]
-        compare_checkpoints(new, replica.params, replica.comm)
+        compare_checkpoints(new, replica.params, replica.comm, may_differ)
         self._compared.update(new)
         if isinstance(replica, Shards):
             self._all_shards.add(replica)
         has_hosts = replica.has_levels or isinstance(replica, Shards)
         with following_trainer(len(self.report.trainings), self._newest, has_hosts=has_hosts):
             training = Training(replica, optimizers, self._options, self.report, self.scales)
+        training.averager.expect_differences(may_differ)
         self.outcome.record_training(training)
         self._follow_signals(training)
         return training

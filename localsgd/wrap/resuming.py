@@ -26,9 +26,15 @@ _SAMPLES = 16
 
 
 def compare_checkpoints(
-    optimizers: Sequence[Optimizer], params: Mapping[str, Tensor], comm: Communicator
+    optimizers: Sequence[Optimizer],
+    params: Mapping[str, Tensor],
+    comm: Communicator,
+    may_differ: Sequence[str],
 ) -> None:
     """Checks that new optimizers are at the same step, and copies rank 0's weights. Collective.
+
+    Args:
+        may_differ: the names of parameters whose differences are no sign of another checkpoint.
 
     Raises:
         MismatchError: on every rank, if they are not. It only warns if a ``GradScaler`` may be the
@@ -37,7 +43,8 @@ def compare_checkpoints(
     states = states_of(optimizers, params)
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     counts = [count for it in (*states.values(), *groups) if (count := _steps_in(it)) is not None]
-    samples = [it for arena in weights_of(params, comm) for it in arena.sampled(_SAMPLES).values()]
+    arenas = weights_of({name: params[name] for name in params if name not in may_differ}, comm)
+    samples = [it for arena in arenas for it in arena.sampled(_SAMPLES).values()]
     own = [
         max(counts, default=int(bool(states))),
         bool(counts),

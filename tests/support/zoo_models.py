@@ -246,13 +246,6 @@ class EncoderDecoder(nn.Module):
         return x + self.decoder(x, self.norm(memory))
 
 
-def max_norm():
-    """Each forward pass shortens the rows that it reads."""
-    model = language_model(max_norm=1.0)
-    model[0].weight.data.renorm_(2, 0, 0.999)
-    return model
-
-
 def lora():
     attention = Attention()
     model = language_model(Residual(attention)).requires_grad_(False)
@@ -327,7 +320,7 @@ MODELS = {
     "t5": (lambda: language_model(EncoderDecoder()), predict_tokens),
     "experts": (lambda: language_model(Residual(Experts())), predict_tokens),
     "lstm": (lambda: language_model(Recurrent(WIDTH, WIDTH, batch_first=True)), predict_tokens),
-    "max_norm": (max_norm, predict_tokens),
+    "max_norm": (lambda: language_model(max_norm=1.0), predict_tokens),
     "lora": (lora, predict_tokens),
     "recommender": (Recommender, rate_items),
     "vae": (Autoencoder, own_loss),

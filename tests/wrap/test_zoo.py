@@ -33,7 +33,10 @@ def assert_local_steps_hold(folder, way, optimizer, decay, bits, names=()):
 @pytest.mark.main
 @pytest.mark.parametrize(
     ("way", "optimizer", "bits", "names"),
-    [("wrap", "sgd", 4, ["vgg", "bert"]), ("AutoSGD", "adam", 2, ["recommender", "lora"])],
+    [
+        ("wrap", "sgd", 4, ["vgg", "bert", "max_norm"]),
+        ("AutoSGD", "adam", 2, ["recommender", "lora"]),
+    ],
 )
 def test_a_few_models_raise_no_alarm(tmp_path, way, optimizer, bits, names):
     assert_local_steps_hold(tmp_path, way, optimizer, 1e-4, bits, names)
@@ -43,7 +46,7 @@ def test_a_few_models_raise_no_alarm(tmp_path, way, optimizer, bits, names):
 @pytest.mark.ci
 @pytest.mark.parametrize("way", ["AutoSGD", "wrap"])
 @pytest.mark.parametrize("optimizer", ["adam", "sgd"])
-@pytest.mark.parametrize("decay", [0, 1e-3])
+@pytest.mark.parametrize("decay", [0, 1e-4, 1e-2])
 @pytest.mark.parametrize("bits", [8, 4, 2])
 def test_no_model_raises_an_alarm(tmp_path, way, optimizer, decay, bits):
     assert_local_steps_hold(tmp_path, way, optimizer, decay, bits)

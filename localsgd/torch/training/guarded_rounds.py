@@ -7,7 +7,7 @@ from typing import Any, cast
 from weakref import proxy, ref
 
 from torch import Tensor
-from torch.nn import Embedding, EmbeddingBag, Module
+from torch.nn import Module
 
 from localsgd.arrays import Arena
 from localsgd.auto import AutoAverager
@@ -18,6 +18,7 @@ from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.device import TensorArena, hand_back, host_access
 from localsgd.torch.device.protection import preserving
 from localsgd.torch.training.collectives import Closure, Step
+from localsgd.torch.training.max_norm import tables_with_max_norm
 from localsgd.torch.training.safeguards import Safeguards
 from localsgd.torch.training.state import is_schedule_free
 from localsgd.training import optimizers_in
@@ -42,7 +43,8 @@ class GuardedRounds:
         self._swaps_weights = any(map(is_schedule_free, optimizers))
         self.safeguards = Safeguards(self._averager, self, optimizers, has_levels=has_levels)
         self._has_looked = False
-        self._averager.expect_differences(_tables_with_max_norm(model))
+        tables = tables_with_max_norm(dict(model.named_parameters()), [model])
+        self._averager.expect_differences(tables)
         state = self._averager.engine.state
         state.declare("safeguards", Value(self.safeguards, "saved", missing={}))
         self._resume = state.after_loading
@@ -153,10 +155,3 @@ class GuardedRounds:
         self.safeguards.stop_watching()
         if self._resume is not None:
             self._resume()
-
-
-def _tables_with_max_norm(model: Module) -> list[str]:
-    """A forward pass shortens the rows that it reads, so they differ under DDP, too."""
-    tables = (layer for layer in model.modules() if isinstance(layer, Embedding | EmbeddingBag))
-    weights = {id(table.weight) for table in tables if table.max_norm is not None}
-    return [name for name, param in model.named_parameters() if id(param) in weights]

@@ -210,3 +210,27 @@ def test_the_check_of_memory_counts_the_host_and_the_device(host, device, lack):
                 started(model, comm, settings={9: {"period": 4, "fragments": 2, "delay": 1}}).step()
 
     on_connected_devices(2, body, "1+1")
+
+
+def test_pruned_zeros_and_regular_writes_survive_loading_and_a_flush():
+    def work(comm, device):
+        model = nn.ParameterList([torch.ones(16, 16).tril().to(device)])
+        (weight,) = model
+        gradient = (1 + comm.rank) * weight.detach()
+        inner = torch.optim.SGD([weight], lr=0.01)
+        optimizer = AutoSGD(inner, model=model, comm=comm, settings={0: {"period": 4, "bits": 2}})
+        for step in range(1, 19):
+            optimizer.zero_grad()
+            (weight * gradient).sum().backward()
+            optimizer.step()
+            if step % 5 == 0:
+                weight.data.mul_(1.01)
+                optimizer.load_state_dict(optimizer.state_dict())
+            if step == 3:
+                weight.data.mul_(1.001)
+        weight.data[15, 14 + comm.rank] = 0
+        optimizer.flush()
+        return weight.detach().cpu()
+
+    first, second = on_connected_devices(2, work, hosts="1+1")
+    assert first.equal(second) and (first == 0).sum() == 120
