@@ -26,7 +26,7 @@ import numpy as np
 from ..compiled import is_ready, request
 from . import levels_loops as loops
 from .codec import Array
-from .levels_loops import COLUMN_BIAS, COLUMN_SHIFT, TINY
+from .levels_loops import COLUMN_BIAS, COLUMN_SHIFT, TINY, Rows
 
 _ONE = np.float32(1)
 
@@ -79,20 +79,23 @@ class Levels:
     def decode_sum(self, records: Sequence[Array], shares: Sequence[float], matrix: Array) -> None:
         """Sets a contiguous matrix to ``Σ share · decoded record``, added in order in float32."""
         add = loops.decoder() if _is_compiled(matrix) else _add_decoded
-        fields = [self._arrays(record, matrix) for record in records]
-        sizes = [_sizes_of(columns) for _, columns, _ in fields]
-        # So many rows stay in the cache until all records are added.
-        count = max(1, (1 << 17) // matrix.shape[1])
+        total = matrix if matrix.dtype == np.float32 else np.empty(matrix.shape, np.float32)
         with np.errstate(all="ignore"):
-            for start in range(0, len(matrix), count):
-                rows = slice(start, start + count)
-                block = matrix[rows]
-                total = block if block.dtype == np.float32 else np.empty(block.shape, np.float32)
-                for index, (factors, _, codes) in enumerate(fields):
-                    options = self.bits, self.tops, np.float32(shares[index]), index == 0
-                    add(total, factors[rows], sizes[index], codes[rows], *options)
-                if total is not block:
-                    block[...] = total
+            terms = [
+                self._rows(record, share, matrix)
+                for record, share in zip(records, shares, strict=True)
+            ]
+            for index in range(0, len(terms), 2):
+                pair = terms[index : index + 2]
+                add(total, pair[0], pair[-1], self.bits, index == 0, len(pair) == 2)
+            if total is not matrix:
+                matrix[...] = total
+
+    def _rows(self, record: Array, share: float, matrix: Array) -> Rows:
+        signed, columns, codes = self._arrays(record, matrix)
+        middles = np.where(signed >> 15, self.tops[1], self.tops[0]).astype(np.float32) / 2
+        factors = ((signed & 0x7FFF).astype(np.int32) << 16).view(np.float32)
+        return codes, middles, factors * np.float32(share), _sizes_of(columns)
 
     def _arrays(self, record: Array, matrix: Array) -> tuple[Array, Array, Array]:
         factors, columns, codes = self.fields(record, *matrix.shape)
@@ -107,9 +110,10 @@ def _is_compiled(matrix: Array) -> bool:
 def _rehearse() -> None:
     codec = Levels(4)
     matrix = np.zeros((2, 4), np.float32)
-    factors, columns, codes = codec._arrays(np.zeros(codec.record_bytes(2, 4), np.uint8), matrix)
-    loops.encoder()(matrix, factors, columns, codes, codec.bits, codec.tops, codec.spacings)
-    loops.decoder()(matrix, factors, _sizes_of(columns), codes, codec.bits, codec.tops, _ONE, True)
+    record = np.zeros(codec.record_bytes(2, 4), np.uint8)
+    loops.encoder()(matrix, *codec._arrays(record, matrix), codec.bits, codec.tops, codec.spacings)
+    rows = codec._rows(record, 1.0, matrix)
+    loops.decoder()(matrix, rows, rows, codec.bits, True, True)
 
 
 def _encode(
@@ -149,21 +153,20 @@ def _encode(
 
 
 def _add_decoded(
-    total: Array,
-    factors: Array,
-    sizes: Array,
-    codes: Array,
-    bits: int,
-    tops: tuple[float, float],
-    share: np.float32,
-    is_first: bool,
+    total: Array, one: Rows, two: Rows, bits: int, is_first: bool, is_pair: bool
 ) -> None:
+    total[...] = _decoded(one, bits) if is_first else total + _decoded(one, bits)
+    if is_pair:
+        total += _decoded(two, bits)
+
+
+def _decoded(rows: Rows, bits: int) -> Array:
+    codes, middles, factors, sizes = rows
     parts = [codes >> shift & (1 << bits) - 1 for shift in range(0, 8, bits)]
-    values = np.concatenate(parts, axis=1)[:, : sizes.size].astype(np.float32)
-    values -= np.where(factors >> 15, tops[1], tops[0]).astype(np.float32)[:, None] / 2
-    values *= ((factors & 0x7FFF).astype(np.int32) << 16).view(np.float32)[:, None] * share
+    values: Array = np.concatenate(parts, axis=1)[:, : sizes.size] - middles[:, None]
+    values *= factors[:, None]
     values *= sizes
-    total[...] = values if is_first else total + values
+    return values
 
 
 def _sizes_of(columns: Array) -> Array:

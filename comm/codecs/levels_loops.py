@@ -7,11 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
+from typing import TypeAlias
 
 import numpy as np
 
 from ..compiled import compiled_once, use_wide_vectors
 from .codec import Array
+
+# A record to decode: the codes, middle code and factor of each row, and the sizes of the columns.
+Rows: TypeAlias = tuple[Array, Array, Array, Array]
 
 # Added to a divisor that may be zero; unlike a maximum, this keeps NaN everywhere.
 TINY = np.float32(2.0**-120)
@@ -118,31 +122,32 @@ def encoder() -> Callable[..., None]:
 
 
 def _add_decoded(
-    total: Array,
-    factors: Array,
-    sizes: Array,
-    codes: Array,
-    bits: int,
-    tops: tuple[float, float],
-    share: np.float32,
-    is_first: bool,
+    total: Array, one: Rows, two: Rows, bits: int, is_first: bool, is_pair: bool
 ) -> None:
+    """Takes two records at once, since a pass over the result costs more than decoding."""
     use_wide_vectors()
+    codes, middles, factors, sizes = one
+    other_codes, other_middles, other_factors, other_sizes = two
     n = codes.shape[1]
-    mask = np.int32((1 << bits) - 1)
-    for i in range(factors.size):
-        middle = np.float32(tops[factors[i] >> 15]) * _HALF
-        factor = np.int32((factors[i] & 0x7FFF) << 16).view(np.float32) * share
+    for i in range(len(total)):
+        middle = middles[i]
+        factor = factors[i]
+        other_middle = other_middles[i]
+        other_factor = other_factors[i]
         for place in range(8 // bits):
             # numba would shift in 64 bits, and test signed indexes for being negative.
-            field = np.int32(mask << bits * place)
+            field = np.int32((1 << bits) - 1 << bits * place)
             unit = _ONE / np.float32(1 << bits * place)
             start = np.uint64(place * n)
             for j in range(min(n, sizes.size - place * n)):
                 column = start + np.uint64(j)
                 level = np.float32(np.int32(codes[i, j] & field)) * unit - middle
                 value = level * factor * sizes[column]
-                total[i, column] = value if is_first else total[i, column] + value
+                level = np.float32(np.int32(other_codes[i, j] & field)) * unit - other_middle
+                other_value = level * other_factor * other_sizes[column]
+                before = total[i, column]
+                value = value if is_first else before + value
+                total[i, column] = value + other_value if is_pair else value
 
 
 def decoder() -> Callable[..., None]:

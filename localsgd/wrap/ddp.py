@@ -150,7 +150,6 @@ class Wrapper:
         """Call it after a backward pass that this wrapper has expected. Collective."""
         ddp, self.expects_pass, self._last = self.ddp, False, self._latest
         self.last_gradient = None
-        self.join_count = None
         self.forward_passes = 0
         # Every pass has the same parameters, so the hook of the last one is enough.
         if len(self._hooks) > 1 and not ddp.find_unused_parameters:
@@ -290,6 +289,7 @@ def intercept() -> None:
         if torch.is_grad_enabled() and (wrapper := WRAPPERS.get(id(ddp))) is not None:
             wrapper.first_forward_s = wrapper.first_forward_s or time.monotonic()
             wrapper.forward_passes += 1
+            wrapper.join_count = None
             if wrapper.passes is not None:
                 wrapper.passes.training.is_step_due = True
         return original(ddp, *inputs, **named)

@@ -5,6 +5,7 @@ known_gradients.py BITS HOSTS cpu|devices SITUATION...
 
 import sys
 import time
+from functools import partial
 from itertools import count, islice
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 
 sys.path.append(str(Path(__file__).parents[1]))
 from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
@@ -151,6 +153,47 @@ def sparse_embedding():
         assert layers[0].weight.grad.coalesce().indices().tolist() == [[*RANKS]]
         optimizer.step()
     RESULTS.extend(param.detach() for param in model.parameters())
+
+
+class Unusual(nn.Module):
+    """Weights of all kinds, each used twice, with a collective in the backward pass."""
+
+    def __init__(self):
+        super().__init__()
+        zeros = partial(torch.zeros, device=DEVICE)
+        weights = [zeros(40, 40, dtype=dtype) for dtype in (torch.cfloat, torch.half, torch.double)]
+        weights += [zeros(()), zeros(0, 4), zeros(1, 50, 30), zeros(4, 30, 50), zeros(50, 30).t()]
+        self.weights = nn.ParameterList([*weights, zeros(50, 60)[:, ::2].t()])
+
+    def forward(self, rank):
+        random = torch.Generator().manual_seed(rank)
+        total = torch.zeros((), device=DEVICE, requires_grad=True)
+        for weight in self.weights:
+            given = torch.randn(weight.shape, dtype=weight.dtype, generator=random).to(DEVICE)
+            term = checkpoint(torch.mul, weight, given, use_reentrant=False) + weight * given
+            total = total + term.real.sum().float()
+            total.register_hook(lambda _: dist.all_reduce(torch.zeros(1, device=DEVICE)))
+        return total
+
+
+def unusual_weights_of_two_models_in_two_passes():
+    exact = Unusual()
+    for rank in RANKS:
+        (2 * exact(rank) / len(RANKS)).backward()
+    models = [DistributedDataParallel(Unusual(), bucket_cap_mb=0.004) for _ in range(2)]
+    optimizers = [torch.optim.SGD(model.parameters(), 0.01) for model in models]
+    for _ in range(2):
+        for _ in range(2):
+            sum(model(RANK) for model in models).backward()
+        for model, optimizer in zip(models, optimizers, strict=True):
+            for weight, wanted in zip(model.parameters(), exact.parameters(), strict=True):
+                # Rounding normal values twice; one host's own gradient is off by 0.7 or more.
+                assert (weight.grad - wanted.grad).norm() <= {4: 0.2, 2: 0.5}[
+                    BITS
+                ] * wanted.grad.norm()
+                RESULTS.append(weight.grad.cpu())
+            optimizer.step()
+            optimizer.zero_grad()
 
 
 def costs():

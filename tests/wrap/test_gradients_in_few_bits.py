@@ -20,7 +20,12 @@ SITUATIONS = [
     ("bits", "hosts", "more"),
     [
         pytest.param(2, "2+1", [], marks=pytest.mark.main),
-        pytest.param(4, "1+1", ["compiled"], marks=pytest.mark.long),
+        pytest.param(
+            4,
+            "1+1",
+            ["compiled", "unusual_weights_of_two_models_in_two_passes"],
+            marks=pytest.mark.long,
+        ),
         pytest.param(4, "1+1+1", [], marks=pytest.mark.long),
     ],
 )
@@ -39,6 +44,17 @@ def test_a_killed_job_resumes_from_its_own_checkpoint_with_the_bits_of_an_unbrok
     wanted = [5, unbroken.result("result-0.pt")[1]]
     for rank in range(4):
         torch.testing.assert_close(resumed.result(f"result-{rank}.pt"), wanted, rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_the_reducer_follows_switches_between_all_settings(tmp_path):
+    settings = {3: {"bits": 4}, 6: {"bits": 8}, 9: {"bits": 2}, 12: {"period": 2}, 15: {"bits": 2}}
+    variables = {"LOCALSGD_WRAP": json.dumps({"settings": settings})}
+    run_forked([job := Job(["switches.py"], tmp_path, variables, "2+1")], wrapped=True)
+    for rank, local in enumerate([1.5, 1.5, 3]):
+        means = [2, 2, pytest.approx(2, rel=1 / 8), 2, local, 2]
+        for found in job.result(f"gradients-{rank}.pt").values():
+            assert found == [[mean, mean] for mean in means for _ in range(3)]
 
 
 def sharded(bits):

@@ -72,11 +72,11 @@ def in_memory_order(param: Tensor) -> Tensor:
     form = Form.of(param)
     grad = param.grad
     if grad is None or grad.is_conj() or not grad.permute(form.order).is_contiguous():
-        param.grad = torch.zeros_like(param)
+        param.grad = form.shaped(param.real.new_zeros(form.array_shape))
         if grad is not None:
             param.grad.copy_(grad)
     assert param.grad is not None
-    return flat_of(param.grad, param).view(form.array_shape)
+    return flat_of(param.grad, param.grad).view(form.array_shape)
 
 
 @contextmanager

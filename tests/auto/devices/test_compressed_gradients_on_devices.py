@@ -1,5 +1,7 @@
 """A device encodes and decodes gradients in 4 and 2 bits, and only messages reach the host."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
@@ -11,7 +13,14 @@ from localsgd.gradients.pieces import PIECE_VALUES, message_bytes
 from localsgd.torch import AutoSGD
 from localsgd.torch.arrays.forms import array_on
 from localsgd.torch.gradients.on_device import follow_codec, start_on_device
-from support.accelerator import SIM, on_connected_devices, on_cpu, on_devices, simulated
+from support.accelerator import (
+    SIM,
+    assert_same,
+    on_connected_devices,
+    on_cpu,
+    on_devices,
+    simulated,
+)
 from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
 
 pytestmark = pytest.mark.ci
@@ -109,3 +118,28 @@ def test_a_large_matrix_needs_the_memory_of_one_piece():
 
     (peak,) = on_devices(1, body)
     assert peak < 16 * PIECE_VALUES
+
+
+def test_unusual_weights_and_a_skipped_step_give_the_result_of_the_cpu():
+    def body(comm, device):
+        zeros = partial(torch.zeros, device=device)
+        weights = [zeros(40, 40, dtype=torch.cfloat), zeros(()), zeros(50, 30).t()]
+        model = nn.ParameterList([*weights, zeros(50, 60)[:, ::2].t(), zeros(40, 40).bfloat16()])
+        inner = torch.optim.SGD(model.parameters(), 1, foreach=False)
+        optimizer = AutoSGD(inner, model=model, comm=comm, settings={0: {"bits": 2}})
+        random = torch.Generator().manual_seed(comm.rank)
+        for step in range(3):
+            optimizer.zero_grad()
+            if step == comm.rank == 1:
+                optimizer.skip_step()
+                continue
+            for param in model:
+                param.grad = torch.randn(param.shape, dtype=param.dtype, generator=random).to(
+                    device
+                )
+            optimizer.step()
+        return [param.detach().cpu() for param in model]
+
+    first, second = on_devices(2, body, hosts="1+1")
+    assert all(map(torch.equal, first, second))
+    assert_same(first, on_cpu(2, body, hosts="1+1")[0])
