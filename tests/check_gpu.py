@@ -29,7 +29,9 @@ from torch import nn
 import localsgd
 import localsgd.torch as ours
 import simulated_device
+from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.device import link_for
+from localsgd.torch.gradients import levels
 from support.wrapped_jobs import PROGRAMS, SLOW_LINK, WRAP, assert_like_ddp, environment, results_in
 
 NO_GPU = 77
@@ -77,6 +79,23 @@ def line(name, steps):
     return f"{name:<26}" + "".join(f"{cell:>18}" for cell in cells)
 
 
+def codec_line(width, device):
+    """The time to encode a piece of gradients, and to decode it for two hosts."""
+    codec = Levels(4)
+    matrices = torch.randn(1, width // 4, width, device=device)
+    shape = matrices.shape[1:]
+    records = torch.empty(1, codec.record_bytes(*shape), dtype=torch.uint8, device=device)
+    seconds = []
+    for _ in range(9):
+        start = perf_counter()
+        levels.encode(codec, matrices, records.zero_())
+        for _ in range(2):
+            levels.decode(codec, records, 0.5, *shape)
+        torch.accelerator.synchronize()
+        seconds.append(perf_counter() - start)
+    return f"gradients in 4 bits take {1e9 * median(seconds) / matrices.numel():.2f} ns per value"
+
+
 def time_methods(width):
     """What each rank of the timed job does; it fails if the workers differ after a flush."""
     comm, device = ours.world(), ours.local_device()
@@ -98,7 +117,7 @@ def time_methods(width):
             values = b"".join(it.detach().cpu().numpy().tobytes() for it in model.parameters())
             comm.agree(sha256(values).hexdigest(), f"the parameters after {name}")
     if comm.rank == 0:
-        print(*lines, sep="\n")
+        print(*lines, codec_line(width, device), sep="\n")
 
 
 def wrap_is_like_ddp(kind):

@@ -52,8 +52,8 @@ class Net(nn.Module):
         return sum((weight * given).sum() for weight, given in pairs) * factor
 
 
-def start(dtype=torch.float32, unused_rows=0, **options):
-    model = DistributedDataParallel(Net(dtype, unused_rows), bucket_cap_mb=0.004, **options)
+def start(dtype=torch.float32, unused_rows=0, bucket_cap_mb=0.004, **options):
+    model = DistributedDataParallel(Net(dtype, unused_rows), bucket_cap_mb=bucket_cap_mb, **options)
     return model, torch.optim.SGD(model.parameters(), 0.01)
 
 
@@ -136,7 +136,7 @@ def overflow_on_one_rank():
 
 
 def compiled():
-    model, optimizer = start()
+    model, optimizer = start(bucket_cap_mb=25)
     forward = torch.compile(model, backend="aot_eager")
     for _ in range(3):
         forward().backward()

@@ -15,9 +15,10 @@ import numpy as np
 import optax
 import pytest
 
-from localsgd import Communicator, DiLoCo, LocalSGD, MismatchError, lr, run_threads
+from localsgd import AutoSGD, Communicator, DiLoCo, LocalSGD, MismatchError, lr, run_threads
 from localsgd.jax import Optax, _seen
 from support.pages import released_examples
+from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
 from support.watchdog import run_program
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "jax_digits.py"
@@ -320,3 +321,16 @@ def test_each_worker_draws_noise_of_its_own() -> None:
     assert len({moved for moved, _ in (*first, *second)}) == 6
     (alone,) = run_threads(1, work, [])
     assert alone[0] == first[0][0]
+
+
+def test_gradients_in_4_bits_have_the_formula() -> None:
+    def work(comm: Communicator) -> Any:
+        params = {"w": jnp.zeros((40, 37))}
+        model = Optax(params, optax.sgd(1.0), lambda params, x: (params["w"] * x).sum(), comm)
+        training = AutoSGD(model, comm=comm, settings={0: {"bits": 4}})
+        model.add_gradient(gradient_of(comm.rank))
+        training.step()
+        return -np.asarray(model.params["w"])
+
+    for mean in run_threads(2, work, hosts="1+1"):
+        assert_formula(mean, mean_by_hand([gradient_of(0), gradient_of(1)], [[0], [1]], 4))

@@ -1,5 +1,6 @@
 """A device encodes and decodes gradients in 4 and 2 bits, and only messages reach the host."""
 
+import time
 from functools import partial
 
 import numpy as np
@@ -10,20 +11,23 @@ from torch import nn
 from localsgd.comm.codecs.levels import Levels
 from localsgd.gradients.exchange import Exchange
 from localsgd.gradients.pieces import PIECE_VALUES, message_bytes
-from localsgd.torch import AutoSGD
+from localsgd.torch import AutoSGD, Survival
 from localsgd.torch.arrays.forms import array_on
 from localsgd.torch.gradients.on_device import follow_codec, start_on_device
 from support.accelerator import (
     SIM,
     assert_same,
+    device_of,
     on_connected_devices,
     on_cpu,
     on_devices,
-    simulated,
 )
 from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
+from support.watchdog import WAIT_S
 
 pytestmark = pytest.mark.ci
+# Ranks that are threads cannot share the thread that autograd has for a device.
+three_devices = pytest.mark.skipif(torch.accelerator.device_count() < 3, reason="needs 3 devices")
 
 SHAPES = [(40, 37), (11,), (40, 37), (130, 10)]
 
@@ -88,6 +92,7 @@ def train(comm, device):
     return copied
 
 
+@three_devices
 @pytest.mark.parametrize(
     ("run", "hosts", "stays_on_devices"),
     [
@@ -105,19 +110,21 @@ def test_auto_sgd_has_the_formula_also_with_weights_and_unused_parameters(
         assert sum(copied) == len(hosts.split("+")) * message_bytes(Levels(2), [*SHAPES, (2,)], 4)
 
 
-@simulated
 def test_a_large_matrix_needs_the_memory_of_one_piece():
-    # Otherwise queued kernels keep their tensors, which a GPU's allocator reuses.
-    SIM.configure(eager=True)
+    if SIM:
+        # Otherwise queued kernels keep their tensors, which a GPU's allocator reuses.
+        SIM.configure(eager=True)
 
     def body(comm, device):
         gradient = torch.ones(3 * PIECE_VALUES // 1024, 1024, device=device)
-        with SIM.counting() as used:
-            exchange_on_device(Exchange(comm, Levels(4)), [gradient])
-        return used["peak"]
+        torch.accelerator.reset_peak_memory_stats()
+        before = torch.accelerator.memory_allocated()
+        exchange_on_device(Exchange(comm, Levels(4)), [gradient])
+        return torch.accelerator.max_memory_allocated() - before
 
     (peak,) = on_devices(1, body)
-    assert peak < 16 * PIECE_VALUES
+    # Before a sum, CUDA also makes a copy in float64.
+    assert 0 < peak < (16 if SIM else 24) * PIECE_VALUES
 
 
 def test_unusual_weights_and_a_skipped_step_give_the_result_of_the_cpu():
@@ -143,3 +150,31 @@ def test_unusual_weights_and_a_skipped_step_give_the_result_of_the_cpu():
     first, second = on_devices(2, body, hosts="1+1")
     assert all(map(torch.equal, first, second))
     assert_same(first, on_cpu(2, body, hosts="1+1")[0])
+
+
+@three_devices
+def test_workers_stay_equal_while_one_of_a_host_is_lost_and_replaced():
+    def body(comm, device):
+        first_rank = -1 if comm.joining else comm.rank
+        device = device_of(1) if comm.joining else device
+        model = nn.ParameterList([torch.zeros(40, 37, device=device)])
+        inner = torch.optim.SGD(model.parameters(), 0.1)
+        optimizer = AutoSGD(inner, model=model, comm=comm, settings={0: {"bits": 4}})
+        survival = Survival(optimizer)
+        deadline_s = time.monotonic() + WAIT_S
+        is_replaced = False
+        while not is_replaced:
+            assert time.monotonic() < deadline_s
+            if (first_rank, optimizer.steps) == (1, 2):
+                raise KeyError
+            is_replaced = optimizer.steps > 2 and comm.size == 3
+            optimizer.zero_grad()
+            (model[0] * torch.tensor(gradient_of(comm.rank)).to(device)).sum().backward()
+            optimizer.step()
+        wanted = mean_by_hand([*map(gradient_of, range(3))], comm.topology.hosts, 4)
+        assert_formula(model[0].grad.cpu().numpy(), wanted)
+        return survival.joined, model[0].detach().cpu()
+
+    results = on_devices(3, body, hosts="2+1", fault_tolerant=True, respawn=True)
+    assert [joined for joined, _ in results] == [False, False, True]
+    assert all(weights.equal(results[0][1]) for _, weights in results)
