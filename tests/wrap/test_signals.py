@@ -1,6 +1,10 @@
 """A program's signal handlers under ``wrap``, while its hosts are at different steps."""
 
+import re
+from pathlib import Path
+
 import pytest
+from torch.distributed.run import get_args_parser
 
 from support.wrapped_jobs import run_signaled
 
@@ -40,3 +44,12 @@ def test_handlers_run_once_in_an_event_loop(tmp_path):
 def test_a_handler_may_call_the_one_that_it_has_replaced(tmp_path):
     (slow,), (fast,) = run_signaled(tmp_path, "chains")[0]
     assert slow == fast >= 7
+
+
+def test_the_manual_recommends_a_signal_that_torchrun_survives():
+    handled = get_args_parser().get_default("signals_to_handle")
+    if handled is None:
+        pytest.skip("this torchrun does not list its signals")
+    page = (Path(__file__).parents[2] / "docs/slurm.md").read_text()
+    (name,) = re.findall(r"With `srun torchrun`, use `--signal=(\w+)@", page)
+    assert f"SIG{name}" in handled and "SIGUSR1" not in handled
