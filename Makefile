@@ -110,6 +110,9 @@ bench: $(TORCH)/torch .venv-bench-mpich/ready ## Measure the speed of rounds (ro
 bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.two
 
+bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits (root)
+	$(TORCH)/bin/python -m benchmarks.gradients
+
 # It continues from the results in out/pace.
 bench-pace: $(TORCH)/peers ## Compare wrap with its peers at the pace of a GPU (root)
 	$(TORCH)/bin/python -m benchmarks.pace

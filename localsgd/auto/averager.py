@@ -19,7 +19,7 @@ from localsgd.auto.setting import Setting
 from localsgd.auto.states import Event, State
 from localsgd.auto.stopwatch import Stopwatch
 from localsgd.auto.switch import Switch
-from localsgd.checks import agreed_among, checked_number
+from localsgd.checks import agreed_among, checked_flag, checked_number
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
@@ -45,6 +45,7 @@ class AutoAverager(ModelAverager):
 
     Attributes:
         plan: its schedule, with the settings.
+        trainee: what the rule knows of model and optimizer.
         stopwatch: times steps for the next review.
         arguments: the beginning of the arguments in the line that it prints.
         switch: has the state of the training, and changes its setting.
@@ -79,6 +80,8 @@ class AutoAverager(ModelAverager):
             given = rehearsal(trainee, comm) if settings is None else checked_settings(settings)
             if given and trainee.inner == "other":
                 given = {step: it.plain if it.cautious else it for step, it in given.items()}
+            if checked_flag("synchronous", trainee.synchronous):
+                _check_synchronous(trainee, given or {})
             return share, given
 
         # The stages of a pipeline may have different dtypes.
@@ -90,11 +93,13 @@ class AutoAverager(ModelAverager):
         self.plan = plan = AutoSchedule(given, chooser, has_gradients=trainee.has_gradients)
         super().__init__(plan, comm, guard=guard)
         plan.meets_anyway, plan.verify, plan.moments = may_grow, self.guard.verify, moments
+        plan.is_rehearsal = settings is None and given is not None
+        self.trainee = trainee
         engine, state = self.engine, self.engine.state
         assert isinstance(engine.arrays, Streams)
         self._replicas = ReplicaCheck(comm)
         self._rule = InPhases(self, engine.arrays, plan.companions_due)
-        self.full_rate = FullRate(comm, plan, trainee, is_automatic=settings is None)
+        self.full_rate = FullRate(comm, plan, trainee)
         self.switch = Switch(plan, engine, self._rule, self.full_rate)
         self._policy = AutoPolicy(engine, plan, self.stopwatch, weakly(self._take_first_guess))
         state.declare("settings", Value(plan, "saved"))
@@ -234,9 +239,8 @@ class AutoAverager(ModelAverager):
         with self.stopwatch.waiting():
             at_full_rate = None if self.switch.is_held else self.full_rate.review(step)
         wanted = self.switch.wanted_after(step, arenas) or at_full_rate
-        if plan.compares_workers(step) and not self.uneven:
-            with self.stopwatch.paused():
-                self._replicas.compare(arenas, step)
+        if not self.uneven:
+            self._check_workers(arenas, step)
         if wanted is None or wanted == plan.setting:
             timed = nullcontext() if chooser is None else chooser.around(self.engine.rounds)
             with self.stopwatch.waiting(), timed:
@@ -253,6 +257,15 @@ class AutoAverager(ModelAverager):
         if chooser is not None and wanted is not None:
             chooser.report(step, plan.setting, self.line)
         return True
+
+    def _check_workers(self, arenas: Sequence[Arena], step: int) -> None:
+        if self.plan.checks_switch(step):
+            with self.stopwatch.paused():
+                if self._replicas.apart(arenas, step):
+                    self.equalize(arenas)
+        elif self.plan.compares_workers(step):
+            with self.stopwatch.paused():
+                self._replicas.compare(arenas, step)
 
     def _take_first_guess(self, setting: Setting) -> None:
         """Switches within a synchronous step, before its gradients are averaged."""
@@ -293,10 +306,29 @@ class AutoAverager(ModelAverager):
         return [f"AutoSGD with settings {self.plan.given!r} and {self.guard!r}"]
 
 
+def _check_synchronous(trainee: Trainee, given: Mapping[int, Setting]) -> None:
+    if not trainee.has_gradients:
+        raise ValueError(
+            "synchronous=True needs gradients that AutoSGD can average, got a sharded model: "
+            "run it under localsgd wrap --shard-per-host --synchronous"
+        )
+    for setting in given.values():
+        if setting.period is not None:
+            raise ValueError(
+                f"synchronous=True allows no setting with a period, got {setting}: leave one out"
+            )
+
+
 def _most_careful(trainee: Trainee, comm: Communicator) -> Trainee:
     """The same limits on all ranks, whose optimizers may have different groups. Collective."""
-    own = [trainee.momentum, trainee.has_fixed_momentum, trainee.has_mixed_groups]
-    momenta, fixed, mixed = zip(*comm.collect_ranks(own, label="the optimizers"), strict=True)
+    own = [trainee.momentum, trainee.has_fixed_momentum, trainee.has_mixed_groups, trainee.untested]
+    momenta, fixed, mixed, untested = zip(
+        *comm.collect_ranks(own, label="the optimizers"), strict=True
+    )
     return replace(
-        trainee, momentum=max(momenta), has_fixed_momentum=any(fixed), has_mixed_groups=any(mixed)
+        trainee,
+        momentum=max(momenta),
+        has_fixed_momentum=any(fixed),
+        has_mixed_groups=any(mixed),
+        untested=max(untested),
     )

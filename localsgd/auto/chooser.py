@@ -22,9 +22,21 @@ from localsgd.auto.inner import changes_in_words
 from localsgd.auto.measuring import CLEAR_S, ENOUGH_STEPS, Meter, Times
 from localsgd.auto.meetings import LABEL, MOST_STEPS, TIMED_S, Clock, Message, timed_steps
 from localsgd.auto.probes import Prober, Size
+from localsgd.auto.reasons import comparison
 from localsgd.auto.resources import Memory, Room
 from localsgd.auto.round_times import RoundTimes, steps_until_timed
-from localsgd.auto.rule import Costs, Trainee, caution, choose, excess_s, rounds_s, slow_link
+from localsgd.auto.rule import (
+    Costs,
+    Trainee,
+    best_gradients,
+    best_local,
+    caution,
+    choose,
+    excess_s,
+    rounds_s,
+    slow_link,
+    wait_s,
+)
 from localsgd.auto.setting import Setting, can_continue
 from localsgd.auto.siblings import Siblings
 from localsgd.auto.slow_worker import SLOW, SlowWorker
@@ -45,6 +57,8 @@ _HOPELESS_S = 0.1
 _HOPELESS_STEPS = 4
 # A first guess is corrected by only the last steps, since the first ones are slow.
 _LAPS_OF_GUESS = 12
+# A trial ignores its first steps, in which DDP arranges its buckets and memory is new.
+_UNTIMED_STEPS = 2
 # Reviews are this far apart, or so far that probes take a hundredth of the time.
 _INTERVAL_S = 30.0
 _INTERVAL_IN_PROBES = 100
@@ -64,7 +78,9 @@ def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None
     # A worker that joins must find the same settings as the others.
     if comm is not NON_MEMBER and not (comm.growable or comm.joining):
         trainee = trainee.among(comm.size, len(comm.topology.hosts))
-    return {0: choose(slow_link(trainee), trainee, 0.1)}
+    if trainee.synchronous:
+        return {0: Setting(bits=2)}
+    return {0: best_local(slow_link(trainee), trainee, 0.1)}
 
 
 def _steps_of_guess(guess: Setting) -> int:
@@ -78,6 +94,8 @@ class Chooser:
 
     Attributes:
         next_review: the step after which the workers compare their times.
+        guesses_gradients: whether a first guess must not be local, since the safeguards need to see
+            a step of the optimizer first.
     """
 
     def __init__(
@@ -90,6 +108,11 @@ class Chooser:
         self.meter = Meter(comm, stopwatch, trainee, waiting)
         self.stage = Stage.MEASURING
         self.next_review = 2
+        self.guesses_gradients = False
+        self._has_fallen_back = False
+        self._last_findings: Findings | None = None
+        # The last step that a review ignores.
+        self._untimed_step = 0
         self._clock = Clock()
         self._message: Message | None = None
         self._slow_worker = SlowWorker()
@@ -186,19 +209,22 @@ class Chooser:
 
             begin_s = self._comm.now()
             costs = replace(meter.exact_costs(size), step_s=computed_s * min(factors))
-            wait_s = costs.gradients_s(None, size.nbytes / size.values)
-            self._looks_again &= wait_s >= _HOPELESS_S
-            if wait_s < max(_HOPELESS_S, _HOPELESS_STEPS * computed_s):
+            exact_s = costs.gradients_s(None, size.nbytes / size.values)
+            self._looks_again &= exact_s >= _HOPELESS_S
+            if exact_s < max(_HOPELESS_S, _HOPELESS_STEPS * computed_s):
                 return None
 
             meter.costs = meter.with_estimate(costs, size, begin_s)
-            findings = self._findings(meter.costs, size)
+            findings = self._findings(meter.costs, size, synchronous=self.guesses_gradients)
             best = choose(findings.costs, findings.trainee, self._waiting)
             chosen = self._fitting(best, Setting(), findings, size, self._arenas)
         if chosen is not None:
             self.stage = Stage.FIRST_GUESS
             self._clock = Clock()
+            self._last_findings = findings
             self.next_review = step + _steps_of_guess(chosen)
+            if chosen.period is None:
+                self._plan_trial(step, chosen, findings)
         return chosen
 
     def end_look(self) -> None:
@@ -225,17 +251,21 @@ class Chooser:
         *,
         has_round: bool = False,
         may_fail: bool = False,
+        has_fallen_back: bool = False,
     ) -> Setting | None:
         """The setting from now on; None unless this is the first choice or a change. Collective.
 
         Args:
             has_round: whether one starts after this step, which a message can follow.
             may_fail: whether workers may be lost.
+            has_fallen_back: whether local steps have ended for good.
         """
+        self._has_fallen_back = has_fallen_back
         message, self._message = self._message, None
         if message is None:
             siblings = self._siblings() if self._clock.is_timed else self.meter.siblings
             most_laps = _LAPS_OF_GUESS if self.stage is Stage.FIRST_GUESS else MOST_STEPS
+            most_laps = min(most_laps, step - self._untimed_step)
             message = Message(self.meter.own_times(step, arenas, siblings, most_laps))
             # After a loss, only some workers might have a message that went in the background.
             if has_round and not (self._clock.is_timed or self._comm.growable or may_fail):
@@ -276,10 +306,13 @@ class Chooser:
             self._warn_once("slow worker", warning)
         findings = replace(self._findings_of_review(step, costs, times), is_late=is_late)
         self.meter.costs = costs
+        self._last_findings = findings
 
         before = self.stage
         self.stage, wanted = decide(before, current, findings)
         chosen = self._fitting(wanted, current, findings, times.size, arenas) or current
+        if chosen == current != wanted:
+            self.stage = Stage.SETTLED
         self._plan_after_review(step, current, chosen, findings, times)
         if self._comm.rank == self._comm.part == 0:
             log.debug(
@@ -300,9 +333,35 @@ class Chooser:
         clock = self._clock if self.has_chosen else Clock()
         return self.meter.later_costs(times, current, clock, probes=not self.is_provisional)
 
-    def _findings(self, costs: Costs, size: Size) -> Findings:
-        meter = self.meter
-        return Findings(costs.times(meter.load(size)), meter.trainee_of(size), self._waiting)
+    def _findings(self, costs: Costs, size: Size, *, synchronous: bool = False) -> Findings:
+        trainee = self.meter.trainee_of(size)
+        if synchronous or self._has_fallen_back:
+            trainee = replace(trainee, synchronous=True)
+        return Findings(costs.times(self.meter.load(size)), trainee, self._waiting)
+
+    def gradients_instead(self, step: int) -> Setting:
+        """The best gradients by the last review, for a fall-back after this step. Collective."""
+        costs = self.meter.costs
+        self._message = None
+        self.stage = Stage.CHECKING
+        if costs is None or self._size is None:
+            # Nothing was measured since a state was loaded.
+            self._clock = Clock()
+            self.next_review = step + ENOUGH_STEPS
+            self._untimed_step = step + _UNTIMED_STEPS
+            return Setting(bits=2 if len(self._comm.topology.hosts) > 1 else None)
+        size = Size(*max(self._comm.collect_ranks(self._size, label=LABEL)))
+        findings = self._last_findings = self._findings(costs, size, synchronous=True)
+        chosen = best_gradients(findings.costs, findings.trainee, self._waiting)
+        self._plan_trial(step, chosen, findings)
+        return chosen
+
+    def _plan_trial(self, step: int, setting: Setting, findings: Findings) -> None:
+        """Synchronous steps show their whole cost at once."""
+        pace_s = findings.costs.step_s + wait_s(setting, findings.costs, findings.trainee)
+        self._untimed_step = step + (_UNTIMED_STEPS if setting.bits else 0)
+        self.next_review = self._untimed_step + timed_steps(TIMED_S, pace_s)
+        self._clock = Clock()
 
     def _findings_of_review(self, step: int, costs: Costs, times: Times) -> Findings:
         laps = times.laps
@@ -342,27 +401,30 @@ class Chooser:
     ) -> Setting | None:
         """The setting, or the first alternative for which all hosts have the memory. Collective.
 
-        Its loops start to compile. If there is none, a warning says why.
+        Its loops start to compile. If local steps do not fit, a warning says why.
         """
         if wanted == current:
             return wanted
         memory = Memory(self._comm, size, Room.of(arenas), current)
-        for setting in alternatives(wanted, findings):
-            if memory.lack([setting]) is None:
-                self.prober.prepare_for(setting, size)
-                return setting
-        lack = memory.lack([wanted])
-        self._warn_once("memory", f"workers continue with {current.in_words}, since {lack}")
-        return None
+        fitting = (it for it in alternatives(wanted, findings) if memory.lack([it]) is None)
+        chosen = next(fitting, None)
+        if chosen is None or (wanted.period and not chosen.period):
+            lack = memory.lack([wanted])
+            words = (chosen or current).in_words
+            self._warn_once("memory", f"workers continue with {words}, since {lack}")
+        if chosen is not None:
+            self.prober.prepare_for(chosen, size)
+        return chosen
 
     def _plan_after_review(
         self, step: int, current: Setting, chosen: Setting, findings: Findings, times: Times
     ) -> None:
         step_s = findings.costs.step_s
+        if self.is_provisional and chosen.period is None:
+            self._plan_trial(step, chosen, findings)
+            return
         if self.is_provisional:
-            # Synchronous steps show their whole cost at once, and local ones only in a period.
-            steps = MOST_STEPS if chosen.period else timed_steps(2 * TIMED_S, step_s)
-            self.next_review = step + steps
+            self.next_review = step + MOST_STEPS
             self._clock = Clock()
             return
         pause_s = self.meter.probes_s + self._stall_s(chosen)
@@ -405,6 +467,8 @@ class Chooser:
                 f"step {step + 1} on workers use {setting.in_words}. "
                 f"{changes_in_words(setting)}To repeat this run:\n  {line}"
             )
+            if self._last_findings is not None and setting != Setting():
+                log.info(comparison(setting, self._last_findings))
         self._warn_once("network", self.prober.advice)
 
     def _warn_once(self, topic: str, message: str | None) -> None:
@@ -430,6 +494,7 @@ class Chooser:
     def resume(self, step: int) -> None:
         """Plans a review soon after a state was loaded, since the link may be another."""
         self.meter.forget()
+        self._untimed_step = 0
         self._clock = Clock()
         self._message = None
         if self.has_chosen:

@@ -32,14 +32,10 @@ class FullRate:
             safeguards provide this function.
     """
 
-    def __init__(
-        self, comm: Communicator, plan: AutoSchedule, trainee: Trainee, *, is_automatic: bool
-    ) -> None:
-        """Unless ``is_automatic``, the user has given the settings, and they stay as they are."""
+    def __init__(self, comm: Communicator, plan: AutoSchedule, trainee: Trainee) -> None:
         self._comm = comm
         self._plan = plan
         self._trainee = trainee
-        self._is_automatic = is_automatic
         self.is_needed = False
         self.sees_writes: Callable[[], bool | None] | None = None
 
@@ -65,7 +61,7 @@ class FullRate:
         return replace(wanted, continues=can_continue(current, wanted))
 
     def _lowers_rate(self, setting: Setting) -> bool:
-        return self._is_automatic and setting.lr_factor < 1
+        return self._plan.is_automatic and setting.lr_factor < 1
 
     def _is_due(self, step: int) -> bool:
         """Only when a round starts, since a message would wait for one that is running."""

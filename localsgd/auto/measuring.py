@@ -16,6 +16,7 @@ from localsgd.auto.round_times import RoundTimes
 from localsgd.auto.rule import Costs, Trainee
 from localsgd.auto.setting import Setting
 from localsgd.auto.siblings import Registration, Siblings
+from localsgd.auto.stages import FIRST_MARGIN
 from localsgd.auto.stopwatch import Laps, Stopwatch
 from localsgd.comm.contract import Communicator
 from localsgd.comm.cores import thread_count
@@ -26,6 +27,8 @@ ENOUGH_STEPS = 8
 CLEAR_S = 1.0
 # See ``Costs.reserve``; simulated rounds need none.
 _RESERVE = 0.3
+# See ``Costs.overlap``: at best it is the whole backward pass.
+_OVERLAP = 2 / 3
 # First steps that wait for more than this many times what a probe predicts are not believed.
 _MOST_CORRECTION = 4
 # With those of compression, probes take about this many times as long as the exact ones.
@@ -145,8 +148,22 @@ class Meter:
             costs = self.with_compression(self.exact_costs(times.size), times.size, begin_s)
             costs = replace(costs, averages=self.correction)
         # Probes miss what the codec takes from the pass, and that the last gradients come at once.
-        int8_wait_s = laps.wait_s if current.period is None else 0.0
-        return self.with_rounds(replace(costs, step_s=step_s, int8_wait_s=int8_wait_s), times)
+        waits = self._earlier_waits(costs, step_s, is_probed=probes)
+        if current.period is None and current.bits is not None:
+            waits[current.bits] = max(laps.wait_s, 1e-9)
+        # From local steps, a trial is expensive, so gradients must be better without any overlap.
+        overlap = 0.0 if current.period else _OVERLAP
+        costs = replace(costs, step_s=step_s, overlap=overlap).with_waits(waits)
+        return self.with_rounds(costs, times)
+
+    def _earlier_waits(self, costs: Costs, step_s: float, *, is_probed: bool) -> dict[int, float]:
+        """Those of trials, unless link or steps have changed since the last review."""
+        before = self.costs
+        if before is None:
+            return {}
+        pairs = (before.exact_s, costs.exact_s), (before.step_s, step_s)
+        has_changed = is_probed and any(max(pair) > FIRST_MARGIN * min(pair) for pair in pairs)
+        return {} if has_changed else before.waits
 
     def _of_exact_steps(self, step_s: float, wait_s: float, size: Size) -> Costs:
         """The link is probed only if they wait too long. Collective."""
@@ -157,12 +174,13 @@ class Meter:
         costs = self.with_compression(self.exact_costs(size), size, begin_s)
         predicted_s = self.load(size) * costs.gradients_s(None, size.nbytes / size.values)
         self.correction = wait_s / max(1e-9, predicted_s)
-        return replace(costs, step_s=step_s, averages=self.correction)
+        waits = self._earlier_waits(costs, step_s, is_probed=True)
+        return replace(costs, step_s=step_s, averages=self.correction).with_waits(waits)
 
     def exact_costs(self, size: Size) -> Costs:
         """Probes all that is sent exactly. Collective."""
         with self._stopwatch.preparing():
-            return self.prober.exact(size)
+            return replace(self.prober.exact(size), overlap=_OVERLAP)
 
     def with_compression(self, costs: Costs, size: Size, begin_s: float) -> Costs:
         """Ends probes that began at this time with those of compression. Collective."""
@@ -203,7 +221,13 @@ class Meter:
         inner = "other" if self.siblings.is_game else trainee.inner
         value_bytes = size.nbytes / size.values
         largest = size.largest / size.values
-        return replace(trainee, inner=inner, value_bytes=value_bytes, largest=largest)
+        return replace(
+            trainee,
+            inner=inner,
+            value_bytes=value_bytes,
+            largest=largest,
+            exact_share=size.exact / size.values,
+        )
 
     def _marked(self, step: int) -> tuple[int, float, float]:
         totals = self._stopwatch.timeline.read()

@@ -42,7 +42,9 @@ class AutoPolicy:
     def before_gradients(self, hold: Hold) -> None:
         """In the first steps of a process, avoids exact gradients that would take far too long."""
         chooser, counting = self._plan.chooser, self._counting
-        if chooser is None or self._plan.was_local or not chooser.looks_ahead:
+        if chooser is None or not chooser.looks_ahead:
+            return
+        if self._plan.was_local or self._plan.setting.bits:
             return
         counting.comm.progress[0] = counting.step + 1 - counting.jumped
         setting = hold(lambda: chooser.look_ahead(counting.step))

@@ -20,6 +20,7 @@ from localsgd.comm.log import log
 from localsgd.comm.reduction.fused import prepare
 from localsgd.engine import Companion, is_buffers
 from localsgd.engine.trial_rounds import trial_round
+from localsgd.gradients.pieces import matrix_shape
 from localsgd.outer.ramped import Ramped
 
 _LABEL = "a measurement of the link"
@@ -45,9 +46,6 @@ Task = Callable[[int], Callable[[], None]]
 class Devices(Protocol):
     """The devices on which a model is."""
 
-    def are_used(self) -> bool:
-        """Whether any rank has parameters on an accelerator. Collective."""
-
     def tasks(self) -> tuple[Task | None, Task | None]:
         """Copying to the host and back, and a mean over the devices' own link. Collective.
 
@@ -61,19 +59,23 @@ class Size(NamedTuple):
     Attributes:
         dtype: the name of its main dtype. Sizes often cross the slow link, so it is empty for
             float32 and bfloat16, which the bytes tell apart.
+        exact: the values that stay exact in gradients of 4 or 2 bits.
     """
 
     nbytes: int
     values: int
     largest: int
     dtype: str = ""
+    exact: int = 0
 
     @classmethod
     def of(cls, arenas: Sequence[Arena]) -> Size:
         sizes = [it.stop - it.start for arena in arenas for it in arena.layout.parts.values()]
         nbytes = sum(arena.layout.count * arena.dtype.itemsize for arena in arenas)
         _, dtype = max(((it.layout.count, it.dtype.name) for it in arenas), default=(0, ""))
-        size = cls(max(1, nbytes), max(1, sum(sizes)), max([1, *sizes]))
+        shapes = (shape for arena in arenas for shape in arena.layout.shapes)
+        exact = sum(math.prod(shape) for shape in shapes if not matrix_shape(shape))
+        size = cls(max(1, nbytes), max(1, sum(sizes)), max([1, *sizes]), exact=exact)
         return size if _dtype_of(size).name == dtype else size._replace(dtype=dtype)
 
 
@@ -110,10 +112,6 @@ class Prober:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-
-    def is_on_devices(self) -> bool:
-        """Collective."""
-        return self.devices is not None and self.devices.are_used()
 
     def exact(self, size: Size) -> Costs:
         """The costs of all that is sent exactly; that of a step is 0. Collective."""

@@ -104,7 +104,7 @@ class Memory:
                     return (
                         f"the rounds of AutoSGD need {size_in_words(wanted)} more memory on the "
                         f"{place} of rank {rank}, which has {size_in_words(free)} free: give the "
-                        "job more memory, or pass settings={} to train synchronously"
+                        "job more memory, or pass synchronous=True to train without rounds"
                     )
         return None
 
@@ -112,7 +112,7 @@ class Memory:
         size, room = self._size, self._room
         if setting.period is None:
             # A new reducer has the whole model in one bucket, which each rank copies to encode it.
-            return ranks * size.nbytes if setting.bits and not room.is_in_place else 0
+            return ranks * size.nbytes if setting.bits == 8 and not room.is_in_place else 0
         copies = ranks
         if self._is_divided(setting):
             # A rank's part of each fragment may lie at another place in its buffer.

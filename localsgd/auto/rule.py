@@ -1,10 +1,11 @@
 """The rule by which ``AutoSGD`` and ``localsgd plan`` choose how to synchronize.
 
-It takes the mildest setting with which workers wait for at most a given share of the time:
+Exact gradients stay while workers wait for at most a given share of the time. Beyond that, it takes
+the setting with the least expected time to the loss, (step + waiting) / efficiency, among:
 
-1. exact gradients in every step, as DDP;
-2. gradients in 8 bits, which has no measurable effect on the loss;
-3. local steps with compressed rounds, which run in the background if that allows a shorter period.
+1. gradients in 8, 4 or 2 bits, which leave the program's training as it is;
+2. local steps with compressed rounds, which must promise a tenth less. Their period is the shortest
+   that waits for that share, and rounds run in the background if that allows a shorter one.
 
 A step of delay costs about as much loss as three more steps in the period, and each fragment's
 rounds take processor time. So the rule minimizes ``period + 3 · delay + fragments``, plus a penalty
@@ -18,17 +19,18 @@ and the kind of that optimizer, within limits that keep a stable training stable
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
+from localsgd.auto.efficiency import efficiency
 from localsgd.auto.setting import Setting, lowered
 
 # "optax" stands for its Adam and Muon, of which only the rate can be changed.
 Inner: TypeAlias = Literal["adam", "muon", "optax", "sgd", "other"]
 
-# Local steps cost some loss and processor time, so a small saving is not worth them.
-_TOLERANCE_OF_GRADIENTS = 2
+# Local steps change the program, so they may take at most this share of the time of gradients.
+WORTH_A_CHANGE = 0.9
 # Shorter periods bear almost no outer momentum, and so do not lower the loss.
 SHORTEST_PERIOD = 8
 USUAL_MOMENTUM = 0.9
@@ -89,12 +91,14 @@ class Costs:
         copy_s: copying the model from a device to the host and back, which all else needs.
         state_s, buffers_s: an exact average of the optimizer state that rounds carry, and of the
             buffers. Training waits for both.
-        int8_wait_s: how long steps with gradients in 8 bits have waited; 0 if none were timed.
+        int8_wait_s, int4_wait_s, int2_wait_s: how long steps with gradients in so many bits have
+            waited; 0 if none were timed.
         round_factor: how many times as long as predicted real rounds have taken.
         handling_s: the training thread's own work for the rounds of a period.
         reserve: for all that varies or is not timed. Rounds are planned to be longer by this share,
             at most of a step, and local steps to wait less by it.
         copy_share: the share of the model that a rank copies in a compressed round.
+        overlap: the share of a step behind which gradients in 4 or 2 bits may be sent.
     """
 
     step_s: float
@@ -111,6 +115,19 @@ class Costs:
     handling_s: float = 0.0
     reserve: float = 0.0
     copy_share: float = 1.0
+    int4_wait_s: float = 0.0
+    int2_wait_s: float = 0.0
+    overlap: float = 0.0
+
+    @property
+    def waits(self) -> dict[int, float]:
+        """By bits, how long the compressed gradients have waited that were timed."""
+        waits = {8: self.int8_wait_s, 4: self.int4_wait_s, 2: self.int2_wait_s}
+        return {bits: wait_s for bits, wait_s in waits.items() if wait_s}
+
+    def with_waits(self, waits: Mapping[int, float]) -> Costs:
+        int8_s, int4_s, int2_s = (waits.get(bits, 0.0) for bits in (8, 4, 2))
+        return replace(self, int8_wait_s=int8_s, int4_wait_s=int4_s, int2_wait_s=int2_s)
 
     def times(self, load: float) -> Costs:
         """The costs on a link that carries so many times the bytes of this model."""
@@ -122,7 +139,7 @@ class Costs:
         return replace(found, copy_s=load * self.copy_s, buffers_s=load * self.buffers_s)
 
     def gradients_s(self, bits: int | None, value_bytes: float) -> float:
-        """How long a synchronous step waits."""
+        """How long a step waits for an all-reduce of its gradients."""
         if bits is None:
             exact_s = self.round_s(None, value_bytes) if self.direct_s is None else self.direct_s
             return self.averages * exact_s
@@ -163,6 +180,9 @@ class Trainee:
         has_sgd: whether one of several optimizers is SGD, whatever their kind is together.
         has_mixed_groups: whether parameters that rounds do not share have their rate in common with
             others. Outer momentum cannot make up for changes of their steps.
+        exact_share: the share of the values that stay exact in gradients of 4 or 2 bits.
+        synchronous: whether local steps are ruled out.
+        untested: the name of an optimizer with which local steps were not tested; empty for none.
     """
 
     inner: Inner = "adam"
@@ -176,6 +196,9 @@ class Trainee:
     has_fixed_momentum: bool = False
     has_mixed_groups: bool = False
     has_sgd: bool = False
+    exact_share: float = 0.0
+    synchronous: bool = False
+    untested: str = ""
 
     def among(self, workers: int, hosts: int) -> Trainee:
         """This trainee in a job of this size."""
@@ -190,28 +213,91 @@ def choose(
     fragments: Sequence[int] = (1, 2, 4, 8),
     in_background: bool = True,
 ) -> Setting:
-    """The mildest setting with which workers wait for at most the share ``waiting`` of the time.
+    """The setting with the least expected time to the loss.
 
     Args:
+        waiting: the share of the time that exact gradients, and rounds, may make workers wait.
         fragments, in_background: the numbers of fragments to try, and whether to try a delay.
 
     >>> print(choose(Costs(step_s=1, exact_s=0.05, compressed_s=0.01), Trainee(), 0.1))
     dict()
-    >>> print(choose(Costs(step_s=1, exact_s=0.4, compressed_s=0.03), Trainee(), 0.1))
-    dict(bits=8)
+    >>> print(choose(Costs(step_s=1, exact_s=2, compressed_s=0.03), Trainee(), 0.1))
+    dict(bits=2)
     >>> choose(Costs(step_s=1, exact_s=100, compressed_s=7, latency_s=0.4), Trainee(), 0.1).in_words
     'a round in 2 bits every 8 steps in the background'
     """
-    allowed_s = costs.step_s * waiting / (1 - waiting)
+    gradients = best_gradients(costs, trainee, waiting)
+    if trainee.synchronous or wait_s(Setting(), costs, trainee) <= _allowed_s(costs, waiting):
+        return gradients
+    if trainee.untested and wait_s(gradients, costs, trainee) <= costs.step_s:
+        return gradients
+    local = best_local(costs, trainee, waiting, fragments=fragments, in_background=in_background)
+    limit_s = WORTH_A_CHANGE * time_to_loss(gradients, costs, trainee)
+    return local if time_to_loss(local, costs, trainee) <= limit_s else gradients
+
+
+def time_to_loss(setting: Setting, costs: Costs, trainee: Trainee) -> float:
+    """The seconds in which a setting is expected to make the progress of one step of DDP."""
+    return (costs.step_s + wait_s(setting, costs, trainee)) / efficiency(setting, trainee.workers)
+
+
+def wait_s(setting: Setting, costs: Costs, trainee: Trainee) -> float:
+    """How long a step waits on average: as it was timed, or else by the probes."""
+    bits = setting.bits
+    if setting.period is not None:
+        fragment_s = _fragment_s(replace(costs, reserve=0.0), trainee, bits, setting.fragments)
+        return _exposed_s(costs, fragment_s, setting.fragments, setting.delay) / setting.period
+    if bits in costs.waits:
+        return costs.waits[bits]
+    if bits is None or bits == 8:
+        return costs.gradients_s(bits, trainee.value_bytes)
+    hidden_s = costs.overlap * costs.step_s
+    other = 2 if bits == 4 else 4
+    if other in costs.waits:
+        # Both have the same codec and overlap, so only their bytes differ.
+        hidden_s = _exchange_s(costs, trainee, other) - costs.waits[other]
+    return max(0.0, _exchange_s(costs, trainee, bits) - hidden_s)
+
+
+def best_gradients(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
+    """Exact ones if they wait little enough; otherwise those with the least time to the loss."""
+    can_compress = costs.compressed_s is not None and trainee.has_gradients
+    if not can_compress or wait_s(Setting(), costs, trainee) <= _allowed_s(costs, waiting):
+        return Setting()
+    fewer_bits = (bits for bits in (4, 2) if _exchanged_bytes(trainee, bits) < 1)
+    settings = (Setting(bits=bits) for bits in (None, 8, *fewer_bits))
+    return min(settings, key=lambda setting: time_to_loss(setting, costs, trainee))
+
+
+def _allowed_s(costs: Costs, waiting: float) -> float:
+    return costs.step_s * waiting / (1 - waiting)
+
+
+def _exchanged_bytes(trainee: Trainee, bits: int) -> float:
+    """For a value in 4 or 2 bits, in an all-reduce with as much traffic: each host sends to all."""
+    value_bytes = trainee.exact_share * trainee.value_bytes + (1 - trainee.exact_share) * bits / 8
+    return value_bytes * (trainee.hosts or 2) / 2
+
+
+def _exchange_s(costs: Costs, trainee: Trainee, bits: int) -> float:
+    """How long the link takes for a step's gradients in 4 or 2 bits."""
+    share = _exchanged_bytes(trainee, bits) / trainee.value_bytes
+    # They make one trip, where a round makes two.
+    once_s = costs.latency_s / 2 + share * max(0.0, costs.exact_s - costs.latency_s)
+    return max(1, math.floor(costs.averages)) * once_s
+
+
+def best_local(
+    costs: Costs,
+    trainee: Trainee,
+    waiting: float,
+    *,
+    fragments: Sequence[int] = (1, 2, 4, 8),
+    in_background: bool = True,
+) -> Setting:
+    """The mildest local steps that wait little enough; the arguments are those of ``choose``."""
+    allowed_s = _allowed_s(costs, waiting)
     compresses = costs.compressed_s is not None
-    of_gradients = {
-        bits: costs.gradients_s(bits, trainee.value_bytes)
-        for bits in ((None, 8) if compresses and trainee.has_gradients else (None,))
-    }
-    for limit_s in (allowed_s, _TOLERANCE_OF_GRADIENTS * allowed_s):
-        for bits, wait_s in of_gradients.items():
-            if wait_s <= limit_s:
-                return Setting(bits=bits)
     planned_s = (1 - costs.reserve) * allowed_s
     found = (
         setting

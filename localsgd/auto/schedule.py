@@ -26,6 +26,7 @@ class AutoSchedule:
         past: those so far; the last is the current one.
         given: those that the program has passed; None if ``chooser`` makes them.
         chooser: measures and chooses; None if settings were given, and with one worker.
+        is_rehearsal: whether ``given`` only stands for the choice on a slow link.
         streaming: the rounds of the current setting.
         meets_anyway: whether workers also meet now and then in synchronous training.
         has_gradients: whether synchronous steps can average gradients, instead of parameters.
@@ -36,6 +37,7 @@ class AutoSchedule:
 
     streaming: Streaming
     meets_anyway = False
+    is_rehearsal = False
     reset_after = 0
     verify: Schedule | None = None
     moments: Companion | None = None
@@ -50,6 +52,11 @@ class AutoSchedule:
     @property
     def setting(self) -> Setting:
         return self.past[max(self.past)]
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the user has left the settings to the rule."""
+        return self.given is None or self.is_rehearsal
 
     @property
     def period(self) -> int:
@@ -87,6 +94,12 @@ class AutoSchedule:
         starts = [start for start in self.given if start <= step]
         return self.given[max(starts)] if starts else Setting()
 
+    def given_fallback(self, step: int) -> Setting | None:
+        """As ``given_after``, but only gradients, from a setting that ``equalizes`` on."""
+        begun = [setting for start, setting in (self.given or {}).items() if start <= step]
+        is_back = any(setting.equalizes for setting in begun) and begun[-1].period is None
+        return begun[-1] if is_back else None
+
     def add(self, step: int, setting: Setting) -> None:
         """Makes a setting the current one."""
         # The step may have been set back, by loading a state without the averager's.
@@ -113,9 +126,16 @@ class AutoSchedule:
 
     def compares_workers(self, step: int) -> bool:
         """Whether a sample of their parameters is checked after this step."""
-        # The program may have a copy of the weights that a switch could not make equal.
-        is_after_switch = step == self.streaming.warmup_steps + _PERIOD_AFTER_LOCAL_STEPS
-        return (is_compared(step) or is_after_switch) and self.keeps_equal
+        is_last_check = step == self.streaming.warmup_steps + _PERIOD_AFTER_LOCAL_STEPS
+        return (is_compared(step) or is_last_check) and self.keeps_equal
+
+    def checks_switch(self, step: int) -> bool:
+        """Whether workers that differ after this step take their mean again.
+
+        A program that has undone rounds, as by a trust region, also undoes a part of that mean.
+        """
+        is_recent = step < self.streaming.warmup_steps + _PERIOD_AFTER_LOCAL_STEPS
+        return is_recent and self.was_local and self.keeps_equal
 
     def meets_in_synchronous_step(self, step: int) -> bool:
         """Whether buffers are averaged, and workers may join, after this step without a round."""
@@ -151,6 +171,7 @@ class AutoSchedule:
             self.streaming.due(step)
             or self.meets_in_synchronous_step(step)
             or self.compares_workers(step)
+            or self.checks_switch(step)
             or (self.verify is not None and self.keeps_equal and self.verify.due(step))
         )
 

@@ -8,7 +8,11 @@
 | settled | all of these | settled | doubting |
 | doubting | the same | settled | a change, if the doubt has lasted |
 
-So on a steady link the first setting is corrected at most once. Late rounds need no second review,
+Compressed gradients that have not been timed are a trial: they lead to checking, and are then
+replaced whenever another setting is better, which costs nothing. The rule expects the best of an
+untimed one, so it tries each that could win, and no other.
+
+On a steady link, local steps are corrected at most once. Late rounds need no second review,
 and while a sampler still shortens the steps, the choice is checked again.
 """
 
@@ -17,7 +21,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from localsgd.auto.rule import Costs, Trainee, choose, excess_s, still_suits
+from localsgd.auto.rule import (
+    WORTH_A_CHANGE,
+    Costs,
+    Trainee,
+    best_gradients,
+    best_local,
+    choose,
+    excess_s,
+    still_suits,
+    time_to_loss,
+)
 from localsgd.auto.setting import Setting
 
 # How long a setting must stay unsuitable before it changes.
@@ -72,6 +86,27 @@ class Findings:
 def decide(stage: Stage, current: Setting, findings: Findings) -> tuple[Stage, Setting]:
     """The stage and the setting after a review."""
     best = _best(current, findings)
+    if current.period is not None and findings.trainee.synchronous:
+        # The setting is from a checkpoint.
+        return Stage.CHECKING, best
+    if stage in (Stage.FIRST_GUESS, Stage.CHECKING) and _is_compressed(current):
+        needs_check = best.period is not None or findings.is_balancing
+        stage = Stage.CHECKING if needs_check else Stage.SETTLED
+        chosen = best
+    else:
+        stage, chosen = _keep_or_replace(stage, current, best, findings)
+    if chosen != current and _is_compressed(chosen) and chosen.bits not in findings.costs.waits:
+        stage = Stage.CHECKING
+    return stage, chosen
+
+
+def _is_compressed(setting: Setting) -> bool:
+    return setting.period is None and setting.bits is not None
+
+
+def _keep_or_replace(
+    stage: Stage, current: Setting, best: Setting, findings: Findings
+) -> tuple[Stage, Setting]:
     if stage is Stage.MEASURING:
         needs_check = best != Setting() or findings.are_unlike or findings.is_balancing
         return Stage.CHECKING if needs_check else Stage.SETTLED, best
@@ -108,6 +143,12 @@ def _best(current: Setting, findings: Findings) -> Setting:
 
 
 def _suits(current: Setting, best: Setting, findings: Findings, margin: float) -> bool:
+    if current.period is None and best.period is None:
+        now_s, best_s = (
+            time_to_loss(it, findings.costs, findings.trainee) for it in (current, best)
+        )
+        if best_s < WORTH_A_CHANGE * now_s:
+            return False
     if still_suits(current, findings.costs, findings.trainee, findings.waiting, margin):
         return True
     loses_momentum = current.outer_momentum > 0 and not best.outer_momentum
@@ -124,14 +165,14 @@ def _is_almost_as_mild(setting: Setting, best: Setting) -> bool:
 
 
 def alternatives(chosen: Setting, findings: Findings) -> list[Setting]:
-    """A choice, and what to try if it lacks memory: more fragments, then rounds without a delay."""
+    """A choice, and what to try if it lacks memory: more fragments, no delay, then gradients."""
     if chosen.period is None:
         return [chosen]
     arguments = findings.costs, findings.trainee, findings.waiting
     counts = [factor * chosen.fragments for factor in (2, 4, 8)]
-    smaller = [choose(*arguments, fragments=[count]) for count in counts]
+    smaller = [best_local(*arguments, fragments=[count]) for count in counts]
     blocking = [
-        choose(*arguments, fragments=[count], in_background=False)
+        best_local(*arguments, fragments=[count], in_background=False)
         for count in (chosen.fragments, counts[-1])
     ]
-    return [chosen, *smaller, *blocking]
+    return [chosen, *smaller, *blocking, best_gradients(*arguments)]

@@ -89,18 +89,23 @@ class Switch:
             return self._given_after(step)
         has_round = bool(plan.setting.period and plan.streaming.leaving(step))
         chosen = plan.chooser.review(
-            step, plan.setting, arenas, has_round=has_round, may_fail=self._may_fail
+            step,
+            plan.setting,
+            arenas,
+            has_round=has_round,
+            may_fail=self._may_fail,
+            has_fallen_back=self._state is State.FALLEN_BACK,
         )
         return None if chosen is None else self._with_one_model(self._full_rate.instead_of(chosen))
 
     def _is_reviewed(self, step: int) -> bool:
-        if self._is_held or self._state is State.FALLEN_BACK:
-            return False
-        return self._plan.is_reviewed(step)
+        return not self._is_held and self._plan.is_reviewed(step)
 
     def _given_after(self, step: int) -> Setting | None:
-        if self._is_held or self._state is State.FALLEN_BACK:
+        if self._is_held:
             return None
+        if self._state is State.FALLEN_BACK:
+            return self._plan.given_fallback(step)
         given = self._plan.given_after(step)
         return None if given is None else self._full_rate.instead_of(given)
 
@@ -119,7 +124,7 @@ class Switch:
         event = self._event_of(setting)
         if event is Event.LOCAL_STEPS and not self.allows_local_steps(step):
             event = Event.HARM
-            setting = self._fallback()
+            setting = self._fallback(step)
 
         if event is Event.CONTINUE:
             self._phases.land_all(arenas, along, step)
@@ -129,7 +134,7 @@ class Switch:
             plan.add(step, setting)
         else:
             if self._engine.arrays.begun and not plan.keeps_equal:
-                self._phases.end_phase(arenas, along, step)
+                self._end_rounds(setting, step, arenas, along)
             plan.add(step, setting)
             self.arrange(step)
             # The program may train other parameters by the time that the setting begins.
@@ -143,12 +148,23 @@ class Switch:
     def fall_back(self) -> None:
         """Ends local steps for good. Their rounds must have been dropped."""
         self.report(Event.HARM)
-        self.to(self._fallback(), self._engine.counting.step)
+        step = self._engine.counting.step
+        self.to(self._fallback(step), step)
 
     def restart(self) -> None:
         """Starts the current setting again. Its rounds must have been dropped."""
         self.arrange(self._engine.counting.step)
         self.report(Event.LOCAL_STEPS if self._plan.setting.period else Event.GRADIENTS)
+
+    def _end_rounds(
+        self, following: Setting, step: int, arenas: Sequence[Arena], along: Sequence[Companion]
+    ) -> None:
+        if not following.equalizes:
+            self._phases.end_phase(arenas, along, step)
+            return
+        # As before a fall-back, so that its logged line repeats it.
+        self._engine.trained.reset()
+        self._phases.equalize(arenas)
 
     def _event_of(self, setting: Setting) -> Event:
         if setting.period is None:
@@ -157,8 +173,13 @@ class Switch:
             return Event.CONTINUE
         return Event.LOCAL_STEPS
 
-    def _fallback(self) -> Setting:
-        return self._with_one_model(Setting())
+    def _fallback(self, step: int) -> Setting:
+        """The best gradients; exact ones if the settings were given."""
+        plan = self._plan
+        if plan.chooser is not None:
+            return self._with_one_model(plan.chooser.gradients_instead(step))
+        default = Setting(bits=2 if plan.is_rehearsal else None)
+        return self._with_one_model(plan.given_fallback(step) or default)
 
     def _with_one_model(self, setting: Setting) -> Setting:
         """Only a given setting may leave each worker its own optimizer state."""

@@ -67,6 +67,7 @@ def wrap(
     waiting: float | None,
     shard_per_host: bool,
     debug: bool,
+    synchronous: bool,
 ) -> None:
     """Run COMMAND, which trains with DDP, with AutoSGD instead.
 
@@ -77,7 +78,14 @@ def wrap(
     The program needs no changes. Put `localsgd wrap` before the command on every machine. Signals,
     terminal and exit code are those of COMMAND.
     """
-    wrapped(command, settings, waiting, shard_per_host=shard_per_host, debug=debug)
+    wrapped(
+        command,
+        settings,
+        waiting,
+        shard_per_host=shard_per_host,
+        debug=debug,
+        synchronous=synchronous,
+    )
 
 
 @localsgd.command(cls=OneLine, params=[*PLACEMENT, *JOB, *OPTIONS], context_settings=_COMMAND_LAST)

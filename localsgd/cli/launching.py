@@ -75,6 +75,7 @@ def launched(options: JobOptions) -> int:
                 python_path,
                 shard_per_host=options.shard_per_host,
                 debug=options.debug,
+                synchronous=options.synchronous,
             )
         )
     if options.door is not None:
@@ -138,6 +139,8 @@ def _check_wrap(options: JobOptions, *, has_unknown_hosts: bool) -> None:
     if not options.wrap:
         if options.settings is not None or options.waiting is not None or options.shard_per_host:
             raise Misused("--settings, --waiting and --shard-per-host must come with --wrap")
+        if options.synchronous:
+            raise Misused("--synchronous must come with --wrap: give AutoSGD synchronous=True")
         if options.debug:
             raise Misused(
                 "--debug must come with --wrap: in your own program, call "

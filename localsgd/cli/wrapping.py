@@ -80,13 +80,18 @@ OPTIONS = [
     click.Option(
         ["--settings"],
         callback=_checked,
-        help="AutoSGD's settings, as a run logs them; {} is synchronous. Default: measured.",
+        help="AutoSGD's settings, as a run logs them; {} is exact DDP. Default: measured.",
     ),
     click.Option(
         ["--waiting"],
         type=float,
         callback=_checked,
         help="Share of the time that workers may wait for the network. Default: 0.1.",
+    ),
+    click.Option(
+        ["--synchronous"],
+        is_flag=True,
+        help="Only compress gradients: no local steps, so the training stays the program's own.",
     ),
     click.Option(
         ["--shard-per-host"],
@@ -108,9 +113,16 @@ def wrap_variables(
     *,
     shard_per_host: bool = False,
     debug: bool = False,
+    synchronous: bool = False,
 ) -> dict[str, str]:
     """The variables with which every Python replaces DDP, given the ``PYTHONPATH`` so far."""
-    flags = {"shard_per_host": shard_per_host or None, "debug": debug or None}
+    if synchronous and any(setting.get("period") for setting in (settings or {}).values()):
+        raise Misused("--synchronous allows no --settings with a period: leave one of them out")
+    flags = {
+        "synchronous": synchronous or None,
+        "shard_per_host": shard_per_host or None,
+        "debug": debug or None,
+    }
     options = {"settings": settings, "waiting": waiting, **flags}
     return {
         WRAP: json.dumps({name: value for name, value in options.items() if value is not None}),
@@ -138,6 +150,7 @@ def wrapped(
     *,
     shard_per_host: bool = False,
     debug: bool = False,
+    synchronous: bool = False,
 ) -> NoReturn:
     """Replaces this process by a command, in which every Python replaces DDP.
 
@@ -153,7 +166,12 @@ def wrapped(
             remedy = f"set variables first, as in: {name} localsgd wrap …"
         raise LaunchError(f"{name}: no such program; {remedy}")
     variables = wrap_variables(
-        settings, waiting, os.environ.get("PYTHONPATH"), shard_per_host=shard_per_host, debug=debug
+        settings,
+        waiting,
+        os.environ.get("PYTHONPATH"),
+        shard_per_host=shard_per_host,
+        debug=debug,
+        synchronous=synchronous,
     )
     watch_for_unwrapped(_SITECUSTOMIZE)
     # Python ignores these signals, and the command would inherit that.

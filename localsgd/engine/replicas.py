@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from itertools import compress
 
 import numpy as np
 
@@ -55,33 +56,36 @@ class ReplicaCheck:
         Returns:
             Whether they differ, but only by rounding.
         """
+        apart = self.apart(arenas, step)
+        if apart and not self._has_warned and self._comm.rank == 0:
+            self._has_warned = True
+            log.warning(
+                f"the workers' parameters differ {f'after step {step}' if step else 'at the start'}"
+                f", where they must be equal: {apart[0]!r} and {len(apart) - 1} others. So each "
+                "worker trains another model. If the program loads weights or an optimizer's "
+                "state, every host needs the file; or use Checkpoints, which sends it"
+            )
+        return apart == []
+
+    def apart(self, arenas: Sequence[Arena], step: int) -> list[str] | None:
+        """The parameters that differ by more than rounding; None if no bit differs. Collective."""
         comm, names, samples, tolerances = self._comm, list[str](), [], []
         if comm.size == 1 or len(comm.ranks_of(0)) > 1:
-            return False
+            return None
         for arena in arenas:
             for name, values in arena.sampled(_SAMPLES).items():
                 names.append(name)
                 samples.append(np.resize(values, _SAMPLES))
                 tolerances.append(_TOLERANCE if values.itemsize > 2 else _TOLERANCE_16_BITS)
         if not names:
-            return False
+            return None
         # Other checks report NaN and infinity.
         with np.errstate(all="ignore"):
             own = np.array([np.real(it).astype(np.float32) for it in samples])
             label = f"comparing workers after step {step}"
             if len(set(comm.collect(digest_of(own)[:8], label=label))) == 1:
-                return False
+                return None
             ends = np.stack([own, -own])
             comm.allreduce(ends.reshape(-1), "max", label=label)
             apart = ends.sum(axis=0).max(axis=1) > np.abs(ends).max(axis=(0, 2)) * tolerances
-        apart &= [name not in self.may_differ for name in names]
-        if apart.any() and not self._has_warned and comm.rank == 0:
-            self._has_warned = True
-            log.warning(
-                f"the workers' parameters differ {f'after step {step}' if step else 'at the start'}"
-                f", where they must be equal: {names[int(apart.argmax())]!r} and "
-                f"{int(apart.sum()) - 1} others. So each worker trains another model. If the "
-                "program loads weights or an optimizer's state, every host needs the file; or use "
-                "Checkpoints, which sends it"
-            )
-        return not apart.any()
+        return [name for name in compress(names, apart) if name not in self.may_differ]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from localsgd.auto import AutoAverager, SecondMoments, Setting
 from localsgd.auto.inner import trainee_of, value_bytes_of
+from localsgd.auto.tested import untested_among
 from localsgd.checks import refuse_options, workers_of
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.engine import Guard
@@ -35,11 +36,11 @@ class AutoOptions(TypedDict, total=False):
 class AutoSGD(FrontDoor):
     """Synchronizes as often as the network allows, with no numbers to choose.
 
-    The first steps average gradients and are timed. Then it continues with the mildest setting that
-    waits little enough: exact gradients, gradients in 8 bits, or local steps with compressed rounds
-    and outer momentum. The workers of a host always average their gradients. It chooses again if
-    the network or the steps change for ten seconds, and logs every choice with the line of
-    Python that repeats the run bit for bit.
+    The first steps average gradients and are timed. If they wait too long, it continues with the
+    setting that should reach the loss soonest: gradients in 8, 4 or 2 bits, or local steps with
+    compressed rounds and outer momentum. The workers of a host always average their gradients. It
+    chooses again if the network or the steps change for ten seconds, and logs every choice with the
+    line of Python that repeats the run bit for bit.
 
     >>> import numpy as np
     >>> from localsgd import Arena, AutoSGD, optim
@@ -57,6 +58,7 @@ class AutoSGD(FrontDoor):
         *,
         waiting: float = 0.1,
         settings: Mapping[int, Mapping[str, Any]] | None = None,
+        synchronous: bool = False,
         **options: Unpack[AutoOptions],
     ) -> None:
         """Collective: the arguments must be equal on all ranks.
@@ -68,6 +70,8 @@ class AutoSGD(FrontDoor):
             settings: replaces the choice. For the step after which it begins, each has a dict with
                 attributes of ``localsgd.tuning.Setting``, as in ``{0: dict(period=16, bits=8)}``.
                 Until the first one, training is synchronous.
+            synchronous: chooses only among settings for gradients, so that all workers keep one
+                model, and the optimizer its rate and betas.
             options: as in ``LocalSGD``.
 
         Raises:
@@ -84,7 +88,9 @@ class AutoSGD(FrontDoor):
         comm = workers_of(inner.arenas[0].comm if comm is None and inner.arenas else comm)
         levels = has_levels(comm, options)
         stage = GradientStage("host" if levels else "none", comm)
-        recipe = automatic(inner, waiting, settings, has_gradients=True, levels=levels)
+        recipe = automatic(
+            inner, waiting, settings, has_gradients=True, levels=levels, synchronous=synchronous
+        )
         super().__init__(inner, recipe, comm=comm, gradients=stage, **options)  # type: ignore[misc]
         if (chooser := self._auto.plan.chooser) is not None:
             chooser.expect(inner.arenas)
@@ -136,6 +142,7 @@ def automatic(
     *,
     has_gradients: bool,
     levels: bool,
+    synchronous: bool,
 ) -> Recipe:
     """Makes the averager of ``AutoSGD``."""
     trainee = replace(
@@ -143,6 +150,8 @@ def automatic(
         value_bytes=value_bytes_of(inner),
         has_gradients=has_gradients,
         has_levels=levels,
+        synchronous=synchronous,
+        untested=untested_among(optimizers_in(inner)),
     )
     moments = SecondMoments(inner) if has_gradients else None
     return lambda comm, steps, rounds: AutoAverager(

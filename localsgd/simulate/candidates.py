@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from localsgd.auto import Setting
+from localsgd.auto import CODECS, Setting
 from localsgd.comm import Codec, codecs
 
 INNER = "optim.AdamW(params, lr=4e-4)"
@@ -117,6 +117,8 @@ def automatic(setting: Setting, *, has_levels: bool, waiting: float) -> Candidat
     words += [f"{setting.fragments} fragments"] * (setting.fragments > 1)
     words += [f"delay {setting.delay}"] * bool(setting.delay)
     words += [f"{setting.bits} bits"] * bool(setting.bits)
+    # Gradients in 4 and 2 bits go from each host to all others, as direct rounds do.
+    is_exchanged = setting.period is None and setting.bits in (4, 2)
     option = "" if math.isclose(waiting, 0.1) else f", waiting={waiting:.3g}"
     return Candidate(
         "automatic",
@@ -126,10 +128,10 @@ def automatic(setting: Setting, *, has_levels: bool, waiting: float) -> Candidat
         host_period=int(has_levels and setting.period is not None),
         fragments=setting.fragments,
         delay=setting.delay,
-        codec=setting.codec,
+        codec=CODECS[setting.bits] if is_exchanged and setting.bits else setting.codec,
         exact=setting == Setting(),
         outer=bool(setting.outer_momentum),
-        direct=setting.direct,
+        direct=setting.direct or is_exchanged,
     )
 
 

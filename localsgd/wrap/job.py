@@ -21,7 +21,7 @@ from localsgd.wrap import ddp, ranks
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import obstacle_among, params_of
-from localsgd.wrap.outcome import Outcome
+from localsgd.wrap.outcome import TRIAL_STEPS, Outcome
 from localsgd.wrap.passes import Passes
 from localsgd.wrap.preemption import follow_trainers
 from localsgd.wrap.replica import Wrappers
@@ -57,6 +57,9 @@ class Job:
         self._common: WeakSet[Optimizer] = WeakSet()
         # Those that have been in a training, in which ranks may have skipped different steps.
         self._compared: WeakSet[Optimizer] = WeakSet()
+        # Those whose wrappers have a training without them.
+        self._ignored: WeakSet[Optimizer] = WeakSet()
+        self._passes_without_optimizer: WeakKeyDictionary[Wrapper, int] = WeakKeyDictionary()
         # Each engine of DeepSpeed has its own.
         self._all_shards: WeakSet[Shards] = WeakSet()
         self._signals: Signals | None = None
@@ -110,18 +113,43 @@ class Job:
         self._common.update(it for it in own if all(own[it] in of_rank for of_rank in found))
         wrappers, optimizers = self._connected(wrapper)
         current = () if wrapper.passes is None else wrapper.passes.training.optimizers
-        if not {*optimizers} <= {*current}:
+        if not {*optimizers} <= {*current, *(self._ignored if wrapper.passes else ())}:
             self._start(wrappers, optimizers)
 
     def start_in_pass(self, wrapper: Wrapper) -> None:
         """As ``start``, before a backward pass; the step began with the first forward pass."""
         computed_s = time.monotonic() - wrapper.first_forward_s
         self.start(wrapper)
+        if wrapper.passes is None and wrapper.ddp is not None and not wrapper.is_left_to_torch:
+            self._start_without_optimizer(wrapper)
         if wrapper.passes is not None:
             wrapper.passes.training.look_ahead(computed_s, wrapper.forward_passes)
 
+    def _start_without_optimizer(self, wrapper: Wrapper) -> None:
+        """Unless settings are given, it first leaves the program some passes to make one."""
+        passes = self._passes_without_optimizer.get(wrapper, 0)
+        self._passes_without_optimizer[wrapper] = passes + 1
+        is_due = "settings" in self._options or passes == TRIAL_STEPS
+        if not (is_due and self._needs_no_optimizer([wrapper])):
+            return
+        ranks.require_all(have_met=False)
+        self._start([wrapper], ())
+        if wrapper.passes is not None:
+            wrapper.passes.training.set_step(passes)
+
+    def _needs_no_optimizer(self, wrappers: Sequence[Wrapper]) -> bool:
+        """Whether gradients can be compressed; the program's hook may be what takes the steps."""
+        if any(wrapper.is_original and wrapper.has_hook for wrapper in wrappers):
+            return False
+        if "settings" not in self._options:
+            return True
+        given = [*map(Setting.of, self._options["settings"].values())]
+        return any(each.bits for each in given) and not any(each.period for each in given)
+
     def training_for(self, optimizer: Optimizer, *, has_closure: bool) -> Training | None:
         """The training in which an optimizer is about to step. Collective if it is new."""
+        if optimizer in self._ignored:
+            return None
         params = None
         for wrapper in reversed([*WRAPPERS.values()]):
             passes = wrapper.passes
@@ -136,7 +164,8 @@ class Job:
                 if joining is not None and not joining.admits_optimizer():
                     return None
                 self._admit(optimizer, wrapper, has_gradients=not has_closure)
-                return None if wrapper.passes is None else wrapper.passes.training
+                is_admitted = optimizer not in self._ignored
+                return wrapper.passes.training if wrapper.passes and is_admitted else None
         if self.shards is None:
             return None
         return self.shards.training_for(optimizer, has_closure=has_closure)
@@ -187,7 +216,12 @@ class Job:
         reasons = [ddp.obstacle(wrapper.ddp) for wrapper in wrappers]
         # An optimizer around the chosen one may be the obstacle.
         related = [it for it in self._common if not params.isdisjoint(params_of(it))]
-        if reason := max(reasons) or max(comm.collect(obstacle_among(related), label="optimizers")):
+        reason = max(reasons) or max(comm.collect(obstacle_among(related), label="optimizers"))
+        if reason and not any(reasons) and self._needs_no_optimizer(wrappers):
+            say_once(f"only gradients are compressed, since {reason}")
+            self._ignored.update(related)
+            optimizers = ()
+        elif reason:
             for wrapper in wrappers:
                 self.leave_to_torch(wrapper, reason)
             return
@@ -221,6 +255,10 @@ class Job:
         self._compared.update(new)
         if isinstance(replica, Shards):
             self._all_shards.add(replica)
+        if self._options.get("synchronous") or not optimizers:
+            training = Training(replica, optimizers, self._options, self.report, self.scales)
+            self.outcome.record_training(training)
+            return training
         has_hosts = replica.has_levels or isinstance(replica, Shards)
         with following_trainer(len(self.report.trainings), self._newest, has_hosts=has_hosts):
             training = Training(replica, optimizers, self._options, self.report, self.scales)

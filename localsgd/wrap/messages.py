@@ -11,7 +11,11 @@ import torch.distributed as dist
 from localsgd.comm.log import log
 
 _LINE = re.compile(r"AutoSGD\(optimizer, model=model, settings=(\{.*\})\)")
-_ADVICE = {"pass settings={}": "pass --settings {}", "; or use Checkpoints, which sends it": ""}
+_ADVICE = {
+    "pass settings={}": "pass --settings {}",
+    "synchronous=True": "--synchronous",
+    "; or use Checkpoints, which sends it": "",
+}
 _SAID: set[str] = set()
 
 

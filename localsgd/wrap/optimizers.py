@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import ChainMap
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -18,12 +19,15 @@ _TURN_STEPS = 32
 class Optimizers:
     """Parameters that are not ``shared`` may differ between ranks, and stay hidden.
 
+    Without optimizers, all shared ones count as trained.
+
     Attributes:
         last_steps: for each optimizer, the last counted step that it has taken part in.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer], shared: Collection[Tensor]) -> None:
         self.optimizers, self._shared = tuple(optimizers), {*map(id, shared)}
+        self._without_optimizer = [] if optimizers else [*shared]
         self.last_steps: dict[Optimizer, int] = {}
 
     @property
@@ -34,7 +38,7 @@ class Optimizers:
             params = [param for param in group["params"] if id(param) in left]
             left.difference_update(map(id, params))
             groups.append({**group, "params": params})
-        return groups
+        return groups or [{"params": self._without_optimizer}]
 
     @property
     def state(self) -> Mapping[Tensor, Any]:
@@ -57,7 +61,7 @@ class Optimizers:
 
         Optimizers that take turns freeze each other's parameters, which does not count.
         """
-        found: set[int] = set()
+        found = {*map(id, self._without_optimizer)}
         for each in self.optimizers:
             waits = each is not current and self.last_steps.get(each, 0) > step - _TURN_STEPS
             for group in each.param_groups:
@@ -66,7 +70,7 @@ class Optimizers:
 
 
 def obstacle_among(optimizers: Sequence[Optimizer]) -> str:
-    """Why optimizers cannot have a training; empty if they can."""
+    """Why optimizers cannot take local steps; empty if they can."""
     kinds = (kind for optimizer in optimizers for kind in type(optimizer).__mro__)
     if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in kinds):
         return (
@@ -74,6 +78,14 @@ def obstacle_among(optimizers: Sequence[Optimizer]) -> str:
             "optimizer_class directly"
         )
     return ""
+
+
+def outer_optimizers(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
+    """Those that have one of these as an attribute, and may never have told torch of themselves."""
+    owners = gc.get_referrers(*optimizers)
+    owners += gc.get_referrers(*(owner for owner in owners if type(owner) is dict))
+    outer = (owner for owner in owners if issubclass(type(owner), Optimizer))
+    return [owner for owner in outer if hasattr(owner, "param_groups")]
 
 
 def is_shard(param: Tensor) -> bool:

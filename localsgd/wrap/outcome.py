@@ -24,7 +24,7 @@ from localsgd.wrap.stalls import Stalls
 from localsgd.wrap.training import Training
 
 # Fewer steps or passes may be a trial, as of a batch size, before the program makes its wrapper.
-_TRIAL_STEPS, _TRIAL_PASSES = 2, 20
+TRIAL_STEPS, _TRIAL_PASSES = 2, 20
 _UNUSED_STEPS = 8
 _SHARD_PER_HOST = "on several hosts, pass --shard-per-host if the model fits one, or choose DDP"
 _NO_DDP = (
@@ -66,7 +66,7 @@ class Outcome:
             if wrapper.passes or wrapper.is_left_to_torch or not wrapper.expects_pass:
                 continue
             self._waits[wrapper] = self._waits.get(wrapper, 0) + 1
-            if self._waits[wrapper] == _TRIAL_STEPS + 1:
+            if self._waits[wrapper] == TRIAL_STEPS + 1:
                 say_once(
                     f"the DDP of {type(wrapper.ddp.module).__name__} is not replaced, and sends "
                     "all gradients, since no optimizer has its parameters: train them with one of "
@@ -82,7 +82,7 @@ class Outcome:
             return
         if reason := _sharding(optimizer):
             self._explain(reason)
-        elif self._steps >= _TRIAL_STEPS:
+        elif self._steps >= TRIAL_STEPS:
             self._explain(_NO_DDP)
 
     def _explain(self, reason: str) -> None:

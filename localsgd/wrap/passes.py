@@ -33,6 +33,11 @@ class Passes:
             wrapper.last_gradient = None
             wrapper.timeline = None if training.setting.period else self._timeline
         for wrapper in expecting if self._is_captured else ():
+            if not (training.optimizers or wrapper.is_original):
+                raise RuntimeError(
+                    "a captured backward pass can only have compressed gradients if an optimizer "
+                    "of torch.optim takes the steps: use one, or pass --settings {}"
+                )
             training.is_replayed = True
             wrapper.prepare_capture()
 
@@ -52,3 +57,5 @@ class Passes:
         training.is_step_due = training.has_unused_gradients = True
         if not training.setting.period:
             self._timeline.add_wait(max(last_gradients, key=lambda moment: moment.host_s))
+        if not training.optimizers:
+            training.step(None, None)

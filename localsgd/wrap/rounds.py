@@ -42,7 +42,14 @@ class Rounds:
         safeguards: must see every step.
     """
 
-    def __init__(self, averager: AutoAverager, replica: Replica, optimizers: Optimizers) -> None:
+    def __init__(
+        self,
+        averager: AutoAverager,
+        replica: Replica,
+        optimizers: Optimizers,
+        outer: Sequence[Optimizer],
+    ) -> None:
+        """``outer`` are untested optimizers that call these."""
         self._averager = averager
         self._replica = replica
         self._optimizers = optimizers
@@ -53,6 +60,7 @@ class Rounds:
             optimizers.optimizers,
             has_levels=replica.has_levels,
             repair=self._repair,
+            outer=outer,
         )
         plan = averager.plan
         device = next(iter(self._params.values())).device

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from localsgd.auto import AutoAverager, SecondMoments, Setting
 from localsgd.auto.inner import trainee_of, value_bytes_of
+from localsgd.auto.tested import is_tested, untested_among
 from localsgd.comm import Communicator, MismatchError, RankFailure
 from localsgd.comm.errors import name_ranks
 from localsgd.store import weakly
@@ -28,7 +29,7 @@ from localsgd.torch.training.scales import Scales
 from localsgd.torch.training.skips import Skips
 from localsgd.wrap import ranks
 from localsgd.wrap.messages import say_once
-from localsgd.wrap.optimizers import Optimizers
+from localsgd.wrap.optimizers import Optimizers, outer_optimizers
 from localsgd.wrap.report import OWN_DECISIONS, Report
 from localsgd.wrap.resuming import states_of
 from localsgd.wrap.rounds import Rounds
@@ -74,6 +75,8 @@ class Replica(Protocol):
 class Training:
     """Takes the steps of the optimizers of one model, counts them, and holds the rounds between.
 
+    Without optimizers it only compresses gradients, and each backward pass counts as a step.
+
     Attributes:
         is_step_due: whether the model was used since the last counted step. Under DDP a step does
             not communicate, so others may be those of a single rank.
@@ -93,17 +96,21 @@ class Training:
         self._replica, self._scales, comm = replica, scales, replica.comm
         self.params, self.optimizers = {*replica.params.values()}, tuple(optimizers)
         self._inner = inner = Optimizers(optimizers, self.params)
+        options = {**options}
+        outer = [each for each in outer_optimizers(optimizers) if not is_tested(each)]
         trainee = replace(
             trainee_of(optimizers, may_take_turns=True),
             value_bytes=min(comm.within(value_bytes_of(inner))),
             has_levels=replica.has_levels,
             has_mixed_groups=inner.has_mixed_groups,
+            synchronous=options.pop("synchronous", False) or not optimizers,
+            untested=untested_among([*optimizers, *outer]),
         )
         # Shards have no whole rows and columns.
         moments = SecondMoments(inner) if len(comm.ranks_of(0)) == 1 else None
         self.averager = AutoAverager(comm, trainee, moments=moments, **options)
         self.averager.arguments = "optimizer, model=model"
-        self.rounds, self._plan = Rounds(self.averager, replica, inner), self.averager.plan
+        self.rounds, self._plan = Rounds(self.averager, replica, inner, outer), self.averager.plan
         self.device = next(iter(replica.params.values())).device
         time_by_device(comm, replica.params.values())
         if (chooser := self._plan.chooser) is not None:
@@ -234,7 +241,7 @@ class Training:
         self._skips.record_step(is_skipped=True)
 
     def set_step(self, step: int) -> None:
-        """Counts the steps that others have taken while this rank had no data."""
+        """Counts the steps that were taken without it, as while this rank had no data."""
         self.averager.step = self.figures.steps = step
         self._quiet_until = 0
 

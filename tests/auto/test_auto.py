@@ -150,7 +150,7 @@ def test_long_steps_that_wait_as_long_again_are_measured_only_once():
         train(params, training, 2)
         return training.setting.period, training.setting.bits
 
-    assert on_link(1.5, work).results == [(8, 8)] * 4
+    assert on_link(1.5, work).results == [(None, 8)] * 4
 
 
 def test_a_step_is_the_mean_of_the_slowest_worker_with_its_pauses():
@@ -185,7 +185,7 @@ def test_a_long_ping_gives_a_period_that_hides_it():
 
 def test_the_logged_line_repeats_the_run_bit_for_bit(messages):
     chosen = on_link(100, lambda comm: finished(*start(comm), 20)).results
-    (message,) = messages
+    message, _ = messages
     assert "from step 1 on workers use a round in 2 bits every" in message
 
     def repeat(comm):
@@ -195,7 +195,7 @@ def test_the_logged_line_repeats_the_run_bit_for_bit(messages):
 
     for values in (*chosen, *run_threads(4, repeat, hosts="1+1+1+1")):
         np.testing.assert_array_equal(values, chosen[0])
-    assert len(messages) == 1
+    assert len(messages) == 2
 
 
 @pytest.mark.parametrize("stop", [pytest.param(2, marks=pytest.mark.long), 13])
@@ -227,10 +227,10 @@ def test_it_chooses_again_only_if_a_change_lasts(lasts, messages):
         params, training = start(comm)
         return finished(params, training, end), training.averager.plan.past
 
-    found = on_link(1, work, stragglers={(it, step): 49.0 for it in range(4) for step in slow})
+    found = on_link(3, work, stragglers={(it, step): 49.0 for it in range(4) for step in slow})
     _, *settings = found.results[0][1].values()
     assert [setting.period for setting in settings] == [8, None][: 1 + lasts]
-    assert len(messages) == 1 + lasts
+    assert len(messages) == 2 + lasts
     given = {step: setting.options() for step, setting in found.results[0][1].items()}
     again = run_threads(4, lambda it: finished(*start(it, settings=given), end), hosts="1+1+1+1")
     np.testing.assert_array_equal(again, [values for values, _ in found.results])

@@ -12,6 +12,7 @@ import pytest
 
 from localsgd import Arena, AutoSGD, Buffers, optim, run_threads
 from localsgd.auto import Costs, Setting, Trainee, choose, stopwatch
+from localsgd.auto.rule import best_local, wait_s
 from localsgd.comm import Traffic
 from localsgd.simulate import simulate
 
@@ -227,10 +228,10 @@ def test_large_buffers_are_averaged_so_rarely_that_they_take_a_twentieth_of_the_
 
 def test_the_rule_counts_optimizer_state_and_the_route_of_gradients():
     slow = Costs(step_s=1, exact_s=10, compressed_s=0.5, state_s=10)
-    assert choose(slow, Trainee(), 0.1).period >= 90
+    assert best_local(slow, Trainee(), 0.1).period >= 90
     # 8 bits go through the host, where they would take longer than exact ones between devices.
     linked = Costs(step_s=1, exact_s=0.6, compressed_s=0.01, direct_s=0.2, copy_s=0.1)
-    assert choose(linked, Trainee(), 0.1) == Setting()
+    assert choose(linked, Trainee(exact_share=1), 0.1) == Setting()
 
 
 def test_buffers_are_averaged_every_hundred_synchronous_steps():
@@ -296,11 +297,11 @@ def test_one_long_step_that_waits_for_half_as_long_is_enough_for_a_choice():
 
 
 def test_gradients_in_8_bits_cost_at_least_their_processor_time_and_what_they_have_waited():
-    """They may wait for 2/9 of a step. Half of their 0.3 s would be less, if the pass hid that."""
+    """They have 8.25 bits in 32, of which the pass hides half."""
     hidden = Costs(step_s=1, exact_s=1, compressed_s=0.1, averages=0.5)
-    assert choose(hidden, Trainee(), 0.1) == Setting(bits=8)
+    assert wait_s(Setting(bits=8), hidden, Trainee()) == 8.25 / 64
     for costs in (replace(hidden, compressed_s=0.3), replace(hidden, int8_wait_s=0.3)):
-        assert choose(costs, Trainee(), 0.1).period == 8
+        assert wait_s(Setting(bits=8), costs, Trainee()) == 0.3
 
 
 @pytest.mark.parametrize(("first_s", "first"), [(8.0, Setting(bits=8)), (20.0, Setting())])
@@ -309,7 +310,7 @@ def test_a_choice_from_the_first_steps_of_a_slow_worker_is_checked_soon(first_s,
 
     def work(comm):
         (params, training), settings = start(comm), []
-        for _ in range(4):
+        for _ in range(6):
             params.grad.flat[:] = comm.rank
             training.step()
             settings.append(training.setting)
@@ -317,4 +318,5 @@ def test_a_choice_from_the_first_steps_of_a_slow_worker_is_checked_soon(first_s,
 
     slow = {(1, step): first_s - 1 for step in (1, 2)}
     found = simulate(work, workers=2, step_time_s=1.0, network=link(1.5), stragglers=slow).results
-    assert found[0][2] == first and found[0][3].period == 8
+    # A trial of compressed gradients begins with two steps that are not timed.
+    assert found[0][2] == first and found[0][3 + 2 * bool(first.bits)].period == 8

@@ -72,7 +72,7 @@ def test_a_later_setting_that_does_not_fit_is_an_error_before_the_first_step():
 
 
 @pytest.mark.usefixtures("small_hosts")
-def test_a_running_training_keeps_its_setting_if_another_does_not_fit(caplog):
+def test_a_running_training_compresses_its_gradients_if_rounds_do_not_fit(caplog):
     def work(comm):
         params = model(comm)
         training = AutoSGD(optim.SGD(params, 1.0))
@@ -83,8 +83,11 @@ def test_a_running_training_keeps_its_setting_if_another_does_not_fit(caplog):
 
     # Exact gradients take 3 steps, and the chooser times some of them.
     found = simulate(work, workers=2, step_time_s=1.0, network="wan=12.8kbit/s,1ms").results
-    assert found == [(Setting(), -2.5)] * 2
-    assert caplog.text.count("workers continue with synchronous steps, since the rounds") == 1
+    assert found == [(Setting(bits=8), -2.5)] * 2
+    assert (
+        caplog.text.count("workers continue with synchronous steps in 8 bits, since the rounds")
+        == 1
+    )
 
 
 @pytest.mark.usefixtures("small_hosts")
@@ -98,7 +101,7 @@ def test_so_does_one_whose_first_step_finds_a_hopeless_link(caplog):
         return params.flat[0]
 
     assert run_threads(2, work, hosts="1+1") == [-0.5] * 2
-    assert "workers continue with synchronous steps, since the rounds" in caplog.text
+    assert "workers continue with synchronous steps in 8 bits, since the rounds" in caplog.text
 
 
 def test_it_takes_more_fragments_if_those_of_its_choice_do_not_fit(monkeypatch):

@@ -14,8 +14,8 @@ import pytest
 from localsgd import Arena, AutoSGD, optim, run_threads, solo
 from localsgd.auto import AutoAverager
 from localsgd.auto.inner import trainee_of
-from localsgd.auto.rule import _shortest_period, _with_numbers, caution
-from localsgd.tuning import Costs, Setting, Trainee, choose
+from localsgd.auto.rule import _shortest_period, _with_numbers, best_local, caution
+from localsgd.tuning import Costs, Setting, Trainee
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
 
@@ -106,14 +106,14 @@ def test_every_setting_bears_70_percent_of_the_programs_curvature(inner, options
 def test_a_higher_momentum_gets_longer_periods_that_are_as_stable(momentum):
     for inner, workers, link_steps in product(("adam", "sgd"), (2, 4), (2, 30, 100, 400)):
         trainee = Trainee(inner, workers=workers, hosts=workers, momentum=momentum)
-        setting = choose(Costs(1, link_steps, 0.1, 0.1), trainee, 0.1)
+        setting = best_local(Costs(1, link_steps, 0.1, 0.1), trainee, 0.1)
         assert momentum**setting.period <= 0.9**8 and caution(setting, 2, momentum) is None
         assert not unstable_shares(setting, trainee, momentum).size, (trainee, str(setting))
 
 
 def test_it_warns_of_a_momentum_that_no_useful_period_outlasts():
     trainee = Trainee("sgd", momentum=0.999)
-    setting = choose(Costs(1, 100, 0.1, 0.1), trainee, 0.1)
+    setting = best_local(Costs(1, 100, 0.1, 0.1), trainee, 0.1)
     assert setting.period == 128 and "momentum of 0.999" in caution(setting, 2, 0.999)
 
 

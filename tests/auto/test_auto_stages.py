@@ -96,8 +96,10 @@ def test_on_a_steady_link_any_first_setting_is_corrected_at_most_once():
         assert len(settings) <= 2 and stage is Stage.SETTLED, (guessed_s, real_s)
 
 
-def test_without_memory_it_tries_more_fragments_and_then_no_delay():
-    shapes = [(it.fragments, it.delay > 0) for it in alternatives(SLOW, found(1000))]
+def test_without_memory_it_tries_more_fragments_then_no_delay_and_then_gradients():
+    *local, last = alternatives(SLOW, found(1000))
+    assert last == Setting(bits=2)
+    shapes = [(it.fragments, it.delay > 0) for it in local]
     assert shapes == [(4, True), (8, True), (16, True), (32, True), (4, False), (32, False)]
     assert not any(found(1000).waits_too_long(it) for it in alternatives(SLOW, found(1000)))
     assert alternatives(replace(EXACT, bits=8), found(0.3)) == [Setting(bits=8)]

@@ -29,25 +29,23 @@ RESTARTED = {
     *("switch_to_average", "gradual_pruning", "reptile", "lottery_ticket"),
 }
 UNDONE = "has undone the last rounds in parameter 'weight'"
-PULLED = "pulls parameter 'weight' back to its own copy"
+HAS_COPY = "keeps a copy of the weights"
 # What the programs are told that go back to averaging gradients.
 CAUSES = {
-    "dual_averaging": f"DualAveraging {PULLED}",
-    "lookahead_in_optimizer": f"Lookahead {PULLED}",
-    "master_weights": f"WithMasters {UNDONE}",
-    "master_weights_later": f"WithMasters {UNDONE}",
-    "masters_in_attribute": f"MastersInAttribute {UNDONE}",
+    "dual_averaging": f"DualAveraging {HAS_COPY}",
+    "lookahead_in_optimizer": f"Lookahead {HAS_COPY}",
+    "master_weights": f"WithMasters {HAS_COPY}",
+    "master_weights_later": f"WithMasters {HAS_COPY}",
+    "masters_in_attribute": f"MastersInAttribute {HAS_COPY}",
     "trust_region": f"the program or Adam {UNDONE}",
     "optimizer_that_communicates": "ByOwner communicates in its step",
     "optimizer_that_communicates_sometimes": "Occasional communicates in its step",
 }
 # Without the other host, the error stays above 0.6. In the first four, each host keeps a part of
 # the model that no round reaches, such as merged adapters. binary_connect has 0.06 with DDP.
-# A trust region keeps the hosts apart after they go back to gradients, and a warning says so.
 LIMITS = {
     **dict.fromkeys(["relora", "lookahead_by_hand", "reptile", "switch_to_average"], 0.3),
     "binary_connect": 0.15,
-    "trust_region": 0.06,
 }
 
 
@@ -88,6 +86,15 @@ def test_rank_0_learns_what_only_the_other_host_sees(jobs, way, name):
     assert of_ranks(jobs(way), name, "error")[0] < LIMITS.get(name, 0.05)
 
 
+def test_with_given_settings_the_check_of_rounds_finds_copies_of_the_weights(tmp_path):
+    pulled = "pulls parameter 'weight' back to its own copy"
+    seen = {"dual_averaging": pulled, "lookahead_in_optimizer": pulled, "master_weights": UNDONE}
+    job = run(tmp_path, fixed(period=8, bits=2, delay=2, direct=True), *seen)
+    for name, words in seen.items():
+        assert words in said_in(job, name) and of_ranks(job, name, "error")[0] < 0.05
+    assert "in the end with synchronous steps." in job.said
+
+
 def test_it_does_not_without_rounds(tmp_path):
     job = run(tmp_path, fixed(period=1000), "decay_by_hand")
     assert of_ranks(job, "decay_by_hand", "error")[0] > 0.6
@@ -113,16 +120,19 @@ def test_only_programs_in_which_rounds_do_not_hold_go_back_to_gradients(jobs, wa
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_workers_are_then_equal_or_a_warning_says_so(jobs, way):
-    """The trust region also cuts short the step to the workers' mean."""
+def test_workers_are_then_equal(jobs, way):
+    """The trust region also cuts short the step to the workers' mean, which is then repeated."""
     first, second = of_ranks(jobs(way), "masters_in_attribute", "weights")
     assert first == second
-    warned = {name for name in NAMES if "parameters differ" in said_in(jobs(way), name)}
-    assert warned == {"trust_region"}
+    first, second = of_ranks(jobs(way), "trust_region", "error")
+    # The program's own arithmetic rounds the mean differently on each host.
+    assert first == pytest.approx(second, abs=1e-6)
+    assert "parameters differ" not in jobs(way).said
 
 
-def test_an_optimizer_that_communicates_gets_the_bits_of_ddp(job, tmp_path):
+def test_an_optimizer_that_communicates_gets_the_bits_of_ddp_with_given_settings(tmp_path):
     name = "optimizer_that_communicates"
+    job = run(tmp_path / "wrapped", fixed(period=8), name)
     # Each program seeds its own generator.
     run_forked([ddp := Job(["interventions.py", name], tmp_path)], wrapped=False)
     assert of_ranks(job, name, "weights") == of_ranks(ddp, name, "weights")

@@ -6,14 +6,14 @@ import pytest
 
 from localsgd.auto.rule import with_momentum
 from localsgd.auto.setting import Setting
-from support.wrapped_jobs import Job, run_forked
+from support.wrapped_jobs import SLOW_LINK, Job, run_forked
 
 
 def train_zoo(folder, way, options, optimizer, decay, names=()):
     """Trains these models or all, with options of ``AutoSGD``; returns both hosts' results."""
     variables = {"LOCALSGD_WRAP": json.dumps(options)} if way == "wrap" else {}
     words = ["../support/train_zoo.py", way, json.dumps(options), optimizer, decay, *names]
-    job = Job(words, folder, variables)
+    job = Job(words, folder, {**SLOW_LINK, **variables})
     run_forked([job], wrapped=way == "wrap")
     first = job.result("zoo-0.pt")
     assert {name: result["alarms"] for name, result in first.items() if result["alarms"]} == {}
@@ -50,3 +50,13 @@ def test_a_few_models_raise_no_alarm(tmp_path, way, optimizer, bits, names):
 @pytest.mark.parametrize("bits", [8, 4, 2])
 def test_no_model_raises_an_alarm(tmp_path, way, optimizer, decay, bits):
     assert_local_steps_hold(tmp_path, way, optimizer, decay, bits)
+
+
+@pytest.mark.long
+@pytest.mark.ci
+@pytest.mark.parametrize(("way", "optimizer"), [("wrap", "adam"), ("AutoSGD", "sgd")])
+def test_with_synchronous_all_ranks_have_one_model(tmp_path, way, optimizer):
+    first, second = train_zoo(tmp_path, way, {"synchronous": True}, optimizer, 1e-3)
+    for name in first:
+        assert first[name]["gradients"].equal(second[name]["gradients"]), name
+        assert first[name]["weights"].equal(second[name]["weights"]), name

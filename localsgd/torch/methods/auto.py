@@ -49,6 +49,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         model: Module,
         waiting: float = 0.1,
         settings: Mapping[int, Mapping[str, Any]] | None = None,
+        synchronous: bool = False,
         **options: Unpack[AutoOptions],
     ) -> None:
         """Collective. Arguments and errors are as in ``localsgd.AutoSGD``.
@@ -63,7 +64,14 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         def recipe(comm: Any, *others: Any) -> Any:
             has_gradients = comm is not NON_MEMBER and can_average_gradients(model, comm)
             levels = has_gradients and has_levels(comm, options)
-            made = automatic(inner, waiting, settings, has_gradients=has_gradients, levels=levels)
+            made = automatic(
+                inner,
+                waiting,
+                settings,
+                has_gradients=has_gradients,
+                levels=levels,
+                synchronous=synchronous and comm is not NON_MEMBER,
+            )
             return made(comm, *others)
 
         FrontDoor.__init__(self, inner, recipe, model=model, **given)

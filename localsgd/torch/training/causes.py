@@ -57,6 +57,19 @@ class Causes:
             "For local steps, use its version for a single device",
         )
 
+    def untested(self, name: str, *, keeps_copy: bool, has_shards: bool) -> Cause | None:
+        """The cause, if an untested optimizer works in a way that often defeats rounds."""
+        own = [keeps_copy, has_shards]
+        copies, shards = zip(*self._comm.collect_ranks(own, label="the optimizer"), strict=True)
+        if any(copies):
+            return Cause(
+                f"{name} keeps a copy of the weights, which would undo rounds", _ADD_UPDATES
+            )
+        if any(shards):
+            seen = f"{name} is untested on shards, and may need equal gradients"
+            return Cause(seen, "For local steps, use an optimizer of torch, such as AdamW")
+        return None
+
     def _of_rounds(self, observer: Observer | None) -> tuple[Cause | None, bool]:
         """As ``find``, but for this rank's samples."""
         undone: list[str] = []

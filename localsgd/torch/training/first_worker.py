@@ -18,6 +18,7 @@ from localsgd.torch.training.optimizer_tensors import (
     entries_in,
     params_in_order,
     shared_params,
+    state_of,
 )
 
 _LABEL = "the optimizer's state"
@@ -61,21 +62,21 @@ def copy_first_worker(
 
 def _all_entries(optimizer: Optimizer, params: Sequence[Tensor], comm: Communicator) -> list[Entry]:
     """A state that only some workers have, as of an expert that others never used, starts again."""
-    own = [_form_of(optimizer.state.get(param)) for param in params]
+    own = [_form_of(state_of(optimizer).get(param)) for param in params]
     for param, *forms in zip(params, *comm.collect(own, label=_LABEL), strict=True):
         if len({*forms}) > 1:
-            optimizer.state.pop(param, None)
+            state_of(optimizer).pop(param, None)
     everything = params_in_order(optimizer)
     if len(params) == len(everything):
         return entries_in(optimizer, everything)
-    return entries_in([optimizer.state.get(param) for param in params], everything)
+    return entries_in([state_of(optimizer).get(param) for param in params], everything)
 
 
 def _replicated_entries(
     optimizer: Optimizer, params: Sequence[Tensor], comm: Communicator
 ) -> list[Entry]:
     """Without the state of parameters that have an owner, or of which each rank has a slice."""
-    states = [optimizer.state.get(param) for param in params]
+    states = [state_of(optimizer).get(param) for param in params]
     own = [
         _form_of(state) if _covers(state, param) else None
         for state, param in zip(states, params, strict=True)

@@ -36,7 +36,9 @@ def keeps_copy(optimizer: Optimizer) -> bool:
 
     That alone does no harm: Prodigy only measures how far the weights are from its copy.
     """
-    with_state = [it for it in params_in_order(optimizer) if optimizer.state.get(it) is not None]
+    with_state = [
+        it for it in params_in_order(optimizer) if state_of(optimizer).get(it) is not None
+    ]
     params = _comparable([*map(local_of, with_state or params_in_order(optimizer))])
     layouts = {layout_of(param) for param in params}
     values = (entry.value for entry in entries_in(optimizer, params_in_order(optimizer)))
@@ -80,7 +82,7 @@ def _walk(owner: object, path: str, seen: set[int], depth: int) -> Iterator[Entr
         return
     if isinstance(owner, Optimizer):
         # The order of its state depends on which parameters got gradients first.
-        states = [getattr(owner, "state", {}).get(param) for param in params_in_order(owner)]
+        states = [state_of(owner).get(param) for param in params_in_order(owner)]
         yield from _walk(states, f"{path}/states", seen, depth - 1)
         owner = vars(owner)
     for number, (key, value) in enumerate(_items_of(owner)):
@@ -100,6 +102,11 @@ def _items_of(value: object) -> list[tuple[object, object]]:
     if isinstance(value, Mapping):
         return [*value.items()]
     return [*enumerate(value)] if isinstance(value, list | tuple | deque) else []
+
+
+def state_of(optimizer: Optimizer) -> dict[Tensor, Any]:
+    """One that only calls another may have none."""
+    return getattr(optimizer, "state", {})
 
 
 def params_in_order(optimizer: Optimizer) -> list[Tensor]:

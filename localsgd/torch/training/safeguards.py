@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
-from weakref import proxy
+from weakref import proxy, ref
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -26,7 +26,7 @@ from localsgd.comm import NotFiniteError
 from localsgd.comm.log import log
 from localsgd.comm.waiting import ADVICE
 from localsgd.store import weakly
-from localsgd.torch.arrays import local_of
+from localsgd.torch.arrays import is_sharded, local_of
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import all_finite, hand_back
 from localsgd.torch.device.protection import Protection
@@ -75,6 +75,7 @@ class Safeguards:
         *,
         has_levels: bool,
         repair: Callable[[], Sequence[Arena] | None] | None = None,
+        outer: Sequence[Optimizer] = (),
     ) -> None:
         """Not collective. Make it before the first step.
 
@@ -82,6 +83,7 @@ class Safeguards:
             has_levels: whether the ranks of a host average their gradients in local steps.
             repair: replaces weights that have NaN, and returns the arenas to make equal; None if
                 no worker has finite weights. Without it, NaN is left to the averager's guard.
+            outer: untested optimizers that call these, as a Lookahead does.
         """
         self._averager = averager
         self._guarded: Guarded = proxy(guarded)
@@ -98,7 +100,11 @@ class Safeguards:
         self._collectives = CollectiveWatch(optimizers, team)
         self._causes = Causes(comm, optimizers, self._collectives)
         # It is seen first in a step with equal gradients, in which it can do no harm.
-        self._is_on_probation = averager.plan.has_gradients and self._collectives.is_likely
+        is_careful = averager.plan.has_gradients and averager.plan.is_automatic
+        self._is_untested = is_careful and bool(averager.trainee.untested)
+        is_suspect = self._is_untested or self._collectives.is_likely
+        is_on_probation = averager.plan.has_gradients and is_suspect
+        self._outer = [*map(ref, outer)]
         self.protection = Protection()
         self._messages: set[str] = set()
         # It exists only in local steps. Until then, whether the weights are known to be stale.
@@ -109,14 +115,17 @@ class Safeguards:
         self._pruned = Pruned(averager)
         self._resting = Resting(optimizers)
         # The ids of parameters whose optimizer keeps a copy of the weights. A copy is most alike
-        # after the first step, but may be made later, so it is sought before the first round, too.
+        # after the first step, but may be made later, so it is sought before the first round, too,
+        # and for an untested optimizer whenever the steps have doubled.
         self._copied: set[int] = set()
+        self._sought_step = 0
         self._has_stepped = self._has_met = False
         plan = averager.plan
-        if self._is_on_probation and plan.given and plan.setting.period:
+        if is_on_probation and plan.given and plan.setting.period:
             plan.given = {max(1, step): setting for step, setting in plan.given.items()}
             averager.start_period()
-        self._keep_next_step_exact()
+        if plan.chooser is not None:
+            plan.chooser.guesses_gradients = is_on_probation
 
     # Each step; nothing here is collective
 
@@ -177,6 +186,8 @@ class Safeguards:
 
     def take_step(self, step: Step, closure: Closure | None) -> Any:
         """Lets the optimizer take its step, and returns the result."""
+        if self._averager.trainee.synchronous:
+            return step(closure)
         loss = self._collectives.run(step, closure)
         if not self._has_stepped:
             self._has_stepped = True
@@ -189,7 +200,6 @@ class Safeguards:
             self._observer.after_step()
             if self._collectives.has_communicated:
                 self._set_stale(True)
-        self._keep_next_step_exact()
 
     @contextmanager
     def deferring(self) -> Iterator[None]:
@@ -275,14 +285,6 @@ class Safeguards:
     def _in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return self._guarded.in_use(params)
 
-    def _keep_next_step_exact(self) -> None:
-        """Otherwise the chooser may begin local steps before the gradients of a first step."""
-        chooser = self._averager.plan.chooser
-        if chooser is not None and (
-            self._is_on_probation or self._switch.state is State.FALLEN_BACK
-        ):
-            chooser.end_look()
-
     # Meetings of the workers; all of this is collective
 
     def _prepare_meeting(self) -> None:
@@ -296,6 +298,10 @@ class Safeguards:
         if not self._has_met:
             self._has_met = True
             self._seek_copies()
+        elif self._is_untested and self._averager.step >= 2 * self._sought_step:
+            self._seek_copies()
+        if self._is_untested and self._copied:
+            self._set_stale(True)
         self._observer.before_meeting(self._copied, self.protection.resting)
 
     def meet(self, count_step: Callable[[], object], *, asks: bool = False) -> None:
@@ -355,6 +361,7 @@ class Safeguards:
         averager = self._averager
         with averager.stopwatch.paused():
             cause, is_false_alarm = self._causes.find(self._observer)
+            cause = cause or self._unknown_ways()
             if not self.take_mean():
                 self._switch.report(Event.ALL_NAN)
                 return
@@ -402,10 +409,20 @@ class Safeguards:
             self.accept_writes()
 
     def _allows_local_steps(self, step: int) -> bool:
-        cause = self._causes.communication()
+        cause = self._causes.communication() or self._unknown_ways()
         if cause is not None:
             self._announce_fallback(cause, step)
         return cause is None
+
+    def _unknown_ways(self) -> Cause | None:
+        """Unless local steps were given, an untested optimizer need not lose rounds first."""
+        if not self._is_untested:
+            return None
+        self._seek_copies()
+        has_shards = any(map(is_sharded, self._guarded.trained().values()))
+        return self._causes.untested(
+            self._averager.trainee.untested, keeps_copy=bool(self._copied), has_shards=has_shards
+        )
 
     def _announce_fallback(self, cause: Cause, step: int) -> None:
         if not self._averager.plan.has_gradients:
@@ -423,16 +440,22 @@ class Safeguards:
         """Gives all workers the weights and optimizer state of the first that ``gives``."""
         hand_back()
         copy_first_worker(
-            self._optimizers,
+            self._with_outer,
             self._guarded.in_use([*self._guarded.trained().values()]),
             self._averager.comm,
             gives=gives,
             communicates=self._collectives.has_communicated,
         )
 
+    @property
+    def _with_outer(self) -> list[Optimizer]:
+        outer = [optimizer for reference in self._outer if (optimizer := reference()) is not None]
+        return [*self._optimizers, *outer]
+
     def _seek_copies(self) -> None:
         """Rounds also average the second weights of a schedule-free optimizer."""
-        for optimizer in self._optimizers:
+        self._sought_step = self._averager.step
+        for optimizer in self._with_outer if self._is_untested else self._optimizers:
             if not (is_of_torch(optimizer) or is_schedule_free(optimizer)) and keeps_copy(
                 optimizer
             ):

@@ -29,7 +29,7 @@ def intercept(shards: Shards) -> None:
             raise hosts.refusal(need, f"install {hosts.TESTED_TORCH}")
         hosts.require_all_ranks(mesh.size())
         save_first_host()
-        _distribute_once()
+        _distribute_once(shards)
         _keep_contexts_on_hosts()
         return mesh if hosts.is_grid(mesh) else hosts.mesh_of(mesh.device_type)
 
@@ -77,11 +77,12 @@ def intercept(shards: Shards) -> None:
 
 
 @cache
-def _distribute_once() -> None:
+def _distribute_once(shards: Shards) -> None:
     """``distribute_tensor`` would send the whole tensor to each rank of the other hosts."""
 
     def broadcast(original: Any, tensor: Tensor, mesh: Any, mesh_dim: int = 0, **named: Any) -> Any:
-        if mesh_dim or named.get("group_src") or not hosts.is_grid(mesh):
+        # In the step of an optimizer, the safeguards must see that it communicates.
+        if shards.is_stepping or mesh_dim or named.get("group_src") or not hosts.is_grid(mesh):
             return original(tensor, mesh, mesh_dim, **named)
         # Next, the first rank of each host gives the others their parts.
         return hosts.copy_to_first_ranks([tensor])

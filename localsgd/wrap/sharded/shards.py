@@ -58,6 +58,10 @@ class Shards:
         return self._begin_s > 0
 
     @property
+    def is_stepping(self) -> bool:
+        return self._job.is_stepping
+
+    @property
     def is_local(self) -> bool:
         return self._setting.period is not None
 

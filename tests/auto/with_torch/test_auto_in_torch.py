@@ -87,9 +87,10 @@ def test_on_a_slow_link_the_choice_resumes_and_is_repeated_by_its_line(tmp_path)
     (whole, line, setting), *_ = on_link(lambda comm: work(comm, automatic, 24, "a"), "2kbit/s")
     assert setting.delay and setting.outer_momentum and setting.lr_factor < 1
     on_link(lambda comm: work(comm, automatic, 11, "b"), "2kbit/s")
-    for arguments in ((automatic, 24, "b"), (line, 24, "c")):
-        for found, *_ in run_threads(3, work, *arguments, hosts="1+1+1"):
-            assert torch.equal(found, whole)
+    resumed = on_link(lambda comm: work(comm, automatic, 24, "b"), "2kbit/s")
+    repeated = run_threads(3, work, line, 24, "c", hosts="1+1+1")
+    for found, *_ in (*resumed, *repeated):
+        assert torch.equal(found, whole)
 
 
 def test_local_steps_are_damped_while_the_scheduler_keeps_its_values():

@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 from localsgd import Guard, NotFiniteError, run_threads
+from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD
 
 pytestmark = pytest.mark.main
@@ -148,3 +149,37 @@ def test_nan_is_still_an_error_also_after_a_write(setting):
             train(model, optimizer, comm.rank, 8)
 
     run_threads(2, work, hosts="1+1")
+
+
+def test_a_job_that_chooses_falls_back_to_compressed_gradients_and_its_line_repeats_that(caplog):
+    """The program itself keeps the master weights, so only the check of rounds can notice them."""
+
+    def work(comm, settings=None):
+        model = nn.Linear(64, 64, bias=False)
+        model.weight.data = torch.randn(64, 64, generator=torch.Generator().manual_seed(0)) / 8
+        optimizer = AutoSGD(sgd(model.parameters()), model=model, comm=comm, settings=settings)
+        for x in torch.randn(72, 32, 64, generator=torch.Generator().manual_seed(comm.rank)):
+            optimizer.zero_grad()
+            (model(x) - x).square().mean().backward()
+            master = model.weight.data - model.weight.grad
+            optimizer.step()
+            model.weight.data.copy_(master if optimizer.setting.period else model.weight.data)
+        return model.weight.tolist(), optimizer.line
+
+    first, second = simulate(work, workers=2, step_time_s=1.0, network="wan=5kbit/s,1ms").results
+    assert first == second and first[1].endswith("dict(bits=2, equalizes=True)})")
+    assert "has undone the last rounds" in caplog.text
+    settings = eval(first[1].partition("settings=")[2][:-1])
+    assert run_threads(2, work, settings, hosts="1+1") == [first, first]
+
+
+def test_a_warning_names_workers_that_the_program_keeps_apart_after_a_fall_back(caplog):
+    def work(comm):
+        model, optimizer = start(comm, sgd, {"period": 2})
+        for _ in range(80):
+            before = model.weight.data.clone()
+            train(model, optimizer, comm.rank, 1)
+            model.weight.data.copy_(before - model.weight.grad)
+
+    run_threads(2, work, hosts="1+1")
+    assert BACK in caplog.text and "the workers' parameters differ after step" in caplog.text
