@@ -264,7 +264,9 @@ def best_gradients(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
     can_compress = costs.compressed_s is not None and trainee.has_gradients
     if not can_compress or wait_s(Setting(), costs, trainee) <= _allowed_s(costs, waiting):
         return Setting()
-    fewer_bits = (bits for bits in (4, 2) if _exchanged_bytes(trainee, bits) < 1)
+    # With many hosts, or hardly any matrices, they save too little for a trial.
+    most_bytes = 0.75 * trainee.value_bytes
+    fewer_bits = (bits for bits in (4, 2) if _exchanged_bytes(trainee, bits) < most_bytes)
     settings = (Setting(bits=bits) for bits in (None, 8, *fewer_bits))
     return min(settings, key=lambda setting: time_to_loss(setting, costs, trainee))
 

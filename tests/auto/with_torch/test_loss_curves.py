@@ -42,7 +42,7 @@ class Training(NamedTuple):
 
 ADAMW = partial(AdamW, lr=0.003, betas=(0.9, 0.95), weight_decay=0.1)
 TRAININGS = {
-    "gradients in 8 bits": Training(ADAMW, 0.3),
+    "compressed gradients": Training(ADAMW, 0.3),
     "AdamW": Training(ADAMW, 30),
     "AdamW, a constant rate, a flush after each epoch": Training(ADAMW, 30, 1.0, epoch=12),
     "AdamW in bfloat16": Training(partial(ADAMW, lr=0.001), 30, dtype=torch.bfloat16),
