@@ -12,8 +12,6 @@ from localsgd import run_threads
 from localsgd.torch import AutoSGD
 from localsgd.torch.training.causes import Causes
 
-pytestmark = pytest.mark.main
-
 ROUNDS = {"period": 4, "bits": 2, "delay": 1, "direct": True, "short_flush": True}
 SETTING = {**ROUNDS, "outer_momentum": 0.5, "beta1": 0.5}
 START = torch.randn(16, 16, generator=torch.Generator().manual_seed(0)) / 4
@@ -79,6 +77,7 @@ def test_of_four_regular_writes_only_harmful_ones_restart_the_rounds(write, inte
     assert restarts_in(work) == restarts
 
 
+@pytest.mark.main
 def test_a_rollback_among_regular_writes_is_noticed():
     def work(comm, rollback):
         run = Run(comm)
@@ -136,6 +135,7 @@ def test_a_table_that_starts_at_zero_gets_the_rows_of_the_other_worker():
 
 
 @pytest.mark.parametrize("steps", [8, 10], ids=["during a round", "between rounds"])
+@pytest.mark.main
 def test_flush_keeps_the_zeros_of_all_workers_and_not_those_of_one(steps):
     def work(comm):
         run = Run(comm)
@@ -151,6 +151,7 @@ def test_flush_keeps_the_zeros_of_all_workers_and_not_those_of_one(steps):
     assert first == second
 
 
+@pytest.mark.main
 def test_a_group_whose_rate_is_0_whenever_a_round_arrives_gets_the_results():
     def work(comm):
         run = Run(comm)
