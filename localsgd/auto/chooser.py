@@ -467,7 +467,7 @@ class Chooser:
                 f"step {step + 1} on workers use {setting.in_words}. "
                 f"{changes_in_words(setting)}To repeat this run:\n  {line}"
             )
-            if self._last_findings is not None and setting != Setting():
+            if self._last_findings is not None and (setting.bits or setting.period):
                 log.info(comparison(setting, self._last_findings))
         self._warn_once("network", self.prober.advice)
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from localsgd.arrays import Arena
 from localsgd.auto.probes import Size
 from localsgd.auto.setting import Setting
+from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Communicator
 from localsgd.comm.memory import available_bytes
 from localsgd.comm.units import size_in_words
@@ -15,6 +16,8 @@ from localsgd.engine.fragment import can_divide
 
 # Needs below this are not worth a collective.
 _SMALL_BYTES = 64 << 20
+# The most that the pieces of gradients in 4 or 2 bits take, on a device or for a rank on its host.
+_EXCHANGE_BYTES = 200 << 20
 
 
 class Room(NamedTuple):
@@ -98,21 +101,26 @@ class Memory:
         own = [["host", parts * more(self._on_host, ranks), available_bytes()]]
         if self._room.device_bytes is not None:
             own.append(["device", more(self._on_device, ranks), self._room.device_bytes])
+        has_rounds = any(setting.period for setting in settings)
+        kind = "rounds" if has_rounds else "compressed gradients"
+        remedy = "synchronous=True" if has_rounds else "settings={}"
         for rank, places in enumerate(comm.collect_ranks(own, label="the memory of the hosts")):
             for place, wanted, free in places:
                 if wanted > free:
                     return (
-                        f"the rounds of AutoSGD need {size_in_words(wanted)} more memory on the "
+                        f"the {kind} of AutoSGD need {size_in_words(wanted)} more memory on the "
                         f"{place} of rank {rank}, which has {size_in_words(free)} free: give the "
-                        "job more memory, or pass synchronous=True to train without rounds"
+                        f"job more memory, or pass {remedy}"
                     )
         return None
 
     def _on_host(self, setting: Setting, ranks: int) -> int:
         size, room = self._size, self._room
+        if isinstance(setting.gradient_codec, Levels):
+            return ranks * min(size.nbytes, _EXCHANGE_BYTES)
         if setting.period is None:
             # A new reducer has the whole model in one bucket, which each rank copies to encode it.
-            return ranks * size.nbytes if setting.bits == 8 and not room.is_in_place else 0
+            return ranks * size.nbytes if setting.bits and not room.is_in_place else 0
         copies = ranks
         if self._is_divided(setting):
             # A rank's part of each fragment may lie at another place in its buffer.
@@ -124,6 +132,9 @@ class Memory:
     def _on_device(self, setting: Setting, ranks: int) -> int:
         """Relative to synchronous steps."""
         room = self._room
+        if isinstance(setting.gradient_codec, Levels):
+            # The devices of a host need their own communicator, as in local steps.
+            return _EXCHANGE_BYTES + max(0, room.local_device_bytes)
         if setting.period is None:
             return 0
         # Tensors that are not in an arena are packed only for rounds in the background.

@@ -112,7 +112,9 @@ def _keep_or_replace(
         return Stage.CHECKING if needs_check else Stage.SETTLED, best
 
     is_overdue = best != current and findings.waits_too_long(current)
-    if stage in (Stage.FIRST_GUESS, Stage.CHECKING):
+    # Leaving local steps sends the optimizer's state, so a pause for an evaluation must not do it.
+    leaves = current.period is not None and best.period is None
+    if stage is Stage.FIRST_GUESS or (stage is Stage.CHECKING and not leaves):
         suits = _suits(current, best, findings, FIRST_MARGIN)
         chosen = best if is_overdue or findings.is_rebalanced or not suits else current
         has_stayed = stage is Stage.FIRST_GUESS and chosen == current
@@ -167,7 +169,8 @@ def _is_almost_as_mild(setting: Setting, best: Setting) -> bool:
 def alternatives(chosen: Setting, findings: Findings) -> list[Setting]:
     """A choice, and what to try if it lacks memory: more fragments, no delay, then gradients."""
     if chosen.period is None:
-        return [chosen]
+        # 8 bits need no memory on the device.
+        return [chosen, Setting(bits=8)] if chosen.bits in (4, 2) else [chosen]
     arguments = findings.costs, findings.trainee, findings.waiting
     counts = [factor * chosen.fragments for factor in (2, 4, 8)]
     smaller = [best_local(*arguments, fragments=[count]) for count in counts]
@@ -175,4 +178,4 @@ def alternatives(chosen: Setting, findings: Findings) -> list[Setting]:
         best_local(*arguments, fragments=[count], in_background=False)
         for count in (chosen.fragments, counts[-1])
     ]
-    return [chosen, *smaller, *blocking, best_gradients(*arguments)]
+    return [chosen, *smaller, *blocking, *alternatives(best_gradients(*arguments), findings)]

@@ -127,8 +127,10 @@ def test_a_larger_share_of_waiting_allows_a_milder_setting():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wait", [0.05, 0.3, 2, 30])
+@pytest.mark.parametrize("wait", [0.05, 0.3, 30])
 def test_a_plan_predicts_the_choice(wait):
+    """This model has only vectors; ``test_time_to_loss.py`` has gradients in 4 and 2 bits."""
+
     def work(comm):
         params, training = start(comm)
         train(params, training, 9)
@@ -227,7 +229,7 @@ def test_it_chooses_again_only_if_a_change_lasts(lasts, messages):
         params, training = start(comm)
         return finished(params, training, end), training.averager.plan.past
 
-    found = on_link(3, work, stragglers={(it, step): 49.0 for it in range(4) for step in slow})
+    found = on_link(2.9, work, stragglers={(it, step): 49.0 for it in range(4) for step in slow})
     _, *settings = found.results[0][1].values()
     assert [setting.period for setting in settings] == [8, None][: 1 + lasts]
     assert len(messages) == 2 + lasts
@@ -266,7 +268,7 @@ def test_it_leaves_synchronous_training_if_steps_become_fast():
         train(params, training, 30)
         return before, training.setting.period
 
-    assert on_link(1, work, stragglers=delays).results == [(Setting(), 8)] * 4
+    assert on_link(2.9, work, stragglers=delays).results == [(Setting(), 8)] * 4
 
 
 def test_synchronous_steps_are_those_of_one_worker_with_the_mean_gradient():

@@ -70,6 +70,10 @@ def test_beyond_that_it_changes_only_if_the_doubt_lasts():
     assert decide(Stage.DOUBTING, SLOW, found(0.01, doubt_s=11)) == (Stage.SETTLED, EXACT)
 
 
+def test_one_review_with_a_long_pause_does_not_end_local_steps():
+    assert decide(Stage.CHECKING, SLOW, found(1000, step_s=2000)) == (Stage.DOUBTING, SLOW)
+
+
 def test_late_rounds_change_it_at_once_unless_they_are_in_time_again():
     _, setting = decide(Stage.SETTLED, SLOW, found(1500, is_late=True))
     assert setting.period > 1.4 * SLOW.period
@@ -97,8 +101,8 @@ def test_on_a_steady_link_any_first_setting_is_corrected_at_most_once():
 
 
 def test_without_memory_it_tries_more_fragments_then_no_delay_and_then_gradients():
-    *local, last = alternatives(SLOW, found(1000))
-    assert last == Setting(bits=2)
+    *local, fewest, last = alternatives(SLOW, found(1000))
+    assert (fewest, last) == (Setting(bits=2), Setting(bits=8))
     shapes = [(it.fragments, it.delay > 0) for it in local]
     assert shapes == [(4, True), (8, True), (16, True), (32, True), (4, False), (32, False)]
     assert not any(found(1000).waits_too_long(it) for it in alternatives(SLOW, found(1000)))

@@ -185,8 +185,9 @@ def test_sam_keeps_rounds_that_fall_on_its_discards_and_the_check_notices_if_not
     deferred, written = jobs
     assert of_ranks(deferred, name, "error")[0] < 0.05
     assert "average their gradients" not in deferred.said and "start again" not in deferred.said
-    # The first round ends in a restart. The four after it arrive in steps 20, 28, 36 and 44.
-    assert UNDONE in written.said and "from step 45 on" in written.said
+    # The first round ends in a restart, and after step 18 the program gets its own rate. The four
+    # rounds after that arrive in steps 28, 36, 44 and 52.
+    assert UNDONE in written.said and "from step 53 on" in written.said
 
 
 def test_wrap_soon_stops_counting_the_discards_of_sam(tmp_path):

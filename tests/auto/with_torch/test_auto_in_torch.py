@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -207,6 +208,8 @@ def test_a_layer_that_is_unfrozen_in_synchronous_training_learns_as_with_the_mea
 def test_sharded_workers_choose_alike_and_train_like_whole_ones():
     settings = {3: {"period": 4, "fragments": 2, "delay": 1, "outer_momentum": 0.5}, 10: {}}
 
+    # On this fast link, local steps would not pay.
+    @patch("localsgd.auto.rule.WORTH_A_CHANGE", 100)
     def body(rank, shard):
         found = []
         for options in ({"settings": settings}, {"waiting": 1e-6}):

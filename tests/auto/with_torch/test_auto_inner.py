@@ -165,7 +165,7 @@ def test_compressed_rounds_carry_schedule_free_state_only_as_often_as_buffers():
 def test_the_rule_gives_schedule_free_state_half_of_the_waiting_and_keeps_rounds_frequent():
     """An exact average takes 20 steps, and workers may wait for a ninth of a step."""
     network = f"wan={32 * 64 * 64 // 20}bit/s,1ms"
-    job = simulate(lambda it: schedule_free(it, None, 2), workers=2, step_time_s=1, network=network)
+    job = simulate(lambda it: schedule_free(it, None, 6), workers=2, step_time_s=1, network=network)
     setting = job.results[0][0]
     assert setting.period == 8 and setting.buffer_period == pytest.approx(2 * 20 * 9, rel=0.1)
 
