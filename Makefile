@@ -145,7 +145,7 @@ clean: ## Remove the environments and all output
 	.venv-mpich/bin/python -m $(INSTALL) '.[mpich,test]'
 	touch $@
 
-# What MPICH 5.0 sends through Slurm's PMI may be too long for it: docs/slurm.md.
+# What MPICH 5.0 sends through Slurm's PMI may be too long for it: docs/cluster.md.
 .venv-mpich4/ready: pyproject.toml
 	$(PYTHON) -m venv .venv-mpich4
 	.venv-mpich4/bin/python -m $(INSTALL) '.[mpich,test]' 'mpich<5'

@@ -28,6 +28,7 @@ exclude_docs: |
   *.py
   *.txt
   __pycache__
+not_in_nav: "*.py.md" # code that pages link to
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -65,52 +66,37 @@ markdown_extensions:
 
 nav:
   - Overview: index.md
-  - Installation: install.md
-  - I have a command:
+  - Start:
+      - Installation and commands: install.md
       - Will it help me?: will-it-help.md
-      - wrap, attach or AutoSGD?: three-ways.md
       - Two machines: two-machines.md
+  - With wrap:
       - Wrap a DDP program: wrap.md
       - Training tools: tools.md
-      - FSDP and DeepSpeed: shard-per-host.md
-      - Your program in local steps: local-steps.md
       - Resume and restart: resuming.md
-      - Troubleshooting: troubleshooting.md
-  - I write the loop:
-      - Quick start: start.md
-      - From DDP: pytorch.md
-      - Checkpoints: checkpoints.md
+  - In your code:
+      - PyTorch: pytorch.md
       - Trainers: frameworks.md
-      - Checkpoints of trainers: trainer-checkpoints.md
-      - Errors in your own loop: errors.md
-  - For both:
-      - AutoSGD: autosgd.md
-      - What local steps cost: loss.md
-  - Your model:
-      - GPUs: gpus.md
-      - Sharded models: sharding.md
-      - JAX: jax.md
+      - numpy and JAX: numpy.md
+      - Checkpoints: checkpoints.md
       - Examples: examples/README.md
-  - Your job:
+  - Your training:
+      - AutoSGD and glossary: autosgd.md
+      - Your program in local steps: local-steps.md
+      - The cost in loss: loss.md
+  - Running a job:
+      - Clusters, Slurm, Kubernetes: cluster.md
       - Over the internet: internet.md
-      - Clusters: cluster.md
-      - Slurm: slurm.md
-      - Kubernetes, SkyPilot and Ray: engines.md
+      - GPUs: gpus.md
       - Fault tolerance: faults.md
-      - Planning: planning.md
-      - Monitoring: monitoring.md
-      - Settings: settings.md
+      - Planning and monitoring: planning.md
+      - Environment and ports: environment.md
+      - Troubleshooting: troubleshooting.md
       - Security: SECURITY.md
   - Other methods:
       - The published methods: methods.md
-      - Their options: training.md
       - Asynchronous training: asynchronous.md
       - Independent jobs: sites.md
-      - From other libraries: migrating.md
-  - Without PyTorch:
-      - numpy: numpy.md
-      - Notebooks: notebook.md
-      - mpi4py and scikit-learn: libraries.md
   - Benchmarks: benchmarks/README.md
   - API reference:
       - localsgd: reference/localsgd.md
@@ -134,7 +120,6 @@ nav:
       - tuning: reference/localsgd.tuning.md
       - Command line: reference/command.md
   - Develop:
-      - Concepts: concepts.md
       - Contributing: CONTRIBUTING.md
       - Tests: tests/README.md
       - Architecture: architecture.md

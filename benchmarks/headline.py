@@ -1,4 +1,4 @@
-"""Computes the README's table from those of ``make bench-pace`` and ``make bench-loss``.
+"""Computes the estimates of docs/will-it-help.md from ``make bench-pace`` and ``make bench-loss``.
 
 Run ``python -m benchmarks.headline`` after you have changed the table in docs/loss.md.
 """
@@ -16,7 +16,7 @@ from benchmarks.readme import with_part
 # With gradient accumulation, one machine takes DDP's steps in twice the time.
 _LEAST_EFFICIENCY_ALONE = 0.5
 _COLUMNS = ["parameters, step", "link", "rounds", "computing", "efficiency"]
-_COLUMNS += ["time ÷ one machine", "time ÷ DDP"]
+_COLUMNS += ["times as fast as one machine", "times as fast as DDP"]
 
 
 class Efficiencies(NamedTuple):
@@ -46,15 +46,15 @@ def headline() -> str:
                 f"{bits} bit{'s' * (bits != '1')} every {period} steps",
                 f"{100 * computing:.0f} %",
                 _range([100 * task.two_hosts for task in tasks], ".0f") + " %",
-                _range([task.alone / (task.two_hosts * computing) for task in tasks], ".2f"),
-                _range([of_ddp / (task.two_hosts * computing) for task in tasks], ".2f"),
+                _range([task.two_hosts * computing / task.alone for task in tasks], ".1f"),
+                _range([task.two_hosts * computing / of_ddp for task in tasks], ".1f"),
             ]
         )
     return "\n".join(f"| {' | '.join(cells)} |" for cells in rows)
 
 
 def rewrite_headline() -> None:
-    path = ROOT / "README.md"
+    path = ROOT / "docs/will-it-help.md"
     path.write_text(with_part(path.read_text(), "headline", f"\n{headline()}\n"))
 
 

@@ -4,6 +4,18 @@ Each saved file is read by one rank. The ranks then combine their values: they c
 assemble arrays of which every rank had a part. State that belongs to one worker goes to the rank
 with the same number; if more ranks load than have saved, the remaining ranks start again with the
 first.
+
+- Parameters and other arrays of floats get the mean of all saved ranks. Those with NaN or infinity
+  are left out, with a warning. Buffers get what a round would give them.
+- The anchor and the outer optimizer's state stay unchanged. Rounds in the background are applied.
+- What compression has not sent yet gets the mean over hosts; on a single host it is dropped.
+- The inner optimizer, a ``GradScaler``, dicts and other objects get the state of one saved rank.
+  Workers that now average gradients of different scales skip one step, and continue with the
+  smallest.
+- The random generators of additional ranks draw numbers that no rank has drawn.
+- Samples recorded since the last round, and SCAFFOLD's control variates, are reset.
+
+Your own objects can define a rule with a method ``resized_state(saved)``; see ``SavedStates``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""docs/libraries.md: the recipe for scikit-learn is local SGD as written out."""
+"""examples/scikit_learn.py is local SGD as written out."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import numpy as np
 import pytest
 
 import localsgd
-from support.pages import ROOT, blocks
+from support.pages import ROOT
 
 
 @pytest.mark.long
 def test_coefficients_and_intercept_are_both_averaged():
     """For 2 rounds and a flush; later, every worker would find the solution by itself."""
-    recipe = blocks(ROOT / "docs/libraries.md", "python")[1]
+    recipe = (ROOT / "examples/scikit_learn.py").read_text().replace("everyone = world()\n", "")
     short = recipe.replace("range(42)", "range(10)").partition("assert")[0]
 
     def train(comm):
-        names = {**vars(localsgd), "np": np, "everyone": comm}
+        names = {"everyone": comm}
         exec(short, names)
         return [*names["model"].coef_, *names["model"].intercept_]
 

@@ -27,9 +27,10 @@ from support.pages import (
 )
 from support.watchdog import run_program
 
+RECIPES = [ROOT / "examples/own_mpi_calls.py", ROOT / "examples/scikit_learn.py"]
 WITH_PROGRAM = [
     page
-    for page in [*PAGES, *released_programs()]
+    for page in [*PAGES, *RECIPES, *released_programs()]
     if program(page) and not needs_torch(page) and not needs_frameworks(page)
 ]
 
@@ -113,7 +114,7 @@ def test_every_shell_block_and_program_is_seen() -> None:
     for page in PAGES:
         languages = re.findall(r"^```(.+)$", page.read_text("utf-8"), re.MULTILINE)
         # Ray may only run without a route out, so tests/internet runs that block.
-        of_ray = {"py"} if page.name == "engines.md" else set()
+        of_ray = {"py"} if page.name == "cluster.md" else set()
         assert set(languages) <= {"python", "bash", "text", "diff", "yaml", *of_ray}, page
 
 
@@ -173,11 +174,11 @@ def test_no_program_of_a_page_is_left_out() -> None:
     assert START in WITH_PROGRAM
 
 
-def test_the_table_of_the_readme_follows_from_the_measured_ones() -> None:
-    assert f"-->\n\n{headline()}\n\n<!--" in (ROOT / "README.md").read_text()
+def test_the_table_of_estimates_follows_from_the_measured_ones() -> None:
+    assert f"-->\n\n{headline()}\n\n<!--" in (ROOT / "docs/will-it-help.md").read_text()
 
 
-def test_the_table_of_the_readme_has_the_times_that_are_worked_out_by_hand(tmp_path, monkeypatch):
+def test_the_table_of_estimates_has_the_times_that_are_worked_out_by_hand(tmp_path, monkeypatch):
     pace = """| parameters, step | link | it chose | localsgd wrap | limit for DDP |
 |---|---|---|---|---|
 | float32 | slow | period 8, bits 2 | 80 % (70 %) | 10 % |
@@ -193,14 +194,14 @@ def test_the_table_of_the_readme_has_the_times_that_are_worked_out_by_hand(tmp_p
         (tmp_path / name).write_text(text)
     monkeypatch.setattr("benchmarks.headline.ROOT", tmp_path)
     # Under wrap the tasks take 1 and 2.5, alone 2 and 1 / 0.6, and with DDP 10.
-    assert headline().endswith("| 80 % | 50 to 125 % | 0.50 to 1.50 | 0.10 to 0.25 |")
+    assert headline().endswith("| 80 % | 50 to 125 % | 0.7 to 2.0 | 4.0 to 10.0 |")
 
 
 @pytest.mark.parametrize("term", ["round", "fragment", "outer momentum"])
 def test_a_term_is_explained_where_a_page_first_uses_it(term: str) -> None:
     """It is a link to the glossary, or in italics beside its meaning."""
     unexplained = []
-    for page in set(PAGES) - {ROOT / "docs/concepts.md"}:
+    for page in PAGES:
         text = page.read_text("utf-8")
         text = re.sub(r"\[([^]]*)\]\([^)]*#glossary\)|(?<!\*)\*([\w ]+)\*", r"<\1\2>", text)
         prose = re.sub(r"```.*?```|`[^`]*`|\[[^]]*\]\([^)]*\)|(?m:^#[^\n]*)", "", text, flags=re.S)

@@ -45,9 +45,11 @@ def test_every_module_of_the_first_face_has_a_reference_page() -> None:
 
 
 def test_the_classes_in_the_last_column_of_tables_exist() -> None:
-    """On the page for those who come from another library, which has the other's in the first."""
+    """In the section on other libraries, whose names are in the first column."""
     modules = (localsgd, localsgd.codecs, localsgd.gossip, localsgd.outer)
     known = {name for module in modules for name in dir(module)}
-    rows = re.findall(r"^\|.*\| (.*) \|$", (ROOT / "docs/migrating.md").read_text(), re.M)
+    page = (ROOT / "docs/methods.md").read_text()
+    section = page.partition("## Coming from other libraries")[2]
+    rows = re.findall(r"^\|.*\| (.*) \|$", section, re.M)
     recommended = {name for cell in rows for name in re.findall(r"\b([A-Z]\w+)\(", cell)}
     assert len(recommended) > 5 and recommended <= known

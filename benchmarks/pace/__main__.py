@@ -1,4 +1,4 @@
-"""Runs what is not in out/pace yet, and rewrites its table and the README's. Needs root."""
+"""Runs what is not in out/pace yet, and rewrites its table and the estimates. Needs root."""
 
 from __future__ import annotations
 
@@ -76,8 +76,7 @@ def computing() -> Report:
     report.goals.append(Goal("corrections", "first row", corrections, 1, False, "times"))
     report.notes.append(
         f"{_REPEATS} runs of the first row ended with a period of at most {max(periods)}, "
-        f"and computed for {late} ({whole}). "
-        f"The most corrections of the first setting in one run: {corrections}."
+        f"and computed for {late} ({whole})."
     )
     return report
 

@@ -53,6 +53,15 @@ class Checkpoints:
 
     With asynchronous training among the parts, workers are flushed and saved at their own steps.
 
+    A new ``Checkpoints`` continues a run if it loads it, or saves the same model and optimizer
+    objects at a later step. ``keep`` deletes only that run's checkpoints, and a message names the
+    others. Those of version 0.3.0 and earlier record no run; of these, the highest step is resumed.
+    If a run has gone back to an earlier step while a host was away, that host's later checkpoints
+    are set aside when it returns.
+
+    If any host cannot make the folder, the constructor raises an error. If it cannot write there,
+    the constructor warns, and the first ``after`` or ``save`` raises.
+
     Attributes:
         when: after which steps ``after`` saves.
         preemption: after which steps it checks whether the job was asked to stop.

@@ -76,6 +76,15 @@ class ShardSampler:
     other readers that read ahead, save a ``state_dict()`` with each batch. Every rank keeps the
     order of one epoch in memory: 8 bytes per sample.
 
+    If batch sizes differ and the program does not call ``record_samples``, a step is weighted by
+    the batches that the program has received since the last step. That is exact if it takes one
+    batch per step, accumulates a fixed number, or takes several steps on a batch, also with a
+    ``DataLoader``'s ``num_workers``, or another sampler for evaluation.
+
+    A warning asks for ``record_samples`` if the loop uses ``itertools.cycle`` or a list of batches,
+    reads ahead itself, leaves some batches out, or mixes samplers. Also call it if you discard the
+    same number of batches in every step, since that looks like accumulation.
+
     Attributes:
         samples: the number of samples.
         batch_size: the samples that this worker gets per step.

@@ -2,6 +2,16 @@
 
 In local steps hosts drift apart. A handler that makes the program save and stop would do so at
 another step on each host, and they would wait for each other in different places.
+
+The program's handler runs:
+
+- after the fastest host's current step, if all hosts get a signal within 3 seconds;
+- after 3 seconds, if only some get it, or if all ranks stay at one step, as in an evaluation;
+- after 14 seconds, if a host cannot catch up in time;
+- before the program gets an error from the backward pass, the step, a collective or a
+  ``DataLoader``, and before it exits, removes the handler, or destroys its process group;
+- at once for a second signal, more than half a second after the first;
+- at once if steps are synchronous, a rank has no handler, or one has ended.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ ACCELERATE = [
     *("-m", "accelerate.commands.launch", "--multi_gpu", "--num_processes=2"),
     *("--main_process_port=0", "--rdzv_backend=c10d"),
 ]
-JAX = ROOT / "docs/jax.md"
+JAX = ROOT / "examples/minimal_jax.py"
 RELEASED = [page for page in released_programs() if needs_frameworks(page)]
 
 pytestmark = pytest.mark.limit_s(LIMIT_S)

@@ -1,4 +1,4 @@
-"""docs/engines.md: Ray itself, and the commands of Kubeflow and SkyPilot with their variables."""
+"""docs/cluster.md: Ray itself, and the commands of Kubeflow and SkyPilot with their variables."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import yaml
 from internet.places import LEARNED, TRAINING, on_both, places, typed
 from support.pages import ROOT, blocks
 
-PAGE = ROOT / "docs/engines.md"
+PAGE = ROOT / "docs/cluster.md"
 KUBEFLOW, SKYPILOT = map(yaml.safe_load, blocks(PAGE, "yaml"))
 # Ray starts a dozen Pythons, which takes minutes on a busy machine.
 RAY_S = 900

@@ -9,7 +9,7 @@ from support.pages import ROOT, blocks
 from support.site_jobs import assert_once_per_epoch, merges
 from testbed.slurm import GRACE_S, Slurm
 
-(SCRIPT,) = [it for it in blocks(ROOT / "docs/slurm.md", "bash") if "--requeue" in it]
+(SCRIPT,) = [it for it in blocks(ROOT / "docs/cluster.md", "bash") if "--requeue" in it]
 CHANGES = re.findall(r"^\| `(.+)` \| `([^`]+)` \|$", (ROOT / "docs/sites.md").read_text(), re.M)
 for old, new in CHANGES:
     assert old in SCRIPT, old

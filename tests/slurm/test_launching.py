@@ -13,7 +13,7 @@ from support.pages import ROOT, blocks
 from testbed.launch import Library
 from testbed.slurm import Slurm
 
-PAGE = ROOT / "docs/slurm.md"
+PAGE = ROOT / "docs/cluster.md"
 LEARNED = "4 workers on hosts 2+2: [1. 2. 3.]\n"
 DISTURBED = """
 import os, sys

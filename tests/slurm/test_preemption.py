@@ -14,7 +14,7 @@ from support.pages import ROOT, blocks
 from testbed.launch import Library
 from testbed.slurm import GRACE_S, KILL_WAIT_S, Slurm
 
-(SCRIPT,) = [x for x in blocks(ROOT / "docs/slurm.md", "bash") if "--requeue" in x]
+(SCRIPT,) = [x for x in blocks(ROOT / "docs/cluster.md", "bash") if "--requeue" in x]
 REQUEUES = "if [ $code -eq 75 ]; then scontrol requeue $SLURM_JOB_ID; fi\n"
 # A job's shortest time is a minute. Slurm looks every half minute whether a signal is due in the
 # next one, so that the ranks have 20 seconds until they stand.

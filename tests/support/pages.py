@@ -28,8 +28,8 @@ def program(page: Path) -> str:
 
 
 def released_programs() -> list[Path]:
-    """The stored programs that no page has today."""
-    today = {program(page) for page in PAGES}
+    """The stored programs that no page or example has today."""
+    today = {program(page) for page in [*PAGES, *ROOT.glob("examples/*.py")]}
     stored = sorted(ROOT.glob("tests/released/*/programs/*.py"))
     return [path for path in stored if program(path) not in today]
 
@@ -47,7 +47,8 @@ def released_examples(name: str) -> list[Path]:
 
 def is_long(path: Path) -> list[pytest.MarkDecorator]:
     """The mark of programs that only ``make test-all`` runs: old ones, and slow ones."""
-    is_slow = "released" in path.parts or path.stem in ("libraries", "architecture")
+    slow = ("architecture", "own_mpi_calls", "scikit_learn")
+    is_slow = "released" in path.parts or path.stem in slow
     return [pytest.mark.long] * is_slow
 
 

@@ -25,11 +25,11 @@ from support.pages import (
 from support.watchdog import run_program
 
 MPI = ["-m", "localsgd.cli", "run", "-n", "2"]
-START = ROOT / "docs/start.md"
+START = ROOT / "examples/minimal_torch.py"
 PAGES_WITH_TORCH = [
     pytest.param(page, marks=is_long(page))
     for page in [*PAGES, *released_programs()]
-    if needs_torch(page) and not needs_frameworks(page) and page != START
+    if needs_torch(page) and not needs_frameworks(page)
 ]
 
 
@@ -106,7 +106,7 @@ optimizer.flush()
 
 @pytest.mark.long
 def test_the_diff_for_models_larger_than_one_device_trains_and_saves(tmp_path: Path) -> None:
-    page = ROOT / "docs/sharding.md"
+    page = ROOT / "docs/pytorch.md"
     (diff,) = (block for block in blocks(page, "diff") if "fully_shard" in block)
     (saving,) = (block for block in blocks(page, "text") if "get_model_state_dict" in block)
     changed = "\n".join(line[1:] for line in diff.splitlines() if line[0] != "-")

@@ -50,6 +50,6 @@ def test_the_manual_recommends_a_signal_that_torchrun_survives():
     handled = get_args_parser().get_default("signals_to_handle")
     if handled is None:
         pytest.skip("this torchrun does not list its signals")
-    page = (Path(__file__).parents[2] / "docs/slurm.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/cluster.md").read_text()
     (name,) = re.findall(r"With `srun torchrun`, use `--signal=(\w+)@", page)
     assert f"SIG{name}" in handled and "SIGUSR1" not in handled

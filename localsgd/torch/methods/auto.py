@@ -34,7 +34,19 @@ if TYPE_CHECKING:
 
 
 class AutoSGD(methods.AutoSGD, FrontDoor):
-    """Synchronizes as often as the network allows; like ``localsgd.AutoSGD``, instead of DDP."""
+    """Synchronizes as often as the network allows; like ``localsgd.AutoSGD``, instead of DDP.
+
+    In a local step, ``zero_grad()`` on unused gradients counts as a skipped step if they have NaN,
+    or if other workers use theirs. The worker waits to learn that, for at most 10 seconds plus the
+    time of four periods. It does not count if all workers discard them, if that happens in every
+    step, or if the pass was inside ``no_sync()`` or ``uneven()``. Like ``skip_step()``, such a
+    ``zero_grad()`` may run a round, and so change the weights. The model's own ``zero_grad()`` is
+    not noticed.
+
+    To learn of writes to the weights, the workers exchange one small message before each round that
+    does not run in the background. With a ``guard`` that does not raise, they do so before every
+    round.
+    """
 
     _synchronizes_norms = False
     # The optimizers of a framework's model share the newest stage, which only its own follows.

@@ -2,6 +2,10 @@
 
 Such an optimizer assumes equal gradients. torch numbers the operations of every process group, also
 those of DTensor and of compiled code, so it is enough to read these numbers around the real step.
+
+With given settings, an untested optimizer takes its first step with averaged gradients only if its
+code mentions a call such as ``all_reduce``, or if it works on FSDP2's shards and is not one of
+torch's elementwise optimizers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Gives all workers the weights and optimizer state of the first, when they end local steps."""
+"""Gives all workers the weights and optimizer state of the first, when they end local steps.
+
+If the ranks of an optimizer that communicates have divided its state, they keep their parts. With
+any other, the state of a parameter that only some hosts have trained starts again.
+"""
 
 from __future__ import annotations
 
