@@ -18,7 +18,6 @@ from dataclasses import asdict, astuple, replace
 from typing import Any
 
 from localsgd.arrays import Arena
-from localsgd.auto.inner import changes_in_words
 from localsgd.auto.measuring import CLEAR_S, ENOUGH_STEPS, Meter, Times
 from localsgd.auto.meetings import LABEL, MOST_STEPS, TIMED_S, Clock, Message, timed_steps
 from localsgd.auto.probes import Prober, Size
@@ -464,8 +463,7 @@ class Chooser:
         if self._comm.rank == self._comm.part == 0:
             log.info(
                 f"a step takes {step_takes}, and would wait {waits} for exact gradients, so from "
-                f"step {step + 1} on workers use {setting.in_words}. "
-                f"{changes_in_words(setting)}To repeat this run:\n  {line}"
+                f"step {step + 1} on workers use {setting.in_words}. To repeat this run:\n  {line}"
             )
             if self._last_findings is not None and (setting.bits or setting.period):
                 log.info(comparison(setting, self._last_findings))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from localsgd.auto.efficiency import efficiency
+from localsgd.auto.inner import changes_in_words
 from localsgd.auto.rule import best_gradients, best_local, wait_s
 from localsgd.auto.setting import Setting
 from localsgd.auto.stages import Findings
@@ -29,6 +30,7 @@ def comparison(chosen: Setting, findings: Findings) -> str:
     text += f"; a local step {step_with(local)}"
     if trainee.untested:
         text += f". Local steps are untested with {trainee.untested}"
-    if chosen.period and trainee.has_gradients:
-        text += ". To keep your training as it is, pass synchronous=True"
-    return text
+    if not chosen.period:
+        return text
+    remedy = "To keep your training as it is, pass synchronous=True" * trainee.has_gradients
+    return f"{text}. {changes_in_words(chosen)}{remedy}".rstrip()

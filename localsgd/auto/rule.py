@@ -428,8 +428,17 @@ def with_momentum(
 
 
 def with_full_rate(setting: Setting, trainee: Trainee) -> Setting:
-    """The same rounds, with the best numbers that keep the program's learning rate."""
-    return _with_numbers(setting.plain, trainee, keeps_rate=True)
+    """Such rounds, with the best numbers that keep the program's learning rate.
+
+    Longer steps need a higher momentum, and so more mixing, with which workers stay apart. The
+    period grows, at most to twice its length, until they apply two thirds of a round.
+    """
+    assert setting.period is not None
+    for period in range(setting.period, 2 * setting.period + 1):
+        changed = _with_numbers(replace(setting.plain, period=period), trainee, keeps_rate=True)
+        if changed.mixing <= max(setting.mixing, 1 / 3):
+            break
+    return changed
 
 
 def _with_numbers(setting: Setting, trainee: Trainee, *, keeps_rate: bool = False) -> Setting:

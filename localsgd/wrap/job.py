@@ -257,6 +257,7 @@ class Job:
             self._all_shards.add(replica)
         if self._options.get("synchronous") or not optimizers:
             training = Training(replica, optimizers, self._options, self.report, self.scales)
+            training.averager.expect_differences(may_differ)
             self.outcome.record_training(training)
             return training
         has_hosts = replica.has_levels or isinstance(replica, Shards)

@@ -11,9 +11,9 @@ from localsgd.comm.units import size_in_words
 
 OWN_DECISIONS = (
     "In local steps each rank has its own weights, gradients and loss, and reaches a step at its "
-    "own time. A program that stops, saves or skips a step by such numbers or by its clock may do "
-    "that on some ranks only. Let it decide by the step, or by a value that all ranks share, as "
-    "after dist.all_reduce, or pass --settings {}"
+    "own time, so a program that stops early, saves or skips a step by such numbers or by its "
+    "clock may do that on some ranks only. Let it decide by the step, or by a value that all ranks "
+    "share, as after dist.all_reduce, or pass --settings {}"
 )
 # A warning follows if rank 0's model lacks more than this share of the others' steps.
 _MOST_UNMERGED = 0.2

@@ -97,9 +97,12 @@ def test_two_machines_reach_nine_tenths_of_their_joint_speed(
     assert_has_the_global_batches(run)
 
 
-@pytest.mark.parametrize(("times", "exact_s"), [(3, 0.5), (4, 0.6), (5, 3.0), (9, 0.7)])
+@pytest.mark.parametrize(("times", "exact_s"), [(3, 0.8), (4, 0.6), (5, 3.0), (9, 0.7)])
 def test_auto_sgd_chooses_for_the_steps_that_the_shares_have_shortened(times, exact_s):
-    """It makes its first choice while batches are equal, and steps long enough to hide more."""
+    """It makes its first choice while batches are equal, and steps long enough to hide more.
+
+    On these links, local steps pay once the steps are short.
+    """
     values, delays, steps = 20_000, {}, 70
 
     def work(comm):

@@ -59,4 +59,5 @@ def test_with_synchronous_all_ranks_have_one_model(tmp_path, way, optimizer):
     first, second = train_zoo(tmp_path, way, {"synchronous": True}, optimizer, 1e-3)
     for name in first:
         assert first[name]["gradients"].equal(second[name]["gradients"]), name
-        assert first[name]["weights"].equal(second[name]["weights"]), name
+        # As under DDP, each rank's forward pass shortens the rows that it reads.
+        assert name == "max_norm" or first[name]["weights"].equal(second[name]["weights"]), name

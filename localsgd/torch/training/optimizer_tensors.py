@@ -19,6 +19,7 @@ from localsgd.torch.device.sampling import SAMPLES, Sampler, layout_of
 _MOST_DEPTH = 6
 # A tensor is a copy of a parameter from this correlation on; it may be some steps old.
 _LEAST_CORRELATION = 0.7
+_MOST_FACTOR = 4
 
 
 class Entry(NamedTuple):
@@ -46,9 +47,12 @@ def keeps_copy(optimizer: Optimizer) -> bool:
     kept = [tensor for tensor in kept if layout_of(tensor) in layouts]
     if not kept:
         return False
-    weights, others = map(_standardized, to_host([Sampler(it)(it) for it in (params, kept)]))
-    has_copy = (weights @ others.T > _LEAST_CORRELATION).any(1)
-    is_constant = weights.isnan().any(1)
+    weights, others = to_host([Sampler(it)(it) for it in (params, kept)])
+    is_alike = _standardized(weights) @ _standardized(others).T > _LEAST_CORRELATION
+    # A moment may have the pattern of the weights, but not their size.
+    sizes = others.abs().sum(1) / weights.abs().sum(1, keepdim=True)
+    has_copy = (is_alike & (sizes > 1 / _MOST_FACTOR) & (sizes < _MOST_FACTOR)).any(1)
+    is_constant = _standardized(weights).isnan().any(1)
     return bool(has_copy.any() and 2 * has_copy.sum() >= (~is_constant).sum())
 
 
