@@ -52,7 +52,8 @@ def test_a_device_has_the_bits_of_the_host(mode):
         ):
             exchange = Exchange(comm, Levels(bits))
             on_host = [grad.to(dtype, copy=True) for grad in given]
-            on_device = [grad.to(device) for grad in on_host]
+            # The device has not yet run these kernels when the exchange starts.
+            on_device = [grad.to(device) * 1 for grad in on_host]
             exchange.start([*map(array_on, on_host)])
             exchange_on_device(exchange, on_device)
             found = [grad.cpu() for grad in on_device]
