@@ -10,6 +10,7 @@ from functools import cache
 
 import pytest
 
+from localsgd.auto.rule import Trainee, best_local, slow_link
 from support.wrapped_jobs import PROGRAMS, SLOW_LINK, Job, fixed, run_forked, run_ported
 
 # The first test waits for all jobs.
@@ -26,7 +27,7 @@ ONLY_WRAPPED = {
 RESTARTED = {
     *("relora", "checkpoint_after_spike", "search_for_rate", "shrink_and_perturb"),
     *("lookahead_by_hand", "best_model_then_unfrozen", "recovery_from_nan", "nan_on_one_host"),
-    *("switch_to_average", "gradual_pruning", "reptile", "lottery_ticket"),
+    *("switch_to_average", "reptile", "lottery_ticket"),
 }
 UNDONE = "has undone the last rounds in parameter 'weight'"
 HAS_COPY = "keeps a copy of the weights"
@@ -120,12 +121,12 @@ def test_only_programs_in_which_rounds_do_not_hold_go_back_to_gradients(jobs, wa
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_workers_are_then_equal(jobs, way):
-    """The trust region also cuts short the step to the workers' mean, which is then repeated."""
+def test_workers_are_then_equal_or_a_warning_says_so(jobs, way):
+    """The trust region also cuts short the step to the workers' mean, each time that it is taken."""
     first, second = of_ranks(jobs(way), "masters_in_attribute", "weights")
     assert first == second
-    # The mean is repeated until the weights agree to a thousandth, which this warning checks.
-    assert "parameters differ" not in jobs(way).said
+    warned = {name for name in NAMES if "parameters differ" in said_in(jobs(way), name)}
+    assert warned == {"trust_region"}
 
 
 def test_an_optimizer_that_communicates_gets_the_bits_of_ddp_with_given_settings(tmp_path):
@@ -176,16 +177,18 @@ def test_blocking_rounds_between_unequal_hosts_are_protected_too(tmp_path):
 
 def test_sam_keeps_rounds_that_fall_on_its_discards_and_the_check_notices_if_not(tmp_path):
     name = "sharpness_aware_later"
+    # The period must stay even, so that all rounds fall on discards.
+    trainee = Trainee(workers=2, hosts=2)
+    setting = fixed(**best_local(slow_link(trainee), trainee, 0.1).options())
     jobs = [
-        Job(["erased_rounds.py", it, name], tmp_path / it, SLOW_LINK) for it in ("defers", "writes")
+        Job(["erased_rounds.py", it, name], tmp_path / it, setting) for it in ("defers", "writes")
     ]
     run_forked(jobs, wrapped=True)
     deferred, written = jobs
     assert of_ranks(deferred, name, "error")[0] < 0.05
     assert "average their gradients" not in deferred.said and "start again" not in deferred.said
-    # The first round ends in a restart, and after step 18 the program gets its own rate. The four
-    # rounds after that arrive in steps 28, 36, 44 and 52.
-    assert UNDONE in written.said and "from step 53 on" in written.said
+    # The first round ends in a restart. The four after it arrive in steps 20, 28, 36 and 44.
+    assert UNDONE in written.said and "from step 45 on" in written.said
 
 
 def test_wrap_soon_stops_counting_the_discards_of_sam(tmp_path):

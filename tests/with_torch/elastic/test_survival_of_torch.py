@@ -245,7 +245,7 @@ class DyingStage(GradientStage):
 
     dies = False
 
-    def _reduce(self, reductions: Any) -> Any:
+    def _reduce(self) -> Any:
         def die(_: Communicator) -> None:
             raise KeyError
 
