@@ -246,11 +246,11 @@ class DyingStage(GradientStage):
     dies = False
 
     def _reduce(self) -> Any:
-        def die(_: Communicator) -> None:
+        if self.dies and self._averager.step == 2:
+            assert len(self._blocks) == 2 and not self._begun
+            self._new_host_pass().finish(self._blocks[:1])
             raise KeyError
-
-        dies = self.dies and self._averager.step == 2
-        return super()._reduce([*reductions[:1], die] if dies else reductions)
+        return super()._reduce()
 
 
 @pytest.mark.parametrize("hosts", LAYOUTS)
