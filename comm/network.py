@@ -4,6 +4,10 @@ One process on each host takes part. They talk by way of whatever has started th
 store of torchrun. First they try the addresses by which the hosts were named, and if these do not
 work, the other networks of the last host. Only the standard library is needed, since the launcher
 sends this source to other hosts.
+
+Under ``wrap`` and ``torchrun``, the network that leads to the first host is preferred. Where MPI
+chooses, it leaves out bridges such as ``docker0``; if a connection then gets no answer for 20
+seconds at the start, the job ends and names the address and the setting.
 """
 
 from __future__ import annotations

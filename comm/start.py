@@ -33,6 +33,23 @@ def world(
     rank, so that it does not run code for rank 0. Calls with the same arguments return the same
     group. A process that was started with others but is not connected to them prints a warning.
 
+    The first message about a late rank comes after 30 seconds or half the deadline, or after up to
+    5 minutes if waits are usually long. The waits at the start and the end of a job have a deadline
+    only with ``LOCALSGD_DEADLINE_S``, since a rank may prepare data or upload a model for a long
+    time.
+
+    Communicators that a child process inherits raise an error. Call this in the rank before you
+    start a child that calls it, too. A forked child must exit by ``sys.exit(code)``, not by ``raise
+    SystemExit(code)``, or its exit code is lost.
+
+    In a pool, each task trains its own model, or starts several workers with ``run_threads``. All
+    errors of localsgd can be pickled, so they reach the parent. Open MPI 5.0 cannot close a pool of
+    spawned processes if ranks have several TCP connections, which localsgd asks for when it starts
+    MPI. So import ``mpi4py.futures`` before the first call, or set ``OMPI_MCA_btl_tcp_links=1``.
+
+    Messages use a copy of ``MPI.COMM_WORLD`` with the same ranks. A rank that raises ends the job
+    at once, and one that exits with a code other than 0 or 75 ends it after at most 5 seconds.
+
     Args:
         hosts: which ranks share a host: ``"2+1"`` or ``[2, 1]`` (ranks per host), ``"0,2/1,3"`` or
             ``[[0, 2], [1, 3]]`` (the ranks of each). None: ``LOCALSGD_HOSTS``, or else detected.

@@ -50,6 +50,15 @@ class Workers(Group):
     JSON value, which must be equal on its ranks. A call that fails on one rank fails on all ranks
     of all workers, except for ``exchange`` and ``sendrecv``, in which not all ranks take part.
 
+    With pipeline parallelism in PyTorch, create the ``PipelineStage`` before the optimizer, or say
+    how many consecutive ranks a worker has: ``comm=Workers.of(2, world())``. If you create an
+    averager yourself, or save only modules with ``Checkpoints``, pass
+    ``comm=localsgd.torch.workers(model)``. In numpy, each rank makes an ``Arena`` of its part, with
+    ``Workers.of(2)`` as the communicator.
+
+    Compression treats each part as a separate tensor. With fault tolerance, a worker that loses a
+    rank is lost, and cannot be replaced.
+
     Attributes:
         ranks: the communicator of all ranks, as given.
         inside: a communicator of this worker's ranks, in the order of their parts, for your own

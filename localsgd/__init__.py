@@ -1,4 +1,9 @@
-"""Data-parallel training that synchronizes every N steps instead of every step."""
+"""Data-parallel training that synchronizes every N steps instead of every step.
+
+Wherever it takes a number or a flag, it takes those of numpy. Wherever it takes a list or a dict,
+it takes any ``Sequence`` or ``Mapping``, such as those of OmegaConf and Hydra, and numpy arrays for
+lists of numbers or names. Convert other objects first, as with ``vars(arguments)``.
+"""
 
 from typing import TYPE_CHECKING, Any
 

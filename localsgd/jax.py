@@ -9,6 +9,15 @@ JAX reads the parameters directly from the arena's memory, as one array on the C
 function cuts it into leaves. For bfloat16 and other devices, they are copied.
 
 Source: optax.GradientTransformation; a step is ``update``, then ``apply_updates``.
+
+``model.params`` is a copy of the parameters, which must be floats of one dtype. ``Checkpoints``
+saves them as ``model.arenas[0]``, and the state of optax with the training. Random keys in that
+state, such as that of ``optax.add_noise``, differ between workers. In local steps, ``AutoSGD``
+scales the updates of optax instead of its learning rate.
+
+Transformations that need the loss, such as ``optax.lbfgs()``, are not supported. ``rate=``,
+``state=`` and ``Guard("leave out")`` are refused. With one worker per core, set
+``XLA_FLAGS="--xla_cpu_multi_thread_eigen=false intra_op_parallelism_threads=1"``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A setting may shorten the optimizer's steps, and let outer momentum make up for that. But the
 momentum also multiplies what the program does between steps, so a proximal step or a decay would
 become stronger, and lead to another solution.
+
+The program gets its rate back after the first period, or within about 256 steps if its writes begin
+later. Its period may then grow, too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""The memory that the rounds of a setting need on a host and on its devices."""
+"""The memory that the rounds of a setting need on a host and on its devices.
+
+On a device, that is compared with what is left above DDP's peak. If a host has only one GPU, local
+steps under ``wrap`` free DDP's buckets, which are as large as the gradients, unless the program
+uses ``gradient_as_bucket_view``.
+
+A host needs a copy of the model for each GPU if rounds are uncompressed, if the program uses
+``join()``, or if it freezes or unfreezes layers in local steps. Anchor and outer momentum take 11
+bytes for each float32 with four hosts. With fault tolerance and two hosts, they take 24 bytes for
+float32 and 16 for bfloat16.
+"""
 
 from __future__ import annotations
 

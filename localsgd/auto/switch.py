@@ -8,6 +8,8 @@
    stepped.
 
 The second part is not needed between settings for gradients, nor for one that ``continues``.
+
+A driver holds the switch while it could not follow, as under a CUDA graph.
 """
 
 from __future__ import annotations

@@ -34,6 +34,22 @@ class MovesAverager(ModelAverager):
     Subclasses define ``merge``, and ``keeps`` if they have arrays besides the anchor. Passed as
     ``merge=`` to another averager, a subclass also works in its rounds, for example in streaming.
 
+    ``merge(index, arena, kept, group, weight, label)`` gets this worker's parameters (in streaming,
+    a copy of one fragment), the arrays of ``keeps`` and the ``"anchor"``, the communicator of the
+    round, this worker's weight (None if all are equal), and a label for error messages. It returns
+    the delta, and a dict of new values for its own arrays. Any object with these functions can be
+    passed as ``merge=``, also to a hierarchy.
+
+    - It must return the same delta on every rank. To test that, pass
+      ``guard=Guard(verify=every(1))``.
+    - It must not modify ``arena`` or ``kept``, since a round that fails is repeated.
+    - If it needs the changes of all workers, as for a median, it can use ``group.gather``. Ignore
+      workers whose weight in ``weights_of_all(group, weight, label)`` is 0: they have not trained
+      since the last round, or have NaN.
+    - A flush does not call it.
+
+    A method that only changes the mean overrides ``update_of`` of ``ModelAverager`` instead.
+
     Attributes:
         key: the name of the method's arrays in a state.
         last_round: in ``merge``, the step after which these parameters had their last round.

@@ -62,6 +62,17 @@ class Checkpoints:
     If any host cannot make the folder, the constructor raises an error. If it cannot write there,
     the constructor warns, and the first ``after`` or ``save`` raises.
 
+    If the newest checkpoint and the one before it both lack the files of a lost disk, the job
+    continues from the newest as if only the remaining ranks had saved. Outer momentum and unsent
+    compression errors then start from zero, and rounds in the background are dropped.
+
+    A job that has loaded an earlier step, or starts from scratch, sets later checkpoints aside when
+    it saves. An earlier ``step-….set-aside`` of the same name gets a number.
+
+    With ``preemption``, a signal that arrives before this object is created still ends the program.
+    Processes of a ``DataLoader`` or ``multiprocessing.Pool`` that start afterwards ignore the
+    signal, but ``terminate()`` ends them.
+
     Attributes:
         when: after which steps ``after`` saves.
         preemption: after which steps it checks whether the job was asked to stop.

@@ -3,6 +3,11 @@
 Settings are environment variables, and those that the user has set are kept: running as root, more
 ranks than cores, no binding to cores, one BLAS thread per rank, and those in
 ``comm/transports/settings.py``.
+
+All hosts get the user's environment variables, except those of one host or session, such as
+``TMPDIR`` and ``SSH_*``, and ``HOME`` and ``USER`` if ssh logs in as another user. In a batch job,
+each host also keeps its own ``CUDA_VISIBLE_DEVICES``, or that of another vendor. Rank 0 gets
+standard input, and the other ranks an end of file.
 """
 
 from __future__ import annotations

@@ -85,6 +85,14 @@ class ShardSampler:
     reads ahead itself, leaves some batches out, or mixes samplers. Also call it if you discard the
     same number of batches in every step, since that looks like accumulation.
 
+    With these weights, a synchronous step is that of one process with the global batch, but a DDP
+    wrapper ignores them. Batch sizes must be equal with ``--respawn``. With ``by_speed``, a run
+    cannot be repeated bit for bit, and a collective of the program in every local step hides which
+    worker is slow; ``uneven()`` and asynchronous training are refused.
+
+    In PyTorch, ``next(iter(loader))`` before the loop does not use up the first batch, for example
+    if you check its shape. This works up to three times.
+
     Attributes:
         samples: the number of samples.
         batch_size: the samples that this worker gets per step.

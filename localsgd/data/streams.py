@@ -36,6 +36,10 @@ class RandomStreams:
     No numbers are repeated: ranks that are added when a job resumes, workers that join, and
     processes that the program starts (as torch's ``DataLoader`` does) all draw new ones.
 
+    A plain numpy generator in a data set draws the same numbers in every process of a
+    ``DataLoader``. For numbers that differ, and are also the same after a resume, create the
+    generator of a sample from its index: ``np.random.default_rng((seed, epoch, index))``.
+
     Attributes:
         shared: draws the same numbers on every rank, if all ranks draw equally often.
         own: draws different numbers on every rank; they do not depend on the number of ranks.

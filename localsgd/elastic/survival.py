@@ -59,6 +59,19 @@ class Survival:
       and momentum take twice their memory.
     - Gossip uses the graph for the remaining number; ``gossip.matrix`` has none, and raises.
 
+    A stopped worker is killed after 30 seconds (``LOCALSGD_STOPPED_S``), and one that hangs after
+    the deadline. If that one has no other worker on its host, the job ends after twice the
+    deadline. The exit code is 0 if the remaining workers finish, but a worker that fails after the
+    last round makes the job fail.
+
+    Load a checkpoint before the first step, or later by ``survival.hold(lambda:
+    saves.load(step))``. In a hierarchy, use the groups ``"host"`` and ``"world"``, since a number
+    may not divide the remaining workers. ``uneven()`` is refused.
+
+    With ``--respawn``, a replacement with another model or method is refused, and after three
+    failures in a row no more are started. ``grow`` adds workers. ``GradientStage(after="host")`` is
+    refused.
+
     Attributes:
         lost: how many workers were lost so far.
         joined: whether this worker was started later and has joined the others.

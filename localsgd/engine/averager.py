@@ -62,6 +62,10 @@ class Options(TypedDict, total=False):
 class ModelAverager:
     """Averages the parameters of all workers whenever a schedule says so.
 
+    An exact average of identical parameters changes nothing, and threads, Open MPI and MPICH agree
+    bit for bit. float16 and bfloat16 are averaged and stepped in float32, then rounded. Values of
+    opposite sign near the largest number can overflow in a mean.
+
     Attributes:
         comm: the workers that take part.
         supports: the options that this class works with.

@@ -39,6 +39,10 @@ _POLICIES = ("raise", "leave out")
 class Guard:
     """The checks of an averager in its rounds.
 
+    "leave out" costs a latency per round, and a warning names the affected worker. ``AutoSGD`` also
+    leaves out its gradients, and ``SCAFFOLD`` refuses the option. ``guard=None`` checks nothing,
+    which saves a little time.
+
     Attributes:
         not_finite: what to do if a worker has NaN or infinity. "raise" raises ``NotFiniteError`` on
             every rank: finite values are averaged, and the others do not change on any worker.

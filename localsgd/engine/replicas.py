@@ -1,4 +1,8 @@
-"""``ReplicaCheck``: notices workers that differ where a program must have kept them equal."""
+"""``ReplicaCheck``: notices workers that differ where a program must have kept them equal.
+
+``AutoSGD`` compares 16 values of each parameter: at the start, and in synchronous steps after steps
+8, 64 and every 512th. A difference of up to 0.1 % counts as rounding, or 5 % with 16 bits.
+"""
 
 from __future__ import annotations
 

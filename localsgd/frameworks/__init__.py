@@ -44,6 +44,24 @@ If only some ranks have overwritten a checkpoint, Lightning, Fabric and accelera
 and may do so if the first host's name or folder has changed. Then remove the file or folder that
 the error names second; with Fabric, resume from another checkpoint. accelerate overwrites its files
 in place, so a kill can damage rank 0's state, as under DDP.
+
+Each rank saves its own weights and optimizer. Those of rank 1 are in
+``checkpoint-10/localsgd_rank_1.pt`` with transformers, in ``last.ckpt.rank-1`` with Lightning, in
+``state.ckpt.rank-1`` with Fabric, and in ``state/rank-1`` with accelerate. Each host may look for
+its own newest checkpoint, with ``get_last_checkpoint`` or ``ckpt_path="last"``. With transformers,
+the number of hosts may change. A checkpoint of DDP resumes, too, and starts the method at step 0.
+
+If a host lacks the checkpoint, all workers get rank 0's model and optimizer, and outer momentum
+starts again. This does not work with Fabric or ``use_stateful_dataloader``. If the disk of rank 0
+is lost, a message says which file to move there.
+
+Lightning's ``save_on_exception`` saves all ranks if all fail in the same step, within 10 seconds.
+Otherwise only one failed rank saves. All workers then resume from its model and inner optimizer,
+and the outer optimizer restarts. Sharded workers save nothing in that case.
+
+With the three classes, a job can continue after a worker is lost. torch.distributed and
+torchmetrics then fail until the remaining workers are connected again. The next ``train()`` does
+that, and so does a new strategy or accelerator.
 """
 
 from typing import TYPE_CHECKING, Any

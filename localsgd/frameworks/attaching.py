@@ -33,6 +33,17 @@ def attach(
     The object gets a method ``flush()``, which averages the workers at once, and the attribute
     ``comm``; with Lightning's ``Trainer``, its strategy gets them.
 
+    In a synchronous step, every token of all workers has the same weight in the loss. In a local
+    step, each worker divides by its own number of tokens. In ``hyperparameter_search`` with optuna,
+    all workers train each trial together.
+
+    A sampler that yields only one worker's share needs no ``deal=False``: it is recognized by its
+    length, and since the workers' indices differ. accelerate's ``gather_for_metrics`` gives each
+    sample of a stream once if the loader has ``num_workers=0``, and warns otherwise.
+
+    With ``SharedDiLoCo``, a site with ``max_steps`` leaves after that many. ``max_steps`` beyond
+    the run, or with a warm-up and no ``rate=``, is refused.
+
     Args:
         trainer: a ``Trainer`` of transformers or any subclass, an ``Accelerator``, or a ``Trainer``
             or ``Fabric`` of Lightning. It must not have started training.

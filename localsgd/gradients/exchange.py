@@ -3,6 +3,10 @@
 The ranks of a host first take their exact mean. Each host sends that to all others, encoded, and
 every rank decodes the same messages in the same order, also that of its own host. So all ranks get
 the same bits, and nothing is kept from one step to the next.
+
+``pieces.py`` cuts the gradients, ``comm/codecs/levels.py`` encodes the pieces, and
+``comm/relay.py`` sends them. For devices, ``torch/gradients/levels.py`` has the codec, and
+``torch/gradients/on_device.py`` orders its stream with that of the training.
 """
 
 from __future__ import annotations

@@ -50,6 +50,18 @@ class AutoSGD(FrontDoor):
     >>> training.step()
     >>> params["w"], training.line
     (array([-0.5, -1. , -1.5]), 'AutoSGD(optimizer, settings={})')
+
+    A change between settings for gradients sends nothing. Nor does one of the period, bits or delay
+    of rounds, which keeps the outer momentum. Other switches, and all those of a fault-tolerant
+    job, first make the workers equal, which takes a round or two. So if rounds make workers wait
+    too long, it switches once that has cost about as much as a round of the whole model. It follows
+    a much slower link within a minute, and its probes take about 1 % of the time.
+
+    If the workers are already equal, ``flush()`` only compares a digest. A compressed flush uses at
+    least 4 bits per value, and 8 if the last one was within four periods. Outer momentum moves the
+    weights a little beyond the workers' mean, to a point that is good to continue from but has a
+    higher loss. So a flush directly after a round undoes that extra move, except in a
+    fault-tolerant job. The next step makes it again, which sends those fragments once more.
     """
 
     def __init__(

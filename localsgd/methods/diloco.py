@@ -142,6 +142,29 @@ class DecoupledDiLoCo(FrontDoor):
 
     Workers may take different numbers of steps; call ``flush`` at the end. Source: Decoupled DiLoCo
     (arXiv 2604.21428).
+
+    Every merge is stored on two hosts, so another worker takes over the fragments of a lost owner.
+    A worker that is silent for ``lost_after_s``, even in a call that holds Python's GIL, is killed
+    or excluded. If steps take only microseconds, the warning that a fragment must be merged sooner
+    is to be expected.
+
+    A replay compares the parameters with the record after each ``flush()``, and includes lost and
+    joined workers. Another run with the same ``log`` moves the last one to ``earlier-1`` in that
+    folder. Without a log, ``on_time=True`` with a quorum of all workers gives reproducible results,
+    but workers wait for each other.
+
+    With ``on_time``, ``log`` or ``replay``, each worker pauses for a checkpoint at its own due
+    step. Workers that have joined save nothing while an original one is left.
+
+    It has these limits:
+
+    - ``gradients``, ``state``, ``compress``, ``warmup_steps`` and ``Survival`` are refused.
+      ``uneven()`` only flushes at its end.
+    - If you freeze, unfreeze or add parameters, workers wait for each other, flush, and continue
+      without outer momentum. This is refused with ``log``, ``--respawn`` and ``--door``.
+    - After the first step, ``load_state_dict``, ``restart()`` and ``copy.deepcopy`` are refused.
+      Call ``flush()`` and create another training instead.
+    - With sharded workers, each part merges separately, and ``on_time`` and ``log`` do not work.
     """
 
     def __init__(

@@ -39,6 +39,24 @@ class SharedDiLoCo(FrontDoor):
 
     Each job, a *site*, starts, joins or resumes the run in the store, and takes its data from
     ``batches``. Every sample is in the model once per epoch, whichever sites are killed.
+
+    Call ``step()`` or ``skip_step()`` after each batch, or after every ``accumulate`` batches.
+    After a ``break``, ``close()`` leaves the run with this site's steps merged. With
+    ``period="auto"``, a new job's Adam or RMSprop of torch or localsgd continues from a summary of
+    another job's second moments, unless you have loaded a state.
+
+    - A late update counts in the next round. A site sends heartbeats during long transfers.
+    - At the end of the run, a site that has run out of data takes over the samples of a slow or
+      silent one if that is faster. That one then only waits for the final model.
+    - A site is dropped, and joins again, if its update has NaN, has 100 times the usual norm, or is
+      truncated. The third time in a row, it ends with an error.
+    - If the store fails, sites train the data that they hold, and try again for an hour, or for
+      ``lost_after_s`` after a signal. At the start of a job it is an error at once.
+
+    The site that calls a round merges it, unless another has a much faster link. It downloads the
+    updates of all others, and every 32 rounds uploads a snapshot of 8 bytes per parameter. The
+    store holds two snapshots and up to 64 means. Rank 0 needs memory for up to five more copies of
+    the trained parameters, and for two more during a slow snapshot.
     """
 
     # The synchronizer would follow this site's steps.

@@ -149,6 +149,10 @@ def plan(
 
         wall-clock = steps · step time / utilization, or goodput with troubles
 
+    The model "wall-clock" (arXiv 2503.09799) sends after the step, except for what ``delay`` hides.
+    "per-layer" (arXiv 2501.18512) sends layers while others are computed. Both leave out the time
+    to compress, differences between hosts, and lost hosts.
+
     Args:
         job: the training and its cluster.
         model: "wall-clock" or "per-layer".

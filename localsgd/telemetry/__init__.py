@@ -14,6 +14,9 @@ is ``null``. By their ``kind``, lines have these fields:
 - ``take``, for a merge that a worker applies: ``fragment``, ``round``, ``step``, ``at_s``, ``how``,
   ``copies``, and in steps its ``age`` and ``since`` the last.
 - ``end``: totals, as in ``comm.traffic``.
+
+A resumed job appends to the same files. One job at a time can write to a folder. If the disk is
+full, training continues without telemetry.
 """
 
 from localsgd.telemetry.live import TERMINAL

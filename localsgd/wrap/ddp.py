@@ -2,6 +2,10 @@
 
 A wrapper keeps its class, its forward pass and its ``process_group``. In exact steps it also keeps
 its reducer, the object that averages gradients. Other settings get a new reducer of torch, or none.
+
+A reducer must see the forward pass to average the gradients of the backward pass. On a very slow
+link, the first setting is chosen between the two, and this module then averages those gradients
+itself, after the backward pass.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 In synchronous steps it is torch's own. In local steps each rank keeps its gradients, and one that
 is out of data only takes part in rounds. The setting stays once a rank is out of data.
+
+The program can replace its optimizer inside ``join()`` while all ranks have data. Later, a new
+optimizer is an error in local steps.
 """
 
 from __future__ import annotations

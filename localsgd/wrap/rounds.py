@@ -1,6 +1,10 @@
 """``Rounds``: runs the averager on the program's tensors, under the safeguards.
 
 Only under ``wrap`` is NaN no error: the workers continue from the mean of their finite models.
+
+The tensors are passed as ``Weights``, an arena without memory, from which fragments copy directly.
+The ranks of a host have equal weights, so compressed rounds are divided: each rank copies, encodes
+and updates only its parts, and broadcasts the result to the other devices of its host.
 """
 
 from __future__ import annotations

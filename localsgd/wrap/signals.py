@@ -12,6 +12,13 @@ The program's handler runs:
   ``DataLoader``, and before it exits, removes the handler, or destroys its process group;
 - at once for a second signal, more than half a second after the first;
 - at once if steps are synchronous, a rank has no handler, or one has ended.
+
+A signal without a handler has its usual effect, and Ctrl-C raises ``KeyboardInterrupt`` at once.
+Handlers of asyncio are not delayed. As always in Python, no handler runs while its rank waits
+inside torch, for example for the gradients of another rank of its host.
+
+A ``Trainer`` of transformers saves after its own delay of 3 seconds. In local steps, Lightning
+first finishes a running validation.
 """
 
 from __future__ import annotations

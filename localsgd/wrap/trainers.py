@@ -2,6 +2,16 @@
 
 The ranks exchange their statistics only where a trainer communicates anyway, and so never in
 ``log``, which a single rank may call.
+
+TRL's metrics and the token counts are then those that the gathers would have given. This needs the
+same versions of transformers, accelerate and TRL on all hosts.
+
+- Each host divides its loss by the tokens of its own GPUs. The logged loss is the mean of the
+  ranks' losses.
+- Between logs, ``num_input_tokens_seen`` is an estimate. It is equal on all ranks, so a callback
+  can stop by it.
+- If the program calls ``trainer.log()`` itself, that shows the rank's own metrics.
+- If a subclass overrides ``store_flos``, all gathers cross the link.
 """
 
 from __future__ import annotations

@@ -1,6 +1,20 @@
 """``Training``: what happens around ``optimizer.step()``.
 
 It times steps, asks the chooser, and runs rounds. Gradients are the business of its ``Replica``.
+
+All hosts must count the same steps, since rounds follow that count:
+
+- The first ``optimizer.step()`` after a backward pass counts.
+- Gradients that the program sometimes discards with ``zero_grad()`` count, since other hosts may be
+  using theirs. If a round falls on them, the rank takes part, but its weights change only in the
+  next ``optimizer.step()``. Until then it keeps up to two copies of them on the host.
+- Gradients that it discards in every step, as SAM or a GAN does, do not count. If it starts that
+  during training, the first 16 discards do.
+
+Wrappers and optimizers that share parameters have one count and one setting.
+
+Without an optimizer of ``torch.optim``, or with ``ZeroRedundancyOptimizer``, each averaged backward
+pass counts as a step, and settings with a period leave the job plain DDP.
 """
 
 from __future__ import annotations

@@ -42,6 +42,10 @@ def world() -> Communicator:
     and has not started it. Any other process, including those that a rank starts, is a group of
     one. ``LOCALSGD_HOSTS`` can override which ranks share a host.
 
+    ``LOCALSGD_DEADLINE_S`` and ``LOCALSGD_ON_LATE`` say how long ranks wait for each other. The
+    collectives of frameworks have half an hour under MPI, and under ``torchrun`` the timeout of
+    ``init_process_group``.
+
     Raises:
         RuntimeError: if another process already has this process's rank.
     """

@@ -15,6 +15,24 @@ Averagers need not know where a model is:
   reads it (``Lendable``).
 - A ``Fragment`` copies by ``start_read`` and ``start_write`` of its arenas. On a device these use a
   side stream and bypass the arena's memory.
+
+Through the host, a step or a round copies the model to the host and back this often:
+
+- A local step: never, unless the ranks of a host average their gradients through the host. Training
+  waits for the device only for that copy, or for a ``GradScaler`` as in torch.
+- A step that averages gradients: once. Between hosts, training waits once for each block of them.
+- A blocking round: once, or three times with ``state="mean"`` of Adam. Training waits once.
+- A period of background rounds: once, a fragment at a time. Training only waits to average buffers
+  or optimizer state. With fault tolerance, the whole model is copied whenever a round starts or
+  ends.
+
+If memory cannot be pinned, as on other vendors' devices, a copy waits once for every 8 MiB.
+
+Means between devices use the backend of torch.distributed if the program has started one. Before
+each, the ranks compare their calls in small messages, so the training thread waits for the other
+ranks. Telemetry does not count their bytes. The trial of a backend fails if it raises an error or
+takes two minutes. Gradients in 4 or 2 bits need the backend only within a host, and are encoded on
+the host if the model has sparse embeddings.
 """
 
 from localsgd.torch.device.access import Slot, fetch, hand_back, host_access

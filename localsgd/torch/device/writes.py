@@ -2,6 +2,17 @@
 
 Rounds would take such a change for progress, and outer momentum would repeat it. Writes to ``data``
 leave no trace in torch, so a few values of each tensor are compared, on their device.
+
+After a large change, the rounds restart. These writes cause no restart, or only the first time:
+
+- What the program does after every step, and a change that it undoes before the next one, as in SAM
+  or when it swaps in a moving average for an evaluation.
+- Keeping some values within a bound, as a clamp or ``Embedding(max_norm=)`` does.
+- A regular correction, such as normalizing rows after every tenth step, up to 32 periods apart. It
+  still restarts the rounds if it replaces the weights, or takes back most of the progress of more
+  than four periods, because outer momentum would overshoot.
+
+A write to only a few values may go unnoticed.
 """
 
 from __future__ import annotations

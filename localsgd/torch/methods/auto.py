@@ -46,6 +46,17 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
     To learn of writes to the weights, the workers exchange one small message before each round that
     does not run in the background. With a ``guard`` that does not raise, they do so before every
     round.
+
+    Rounds do not move a group whose learning rate is 0, unless it has resumed training within the
+    last two periods. A rate that is a tensor on a GPU is not checked for 0.
+
+    An optimizer with ``master_weights=True``, or with a tensor in its state that has "master" in
+    its name, raises ``TypeError``.
+
+    If the loop takes steps in eval mode, the gradients of the first such step are not yet averaged
+    after ``backward()``; call ``optimizer.gradients.average()`` before you clip them. While
+    gradients are averaged, parameters must keep their dtype. Under fault tolerance or ``uneven()``,
+    none can be unfrozen.
     """
 
     _synchronizes_norms = False

@@ -7,6 +7,19 @@ step moves them by about
 
 The first two terms are what ordinary optimizers do, which includes their reaction to c. The share
 is 1 if the weights are restored or computed from a copy, 0.1 for MADGRAD, and otherwise about 0.
+
+An untested optimizer takes its first step with averaged gradients, so it is usually found before it
+can do harm. With given settings, that holds only if it seems to communicate. The check has limits:
+
+- It misses a share below 0.04, as that of MADGRAD with a momentum of 0.99. Under ZeRO, it misses
+  any optimizer that undoes rounds gradually. It ignores parameters with fewer than 16 values.
+- Compressed rounds may leave a parameter unchanged if it hardly trains. So unless its rate is 0, it
+  counts as not reached only if rounds change no parameter at all.
+- It cannot make a copy equal that the program keeps outside of the optimizer. For 64 steps after
+  the switch to gradients, workers take their mean again whenever they differ; if that does not
+  help, a second warning says so. Such a program needs ``--synchronous``.
+- Inside ``join()`` after a rank has run out of data, and with CUDA graphs, it warns but cannot
+  switch to gradients.
 """
 
 from __future__ import annotations

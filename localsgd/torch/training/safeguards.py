@@ -4,6 +4,13 @@
 rounds have no effect, it sends NaN in its next round. That round then fails on all ranks at the
 same step, and only then do they tell each other what they have seen. After a write they start again
 from their mean. If rounds do not hold, they average gradients from then on.
+
+So a healthy training sends no extra message, and does not wait for its device. There are two
+exceptions. Before a round of ``AutoSGD`` that cannot fail in this way, because it blocks or has
+another guard, the ranks ask each other. And while a chosen setting lowers the rate,
+``auto/full_rate.py`` asks about every 256 steps whether the program writes regularly.
+
+The safeguards never run the program's code, and only read numbers around the real step.
 """
 
 from __future__ import annotations
