@@ -27,7 +27,7 @@ from support.pages import (
 )
 from support.watchdog import run_program
 
-RECIPES = [ROOT / "examples/own_mpi_calls.py", ROOT / "examples/scikit_learn.py"]
+RECIPES = [ROOT / f"examples/{name}.py" for name in ("own_method", "own_mpi_calls", "scikit_learn")]
 WITH_PROGRAM = [
     page
     for page in [*PAGES, *RECIPES, *released_programs()]
@@ -113,9 +113,7 @@ def test_every_shell_block_and_program_is_seen() -> None:
     """A fence with another word would not be run, and nobody would notice."""
     for page in PAGES:
         languages = re.findall(r"^```(.+)$", page.read_text("utf-8"), re.MULTILINE)
-        # Ray may only run without a route out, so tests/internet runs that block.
-        of_ray = {"py"} if page.name == "cluster.md" else set()
-        assert set(languages) <= {"python", "bash", "text", "diff", "yaml", *of_ray}, page
+        assert set(languages) <= {"python", "bash", "text", "diff", "yaml"}, page
 
 
 def anchors(page: Path) -> set[str]:

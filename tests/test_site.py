@@ -32,8 +32,7 @@ def test_the_navigation_names_what_is_there() -> None:
 
 
 def test_whatever_pages_import_from_has_a_reference_page() -> None:
-    """But for the page on architecture: who extends the code reads it."""
-    for page in set(PAGES) - {ROOT / "docs" / "architecture.md"}:
+    for page in PAGES:
         for module in re.findall(r"^(?:from|import) (localsgd[\w.]*)", program(page), re.MULTILINE):
             assert {module, module.replace(".codecs", ".comm.codecs")} & REFERENCE, (page, module)
 

@@ -48,7 +48,7 @@ def test_two_hosts_train_one_model(tmp_path, monkeypatch, engine):
 def test_ray_trains_one_model(tmp_path, monkeypatch):
     """On a host without a route out, since Ray asks the addresses of clouds' metadata."""
     monkeypatch.chdir(tmp_path)
-    (recipe,) = blocks(PAGE, "py")
+    recipe = (ROOT / "examples/ray_train.py").read_text()
     # Ray would otherwise count the cores of this machine.
     start = "import ray; ray.init(num_cpus=3, include_dashboard=False, object_store_memory=1e8)\n"
     (tmp_path / "train.py").write_text(start + recipe)

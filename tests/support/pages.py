@@ -47,7 +47,7 @@ def released_examples(name: str) -> list[Path]:
 
 def is_long(path: Path) -> list[pytest.MarkDecorator]:
     """The mark of programs that only ``make test-all`` runs: old ones, and slow ones."""
-    slow = ("architecture", "own_mpi_calls", "scikit_learn")
+    slow = ("own_method", "own_mpi_calls", "scikit_learn")
     is_slow = "released" in path.parts or path.stem in slow
     return [pytest.mark.long] * is_slow
 
