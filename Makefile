@@ -113,6 +113,10 @@ bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (roo
 bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits (root)
 	$(TORCH)/bin/python -m benchmarks.gradients
 
+# It continues from the results in out/links; delete that folder after a change to the library.
+bench-links: $(TORCH)/peers ## Measure the time to DDP's loss on slow links, with peers (root)
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links
+
 # It continues from the results in out/pace.
 bench-pace: $(TORCH)/peers ## Compare wrap with its peers at the pace of a GPU (root)
 	$(TORCH)/bin/python -m benchmarks.pace

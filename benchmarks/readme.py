@@ -17,6 +17,7 @@ _TITLES = {
     "host_mpi": "Compared with MPI",
     "hosts_distant": "Distant hosts",
     "hosts_peers": "Compared with MPI and torch",
+    "links": "Time to DDP's loss",
     "pace": "Time spent computing",
     "round_floor": "Cost of a round",
 }

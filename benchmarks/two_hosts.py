@@ -1,4 +1,4 @@
-"""Starts a program as torchrun would, on testbed hosts with one core each. Needs root."""
+"""Starts a program as torchrun would, on testbed hosts that each use one core. Needs root."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ _QUIET = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1", "RUST_LOG"
 
 
 class Link(NamedTuple):
+    """With ``burst_bytes``, only so much passes at once after a pause, instead of 512 KiB."""
+
     rate_mbit: int
     ping_ms: int = 0
+    burst_bytes: int | None = None
 
     def __str__(self) -> str:
         rate = self.rate_mbit
@@ -30,8 +33,13 @@ class Link(NamedTuple):
         return f"{words}, ping {self.ping_ms} ms" if self.ping_ms else words
 
 
-def launch(command: Sequence[str], link: Link | None, result: Path) -> tuple[Any, str]:
-    """Runs a command on two hosts, or without a link on one, unless its result is there already.
+def launch(
+    command: Sequence[str], link: Link | None, result: Path, *, hosts: int = 2
+) -> tuple[Any, str]:
+    """Runs a command on each host, unless its result is there already.
+
+    Args:
+        link: None does not slow the network.
 
     Returns:
         The JSON in that file, and the messages of rank 0.
@@ -39,9 +47,9 @@ def launch(command: Sequence[str], link: Link | None, result: Path) -> tuple[Any
     if not result.exists():
         result.parent.mkdir(parents=True, exist_ok=True)
         print(result.stem, flush=True)
-        size = 2 if link else 1
+        variables = [_of_rank(rank, hosts) for rank in range(hosts)]
         try:
-            ended = run_on_hosts([command] * size, link, [_of_rank(it, size) for it in range(size)])
+            ended = run_on_hosts([command] * hosts, link, variables)
         except SystemExit:
             result.unlink(missing_ok=True)
             raise
@@ -55,15 +63,19 @@ def run_on_hosts(
     """Runs a command on each host, and returns the first one's output; exits if one fails."""
     cores = sorted(os.sched_getaffinity(0))
     rate_gbit, delay_s = (link.rate_mbit / 1000, link.ping_ms / 4000) if link else (None, 0.0)
+    burst_bytes = link.burst_bytes if link else None
 
     def on_host(host: int) -> subprocess.CompletedProcess[str]:
-        pinned = ["taskset", "-c", str(cores[host]), "env", "-u", "LOCALSGD_LISTEN"]
+        core = cores[host % len(cores)]
+        pinned = ["taskset", "-c", str(core), "env", "-u", "LOCALSGD_LISTEN"]
         own = {**_QUIET, "GLOO_SOCKET_IFNAME": INTERFACE, "OMP_NUM_THREADS": "1", **variables[host]}
         return hosts.run_on(host, [*pinned, *commands[host]], timeout_s=_LIMIT_S, env=own)
 
     try:
         with (
-            Hosts([1] * len(commands), rate_gbit=rate_gbit, delay_s=delay_s) as hosts,
+            Hosts(
+                [1] * len(commands), rate_gbit=rate_gbit, delay_s=delay_s, burst_bytes=burst_bytes
+            ) as hosts,
             ThreadPoolExecutor() as pool,
         ):
             ended = [*pool.map(on_host, range(len(commands)))]

@@ -11,7 +11,6 @@ from pathlib import Path
 import click
 import pytest
 
-from benchmarks.headline import headline
 from localsgd.cli.commands import localsgd
 from localsgd.cli.launcher import AS_ROOT, PLACEMENT
 from support.pages import (
@@ -170,29 +169,6 @@ def check(arguments: list[str]) -> None:
 
 def test_no_program_of_a_page_is_left_out() -> None:
     assert START in WITH_PROGRAM
-
-
-def test_the_table_of_estimates_follows_from_the_measured_ones() -> None:
-    assert f"-->\n\n{headline()}\n\n<!--" in (ROOT / "docs/will-it-help.md").read_text()
-
-
-def test_the_table_of_estimates_has_the_times_that_are_worked_out_by_hand(tmp_path, monkeypatch):
-    pace = """| parameters, step | link | it chose | localsgd wrap | limit for DDP |
-|---|---|---|---|---|
-| float32 | slow | period 8, bits 2 | 80 % (70 %) | 10 % |
-"""
-    loss = """| task | one machine | 2 hosts |
-|---|---|---|
-| accumulates | 40 % (3.5) | 125 % (3.1) |
-| halves its batch | 60 % (3.4) | 50 % (3.5) |
-| bfloat16 | 90 % (3.2) | 10 % (3.9) |
-"""
-    for name, text in {"benchmarks/README.md": pace, "docs/loss.md": loss}.items():
-        (tmp_path / name).parent.mkdir()
-        (tmp_path / name).write_text(text)
-    monkeypatch.setattr("benchmarks.headline.ROOT", tmp_path)
-    # Under wrap the tasks take 1 and 2.5, alone 2 and 1 / 0.6, and with DDP 10.
-    assert headline().endswith("| 80 % | 50 to 125 % | 0.7 to 2.0 | 4.0 to 10.0 |")
 
 
 @pytest.mark.parametrize("term", ["round", "fragment", "outer momentum"])

@@ -7,7 +7,6 @@ from typing import Any
 
 import torch
 from huggingface_hub import hf_hub_download
-from peft import LoraConfig, inject_adapter_in_model
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
@@ -34,6 +33,9 @@ def pythia(size: str, text: str, lora_rank: int = 0) -> nn.Module:
     for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
         layer.weight = nn.Parameter(layer.weight.detach()[kept])
     if lora_rank:
+        # It takes seconds to import.
+        from peft import LoraConfig, inject_adapter_in_model
+
         layers = ["query_key_value", "dense", "dense_h_to_4h", "dense_4h_to_h"]
         config = LoraConfig(r=lora_rank, lora_alpha=2 * lora_rank, target_modules=layers)
         inject_adapter_in_model(config, model)

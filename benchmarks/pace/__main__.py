@@ -1,8 +1,7 @@
-"""Runs what is not in out/pace yet, and rewrites its table and the estimates. Needs root."""
+"""Runs what is not in out/pace yet, and rewrites its table. Needs root."""
 
 from __future__ import annotations
 
-from benchmarks.headline import rewrite_headline
 from benchmarks.pace.runs import DISTANT, ROWS, Row, Run, briefly, run
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
@@ -83,4 +82,3 @@ def computing() -> Report:
 
 if __name__ == "__main__":
     publish([computing()])
-    rewrite_headline()
