@@ -43,6 +43,14 @@ def test_on_a_slow_link_they_get_2_bits(tmp_path, name, message):
 
 
 @pytest.mark.long
+def test_master_weights_are_found_although_steps_are_too_small_for_bfloat16(tmp_path):
+    run_forked([job := Job(["low_rate_masters.py"], tmp_path, SLOW_LINK)], wrapped=True)
+    first, second = (job.result(f"progress-{rank}.pt") for rank in (0, 1))
+    assert first.any() and first.equal(second)
+    assert "SignsWithMasters keeps a copy of the weights" in job.said
+
+
+@pytest.mark.long
 def test_they_are_measured_like_others(tmp_path):
     _, said = run(tmp_path, {"LOCALSGD_WRAP": json.dumps({"waiting": 0.001})}, "by hand", "ZeRO")
     assert said.count("workers use synchronous steps") >= 2 and "a round" not in said
