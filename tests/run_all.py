@@ -24,6 +24,8 @@ SLOW = "(long or faults)"
 PYTEST, WITH_TORCH = ".venv/bin/pytest", ".venv-frameworks/bin/pytest"
 # Each of its tests runs whole files of tests on ranks, and is a part.
 LAUNCHES = "tests/frameworks/test_launched_frameworks.py"
+# Each part imports torch again, but a long one would run by itself at the end.
+FILES_PER_PART = 5
 
 
 def of_files(files, pytest, needs):
@@ -32,12 +34,15 @@ def of_files(files, pytest, needs):
 
 
 def required_in_folders(files, pytest, needs):
-    """A required part for each folder, whose files share a process."""
+    """Required parts, each with a few files of one folder, which share a process."""
     parts = []
     for folder in sorted({*map(os.path.dirname, files)}):
         own = sorted({file for file in files if os.path.dirname(file) == folder})
-        command = f"{pytest} -v {' '.join(own)}"
-        parts.append(Part(f"marked ci in {folder}", command, needs, required=True))
+        count = math.ceil(len(own) / FILES_PER_PART)
+        for index in range(count):
+            name = f"marked ci in {folder}" + f", {index + 1} of {count}" * (count > 1)
+            command = f"{pytest} -v {' '.join(own[index::count])}"
+            parts.append(Part(name, command, needs, required=True))
     return parts
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from run_all import of_files, run
+from run_all import of_files, required_in_folders, run
 from support.parts import CUT_OFF, FAILED, NOT_RUN, PASSED, Part, run_parts
 
 WAITING = """
@@ -53,3 +53,13 @@ def test_a_run_continues_after_failures_and_the_next_repeats_only_these(capsys):
     assert run(plan, Path("out"), "", resume=True, limit_s=0) and Path("ran").read_text() == "a"
     assert run(plan, Path("out"), "", resume=True) and Path("ran").read_text() == "ab"
     assert run(plan, Path("out"), "", resume=True) and len(Path("ran").read_text()) == 4
+
+
+def test_the_required_files_of_a_large_folder_are_divided_among_parts():
+    files = [f"wrap/{name}.py" for name in "abcdefa"]
+    parts = required_in_folders([*files, "auto/a.py"], "pytest", ())
+    assert {part.name: part.command for part in parts if part.required} == {
+        "marked ci in auto": "pytest -v auto/a.py",
+        "marked ci in wrap, 1 of 2": "pytest -v wrap/a.py wrap/c.py wrap/e.py",
+        "marked ci in wrap, 2 of 2": "pytest -v wrap/b.py wrap/d.py wrap/f.py",
+    }
