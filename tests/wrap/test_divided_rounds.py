@@ -6,8 +6,6 @@ import pytest
 
 from support.wrapped_jobs import Job, fixed, run_forked
 
-pytestmark = [pytest.mark.main, pytest.mark.ci]
-
 ROUNDS = {"period": 2, "outer_momentum": 0.5, "short_flush": True}
 SETTINGS = {
     1: {**ROUNDS, "bits": 1, "direct": True, "fragments": 2, "delay": 1},
@@ -21,7 +19,7 @@ SETTINGS = {
     ("hosts", "dtype", "width"),
     [
         ("2+2", "float32", 31),
-        ("3+1", "bfloat16", 31),
+        pytest.param("3+1", "bfloat16", 31, marks=pytest.mark.main),
         pytest.param("2+1", "bfloat16", 401, marks=pytest.mark.long, id="compiled"),
     ],
 )
