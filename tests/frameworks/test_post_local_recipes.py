@@ -14,7 +14,11 @@ IMPORTS = (*TORCH, "torch.distributed.optim", "lightning", "accelerate")
 
 
 @pytest.mark.parametrize(
-    "recipe", ["trainer", "compressing_trainer", "launching_trainer", "fabric", "accelerate"]
+    "recipe",
+    [
+        pytest.param("trainer", marks=pytest.mark.ci),
+        *("compressing_trainer", "launching_trainer", "fabric", "accelerate"),
+    ],
 )
 def test_only_the_imports_change(tmp_path, recipe):
     hosts = None if recipe == "launching_trainer" else "2"

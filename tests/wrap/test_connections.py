@@ -13,7 +13,7 @@ from localsgd.torch.comm.backends import new_keys
 from support.watchdog import JOB_S
 from support.wrapped_jobs import PROGRAMS, WRAP, Job, assert_switches, fixed, run_forked
 
-pytestmark = [pytest.mark.ci, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("hosts", ["1+1", "2+2"])

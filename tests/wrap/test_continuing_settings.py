@@ -6,7 +6,7 @@ import pytest
 
 from support.wrapped_jobs import Job, run_forked, run_ported
 
-pytestmark = [pytest.mark.ci, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 FIRST = {"period": 8, "bits": 8, "delay": 2, "direct": True, "outer_momentum": 0.3}
 # The first program goes back to its checkpoint after step 73, before the next round.

@@ -17,7 +17,7 @@ from support.sharded_jobs import (
 from support.watchdog import run_program
 from support.wrapped_jobs import SLOW_LINK, WRAP, Job, run_forked
 
-pytestmark = [pytest.mark.ci, pytest.mark.long, pytest.mark.limit_s(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 SAVED = "fsdp2", "fsdp1"
 
 
@@ -89,6 +89,7 @@ def states(folder):
     return [job.result(f"found-{rank}.pt") for rank in range(4)]
 
 
+@pytest.mark.ci
 def test_each_route_of_a_checkpoint_restores_the_first_hosts_weights_and_moments(states):
     for of_rank in states:
         assert len(of_rank["routes"]) >= 12
@@ -98,12 +99,14 @@ def test_each_route_of_a_checkpoint_restores_the_first_hosts_weights_and_moments
 
 
 @pytest.mark.parametrize("name", ["distribute_tensor", "sync_module_states"])
+@pytest.mark.ci
 def test_a_model_crosses_the_link_once_and_only_if_the_other_host_lacks_it(states, name):
     for of_rank in states:
         (lacking, is_loaded), (having, is_kept) = of_rank[name]
         assert is_loaded and is_kept and 1 <= lacking < 1.1 and having < 0.1
 
 
+@pytest.mark.ci
 def test_the_groups_of_a_host_wait_as_long_as_the_program_allows(states):
     assert all(of_rank["timeouts_s"] == [7200] * 3 for of_rank in states)
 
@@ -115,10 +118,12 @@ def unusual(folder):
 
 
 @pytest.mark.parametrize("name", ["added_group", "master_weights"])
+@pytest.mark.ci
 def test_hosts_share_weights_that_the_optimizer_did_not_have_at_first(unusual, name):
     assert unusual[0][name].equal(unusual[1][name])
 
 
+@pytest.mark.ci
 def test_what_cannot_work_is_refused(unusual):
     remedies = "turn off tensor", "divides the number", "use DDP", "in the backward pass"
     for of_host in unusual:

@@ -8,8 +8,6 @@ import torch
 from support import sharded_jobs
 from support.wrapped_jobs import Job, assert_known_gradients, fixed, run_forked
 
-pytestmark = pytest.mark.ci
-
 SITUATIONS = [
     *("options_of_ddp", "accumulation", "skipped_last_bucket", "join", "overflow_on_one_rank"),
     "sparse_embedding",
@@ -34,6 +32,7 @@ def test_gradients_are_those_of_the_formula(tmp_path, bits, hosts, more):
 
 
 @pytest.mark.long
+@pytest.mark.ci
 def test_a_killed_job_resumes_from_its_own_checkpoint_with_the_bits_of_an_unbroken_one(tmp_path):
     unbroken, killed, resumed = jobs = [
         Job(["killed_once.py", *words], tmp_path / folder, fixed(bits=2), "3+1")
@@ -47,6 +46,7 @@ def test_a_killed_job_resumes_from_its_own_checkpoint_with_the_bits_of_an_unbrok
 
 
 @pytest.mark.long
+@pytest.mark.ci
 def test_the_reducer_follows_switches_between_all_settings(tmp_path):
     settings = {3: {"bits": 4}, 6: {"bits": 8}, 9: {"bits": 2}, 12: {"period": 2}, 15: {"bits": 2}}
     variables = {"LOCALSGD_WRAP": json.dumps({"settings": settings})}
@@ -62,6 +62,7 @@ def sharded(bits):
 
 
 @pytest.mark.long
+@pytest.mark.ci
 def test_the_shards_of_fsdp2_have_the_formula(tmp_path):
     run_forked([job := Job(["sharded_gradients.py"], tmp_path, sharded(2), "2+2")], wrapped=True)
     for rank in range(2):

@@ -11,7 +11,7 @@ import torch
 from support.wrapped_jobs import PROGRAMS, SYNCHRONOUS, Job, fixed, run_forked, run_ported
 
 # The first test waits for all jobs.
-pytestmark = [pytest.mark.ci, pytest.mark.long, pytest.mark.limit_s(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 
 HABITS = re.findall(r"^@habit\ndef (\w+)", (PROGRAMS / "habits.py").read_text(), re.MULTILINE)
 # The others are about DDP's options and objects, or need a change that docs/pytorch.md lists, as
@@ -59,12 +59,14 @@ def distance(first, second):
 
 
 @pytest.mark.parametrize("habit", HABITS)
+@pytest.mark.ci
 def test_synchronous_steps_give_every_rank_the_bits_that_ddp_gives(states, habit):
     for own, of_ddp in zip(states["synchronous"], states["ddp"], strict=True):
         assert distance(own[habit], of_ddp[habit]) == 0
 
 
 @pytest.mark.parametrize("habit", HABITS)
+@pytest.mark.ci
 def test_local_steps_give_another_model_which_the_last_round_gives_to_all(states, habit):
     first, second = (of_rank[habit] for of_rank in states["local"])
     assert distance(first, states["ddp"][0][habit]) > 1e-5
@@ -84,6 +86,7 @@ def learned_from_other_host(states, name, habit):
 
 
 @pytest.mark.parametrize("habit", HABITS)
+@pytest.mark.ci
 def test_in_local_steps_rank_0_learns_what_only_the_other_host_sees(states, habit):
     """Adam gives such weights half of its step, and clipping each rank's gradient shortens it."""
     assert learned_from_other_host(states, "local", habit) > 0.3
@@ -98,10 +101,12 @@ def test_it_does_so_in_a_ported_program_too(states, way, tmp_path):
     assert "start again" not in job.said and "average their gradients" not in job.said
 
 
+@pytest.mark.ci
 def test_it_does_not_without_rounds(states):
     assert learned_from_other_host(states, "no rounds", "accumulation") == 0
 
 
+@pytest.mark.ci
 def test_a_join_of_two_hosts_with_two_ranks_can_switch_and_ends_with_one_model(tmp_path):
     settings = {"LOCALSGD_WRAP": json.dumps({"settings": {2: {"bits": 8}, 4: {"period": 4}}})}
     run_forked([job := Job(["habits.py", "join"], tmp_path, settings, "2+2")], wrapped=True)
@@ -110,6 +115,7 @@ def test_a_join_of_two_hosts_with_two_ranks_can_switch_and_ends_with_one_model(t
     assert "took 32 steps, in the end with a round every 4 steps" in job.said
 
 
+@pytest.mark.ci
 def test_collectives_of_the_program_work_beside_rounds_in_the_background(states):
     """The program checks their results."""
     own, of_ddp = (states[name][0]["own_collectives"] for name in ("background", "ddp"))
@@ -117,6 +123,7 @@ def test_collectives_of_the_program_work_beside_rounds_in_the_background(states)
 
 
 @pytest.mark.parametrize("name", ["synchronous", "local"])
+@pytest.mark.ci
 def test_every_wrapper_is_replaced_and_only_an_ignored_hook_is_worth_a_message(jobs, name):
     first, second = jobs[name].errors
     lines = [line for line in first.splitlines() if line.startswith("localsgd:")]

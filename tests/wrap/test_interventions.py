@@ -14,10 +14,11 @@ from localsgd.auto.rule import Trainee, best_local, slow_link
 from support.wrapped_jobs import PROGRAMS, SLOW_LINK, Job, fixed, run_forked, run_ported
 
 # The first test waits for all jobs.
-pytestmark = [pytest.mark.ci, pytest.mark.long, pytest.mark.limit_s(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 
 NAMES = re.findall(r"^@program\ndef (\w+)", (PROGRAMS / "interventions.py").read_text(), re.M)
-WAYS = "wrap", "AutoSGD", "attach"
+MARKS = {"wrap": pytest.mark.ci, "AutoSGD": (), "attach": ()}
+WAYS = [pytest.param(way, marks=marks) for way, marks in MARKS.items()]
 # With the others, NaN is an error, a new optimizer must be wrapped, its step takes only a closure,
 # and masks must be equal.
 ONLY_WRAPPED = {
@@ -82,7 +83,10 @@ def said_in(job, name):
     return job.errors[0].partition(f"== {name}\n")[2].partition("== ")[0]
 
 
-@pytest.mark.parametrize(("way", "name"), [(way, it) for way in WAYS for it in names_for(way)])
+@pytest.mark.parametrize(
+    ("way", "name"),
+    [pytest.param(way, name, marks=MARKS[way]) for way in MARKS for name in names_for(way)],
+)
 def test_rank_0_learns_what_only_the_other_host_sees(jobs, way, name):
     assert of_ranks(jobs(way), name, "error")[0] < LIMITS.get(name, 0.05)
 
@@ -96,6 +100,7 @@ def test_with_given_settings_the_check_of_rounds_finds_copies_of_the_weights(tmp
     assert "in the end with synchronous steps." in job.said
 
 
+@pytest.mark.ci
 def test_it_does_not_without_rounds(tmp_path):
     job = run(tmp_path, fixed(period=1000), "decay_by_hand")
     assert of_ranks(job, "decay_by_hand", "error")[0] > 0.6
@@ -107,6 +112,7 @@ def test_rounds_start_again_only_after_large_writes_and_nan(jobs, way):
     assert restarted == RESTARTED.intersection(names_for(way))
 
 
+@pytest.mark.ci
 def test_nan_does_not_reach_the_other_host(job):
     assert of_ranks(job, "nan_on_one_host", "has_seen_nan") == [True, False]
     assert "the weights of rank 0 had NaN" in said_in(job, "nan_on_one_host")
@@ -122,7 +128,7 @@ def test_only_programs_in_which_rounds_do_not_hold_go_back_to_gradients(jobs, wa
 
 @pytest.mark.parametrize("way", WAYS)
 def test_workers_are_then_equal_or_a_warning_says_so(jobs, way):
-    """The trust region also cuts short the step to the workers' mean, each time that it is taken."""
+    """The trust region also cuts short the step to the workers' mean, every time."""
     first, second = of_ranks(jobs(way), "masters_in_attribute", "weights")
     assert first == second
     warned = {name for name in NAMES if "parameters differ" in said_in(jobs(way), name)}
@@ -147,11 +153,13 @@ def test_an_optimizer_takes_only_the_programs_steps_and_keeps_what_it_writes(job
     ("name", "figure"),
     [("master_weights_later", "weights"), ("schedule_free", "z"), ("frozen_later", "bias")],
 )
+@pytest.mark.ci
 def test_ranks_agree_on(job, name, figure):
     first, second = of_ranks(job, name, figure)
     assert first == second
 
 
+@pytest.mark.ci
 def test_all_ranks_get_the_buffers_of_rank_0(job):
     assert of_ranks(job, "codebook", "codes") == of_ranks(job, "codebook", "drawn")[:1] * 2
     assert of_ranks(job, "pruned_by_torch", "masked") == [120, 120]

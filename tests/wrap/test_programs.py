@@ -26,7 +26,7 @@ from support.wrapped_jobs import (
 )
 
 # The first test waits for all jobs.
-pytestmark = [pytest.mark.ci, pytest.mark.long, pytest.mark.limit_s(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 
 MODES = {"ddp": {}, "synchronous": SYNCHRONOUS, "local": SLOW_LINK}
 # wrap says why it leaves these to torch, which trains them as ever.
@@ -78,6 +78,7 @@ def line_of(comment):
 
 
 @pytest.mark.parametrize("program", ["scaler", "resumed"])
+@pytest.mark.ci
 def test_a_program_gives_the_weights_of_ddp_and_learns_in_local_steps(jobs, program):
     assert_like_ddp(*(jobs[f"{program} {mode}"].results() for mode in MODES))
 
@@ -95,11 +96,13 @@ def test_so_does_a_subclass_in_spawned_processes(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["to wrap", "to ddp"])
+@pytest.mark.ci
 def test_a_checkpoint_resumes_on_the_other_side(jobs, name):
     own, of_ddp = jobs[name].result(), jobs["resumed ddp"].result()
     assert (own["weights"] - of_ddp["weights"]).abs().max() < 1e-5
 
 
+@pytest.mark.ci
 def test_rank_0_says_what_was_replaced_and_what_that_did(jobs):
     """676 parameters of 4 bytes in 64 steps are 173 kB; headers and a first copy add to that."""
     first, second = jobs["first synchronous"].errors
@@ -117,6 +120,7 @@ def test_rank_0_says_what_was_replaced_and_what_that_did(jobs):
     assert re.search(r"a round in \d bits? .* sent \d(\.\d+)? kB, ", jobs["first local"].said)
 
 
+@pytest.mark.ci
 def test_work_that_was_never_merged_is_named_with_a_remedy(jobs):
     said = jobs["long period"].said
     assert "the last 14 of 64 steps of the other workers were never merged" in said
@@ -124,6 +128,7 @@ def test_work_that_was_never_merged_is_named_with_a_remedy(jobs):
     assert "never merged" not in jobs["first local"].said
 
 
+@pytest.mark.ci
 def test_weights_that_all_ranks_have_are_not_sent_at_the_start(jobs):
     job = jobs["pretrained"]
     assert "sent [10]" in job.said
@@ -131,6 +136,7 @@ def test_weights_that_all_ranks_have_are_not_sent_at_the_start(jobs):
 
 
 @pytest.mark.parametrize("name", LEFT_TO_TORCH)
+@pytest.mark.ci
 def test_a_wrapper_that_cannot_be_replaced_stays_torchs_with_a_reason(jobs, name):
     assert jobs[name].said.count(LEFT_TO_TORCH[name]) == 1
     assert "no DDP was replaced" in jobs[name].said
@@ -142,6 +148,7 @@ def test_a_wrapper_that_cannot_be_replaced_stays_torchs_with_a_reason(jobs, name
     ("name", "reason"),
     [("without_ddp", "trains without Distributed"), ("fsdp", "with FSDP"), ("fsdp1", "with FSDP")],
 )
+@pytest.mark.ci
 def test_a_program_without_ddp_is_told_so(jobs, name, reason):
     if name.startswith("fsdp") and is_older(torch.__version__, SHARDING_TORCH):
         pytest.skip("FSDP of this torch needs a GPU")
@@ -149,6 +156,7 @@ def test_a_program_without_ddp_is_told_so(jobs, name, reason):
     assert len(re.findall(f"nothing is wrapped, since .*{reason}", jobs[name].said)) == 1
 
 
+@pytest.mark.ci
 def test_a_rank_that_is_not_wrapped_is_named(jobs):
     job = jobs["one_rank_unwrapped"]
     assert job.codes[0] == 1
@@ -163,6 +171,7 @@ def test_a_rank_that_is_not_wrapped_is_named(jobs):
         ("resumes_with_sgd_at_other_rates", "with another state and rate on rank 1 than on rank 0"),
     ],
 )
+@pytest.mark.ci
 def test_ranks_that_have_loaded_different_checkpoints_are_refused(jobs, name, found):
     assert jobs[name].codes == [1, 1]
     assert all(f"got an optimizer {found}: copy the" in it for it in jobs[name].errors)
@@ -183,11 +192,13 @@ def test_states_that_may_be_of_the_same_local_step_are_made_equal(tmp_path, name
     assert message in job.said
 
 
+@pytest.mark.ci
 def test_a_killed_rank_is_called_that(jobs):
     assert jobs["is_killed"].codes == [1, -9]
     assert "another rank does not answer: it was killed" in jobs["is_killed"].said
 
 
+@pytest.mark.ci
 def test_a_wrapped_job_does_not_import_other_ways_to_train(jobs):
     (imported,) = re.findall("imported (.*)", jobs["lowers_its_own_rate"].errors[0])
     assert "wrap" in imported and not {"decoupled", "sites", "gossip", "simulate"} & {
@@ -195,16 +206,20 @@ def test_a_wrapped_job_does_not_import_other_ways_to_train(jobs):
     }
 
 
+@pytest.mark.ci
 def test_learning_rates_that_drift_apart_are_named(jobs):
     assert jobs["lowers_its_own_rate"].codes == [0, 0]
     assert jobs["lowers_its_own_rate"].said.count("ranks have different learning rates") == 1
     assert "different learning rates" not in jobs["first local"].said
 
 
+@pytest.mark.ci
 def test_a_rank_that_stops_early_ends_the_job_with_the_cause(jobs):
     job = jobs["stops_early"]
     assert job.codes == [1, 0]
-    assert re.search("RuntimeError: .*rank 1.* a program that stops early", job.errors[0])
+    assert re.search(
+        "RuntimeError: .*rank 1.* a program that stops early.* its clock", job.errors[0]
+    )
 
 
 def test_so_does_one_that_then_waits_in_a_collective(tmp_path):
@@ -218,6 +233,7 @@ def test_so_does_one_that_then_waits_in_a_collective(tmp_path):
     )
 
 
+@pytest.mark.ci
 def test_one_warning_names_the_line_at_which_local_steps_wait(jobs):
     found = re.findall(
         r"own collectives, most of all at \S+/(\S+)\.", jobs["waits_in_every_step"].said

@@ -7,10 +7,14 @@ import pytest
 from released.continuing import RELEASED
 from released.wrap_command import FILE, run, without_measurements
 
-pytestmark = pytest.mark.ci
-
 RUNS = [
-    pytest.param(flags, stored, id=f"{path.parent.name} {flags[:16]}")
+    pytest.param(
+        flags,
+        stored,
+        id=f"{path.parent.name} {flags[:16]}",
+        # CI always replays the lines with rounds.
+        marks=[pytest.mark.ci] if "period" in flags else [],
+    )
     for path in sorted(RELEASED.glob(f"*/{FILE}"))
     for flags, stored in json.loads(path.read_text()).items()
 ]

@@ -9,7 +9,7 @@ import pytest
 
 from support.wrapped_jobs import SLOW_LINK, Job, run_forked
 
-pytestmark = [pytest.mark.ci, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module", params=["1+1", "1+1+1"])

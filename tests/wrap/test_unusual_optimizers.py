@@ -7,7 +7,7 @@ import torch
 
 from support.wrapped_jobs import Job, fixed, run_forked
 
-pytestmark = [pytest.mark.main, pytest.mark.ci]
+pytestmark = pytest.mark.main
 
 LOCAL = [
     *("new_optimizer_in_join", "new_optimizer_before_data_ends"),

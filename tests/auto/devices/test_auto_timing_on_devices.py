@@ -10,8 +10,6 @@ from localsgd.cli.wrapping import settings_in
 from support.accelerator import SIM, assert_same, simulated
 from support.wrapped_jobs import SYNCHRONOUS, Job, assert_no_fallback, fixed, run_forked
 
-pytestmark = pytest.mark.ci
-
 BACKGROUND = {"period": 8, "bits": 2, "fragments": 4, "delay": 2, "outer_momentum": 0.5}
 
 
@@ -20,7 +18,9 @@ def options(**given):
 
 
 @pytest.mark.skipif(torch.accelerator.device_count() < 4, reason="needs 4 devices")
-@pytest.mark.parametrize("form", ["plain", "device_id", "fused", "trainer"])
+@pytest.mark.parametrize(
+    "form", [pytest.param("plain", marks=pytest.mark.ci), "device_id", "fused", "trainer"]
+)
 def test_it_chooses_local_steps_on_two_hosts_and_its_line_repeats_them_on_the_cpu(tmp_path, form):
     imports = [pytest.importorskip("transformers").__name__ + ".trainer"] * (form == "trainer")
     job = Job(["first_job.py", form], tmp_path, options(waiting=0.002, debug=True), "2+2")

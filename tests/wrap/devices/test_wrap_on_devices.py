@@ -17,8 +17,6 @@ from support.wrapped_jobs import (
     run_forked,
 )
 
-pytestmark = pytest.mark.ci
-
 HABITS = [
     *("accumulation", "own_buffers", "join", "closure", "optimizers_in_turns", "second_phase"),
     *("second_wrapper", "separate_passes_of_one_optimizer"),
@@ -45,6 +43,7 @@ def test_each_setting_averages_the_gradients_of_its_ranks(tmp_path, hosts):
 
 
 @pytest.mark.skipif(not SIM, reason="only the simulated device counts its copies")
+@pytest.mark.ci
 def test_steps_without_a_round_do_not_involve_the_host(tmp_path):
     exact = Job(["device_costs.py"], tmp_path / "exact", SYNCHRONOUS, "1+1")
     local = Job(["device_costs.py"], tmp_path / "local", fixed(period=8, bits=2), "2+1")
@@ -96,5 +95,6 @@ def test_compressed_gradients_are_those_of_the_formula(tmp_path, bits, hosts):
 
 
 @pytest.mark.skipif(torch.accelerator.device_count() < 2, reason="needs 2 devices")
+@pytest.mark.ci
 def test_a_pass_in_8_bits_ends_although_ddp_skips_its_last_bucket(tmp_path):
     assert_known_gradients(tmp_path, 8, "1+1", "devices", ["skipped_last_bucket"])

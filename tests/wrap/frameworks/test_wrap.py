@@ -24,11 +24,10 @@ from support.wrapped_jobs import (
 )
 from tools.small_models import WORDS, foreign_loss, write_language_model, write_texts
 
-pytestmark = pytest.mark.ci
-
 MODES = {"ddp": {}, "synchronous": SYNCHRONOUS, "local": SLOW_LINK}
 
 
+@pytest.mark.ci
 def test_trainers_give_the_weights_of_ddp_and_learn_in_local_steps(tmp_path):
     programs = ["trainer.py", "lightning_by_hand.py", "lightning_starts_itself.py"]
     jobs = {

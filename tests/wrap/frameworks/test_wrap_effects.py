@@ -7,7 +7,7 @@ import torch
 
 from support.wrapped_jobs import Job, run_forked
 
-pytestmark = [pytest.mark.ci, pytest.mark.limit_s(1200)]
+pytestmark = pytest.mark.limit_s(1200)
 OPTIONS = {"shard_per_host": True, "settings": {0: {"period": 4}}}
 BACK = "workers average their gradients in every step"
 

@@ -11,11 +11,10 @@ from transformers import Trainer
 from localsgd.wrap.remedies import remedy_for
 from support.wrapped_jobs import run_signaled
 
-pytestmark = pytest.mark.ci
-
 IMPORTS = ["transformers.trainer", "lightning"]
 
 
+@pytest.mark.ci
 def test_a_trainer_saves_one_whole_checkpoint_after_sigterm(tmp_path):
     (slow, fast), _ = run_signaled(tmp_path, "trainer", imports=IMPORTS)
     (folder,) = (tmp_path / "out").iterdir()
@@ -50,6 +49,7 @@ def test_lightning_saves_and_requeues_on_slurms_signal(tmp_path):
         (run_signaled, "Call it less often"),
     ],
 )
+@pytest.mark.ci
 def test_the_advice_fits_the_code_that_calls_a_collective(function, advice):
     frame = SimpleNamespace(f_globals=function.__globals__, f_code=function.__code__)
     assert advice in remedy_for(frame)

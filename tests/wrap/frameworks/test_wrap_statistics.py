@@ -9,8 +9,6 @@ from transformers import AutoModelForCausalLM
 from support.wrapped_jobs import SYNCHRONOUS, Job, run_forked
 from tools.small_models import write_language_model
 
-pytestmark = pytest.mark.ci
-
 # The first log covers synchronous, local, synchronous and local steps.
 SETTINGS = {1: {"period": 2}, 3: {}, 4: {"period": 2}}
 
