@@ -26,7 +26,7 @@ from torch.optim import Optimizer
 from benchmarks.links import sides, task
 from benchmarks.links.sides import Side
 
-_BARE_STEPS = 24
+_BARE_STEPS = 12
 _SNAPSHOT_STEPS = 16
 _CHECK_STEPS = 64
 # A side that needs longer is slower than one machine that takes DDP's steps.
@@ -62,8 +62,8 @@ def distributed(side: Side, model: nn.Module, optimizer: Optimizer) -> Iterator[
 
 
 def _with_ddp(side: Side, model: nn.Module) -> DistributedDataParallel:
-    # As many buckets as a large model has. With more than one, PowerSGD hangs on gloo.
-    bucket_mb = 100 if side.method == sides.POWER_SGD else 0.5
+    # Four buckets overlap the backward pass. PowerSGD gets one, since each costs latencies.
+    bucket_mb = 100 if side.method == sides.POWER_SGD else 2
     ddp = DistributedDataParallel(
         model, bucket_cap_mb=bucket_mb, forward_sync_buffers=False, init_sync=False
     )
@@ -80,9 +80,32 @@ def _with_ddp(side: Side, model: nn.Module) -> DistributedDataParallel:
     return ddp
 
 
-def bare_step_s(given: argparse.Namespace) -> float:
-    """The time of a step without communication, on the slowest host."""
+class ForwardClock:
+    """Shows the speed of the machine, by the processor time of a model's forward passes."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._seconds: list[float] = []
+        model.register_forward_pre_hook(lambda *_: self._seconds.append(-time.thread_time()))
+        model.register_forward_hook(lambda *_: self._end())
+
+    def _end(self) -> None:
+        self._seconds[-1] += time.thread_time()
+
+    def mean_s(self) -> float:
+        """Over all hosts, without the first pass. Collective."""
+        return _mean_of_hosts(fmean(self._seconds[1:]))
+
+
+def _mean_of_hosts(seconds: float) -> float:
+    total = torch.tensor(seconds)
+    dist.all_reduce(total)
+    return float(total) / dist.get_world_size()
+
+
+def bare_step(given: argparse.Namespace) -> tuple[float, float]:
+    """The seconds of a step without communication, and of its forward passes. Collective."""
     model = task.new_model()
+    clock = ForwardClock(model)
     optimizer = task.new_optimizer(model)
     batches = task.batches(dist.get_rank(), dist.get_world_size(), given.bare_rows)
     task.take_step(model, optimizer, next(batches), given.passes)
@@ -90,14 +113,13 @@ def bare_step_s(given: argparse.Namespace) -> float:
     begin_s = time.perf_counter()
     for batch in islice(batches, _BARE_STEPS):
         task.take_step(model, optimizer, batch, given.passes)
-    seconds = torch.tensor((time.perf_counter() - begin_s) / _BARE_STEPS)
-    dist.all_reduce(seconds, dist.ReduceOp.MAX)
-    return float(seconds)
+    return _mean_of_hosts((time.perf_counter() - begin_s) / _BARE_STEPS), clock.mean_s()
 
 
 def train(side: Side, steps: int, given: argparse.Namespace) -> dict[str, Any]:
     """Takes these steps, and with a target as many more as it needs. Evaluations take no time."""
     model = task.new_model()
+    clock = ForwardClock(model)
     optimizer = task.new_optimizer(model)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, task.rate_factor)
     batches = task.batches(dist.get_rank(), dist.get_world_size(), given.rows)
@@ -127,7 +149,7 @@ def train(side: Side, steps: int, given: argparse.Namespace) -> dict[str, Any]:
             losses[step] = _loss_of_first(snapshots[step])
         if losses[step] > given.target or given.target == float("inf"):
             break
-    return {"seconds": seconds, "losses": sorted(losses.items())}
+    return {"seconds": seconds, "losses": sorted(losses.items()), "forward_s": clock.mean_s()}
 
 
 def _loss_of_first(weights: Mapping[str, Tensor]) -> float:
@@ -151,11 +173,16 @@ def main() -> None:
     torch.set_flush_denormal(True)
     dist.init_process_group("gloo")
     results = []
-    bare_s = [bare_step_s(given)]
+    bare = [bare_step(given)]
     for side, steps in given.runs:
         result = train(Side(*side), steps, given)
-        bare_s.append(bare_step_s(given))
-        results.append({**result, "bare_s": fmean(bare_s[-2:])})
+        bare.append(bare_step(given))
+        bare_s, forward_s = map(fmean, zip(*bare[-2:], strict=True))
+        # The machine's speed also changes during a run.
+        drift = result.pop("forward_s") / forward_s
+        results.append(
+            {**result, "bare_s": bare_s * (drift if given.bare_rows == given.rows else 1)}
+        )
     if dist.get_rank() == 0:
         given.result.write_text(json.dumps(results))
     dist.barrier()

@@ -21,9 +21,12 @@ from localsgd.comm.contract import Array, Communicator, Request
 from localsgd.comm.group import Group
 from localsgd.comm.reduction.fused import recommend_numba
 from localsgd.comm.relay import Piece
-from localsgd.gradients.pieces import PIECE_VALUES, HostPiece, Layout, layouts_of
+from localsgd.gradients.pieces import HostPiece, Layout, layouts_of
 
 MakePiece: TypeAlias = Callable[[Levels, Layout, dict[int, float]], Piece]
+
+# For a pass with so many values, numpy would add about 10 ms to each step.
+_COMPILED_VALUES = 1 << 19
 
 
 def codec_among(comm: Communicator, codec: Codec | Levels | None) -> Codec | Levels | None:
@@ -45,6 +48,7 @@ class Exchange:
         # Empty while the ranks compare them, and if that has failed.
         self._weights: Sequence[float] = [1.0] * comm.size
         self._weighing: Request | None = None
+        self._started_values = 0
         self.host = self._comm.host_group()
 
     def weigh(self, weight: float, label: str) -> None:
@@ -79,7 +83,8 @@ class Exchange:
                     self.host.allreduce(flat, "mean", weight=weight, label="gradients")
             return self._pieces(gradients, partial(HostPiece, gradients))
 
-        is_large = sum(grad.size for grad in gradients) >= PIECE_VALUES
+        self._started_values += sum(grad.size for grad in gradients)
+        is_large = self._started_values >= _COMPILED_VALUES
         if is_large and not self._codec.compile() and self._comm.local_rank == 0:
             recommend_numba()
         self._comm.relay.start(prepare, on_end)
@@ -97,6 +102,7 @@ class Exchange:
             NoWeight, MismatchError: on every rank, for the arguments of ``weigh``.
             RankFailure: if a rank is lost.
         """
+        self._started_values = 0
         try:
             self._comm.relay.wait()
         finally:
