@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 
 from huggingface_hub import hf_hub_download
 
+from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
 from benchmarks.two_hosts import WRAP, Link, launch
 
@@ -84,12 +85,12 @@ def main() -> None:
     # The hosts reach only each other.
     for name in ("config.json", "model.safetensors"):
         hf_hub_download(_MODEL, name)
-    report = Report("gradients", "Medians over pairs of steps.")
+    report = Report("gradients", "Medians over pairs of steps.", command="make bench-gradients")
     report.columns = ["bits", "link", "computes for", "bare step", "added"]
     report.columns += ["processor, training thread", "processor, other threads"]
     for bits in arguments.bits:
         measure(report, bits, arguments.pairs)
-    print(report.markdown(), *report.goals, sep="\n")
+    publish([report])
 
 
 if __name__ == "__main__":

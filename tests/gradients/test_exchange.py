@@ -70,6 +70,25 @@ def test_buckets_change_no_bit_and_a_host_sends_one_message_to_each_other(hosts)
     assert sum(sent) == 2 * len(sizes) * (len(sizes) - 1) * message_bytes(Levels(2), shapes, 4)
 
 
+@pytest.mark.parametrize(("buckets", "passes", "compiles"), [(8, 1, True), (4, 3, False)])
+def test_the_size_of_a_pass_decides_whether_the_codec_is_compiled(
+    buckets, passes, compiles, monkeypatch
+):
+    """Adapters have many small buckets, and a trial must not time numpy's codec for them."""
+    requests = []
+    monkeypatch.setattr(Levels, "compile", lambda codec: requests.append(codec) or True)
+
+    def work(comm):
+        exchange = Exchange(comm, Levels(4))
+        for _ in range(passes):
+            for _ in range(buckets):
+                exchange.start([np.ones((16, 4096), np.float32)])
+            exchange.wait()
+
+    run_threads(2, work, hosts="1+1", deadline_s=WAIT_S)
+    assert bool(requests) == compiles
+
+
 def test_twenty_buckets_travel_during_the_pass_and_share_one_latency():
     def work(comm):
         exchange = Exchange(comm, Levels(4))

@@ -38,6 +38,7 @@ def jobs(tmp_path_factory):
 
     wrapped = {
         "synchronous": job(SYNCHRONOUS),
+        "few bits": job(fixed(bits=2)),
         "local": job(fixed(period=4)),
         "no rounds": job(fixed(period=1000), "accumulation"),
         "background": job(fixed(period=4, bits=8, fragments=2, delay=2), "own_collectives", "gan"),
@@ -63,6 +64,14 @@ def distance(first, second):
 def test_synchronous_steps_give_every_rank_the_bits_that_ddp_gives(states, habit):
     for own, of_ddp in zip(states["synchronous"], states["ddp"], strict=True):
         assert distance(own[habit], of_ddp[habit]) == 0
+
+
+@pytest.mark.parametrize("habit", [habit for habit in HABITS if habit != "communication_hook"])
+@pytest.mark.ci
+def test_the_exchange_of_few_bits_gives_every_rank_the_model_of_ddp(states, habit):
+    """These matrices are so small that they stay exact; only the order of additions may differ."""
+    for own, of_ddp in zip(states["few bits"], states["ddp"], strict=True):
+        assert distance(own[habit], of_ddp[habit]) < 1e-5
 
 
 @pytest.mark.parametrize("habit", HABITS)

@@ -19,6 +19,7 @@ from support.wrapped_jobs import (
     assert_like_ddp,
     assert_no_fallback,
     environment,
+    fixed,
     free_port,
     run_forked,
 )
@@ -98,3 +99,17 @@ def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path):
         # bfloat16 has 8 bits.
         assert abs(synchronous - last) < 2**-8 and local != synchronous
         assert first - local > 0.9 * (first - last) > 0
+
+
+@pytest.mark.limit_s(1200)
+def test_public_recipes_of_fine_tuning_learn_as_with_ddp_from_gradients_in_2_bits(tmp_path):
+    ddp = Job(["fine_tunings.py"], tmp_path / "ddp")
+    wrapped = Job(["fine_tunings.py"], tmp_path / "wrapped", fixed(bits=2))
+    imports = ["peft", "bitsandbytes", "torchao.optim", "transformers.models.llama.modeling_llama"]
+    run_forked([ddp], wrapped=False, imports=imports)
+    run_forked([wrapped], wrapped=True, imports=imports)
+    for name, (before, of_ddp) in ddp.result().items():
+        _, losses = wrapped.result()[name]
+        assert losses != of_ddp, name
+        for first, wanted, loss in zip(before, of_ddp, losses, strict=True):
+            assert first - loss > 0.9 * (first - wanted) > 0, name
