@@ -66,7 +66,7 @@ def main() -> None:
     count = parser.parse_args().choices
     task.prepare()
     # It leaves the compiled loops on disk.
-    for side in (local_steps(ROWS[0]), *(each[0] for each in _GRADIENTS.values())):
+    for side in (*map(local_steps, LINKS[:2]), *(each[0] for each in _GRADIENTS.values())):
         runs.runs(Row(), {side: 24}, "compiling")
     table = {row: times_of(row) for row in ROWS}
 

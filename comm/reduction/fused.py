@@ -29,8 +29,9 @@ from .transfers import Batch, offsets_of
 
 # Shorter tiles take more calls, and longer ones leave the cache.
 _TILE = 8192
-# From this size of a model, numpy loses as much time in some dozens of rounds as compiling takes.
-_LARGE_MODEL = 1 << 23
+# From this size of a model, numpy loses as much time in some dozens of means as loading the compiled
+# loops takes.
+LARGE_MODEL = 1 << 20
 _BFLOAT16, _FLOAT32 = FLOATS[1:3]
 _NONE, _NO_MESSAGE = np.empty(0, np.float32), np.empty(0, np.uint8)
 
@@ -59,7 +60,7 @@ def prepare(
     """
     job = Job("mean", (), codec=codec, update=update)
     scaled, topology, rank = scaled_codec(job, dtype), comm.topology, comm.rank
-    if scaled is None or count < _LARGE_MODEL or len(topology.hosts) == 1 or comm.simulated:
+    if scaled is None or count < LARGE_MODEL or len(topology.hosts) == 1 or comm.simulated:
         return
     if (kind := _Kind.of(job, scaled, dtype, topology, rank)) is None:
         return

@@ -20,6 +20,7 @@ from localsgd.auto.stages import FIRST_MARGIN
 from localsgd.auto.stopwatch import Laps, Stopwatch
 from localsgd.comm.contract import Communicator
 from localsgd.comm.cores import thread_count
+from localsgd.comm.reduction.fused import LARGE_MODEL
 from localsgd.data.feed import own_feed
 
 # So many steps, or a wait that is this long, are no noise.
@@ -33,8 +34,6 @@ _OVERLAP = 2 / 3
 _MOST_CORRECTION = 4
 # With those of compression, probes take about this many times as long as the exact ones.
 _ALL_PROBES = 3
-# With fewer values, headers and short blocks are much of a round, which only a probe shows.
-_ESTIMATED_VALUES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -195,7 +194,8 @@ class Meter:
 
         A probe of it would delay the first step by seconds, and real rounds are timed soon.
         """
-        if size.values < _ESTIMATED_VALUES:
+        # The estimate is that of compiled loops, without headers and short blocks.
+        if size.values < LARGE_MODEL:
             return self.with_compression(costs, size, begin_s)
         own = [self._comm.now() - begin_s, thread_count()]
         seconds, threads = zip(*self._comm.collect_ranks(own, label=LABEL), strict=True)

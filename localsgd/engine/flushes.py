@@ -31,7 +31,7 @@ from localsgd.store import Value
 _FREQUENT_PERIODS = 4
 # There may be only one flush, so compiling pays off only for a model so many times as large as for
 # rounds.
-_LARGER_MODEL = 12
+_LARGER_MODEL = 96
 
 
 @dataclass(frozen=True)

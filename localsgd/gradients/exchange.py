@@ -19,14 +19,11 @@ from localsgd.comm.codecs import Codec
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator, Request
 from localsgd.comm.group import Group
-from localsgd.comm.reduction.fused import recommend_numba
+from localsgd.comm.reduction.fused import LARGE_MODEL, recommend_numba
 from localsgd.comm.relay import Piece
 from localsgd.gradients.pieces import HostPiece, Layout, layouts_of
 
 MakePiece: TypeAlias = Callable[[Levels, Layout, dict[int, float]], Piece]
-
-# For a pass with so many values, numpy would add about 10 ms to each step.
-_COMPILED_VALUES = 1 << 19
 
 
 def codec_among(comm: Communicator, codec: Codec | Levels | None) -> Codec | Levels | None:
@@ -84,7 +81,7 @@ class Exchange:
             return self._pieces(gradients, partial(HostPiece, gradients))
 
         self._started_values += sum(grad.size for grad in gradients)
-        is_large = self._started_values >= _COMPILED_VALUES
+        is_large = self._started_values >= LARGE_MODEL
         if is_large and not self._codec.compile() and self._comm.local_rank == 0:
             recommend_numba()
         self._comm.relay.start(prepare, on_end)

@@ -139,7 +139,7 @@ def test_every_bfloat16_is_added_as_in_numpy():
 def large(monkeypatch):
     """Models of these tests count as large, and no loops are ready."""
     monkeypatch.delenv("LOCALSGD_COMPILE")
-    monkeypatch.setattr(fused, "_LARGE_MODEL", SIZE // 2)
+    monkeypatch.setattr(fused, "LARGE_MODEL", SIZE // 2)
     for name in ("_REHEARSALS", "_REQUESTED", "_VALUES"):
         monkeypatch.setattr(compiled, name, type(getattr(compiled, name))())
 
@@ -158,7 +158,7 @@ def test_the_first_round_of_a_large_model_is_compiled(large, monkeypatch, direct
 
 @pytest.mark.long
 def test_a_huge_model_changes_its_setting_with_compiled_loops(large, monkeypatch):
-    monkeypatch.setattr(fused, "_LARGE_MODEL", SIZE // 20)
+    monkeypatch.setattr(fused, "LARGE_MODEL", SIZE // 160)
     first = {**SETTING, "direct": True, "short_flush": True}
 
     def work(comm):

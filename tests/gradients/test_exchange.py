@@ -70,7 +70,7 @@ def test_buckets_change_no_bit_and_a_host_sends_one_message_to_each_other(hosts)
     assert sum(sent) == 2 * len(sizes) * (len(sizes) - 1) * message_bytes(Levels(2), shapes, 4)
 
 
-@pytest.mark.parametrize(("buckets", "passes", "compiles"), [(8, 1, True), (4, 3, False)])
+@pytest.mark.parametrize(("buckets", "passes", "compiles"), [(16, 1, True), (8, 3, False)])
 def test_the_size_of_a_pass_decides_whether_the_codec_is_compiled(
     buckets, passes, compiles, monkeypatch
 ):
