@@ -77,19 +77,22 @@ def main() -> None:
     for name in table[ROWS[0]]:
         label = f"by hand: {name}" if name in (*_GRADIENTS, _LOCAL) else name
         report.rows.append([label, *(_cell(table[row][name]) for row in ROWS)])
+    choice_cells = []
     for row, times in table.items():
         report.goals += goals_of(row, times)
         chosen = [times[sides.WRAP].variant, *runs.choices(row, count - 1)]
         # Periods and fragments follow the measured times.
         kinds = [_LOCAL if "round" in choice else choice for choice in chosen]
         same = kinds.count(kinds[0])
-        report.notes.append(f"At {row}, `wrap` chose {chosen[0]} ({same} of {count} runs alike).")
+        choice_cells.append(f"{kinds[0]} ({same} of {count} runs)")
         share = max(Counter(kinds).values()) / count
         report.goals.append(Goal("the same choice", str(row), share, 0.9, True, "of the runs"))
-        print(f"{row}: {chosen}", *(f"{name}: {time.variant}" for name, time in times.items()))
+        variants = (f"{name}: {time.variant}" for name, time in times.items() if time.variant)
+        print(f"{row}: {Counter(chosen)}", *variants, sep="\n  ")
+    report.rows.append(["`wrap` ends with", *choice_cells])
     publish([report])
     curves = {name: [table[row][name].bare_steps for row in LINKS] for name in table[ROWS[0]]}
-    draw([row.ratio for row in LINKS], curves, ROOT / "docs/pictures/links.png")
+    draw(LINKS, curves, ROOT / "docs/pictures/links.png")
 
 
 if __name__ == "__main__":

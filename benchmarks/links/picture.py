@@ -8,6 +8,7 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from benchmarks.links import sides
+from benchmarks.links.runs import Row
 
 _COLORS = {
     sides.DDP: "#2a6fb0",
@@ -21,7 +22,8 @@ _COLORS = {
 _TICKS = (1, 1.5, 2, 3, 4, 6)
 
 
-def draw(ratios: Sequence[int], times: Mapping[str, Sequence[float]], path: Path) -> None:
+def draw(rows: Sequence[Row], times: Mapping[str, Sequence[float]], path: Path) -> None:
+    ratios = [row.ratio for row in rows]
     figure = Figure(figsize=(7.2, 3.6), layout="constrained")
     axes = figure.subplots()
     for name, color in _COLORS.items():
@@ -32,7 +34,7 @@ def draw(ratios: Sequence[int], times: Mapping[str, Sequence[float]], path: Path
     axes.set(xscale="log", yscale="log", ylim=(0.8, _TICKS[-1]))
     axes.set_xlabel("slower links →  time to send the model, in steps")
     axes.set_ylabel("time to DDP's loss\n(1 = DDP without a slow link)")
-    axes.set_xticks(ratios, [*map(str, ratios)])
+    axes.set_xticks(ratios, [*map(str, rows)])
     axes.set_yticks(_TICKS, [*map(str, _TICKS)])
     axes.minorticks_off()
     axes.spines[["top", "right"]].set_visible(False)

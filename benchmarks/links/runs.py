@@ -138,6 +138,7 @@ def target() -> float:
 def reference(row: Row) -> Run:
     """DDP without a slow link. Many short runs, so that bare steps lie between its steps."""
     ddp = Side(sides.DDP)
+    # DDP ignores the size, which only tells these runs apart.
     turns = runs(row.unslowed, {ddp._replace(size=turn): 35 for turn in range(4)}, "reference")
     bare_s = fmean(run.bare_s for run in turns.values())
     seconds = [each for run in turns.values() for each in run.seconds[_FIRST_STEPS:]]
