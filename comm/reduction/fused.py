@@ -29,8 +29,8 @@ from .transfers import Batch, offsets_of
 
 # Shorter tiles take more calls, and longer ones leave the cache.
 _TILE = 8192
-# From this size of a model, numpy loses as much time in some dozens of means as loading the compiled
-# loops takes.
+# From this size of a model, numpy loses as much time in some dozens of means as loading the
+# compiled loops takes.
 LARGE_MODEL = 1 << 20
 _BFLOAT16, _FLOAT32 = FLOATS[1:3]
 _NONE, _NO_MESSAGE = np.empty(0, np.float32), np.empty(0, np.uint8)

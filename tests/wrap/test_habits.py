@@ -66,7 +66,19 @@ def test_synchronous_steps_give_every_rank_the_bits_that_ddp_gives(states, habit
         assert distance(own[habit], of_ddp[habit]) == 0
 
 
-@pytest.mark.parametrize("habit", [habit for habit in HABITS if habit != "communication_hook"])
+# Only these have a matrix that is large enough to be rounded.
+ROUNDED = ["checkpoints", "reentrant_checkpoints"]
+
+
+@pytest.mark.parametrize("habit", ROUNDED)
+@pytest.mark.ci
+def test_rounded_gradients_of_recomputed_layers_give_one_model(states, habit):
+    first, second = (of_rank[habit] for of_rank in states["few bits"])
+    assert distance(first, second) == 0 < distance(first, states["ddp"][0][habit])
+    assert learned_from_other_host(states, "few bits", habit) > 0.9
+
+
+@pytest.mark.parametrize("habit", sorted({*HABITS} - {*ROUNDED, "communication_hook"}))
 @pytest.mark.ci
 def test_the_exchange_of_few_bits_gives_every_rank_the_model_of_ddp(states, habit):
     """These matrices are so small that they stay exact; only the order of additions may differ."""
