@@ -28,8 +28,8 @@ TRIAL_STEPS, _TRIAL_PASSES = 2, 20
 _UNUSED_STEPS = 8
 _SHARD_PER_HOST = "on several hosts, pass --shard-per-host if the model fits one, or choose DDP"
 _NO_DDP = (
-    "the program trains without DistributedDataParallel: start it on several processes, as for "
-    "several machines, and choose its option for DDP"
+    "so far the program trains without DistributedDataParallel: start it on several processes, as "
+    "for several machines, and choose its option for DDP"
 )
 
 
