@@ -49,7 +49,7 @@ def test_moving_a_model_keeps_its_parameters():
 def test_the_host_cannot_read_its_memory(tmp_path):
     program = (
         f"import sys; sys.path[:0] = {sys.path!r}\n"
-        "import ctypes, resource, accelerator, torch\n"
+        "import ctypes, resource, support.accelerator, torch\n"
         "resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
         "ctypes.string_at(torch.ones(4, device='sim').data_ptr(), 4)"
     )
