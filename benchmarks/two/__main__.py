@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from matplotlib.figure import Figure
 from plain_trainer import HELD_OUT, samples_of
@@ -39,6 +40,18 @@ class Run(NamedTuple):
     losses: list[float]
     saved_loss: float
 
+    def seconds_to(self, loss: float) -> float:
+        """When the run first has this loss, on a line between two evaluations."""
+        after = next(index for index, seen in enumerate(self.losses) if seen <= loss)
+        pair = [after, after - 1]
+        return float(np.interp(loss, np.take(self.losses, pair), np.take(self.seconds, pair)))
+
+
+def times_as_fast(run: Run, other: Run) -> float:
+    """Compares their times to the lowest loss that both reach."""
+    loss = max(min(run.losses), min(other.losses))
+    return other.seconds_to(loss) / run.seconds_to(loss)
+
 
 def prepare() -> None:
     """Fetches the model, since the hosts reach only each other, and makes the page's text."""
@@ -60,9 +73,9 @@ def commands(way: str) -> list[list[str]]:
     return [[*launcher, *job, "--node-rank", str(host), *script] for host in range(2)]
 
 
-def run(way: str, programs: Path) -> Run:
+def run(way: str, programs: Path, suffix: str = "") -> Run:
     """Each host has its own folder, and finds the commands in ``programs``."""
-    folder = _FOLDER / way.replace(" ", "-")
+    folder = _FOLDER / (way.replace(" ", "-") + suffix)
     log = folder / "log.txt"
     if not log.exists():
         print(way, flush=True)
@@ -104,13 +117,12 @@ def versions(programs: Path) -> str:
 
 def table(runs: Mapping[str, Run], programs: Path) -> str:
     lines = [
-        "| | seconds | relative to one machine | held-out loss of the saved model |",
+        "| | seconds | loss of the saved model | times as fast as one machine, at equal loss |",
         "|---|---|---|---|",
     ]
     for way, found in runs.items():
-        seconds = found.seconds[-1]
-        relative = seconds / runs[_ALONE].seconds[-1]
-        lines.append(f"| {way} | {seconds:.0f} | {relative:.2f} | {found.saved_loss:.3f} |")
+        gain = times_as_fast(found, runs[_ALONE])
+        lines.append(f"| {way} | {found.seconds[-1]:.0f} | {found.saved_loss:.3f} | {gain:.2f} |")
     method = f"`make bench-two` on {processor()}, with {versions(programs)}."
     return "\n".join(["", *lines, "", method, ""])
 
@@ -136,6 +148,9 @@ def main() -> None:
     programs = parser.parse_args().environment.resolve() / "bin"
     prepare()
     runs = {way: run(way, programs) for way in (_ALONE, _DDP, _WRAPPED)}
+    # The machine's speed drifts, so the baseline runs first and last, and gets its better time.
+    again = run(_ALONE, programs, "-again")
+    runs[_ALONE] = min(runs[_ALONE], again, key=lambda found: found.seconds[-1])
     page = ROOT / "docs/two-machines.md"
     page.write_text(with_part(page.read_text(), "two", table(runs, programs)))
     draw(runs, ROOT / "docs/pictures/two-machines.png")
