@@ -10,6 +10,7 @@ import json
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -44,7 +45,8 @@ class Model(nn.Module):
         torch.manual_seed(0)
         values = (0.02 * torch.randn(int(count / _LAYERS / _WIDTH), _WIDTH)).to(dtype)
         self.weights = nn.ParameterList(values.clone() for _ in range(_LAYERS))
-        self._gradients, self._step_s = [values.clone() for _ in range(_LAYERS)], step_s
+        self._gradients = [values.roll(dist.get_rank(), 0) for _ in range(_LAYERS)]
+        self._step_s = step_s
 
     def forward(self, x: Tensor) -> Tensor:
         time.sleep(self._step_s / 3)
@@ -57,9 +59,11 @@ class Model(nn.Module):
 class AdamW(torch.optim.AdamW):
     """Changes only a row of each matrix, since the real step would run on the GPU."""
 
+    # AutoSGD must choose as it does for torch's own step, not as for an untested one.
+    @wraps(torch.optim.AdamW.step)
     def step(self, closure: Any = None) -> Any:
         for weight in self.param_groups[0]["params"]:
-            weight.data[dist.get_rank()].add_(1e-3)
+            weight.data[0].sub_(weight.grad[0], alpha=0.05)
 
 
 @contextmanager
