@@ -58,7 +58,8 @@ values without a gradient, such as an embedding's padding row, can move by as mu
 steps of Adam.
 """
 
-from localsgd.auto.rule import Costs, Inner, Trainee, choose, still_suits, with_momentum
+from localsgd.auto.local_numbers import Inner
+from localsgd.auto.rule import Costs, Trainee, choose, still_suits, with_momentum
 from localsgd.auto.setting import CODECS, Setting
 
 __all__ = [

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from benchmarks.tasks.task import Task
-from localsgd.auto.rule import BETA1, SHORTEST_PERIOD, fewest_bits
+from localsgd.auto.local_numbers import BETA1, SHORTEST_PERIOD
+from localsgd.auto.rule import fewest_bits
 from localsgd.tuning import Inner, Setting, with_momentum
 
 _KINDS: dict[str, Inner] = {"adam": "adam", "rmsprop": "adam", "muon": "muon", "sgd": "sgd"}

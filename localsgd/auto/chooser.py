@@ -18,6 +18,7 @@ from dataclasses import asdict, astuple, replace
 from typing import Any
 
 from localsgd.arrays import Arena
+from localsgd.auto.local_numbers import caution
 from localsgd.auto.measuring import CLEAR_S, ENOUGH_STEPS, Meter, Times
 from localsgd.auto.meetings import LABEL, MOST_STEPS, TIMED_S, Clock, Message, timed_steps
 from localsgd.auto.probes import Prober, Size
@@ -29,7 +30,6 @@ from localsgd.auto.rule import (
     Trainee,
     best_gradients,
     best_local,
-    caution,
     choose,
     excess_s,
     rounds_s,

@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from localsgd.auto.rule import Trainee, with_full_rate
+from localsgd.auto.local_numbers import with_full_rate
+from localsgd.auto.rule import Trainee
 from localsgd.auto.schedule import AutoSchedule
 from localsgd.auto.setting import Setting, can_continue
 from localsgd.comm.contract import Communicator

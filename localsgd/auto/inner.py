@@ -15,7 +15,8 @@ from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 
 from localsgd.auto.adam_state import FIRST_MOMENT, SECOND_MOMENT, scale
-from localsgd.auto.rule import BETA1, USUAL_MOMENTUM, Inner, Trainee
+from localsgd.auto.local_numbers import BETA1, USUAL_MOMENTUM, Inner
+from localsgd.auto.rule import Trainee
 from localsgd.auto.setting import Setting, lowered
 
 T = TypeVar("T")

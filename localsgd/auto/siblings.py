@@ -7,7 +7,7 @@ from itertools import count
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
-from localsgd.auto.rule import Inner
+from localsgd.auto.local_numbers import Inner
 from localsgd.comm.contract import Communicator
 
 _REGISTRY: WeakKeyDictionary[Communicator, WeakSet[Registration]] = WeakKeyDictionary()

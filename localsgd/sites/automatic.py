@@ -16,8 +16,9 @@ from statistics import median_low
 from typing import Any, cast
 
 from localsgd.auto.inner import Damping
+from localsgd.auto.local_numbers import SHORTEST_PERIOD, Inner, with_best_numbers
 from localsgd.auto.moments import SecondMoments
-from localsgd.auto.rule import PERIOD_IN_DELAYS, SHORTEST_PERIOD, Inner, with_best_numbers
+from localsgd.auto.rule import PERIOD_IN_DELAYS
 from localsgd.auto.setting import Setting
 from localsgd.comm.contract import Array
 from localsgd.sites.ledger import Ledger

@@ -22,8 +22,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from localsgd.arrays import Arena, Arenas
+from localsgd.auto.local_numbers import SHORTEST_PERIOD, Inner
 from localsgd.auto.moments import SecondMoments
-from localsgd.auto.rule import SHORTEST_PERIOD, Inner
 from localsgd.checkpoint import Preempted
 from localsgd.checkpoint.preemption import Notice
 from localsgd.checks import agreed, agreed_among, checked_flag, checked_number

@@ -13,7 +13,7 @@ from ml_dtypes import bfloat16
 import localsgd
 from localsgd import Arena, AutoSGD, Checkpoints, Guard, MismatchError, every, optim, run_threads
 from localsgd.auto import kind_of
-from localsgd.auto.rule import caution
+from localsgd.auto.local_numbers import caution
 from localsgd.simulate import simulate
 from localsgd.tuning import Costs, Setting, Trainee, choose, with_momentum
 from support.chosen import chosen

@@ -14,7 +14,8 @@ import pytest
 from localsgd import Arena, AutoSGD, optim, run_threads, solo
 from localsgd.auto import AutoAverager
 from localsgd.auto.inner import trainee_of
-from localsgd.auto.rule import _shortest_period, _with_numbers, best_local, caution
+from localsgd.auto.local_numbers import caution, shortest_period, with_numbers
+from localsgd.auto.rule import best_local
 from localsgd.tuning import Costs, Setting, Trainee
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
@@ -66,8 +67,8 @@ def unstable_shares(setting, trainee, own):
 
 def all_settings(trainee, longest):
     for delay in range(longest // 4 + 1):
-        for period in range(max(4 * delay, _shortest_period(trainee, delay)), longest + 1):
-            yield _with_numbers(Setting(period, delay=delay), trainee)
+        for period in range(max(4 * delay, shortest_period(trainee, delay)), longest + 1):
+            yield with_numbers(Setting(period, delay=delay), trainee)
 
 
 def test_the_analysis_finds_what_is_known_to_diverge():
@@ -149,6 +150,6 @@ def test_the_library_converges_on_all_these_curvatures_where_plain_averaging_doe
             training.step()
         return np.abs(params["w"]).max()
 
-    setting = _with_numbers(Setting(8, delay=2), Trainee("sgd", workers=workers))
+    setting = with_numbers(Setting(8, delay=2), Trainee("sgd", workers=workers))
     assert max(run_threads(workers, work, setting)) < 1
     assert max(run_threads(workers, work, Setting(8, delay=2))) > 1e6

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, SharedDiLoCo, optim, run_threads, solo
-from localsgd.auto.rule import with_best_numbers
+from localsgd.auto.local_numbers import with_best_numbers
 from localsgd.checkpoint import Preempted
 from localsgd.sites import REPLAY, Client, averager, site, waiting
 from localsgd.sites.ledger import Ledger, Member
