@@ -21,6 +21,7 @@ from released import (
     pickles,
     programs,
     separate_disks,
+    stages,
     stored,
     trainings,
     write_samples,
@@ -91,6 +92,12 @@ def test_programs_on_two_ranks_give_the_results_that_they_gave() -> None:
 def test_a_state_of_autosgd_continues_at_every_stage_of_its_choice(release: str) -> None:
     for name, samples in stored.read(RELEASED / release / measuring.FILE).items():
         measuring.require_continues(name, samples)
+
+
+@pytest.mark.parametrize("release", releases_with(stages.FILE))
+def test_a_state_of_autosgd_continues_after_trials_and_doubts(release: str) -> None:
+    for name, samples in stored.read(RELEASED / release / stages.FILE).items():
+        stages.require_continues(name, samples)
 
 
 @pytest.mark.parametrize("method", ["diloco", "mean"])

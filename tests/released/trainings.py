@@ -182,6 +182,7 @@ SETTINGS: dict[str, dict[int, dict[str, Any]]] = {
     "AutoSGD, mixing with AdamW": {2: {**_MIXING, **_FOR_ADAM}},
     "AutoSGD, local at the save": {SAVED_AFTER: _MIXING},
     "AutoSGD, from 8 bits to exact after local steps": {0: _MIXING, 3: {"bits": 8}, 7: {}},
+    "AutoSGD, equalized after local steps": {0: _MIXING, 6: {"bits": 8, "equalizes": True}},
 }
 
 # Inner optimizers, with their arguments except the learning rate.

@@ -14,6 +14,8 @@ from support.watchdog import run_program
 
 FILE = "wrap.json"
 MEASURING = "--waiting 0.05"
+# Lines that depend on what a run happens to choose.
+BY_CHANCE = "DDP's progress|never merged"
 
 
 def run(flags: str) -> dict[str, Any]:
@@ -44,4 +46,5 @@ def write(release: Path) -> None:
     logged = re.findall(r"^  (--settings .*)", "\n".join(measured["lines"]), re.M)[-1]
     runs = {flags: run(flags) for flags in (logged, "--settings {}")}
     assert measured.pop("weights") == runs[logged]["weights"]
+    measured["lines"] = [line for line in measured["lines"] if not re.search(BY_CHANCE, line)]
     (release / FILE).write_text(json.dumps({MEASURING: measured, **runs}, indent=1) + "\n")

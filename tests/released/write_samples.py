@@ -223,7 +223,16 @@ def require_all_methods() -> None:
 def write_all(folder: Path) -> None:
     # Here, since earlier releases lack what these import.
     import localsgd.torch
-    from released import extensions, measuring, pickles, separate_disks, shared_runs, wrap_command
+    from released import (
+        distributed,
+        extensions,
+        measuring,
+        pickles,
+        separate_disks,
+        shared_runs,
+        stages,
+        wrap_command,
+    )
     from released.torch_trainings import NAMES, TorchWorker
 
     require_all_methods()
@@ -238,6 +247,8 @@ def write_all(folder: Path) -> None:
     separate_disks.write(folder)
     wrap_command.write(folder)
     measuring.write(folder)
+    stages.write(folder)
+    distributed.write(folder)
     pickles.write(folder)
     shared_runs.write(folder)
     extensions.write(folder)
