@@ -4,13 +4,14 @@ The ranks of a host take turns as the *holder* of a piece. It writes the host's 
 with the holders on all other hosts, and forwards all messages to the other ranks of its host.
 
 A piece is sent without waiting for earlier ones, so many of them share one latency. Messages are
-read while there is nothing to send. So no caller has to say which piece is the last.
+read while nothing is ready to be sent. So no caller has to say which piece is the last.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -79,7 +80,8 @@ class Relay:
         self._hosts = topology.hosts
         self._rank = transport.rank
         self._home = topology.host_of[transport.rank]
-        self._queue: deque[Callable[[], Sequence[Piece]]] = deque()
+        # The ``is_ready`` of each call of ``start`` that the background has not reached.
+        self._queue: deque[Callable[[], bool]] = deque()
         self._requests: deque[Request] = deque()
         self._transits: deque[_Transit] = deque()
         # Each is due when so many pieces have been read.
@@ -87,16 +89,22 @@ class Relay:
         self._read_count = 0
         self._spare: list[Array] = []
 
-    def start(self, prepare: Callable[[], Sequence[Piece]], on_end: Callable[[], None]) -> None:
-        """Returns at once; both functions run in the group's background. Collective.
+    def start(
+        self,
+        prepare: Callable[[], Sequence[Piece]],
+        on_end: Callable[[], None],
+        is_ready: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Returns at once; the functions run in the group's background. Collective.
 
         Args:
             prepare: returns the pieces. It may call collectives.
             on_end: called when they have been read, or after an error, which ``wait`` raises.
+            is_ready: False while writing them would have to wait, as for a GPU behind its host.
         """
         self._collective.require_open()
-        self._queue.append(prepare)
-        self._requests.append(self._background.start(partial(self._run, on_end)))
+        self._queue.append(is_ready)
+        self._requests.append(self._background.start(partial(self._run, prepare, on_end)))
 
     def wait(self) -> None:
         """Returns when all pieces have been read; raises the first error."""
@@ -109,11 +117,12 @@ class Relay:
         if errors:
             raise errors[0]
 
-    def _run(self, on_end: Callable[[], None]) -> None:
+    def _run(self, prepare: Callable[[], Sequence[Piece]], on_end: Callable[[], None]) -> None:
+        self._queue.popleft()
         try:
             pieces: Sequence[Piece] = ()
             try:
-                pieces = self._queue.popleft()()
+                pieces = prepare()
             finally:
                 self._callbacks.append((self._started_count + len(pieces), on_end))
             with self._collective:
@@ -123,7 +132,9 @@ class Relay:
         except BaseException as error:
             self._handshake.fail(error)
             while self._callbacks:
-                self._callbacks.popleft()[1]()
+                # A thread may be waiting for each of them, and the first error is the cause.
+                with suppress(Exception):
+                    self._callbacks.popleft()[1]()
             raise
 
     @property
@@ -172,14 +183,19 @@ class Relay:
             all(earlier.is_done() for earlier in self._transits)
 
     def _read_while_idle(self) -> None:
-        """Leaves the rest to the next call of ``start``, as soon as there is one."""
+        """Leaves the rest to the next call of ``start``, as soon as its pieces are ready."""
         self._call_back()
-        while self._transits and not self._queue:
-            self._mail.until(
-                lambda: bool(self._queue) or self._transits[0].is_done(), self._transits[0].missing
-            )
-            if not self._queue:
+        while self._transits and not self._can_send():
+            if self._transits[0].is_done():
                 self._read_oldest()
+            else:
+                self._mail.until(
+                    lambda: self._can_send() or self._transits[0].is_done(),
+                    self._transits[0].missing,
+                )
+
+    def _can_send(self) -> bool:
+        return bool(self._queue) and self._queue[0]()
 
     def _read_oldest(self) -> None:
         transit = self._transits[0]

@@ -87,10 +87,14 @@ class Exchange:
         self._comm.relay.start(prepare, on_end)
 
     def start_between_hosts(
-        self, gradients: Sequence[Any], make_piece: MakePiece, on_end: Callable[[], None]
+        self,
+        gradients: Sequence[Any],
+        make_piece: MakePiece,
+        on_end: Callable[[], None],
+        is_ready: Callable[[], bool],
     ) -> None:
         """As ``start``, for gradients in other memory, which are equal within each host."""
-        self._comm.relay.start(partial(self._pieces, gradients, make_piece), on_end)
+        self._comm.relay.start(partial(self._pieces, gradients, make_piece), on_end, is_ready)
 
     def wait(self) -> None:
         """Returns when all gradients have their means.

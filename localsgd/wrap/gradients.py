@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial
 from math import prod
 from typing import Any
@@ -22,7 +22,7 @@ from localsgd.torch.arrays.forms import array_on
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import Link, to_host, upload
 from localsgd.torch.device.flat import changing, flat_of
-from localsgd.torch.gradients.on_device import behind, follow_codec, start_on_device
+from localsgd.torch.gradients.on_device import Ready, complete, follow_codec, start_on_device
 from localsgd.torch.training.copies import buckets_of
 
 
@@ -77,8 +77,8 @@ class Route:
         Each bucket ends by itself: DDP may skip the last one, and ``Join`` has no pass.
         """
         buffer = bucket.buffer()
-        future: Future[Tensor] = Future(devices=[] if buffer.is_cpu else [buffer.device])
-        end = partial(future.set_result, buffer)
+        future: Future[Tensor] = Future()
+        end = partial(complete, future, buffer)
         if buffer.is_sparse:
             self._average(buffer)
             end()
@@ -100,12 +100,13 @@ class Route:
             self._exchange.wait()
 
     def _start_reduction(self, buffer: Tensor, end: Callable[[], None]) -> None:
-        device = buffer.device
-        ready = None if buffer.is_cpu else torch.accelerator.current_stream(device).record_event()
+        ready = None if buffer.is_cpu else Ready(buffer.device)
 
         def average(comm: Communicator) -> None:
-            with nullcontext() if ready is None else behind(ready, device):
+            with ExitStack() as stack:
                 try:
+                    if ready is not None:
+                        stack.enter_context(ready.codec_stream())
                     self._average(buffer)
                 finally:
                     end()

@@ -1,5 +1,6 @@
 """Gradients in 4 and 2 bits between hosts: bytes, time on a simulated link, and failures."""
 
+import threading
 import tracemalloc
 from math import prod
 
@@ -149,6 +150,27 @@ def test_every_bucket_ends_if_the_other_host_has_left():
             assert len(ended) == 3
 
     run_threads(2, work, hosts="1+1", deadline_s=WAIT_S)
+
+
+def test_every_bucket_ends_although_the_end_of_each_raises():
+    def work(comm):
+        ended = []
+
+        def end():
+            ended.append(True)
+            raise KeyError
+
+        exchange = Exchange(comm, Levels(4))
+        all_queued = threading.Event()
+        comm.start(lambda _: all_queued.wait(WAIT_S))
+        for _ in range(4):
+            exchange.start([gradient_of(0)], on_end=end)
+        all_queued.set()
+        with pytest.raises(KeyError):
+            exchange.wait()
+        return len(ended)
+
+    assert run_threads(1, work, deadline_s=WAIT_S) == [4]
 
 
 def start(comm, settings):

@@ -15,6 +15,8 @@ from torch import Tensor
 from torch._C import _functorch
 from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
 
+from localsgd.comm.waiting import Background
+
 _FAKE = torch._C._TorchDispatchModeKey.FAKE
 
 
@@ -39,6 +41,17 @@ def outside_modes() -> Iterator[None]:
             torch._C._set_dispatch_mode(fake)
         # Weights in autocast's cache may be outdated now.
         torch.clear_autocast_cache()
+        # Constructors connect and add their hooks in this block, whose end resets autograd's state.
+        keep_hooks_in_thread()
+
+
+def keep_hooks_in_thread() -> None:
+    """If only one thread may call MPI, lets backward passes run in the thread that starts them.
+
+    Otherwise the hooks of a GPU's gradients run in a thread of autograd.
+    """
+    if not Background.has_thread:
+        torch.autograd.set_multithreading_enabled(False)
 
 
 def outside_tensor_modes() -> AbstractContextManager[None]:

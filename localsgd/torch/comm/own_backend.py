@@ -21,6 +21,7 @@ from localsgd.comm import Request
 from localsgd.comm.group import Group
 from localsgd.torch.comm import tensor_collectives as collectives
 from localsgd.torch.comm.mailbox import Mailbox
+from localsgd.torch.comm.modes import keep_hooks_in_thread
 
 NAME = "localsgd"
 # In older versions of torch, native code does not keep a work of Python alive.
@@ -93,6 +94,7 @@ class OwnGroup(_Base):  # type: ignore[misc]
 
     def __init__(self, parent: Group, members: Sequence[int], timeout: timedelta) -> None:
         super().__init__(members.index(parent.rank), len(members))
+        keep_hooks_in_thread()
         self._parent, self._members, self._name, self._purpose = parent, members, "", ""
         self._comm = parent.subgroup(members, usual_deadline_s=timeout.total_seconds())
         self._mailbox, self._lock, self._count = Mailbox(self._comm), threading.RLock(), 0

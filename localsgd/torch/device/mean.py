@@ -111,11 +111,14 @@ class Link:
         for begin in range(0, max(shard.stop - shard.start for shard in shards), most):
             spans = [range(shard.start, shard.stop)[begin : begin + most] for shard in shards]
             rows = flats[0].new_zeros(size, max(map(len, spans)))
-            places = [(row, *it) for row, span in enumerate(spans) for it in buffer.parts(span)]
-            for row, columns, own in places:
-                rows[row, columns].copy_(own)
+            pairs = [
+                (rows[row, columns], own)
+                for row, span in enumerate(spans)
+                for columns, own in buffer.parts(span)
+            ]
+            _copy_all((own, packed) for packed, own in pairs)
             self._reduce(rows, weights, slice(begin, begin + len(spans[self.rank])), step)
-            flags += _write(((rows[row, columns], own) for row, columns, own in places), finite)
+            flags += _write(pairs, finite)
         return not flags or bool(torch.stack(flags).all())
 
     def _average_by_hosts(
@@ -239,14 +242,21 @@ class _Buffer:
 
 def _write(pairs: Iterable[Pair], finite: bool) -> list[Tensor]:
     """Copies results to their tensors; with ``finite`` only such elements, and says if all were."""
+    if not finite:
+        _copy_all(pairs)
+        return []
     flags = []
     for result, own in pairs:
-        if finite:
-            torch.where(is_finite := result.isfinite(), result, own, out=own)
-            flags.append(is_finite.all())
-        else:
-            own.copy_(result)
+        torch.where(is_finite := result.isfinite(), result, own, out=own)
+        flags.append(is_finite.all())
     return flags
+
+
+def _copy_all(pairs: Iterable[Pair]) -> None:
+    """Copies the first tensor of each pair to the second; a GPU takes many in one kernel."""
+    if listed := [*pairs]:
+        sources, targets = zip(*listed, strict=True)
+        torch._foreach_copy_(targets, sources)
 
 
 def _bytes(tensor: Tensor) -> Tensor:

@@ -21,6 +21,7 @@ from localsgd.comm import Communicator
 from localsgd.torch.arrays import Form
 from localsgd.torch.comm import ProcessGroup, communicator, has_this_rank, of_host
 from localsgd.torch.comm.communicators import has_world
+from localsgd.torch.comm.modes import keep_hooks_in_thread
 from localsgd.torch.device import mean_of_bucket, to_host, upload
 
 # DDP checks the annotations of a hook and does not accept strings, so this module has no postponed
@@ -93,6 +94,7 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
                 given = self.subgroup is not None
                 near = communicator(self.subgroup) if given else of_host(all_workers)
             self._groups = all_workers, near
+            keep_hooks_in_thread()
 
     def maybe_increase_iter(self, bucket: Bucket) -> None:
         """Counts a backward pass of the warm-up, at its last bucket."""

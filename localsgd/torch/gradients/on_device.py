@@ -12,16 +12,20 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache, partial
 
+import numpy as np
 import torch
 from torch import Tensor
+from torch.futures import Future
 
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array
+from localsgd.comm.waiting import Background
 from localsgd.gradients.exchange import Exchange
 from localsgd.gradients.pieces import Layout, Stack
 from localsgd.torch.arrays import Form
+from localsgd.torch.arrays.forms import array_on
 from localsgd.torch.comm import outside_modes
-from localsgd.torch.device import Download, Link, to_device
+from localsgd.torch.device import Download, Link, to_device, to_host
 from localsgd.torch.device.flat import flat_of
 from localsgd.torch.device.side_stream import aside, using
 from localsgd.torch.gradients import levels
@@ -49,17 +53,25 @@ def start_on_device(
     with aside(device) if link is not None and overlaps else nullcontext():
         if link is not None:
             link.average([grad.view(-1) for grad in gradients], weights)
-        ready = torch.accelerator.current_stream(device).record_event()
+        ready = Ready(device)
+    make_piece = partial(_DevicePiece, gradients, ready)
+    exchange.start_between_hosts(gradients, make_piece, partial(ready.end, on_end), ready.query)
 
-    def end() -> None:
-        with ExitStack() as stack:
-            # DDP would wait forever if an error of the device prevented the call.
-            try:
-                stack.enter_context(behind(ready, device))
-            finally:
-                on_end()
 
-    exchange.start_between_hosts(gradients, partial(_DevicePiece, gradients, ready), end)
+def complete(future: Future[Tensor], bucket: Tensor) -> None:
+    """Gives DDP a bucket when the current stream has written it, or the error of its device.
+
+    The future must have no ``devices``. With them, ``set_result`` records an event, and if a failed
+    GPU refuses that, nothing can wake the thread that waits.
+    """
+    try:
+        if not bucket.is_cpu:
+            torch.accelerator.current_stream(bucket.device).synchronize()
+        future.set_result(bucket)
+    except Exception as error:
+        # type: torch annotates the error as a result
+        future.set_exception(error)  # type: ignore[arg-type]
+        raise
 
 
 def follow_codec(device: torch.device) -> None:
@@ -79,17 +91,50 @@ def in_memory_order(param: Tensor) -> Tensor:
     return flat_of(param.grad, param.grad).view(form.array_shape)
 
 
-@contextmanager
-def behind(event: torch.Event, device: torch.device) -> Iterator[None]:
-    """In the background, makes the codec's stream current, after an event."""
-    with outside_modes(), using(stream := _codec_stream(device)):
-        stream.wait_event(event)
-        yield
+class Ready:
+    """The point in the current stream at which gradients are complete, for the background."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        self._event = torch.accelerator.current_stream(device).record_event()
+
+    def query(self) -> bool:
+        """Whether the device has reached this point."""
+        self._select_device()
+        return self._event.query()
+
+    @contextmanager
+    def codec_stream(self) -> Iterator[torch.Stream]:
+        """Makes the codec's stream current, and lets it wait for this point."""
+        self._select_device()
+        with outside_modes(), using(stream := _codec_stream(self.device)):
+            stream.wait_event(self._event)
+            yield stream
+
+    def end(self, on_end: Callable[[], None]) -> None:
+        """Calls a function on the codec's stream; even if that fails, or DDP would wait forever."""
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(self.codec_stream())
+            finally:
+                on_end()
+
+    def _select_device(self) -> None:
+        # A new thread starts with GPU 0, where freeing an event would create a context.
+        if Background.has_thread:
+            torch.accelerator.set_device_index(self.device.index)
 
 
 @cache
 def _codec_stream(device: torch.device) -> torch.Stream:
-    return torch.Stream(device)
+    # The link is idle while the codec's kernels wait behind those of the backward pass.
+    return torch.Stream(device, priority=-1)
+
+
+def _has_float64(device: torch.device) -> bool:
+    """False for the GPUs of Apple and for Intel's Arc A."""
+    properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)
+    return device.type != "mps" and getattr(properties(device), "has_fp64", True)
 
 
 @dataclass
@@ -97,7 +142,7 @@ class _DevicePiece:
     """As ``HostPiece``; the gradients are complete at ``ready``."""
 
     gradients: Sequence[Tensor]
-    ready: torch.Event
+    ready: Ready
     codec: Levels
     layout: Layout
     shares: dict[int, float]
@@ -107,8 +152,11 @@ class _DevicePiece:
         return self.layout.nbytes
 
     def write(self, message: Array) -> None:
-        device = self.gradients[0].device
-        with behind(self.ready, device):
+        device = self.ready.device
+        with self.ready.codec_stream():
+            if not _has_float64(device):
+                self._write_on_host(message)
+                return
             encoded = torch.zeros(self.nbytes, dtype=torch.uint8, device=device)
             for stack in self.layout.stacks:
                 tiles = stack.views(self.gradients)
@@ -120,11 +168,22 @@ class _DevicePiece:
                     records.view(tiles[0].dtype).copy_(torch.cat(tiles))
             Download([(encoded, torch.from_numpy(message))]).wait()
 
+    def _write_on_host(self, message: Array) -> None:
+        """The encoder adds in float64; the decoder does not need it."""
+        for stack in self.layout.stacks:
+            tiles = [*map(array_on, to_host(stack.views(self.gradients)))]
+            records = message[stack.place]
+            if stack.shape:
+                for tile, record in zip(tiles, records.reshape(len(tiles), -1), strict=True):
+                    self.codec.encode(tile, record)
+            else:
+                np.concatenate(tiles, out=records.view(tiles[0].dtype))
+
     def read(self, messages: Array) -> None:
-        device = self.gradients[0].device
-        with behind(self.ready, device):
+        device = self.ready.device
+        with self.ready.codec_stream() as stream:
             # Otherwise the messages of all pieces could pile up in pinned memory.
-            _codec_stream(device).synchronize()
+            stream.synchronize()
             (received,) = to_device([torch.from_numpy(messages)], [device])
             for stack in self.layout.stacks:
                 terms = (self._term(stack, received, host) for host in self.shares)
