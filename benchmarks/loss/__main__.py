@@ -55,13 +55,14 @@ def efficiencies(runs: Runs, seeds: Sequence[int]) -> Report:
     return report
 
 
-def gradients(runs: Runs, seeds: Sequence[int]) -> Report:
+def gradients(runs: Runs, given_seeds: Sequence[int]) -> Report:
     report = Report("gradients", "Compressed gradients: efficiency, and the held-out loss.")
     shares = {(bits, hosts): list[float]() for bits in (4, 2) for hosts in (2, 4)}
     names = {(bits, hosts): f"{bits} bits, {hosts} hosts" for bits, hosts in shares}
     report.columns = ["task", "rate", "DDP", *names.values()]
     for row in GRADIENT_ROWS:
         task = replace(row.task, lr=row.factor * row.task.lr)
+        seeds = sorted({*given_seeds, *row.seeds})
         cells = dict.fromkeys(shares, "")
         for bits, hosts in product((4, 2), row.hosts):
             loss = runs.mean(task, seeds, hosts, Setting(bits=bits))

@@ -18,6 +18,7 @@ from transformers import AutoTokenizer
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 MODULES = LEARNT.split()[:16]
 VOCABULARY = 1536
+WHOLE_VOCABULARY = 50304
 # Stands for all tokens outside of the vocabulary, and is not predicted.
 UNKNOWN = 0
 _CONTEXT = 32
@@ -37,7 +38,7 @@ class Samples(NamedTuple):
 
 
 @cache
-def text(kind: str) -> tuple[Samples, Tensor]:
+def text(kind: str, vocabulary: int = VOCABULARY) -> tuple[Samples, Tensor]:
     """Python's "code" or its "manual", and Pythia's numbers of the most frequent tokens."""
     if kind == "code":
         documents = [_source(name)[:30_000] for name in LEARNT.split()]
@@ -47,13 +48,20 @@ def text(kind: str) -> tuple[Samples, Tensor]:
         documents = [" ".join(paragraph.split()) + "\n" for paragraph in paragraphs]
     encoded = AutoTokenizer.from_pretrained("EleutherAI/pythia-14m")(documents)["input_ids"]
     tokens = torch.tensor([token for document in encoded for token in document])
-    counts = tokens.bincount()
-    frequent = counts.argsort(descending=True, stable=True)[: VOCABULARY - 1]
+    counts = tokens.bincount(minlength=WHOLE_VOCABULARY)
+    counts[UNKNOWN] = -1
+    frequent = counts.argsort(descending=True, stable=True)[: vocabulary - 1]
     kept = pad(frequent, (1, 0), value=UNKNOWN)
     numbers = torch.full_like(counts, UNKNOWN)
-    numbers[kept] = torch.arange(VOCABULARY)
+    numbers[kept] = torch.arange(vocabulary)
     rows = numbers[tokens].unfold(0, _CONTEXT + 1, _CONTEXT + 1)
     return Samples(rows[:, :-1], rows[:, 1:]).shuffled(), kept
+
+
+def whole_text(kind: str) -> Samples:
+    """As ``text``, with all tokens and Pythia's numbers."""
+    samples, kept = text(kind, WHOLE_VOCABULARY)
+    return Samples(kept[samples.inputs], kept[samples.targets])
 
 
 @cache

@@ -1,4 +1,7 @@
-"""Pretrained models, cut so that one core fine-tunes each in seconds. All return logits."""
+"""Models, most of them pretrained and cut so that one core trains them in seconds.
+
+All return logits.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import torch
 from huggingface_hub import hf_hub_download
 from safetensors.torch import load_file
 from torch import Tensor, nn
-from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
+from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, GPT2Config
 
 from benchmarks.loss import data
 
@@ -40,6 +43,17 @@ def pythia(size: str, text: str, lora_rank: int = 0) -> nn.Module:
         config = LoraConfig(r=lora_rank, lora_alpha=2 * lora_rank, target_modules=layers)
         inject_adapter_in_model(config, model)
     return _Logits(model)
+
+
+def whole_pythia() -> nn.Module:
+    name = "EleutherAI/pythia-14m"
+    return _Logits(AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, use_cache=False))
+
+
+def new_gpt2(vocabulary: int) -> nn.Module:
+    """Two untrained layers, whose embedding is also the head."""
+    config = GPT2Config(vocab_size=vocabulary, n_positions=32, n_embd=128, n_layer=2, n_head=2)
+    return _Logits(AutoModelForCausalLM.from_config(config))
 
 
 def encoder() -> nn.Module:

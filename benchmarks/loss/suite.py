@@ -40,11 +40,12 @@ KEPT_ASIDE = (PROSE, LARGER, CNN_ADAM)
 
 
 class Row(NamedTuple):
-    """A task at a multiple of its rate, on these numbers of hosts."""
+    """A task at a multiple of its rate, on these numbers of hosts, with at least these seeds."""
 
     task: Task
     factor: float = 1
     hosts: tuple[int, ...] = (2,)
+    seeds: tuple[int, ...] = ()
 
 
 ROWS = [
@@ -64,4 +65,25 @@ ROWS = [
 # Rounding matters more if gradients have little noise, or if those of hosts cancel each other.
 LARGE_BATCH = replace(FULL, name="Pythia-14m, 16 times the batch", batch=128, steps=40)
 CLASSES = replace(CNN_ADAM, name="ResNet, AdamW, hosts with different classes", sorts_classes=True)
-GRADIENT_ROWS = [*ROWS, Row(LARGE_BATCH), Row(CLASSES)]
+# Most tokens of these are not in a batch, so the rows of their heads differ greatly in size.
+WHOLE = Task(
+    "Pythia-14m, whole vocabulary",
+    models.whole_pythia,
+    partial(data.whole_text, "code"),
+    1e-4,
+    steps=100,
+    held_out=128,
+)
+NEW = Task(
+    "GPT-2 from scratch, tied embedding",
+    partial(models.new_gpt2, 8000),
+    lambda: data.text("code", 8000)[0],
+    2e-3,
+)
+GRADIENT_ROWS = [
+    Row(NEW, seeds=(0, 1, 2)),
+    Row(WHOLE, seeds=(0, 1, 2)),
+    *ROWS,
+    Row(LARGE_BATCH),
+    Row(CLASSES),
+]
