@@ -9,47 +9,81 @@ def to_bits(size, bits):
     return np.ldexp(np.floor(mantissa * 2**bits + 0.5), exponent - bits)
 
 
+def hashed(number):
+    for factor in (0x7FEB352D, 0x2C1B3C6D, 0x297A2D39):
+        number = (number + 1) * factor % 2**32
+        number ^= number >> 16
+    return number
+
+
+def noise_of(matrix):
+    """From -1/2 to 1/2. It depends on every bit, so a test must know the matrix exactly."""
+    mantissas = matrix.astype(np.float32).view(np.uint32) % 2**23
+    seed = sum(hashed(int(row.sum()) + i) for i, row in enumerate(mantissas))
+    rows, columns = (np.arange(length, dtype=np.uint64) for length in matrix.shape)
+    return (np.outer(hashed(seed + rows), hashed(columns) | 1) % 2**32 / 2**32 + 0.5) % 1 - 0.5
+
+
 def rounded(matrix, bits):
+    noise = noise_of(matrix)
     matrix = matrix.astype(np.float64)
     result = np.zeros_like(matrix)
     rows = np.flatnonzero(matrix.any(axis=1))
     used = matrix.any(axis=0)
-    columns = sum(abs(row[used]) / to_bits(abs(row).mean(), 8) for row in matrix[rows])
-    columns = to_bits(columns / len(matrix), 3)
+    sizes = to_bits(abs(matrix).mean(axis=1), 8)
+    columns = to_bits(np.sqrt(1 / sizes[rows] @ matrix[rows][:, used] ** 2 / sizes.sum()), 3)
     for i in rows:
-        y = matrix[i, used] / columns
-        count, spacing = (15, 0.55) if bits == 4 else (4, 1.35) if y.all() else (3, 1.7)
-        middle = (count - 1) / 2
+        x = matrix[i, used]
         # In float32, whose rounding decides the ties that values in bfloat16 have.
-        step = spacing * np.float32(to_bits(abs(y[y != 0]).mean(), 8))
-        steps = np.float32(matrix[i, used]) * (1 / np.float32(columns)) * (1 / step)
-        levels = np.rint(steps + middle).clip(0, count - 1) - middle
-        result[i, used] = levels * to_bits(y @ y / (levels @ y), 8) * columns
+        size = np.float32(sizes[i])
+        y = np.float32(x) * (1 / size) * (1 / np.float32(columns))
+        mean = to_bits(abs(y[y != 0]).mean(dtype=float), 8)
+        large = to_bits(np.average(abs(y), weights=x**2), 8)
+        if bits == 4 or large > 5 * mean:
+            factor = abs(y).max() * (1 / 7 if bits == 4 else 1)
+            levels = np.rint(y / factor + noise[i, used])
+        else:
+            middle, spacing = (1.5, 1.35) if y.all() else (1, 1.7)
+            step = spacing * np.float32(max(mean, large / 2))
+            levels = np.rint(y * (1 / step) + middle).clip(0, 2 * middle) - middle
+            factor = np.float32(
+                np.clip(x @ x / (levels * columns @ x) / size, step / 2, 1.5 * step)
+            )
+        result[i, used] = levels * to_bits(float(factor * size), 8) * columns
     return result
 
 
 def mean_by_hand(gradients, hosts, bits, weights=None):
     """The result for a vector or a matrix of each rank; ``hosts`` lists their ranks."""
     weights = weights or [1] * len(gradients)
-    total = 0
+    terms = []
     for ranks in hosts:
         if weight := sum(weights[rank] for rank in ranks):
-            mean = sum(weights[rank] * gradients[rank].astype(float) for rank in ranks) / weight
+            # As the library computes it, since the noise depends on the last bit.
+            own = {rank: np.float32(gradients[rank]) for rank in ranks if weights[rank]}
+            first = own[min(own)]
+            mean = first + sum(weights[rank] * (own[rank] - first) for rank in own) / weight
             mean = mean.astype(gradients[0].dtype).astype(float)
             is_exact = mean.ndim == 1 or len(hosts) == 1
-            total += weight * (mean if is_exact else rounded(mean, bits))
-    return total / sum(weights)
+            terms.append(weight * (mean if is_exact else rounded(mean, bits)))
+    # Terms that cancel each other here need not give an exact zero in float32.
+    return sum(terms) / sum(weights) + 1e-30 * np.any(terms, axis=0)
 
 
 def gradient_of(rank, shape=(40, 37)):
-    """Of the first 8 rows, a rank has only its own. A column and one more value are always zero."""
+    """Of the first 8 rows, a rank has only its own. A column and one more value are always zero.
+
+    The last row has a peak. Values are multiples of 2^-14, so their sums are exact.
+    """
     random = np.random.default_rng(rank)
     values = random.standard_normal(shape) * np.exp(random.standard_normal(shape[-1]))
     values[:8][np.arange(8) != rank] = 0
     if values.ndim == 2:
         values *= np.exp(random.standard_normal((len(values), 1)))
+        values[-1, 5] = 100 * abs(values[-1]).max()
+        values[-1] /= 300
         values[:, 3] = values[9, 9] = 0
-    return values.astype(np.float32)
+    return np.float32(np.rint(values * 2**14) / 2**14)
 
 
 def assert_formula(found, wanted, rtol=1e-5):
