@@ -94,6 +94,7 @@ class AutoAverager(ModelAverager):
         super().__init__(plan, comm, guard=guard)
         plan.meets_anyway, plan.verify, plan.moments = may_grow, self.guard.verify, moments
         plan.is_rehearsal = settings is None and given is not None
+        plan.needs_exact_gradients = trainee.needs_exact_gradients
         self.trainee = trainee
         engine, state = self.engine, self.engine.state
         assert isinstance(engine.arrays, Streams)

@@ -78,7 +78,7 @@ def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None
     if comm is not NON_MEMBER and not (comm.growable or comm.joining):
         trainee = trainee.among(comm.size, len(comm.topology.hosts))
     if trainee.synchronous:
-        return {0: Setting(bits=2)}
+        return {0: Setting(bits=None if trainee.needs_exact_gradients else 2)}
     return {0: best_local(slow_link(trainee), trainee, 0.1)}
 
 

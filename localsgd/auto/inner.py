@@ -73,7 +73,13 @@ def trainee_of(optimizers: Sequence[Any], *, may_take_turns: bool = False) -> Tr
     # optax hides its momentum, and groups with different momenta may share a rate that is a tensor.
     is_fixed = kind == "sgd" and not all(isinstance(group.get("lr"), Real) for _, group in groups)
     has_sgd = "sgd" in map(_kind_of, optimizers)
-    return Trainee(kind, momentum=momentum, has_fixed_momentum=is_fixed, has_sgd=has_sgd)
+    return Trainee(
+        kind,
+        momentum=momentum,
+        has_fixed_momentum=is_fixed,
+        has_sgd=has_sgd,
+        needs_exact_gradients=any("BFGS" in _names_of(type(each)) for each in optimizers),
+    )
 
 
 def _momentum_of(optim: object, group: Mapping[str, Any]) -> float:

@@ -142,6 +142,7 @@ class Trainee:
         exact_share: the share of the values that stay exact in gradients of 4 or 2 bits.
         synchronous: whether local steps are ruled out.
         untested: the name of an optimizer with which local steps were not tested; empty for none.
+        needs_exact_gradients: whether the optimizer works with their differences, as L-BFGS does.
     """
 
     inner: Inner = "adam"
@@ -158,6 +159,7 @@ class Trainee:
     exact_share: float = 0.0
     synchronous: bool = False
     untested: str = ""
+    needs_exact_gradients: bool = False
 
     def among(self, workers: int, hosts: int) -> Trainee:
         """This trainee in a job of this size."""
@@ -221,6 +223,7 @@ def wait_s(setting: Setting, costs: Costs, trainee: Trainee) -> float:
 def best_gradients(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
     """Exact ones if they wait little enough; otherwise those with the least time to the loss."""
     can_compress = costs.compressed_s is not None and trainee.has_gradients
+    can_compress &= not trainee.needs_exact_gradients
     if not can_compress or wait_s(Setting(), costs, trainee) <= _allowed_s(costs, waiting):
         return Setting()
     # With many hosts, or hardly any matrices, they save too little for a trial.

@@ -27,6 +27,7 @@ class AutoSchedule:
         given: those that the program has passed; None if ``chooser`` makes them.
         chooser: measures and chooses; None if settings were given, and with one worker.
         is_rehearsal: whether ``given`` only stands for the choice on a slow link.
+        needs_exact_gradients: as in ``Trainee``.
         streaming: the rounds of the current setting.
         meets_anyway: whether workers also meet now and then in synchronous training.
         has_gradients: whether synchronous steps can average gradients, instead of parameters.
@@ -38,6 +39,7 @@ class AutoSchedule:
     streaming: Streaming
     meets_anyway = False
     is_rehearsal = False
+    needs_exact_gradients = False
     reset_after = 0
     verify: Schedule | None = None
     moments: Companion | None = None

@@ -178,6 +178,8 @@ class Switch:
     def _fallback(self, step: int) -> Setting:
         """The best gradients; exact ones if the settings were given."""
         plan = self._plan
+        if plan.is_automatic and plan.needs_exact_gradients:
+            return self._with_one_model(Setting())
         if plan.chooser is not None:
             return self._with_one_model(plan.chooser.gradients_instead(step))
         default = Setting(bits=2 if plan.is_rehearsal else None)
