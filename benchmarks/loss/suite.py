@@ -78,7 +78,7 @@ NEW = Task(
     "GPT-2 from scratch, tied embedding",
     partial(models.new_gpt2, 8000),
     lambda: data.text("code", 8000)[0],
-    2e-3,
+    1e-3,
 )
 GRADIENT_ROWS = [
     Row(NEW, seeds=(0, 1, 2)),
