@@ -109,6 +109,18 @@ def _add(wrapper: DistributedDataParallel) -> None:
     _JOB.add_wrapper(wrapper)
 
 
+def _register_hook(original: Original, given: Any, /, state: object, hook: Original) -> None:
+    """The start of a training finds the hooks that come before it."""
+    wrapper = WRAPPERS.get(id(given))
+    if wrapper is not None and ddp.is_own_hook(hook) and (reason := _JOB.obstacle_of([hook])):
+        if wrapper.passes is not None:
+            _JOB.leave_to_torch(wrapper, reason)
+        if not wrapper.is_original:
+            wrapper.add_late_hook(state, hook)
+            return
+    original(given, state, hook)
+
+
 def make_optimizer(original: Original, optimizer: Any, /, *arguments: Any, **named: Any) -> None:
     original(optimizer, *arguments, **named)
     if not isinstance(optimizer, PostLocalSGDOptimizer):
@@ -138,12 +150,16 @@ def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
         _OUTCOME.record_backward(wrappers)
     for passes, own in trained.items():
         passes.begin(own)
-    result = original(*arguments, **named)
-    for passes, own in trained.items():
-        passes.end(own)
-    for wrapper in wrappers:
-        if wrapper.passes is None and wrapper.expects_pass and wrapper.last_gradient:
-            wrapper.end_pass()
+    try:
+        result = original(*arguments, **named)
+        for passes, own in trained.items():
+            passes.end(own)
+        for wrapper in wrappers:
+            if wrapper.passes is None and wrapper.expects_pass and wrapper.last_gradient:
+                wrapper.end_pass()
+    finally:
+        for wrapper in wrappers:
+            wrapper.after_backward()
     if _JOB.shards is not None:
         _JOB.shards.end_pass()
     return result
@@ -290,6 +306,9 @@ def _intercept() -> None:
         ),
         (Optimizer, "zero_grad"): ddp.around(Optimizer.zero_grad, _zero_grad),
         (nn.Module, "zero_grad"): ddp.around(nn.Module.zero_grad, _zero_grad),
+        (DistributedDataParallel, "register_comm_hook"): ddp.around(
+            DistributedDataParallel.register_comm_hook, _register_hook
+        ),
         (Join, "__enter__"): ddp.around(Join.__enter__, _enter_join),
         (Join, "__exit__"): ddp.around(Join.__exit__, _exit_join),
         (GradScaler, "step"): ddp.around(GradScaler.step, _step_scaled),

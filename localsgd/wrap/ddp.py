@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 from weakref import finalize, ref
 
@@ -27,6 +27,7 @@ from torch.utils.hooks import RemovableHandle
 from localsgd.auto.timeline import Moment, Timeline
 from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.arrays import is_sharded
+from localsgd.torch.gradients.accumulation import Accumulation, advice
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.ranks import equal_tensors
@@ -81,6 +82,12 @@ class Wrapper:
     first_forward_s = 0.0
     forward_passes = 0
     _route: Route | None = None
+    # Set once a pass sends gradients in few bits: whether all ranks have subtracted the same.
+    _were_means_equal: Callable[[], bool] | None = None
+    # Whether no pass has added to the gradients since they were averaged.
+    _has_mean = False
+    # The state and the function of a hook that the program has given to one of our reducers.
+    _late_hook: tuple[object, Callable[..., Any]] | None = None
     _overlaps = _is_first_static_pass = False
     # The ids of the parameters that got their gradient last, in this pass and in the one before.
     _latest = _last = 0
@@ -90,6 +97,7 @@ class Wrapper:
         named = ddp.module.named_parameters()
         self.params = {name: it for name, it in named if it.requires_grad and name not in ignored}
         self.nbytes = sum(param.nbytes for param in self.params.values())
+        self._accumulation = Accumulation()
         self._reduced, self._are_sparse = ddp._build_params_for_reducer()
         self._names = ddp._build_debug_param_to_name_mapping(self._reduced)
 
@@ -119,6 +127,21 @@ class Wrapper:
     @property
     def has_hook(self) -> bool:
         return bool(self.ddp._comm_hooks or self.ddp._get_ddp_logging_data().get("comm_hook"))
+
+    @property
+    def own_hooks(self) -> list[Callable[..., Any]]:
+        """The communication hooks that are not torch's."""
+        return [hook for hook, _ in self.ddp._comm_hooks if is_own_hook(hook)]
+
+    def add_late_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        """Registers a hook after gradients have become exact again."""
+        if isinstance(self.ddp.reducer, _NoReducer):
+            raise RuntimeError(
+                "register_comm_hook was called between a forward pass and its backward pass, "
+                "during training: call it before the forward pass"
+            )
+        _DIST._register_comm_hook(self.ddp.reducer, state, hook)
+        self._late_hook = state, hook
 
     def buffered_module(self) -> tuple[nn.Module, Collection[str]]:
         """The module whose buffers DDP copies from rank 0, and the names that it leaves out."""
@@ -150,11 +173,43 @@ class Wrapper:
         if not self.expects_pass:
             self._make_reducer()
 
+    def forget_mean(self) -> None:
+        """Call it if the averaged gradients have been used or discarded."""
+        self._has_mean = False
+        self._accumulation.forget()
+
+    def begin_pass(self, *, is_averaged: bool) -> None:
+        """Call it before a backward pass that may add to the gradients."""
+        if self._route is None or not self._route.has_few_bits:
+            self.forget_mean()
+            return
+        if self._has_mean:
+            self._has_mean = False
+            self._accumulation.keep(self.params.values())
+        if is_averaged:
+            self._accumulation.subtract()
+
+    def begin_inner_pass(self) -> None:
+        """A loss that caches its gradients runs many passes within the program's. Collective."""
+        if self._were_means_equal is not None:
+            self._end_sending()
+        self.begin_pass(is_averaged=True)
+
+    def after_backward(self) -> None:
+        """Call it last after any backward pass, even one that has failed."""
+        self._accumulation.restore()
+        if self._is_first_static_pass and self.last_gradient and not self.expects_pass:
+            # The reducer has counted these gradients, and would wait for as many in every pass.
+            self.last_gradient = None
+            self.ddp._remove_autograd_hooks()
+            self._make_reducer()
+
     def end_pass(self) -> None:
         """Call it after a backward pass that this wrapper has expected. Collective."""
         ddp, self.expects_pass, self._last = self.ddp, False, self._latest
         self.last_gradient = None
         self.forward_passes = 0
+        self._has_mean = not self.is_local
         # Every pass has the same parameters, so the hook of the last one is enough.
         if len(self._hooks) > 1 and not ddp.find_unused_parameters:
             _remove_hooks(self._hooks, self._last)
@@ -163,10 +218,35 @@ class Wrapper:
         if self._is_first_static_pass:
             self._is_first_static_pass = False
             ddp.reducer._delay_all_reduce()
-        self._route.finish()
         if isinstance(ddp.reducer, _NoReducer):
+            self._route.finish()
+            self._begin_sending()
             self.average_now()
             self._make_reducer()
+        self._end_sending()
+
+    def _begin_sending(self) -> None:
+        assert self._route is not None
+        if self._were_means_equal is not None or not self._route.has_few_bits:
+            return
+        if self.passes is not None and self.passes.replica.is_joined:
+            # Ranks without data only send buckets, and have no pass.
+            if torch._C._current_graph_task_id() != -1:
+                self._were_means_equal = lambda: True
+        else:
+            self._were_means_equal = self._route.compare(self._accumulation.checksum)
+
+    def _end_sending(self) -> None:
+        assert self._route is not None
+        were_means_equal = self._were_means_equal
+        self._were_means_equal = None
+        self._route.finish()
+        if self._accumulation.checksum:
+            say_once(advice("no_sync()"))
+        self._accumulation.forget()
+        self._has_mean = not self.is_local
+        if were_means_equal is not None and not were_means_equal():
+            self.average_now(self._route.exact())
 
     def prepare_capture(self) -> None:
         """Keeps our reducers out of a graph; ``average_now`` must follow each replay."""
@@ -174,18 +254,18 @@ class Wrapper:
             is_local, self.is_local = self.is_local, False
             self.use(self._route, is_local=is_local, overlaps=False)
 
-    def average_now(self) -> None:
+    def average_now(self, route: Route | None = None) -> None:
         """Averages the current gradients without a reducer. Collective."""
-        if self._route is None:
+        if (route := route or self._route) is None:
             return
         ddp, params = self.ddp, [*self.params.values()]
         if ddp.find_unused_parameters or ddp.static_graph:
             users = torch.tensor([it.grad is not None for it in params]).to(ddp.device, torch.int)
-            dist.all_reduce(users, group=self._route.group())
+            dist.all_reduce(users, group=route.group())
             for param, count in zip(params, users.tolist(), strict=True):
                 if count and param.grad is None:
                     param.grad = torch.zeros_like(param)
-        self._route.average([param.grad for param in params if param.grad is not None])
+        route.average([param.grad for param in params if param.grad is not None])
 
     def _make_reducer(self) -> None:
         if self._route is None or not self._overlaps:
@@ -205,6 +285,20 @@ class Wrapper:
             ddp._static_graph_delay_allreduce_enqueued = self._is_first_static_pass = True
         if self._route.codec is not None:
             _DIST._register_comm_hook(ddp.reducer, ref(self), _start_bucket)
+        elif self._late_hook is not None:
+            self.add_late_hook(*self._late_hook)
+
+
+def is_own_hook(hook: Callable[..., Any]) -> bool:
+    """Whether a hook is not torch's, or calls such a one, as ``fp16_compress_wrapper`` may."""
+    if isinstance(hook, partial):
+        parts = [hook.func, *hook.args, *hook.keywords.values()]
+    # Unlike ``__module__``, ``functools.wraps`` does not copy this.
+    elif getattr(hook, "__globals__", {}).get("__name__", "").startswith("torch."):
+        parts = [cell.cell_contents for cell in hook.__closure__ or ()]
+    else:
+        return True
+    return any(map(is_own_hook, filter(callable, parts)))
 
 
 def _start_bucket(reference: ref[Wrapper], bucket: Any) -> Future[Tensor]:
@@ -215,6 +309,7 @@ def _start_bucket(reference: ref[Wrapper], bucket: Any) -> Future[Tensor]:
         # A reducer with a hook does not divide, and the route divides by all ranks.
         (count,) = wrapper.join_count.get_future().wait()
         bucket.buffer().mul_(dist.get_world_size() / count[0])
+    wrapper._begin_sending()
     return wrapper._route.start(bucket)
 
 
@@ -293,6 +388,8 @@ def intercept() -> None:
         if torch.is_grad_enabled() and (wrapper := WRAPPERS.get(id(ddp))) is not None:
             wrapper.first_forward_s = wrapper.first_forward_s or time.monotonic()
             wrapper.forward_passes += 1
+            if torch._C._current_graph_task_id() != -1:
+                wrapper.begin_inner_pass()
             wrapper.join_count = None
             if wrapper.passes is not None:
                 wrapper.passes.training.is_step_due = True

@@ -8,6 +8,7 @@ from functools import partial
 from math import prod
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -22,6 +23,7 @@ from localsgd.torch.arrays.forms import array_on
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import Link, to_host, upload
 from localsgd.torch.device.flat import changing, flat_of
+from localsgd.torch.gradients.accumulation import CHECKSUM_BITS
 from localsgd.torch.gradients.on_device import Ready, complete, follow_codec, start_on_device
 from localsgd.torch.training.copies import buckets_of
 
@@ -91,6 +93,24 @@ class Route:
             parts = zip(torch.split(flat, [*map(prod, shapes)]), shapes, strict=True)
             self._start_exchange([part.view(shape) for part, shape in parts], flat, end)
         return future
+
+    @property
+    def has_few_bits(self) -> bool:
+        return self._exchange is not None
+
+    def exact(self) -> Route:
+        return Route(self.group, self._comm)
+
+    def compare(self, checksum: int) -> Callable[[], bool]:
+        """Sends a checksum along with gradients in 4 or 2 bits, so without a wait. Collective.
+
+        Returns:
+            A function that tells all ranks after ``finish`` whether they had the same one.
+        """
+        assert self._exchange is not None
+        bits = (checksum >> np.arange(CHECKSUM_BITS) & 1).astype(np.float32)
+        self._exchange.start([bits])
+        return lambda: bool(np.abs(bits - bits.round()).max() < 0.5 / self._comm.size)
 
     def finish(self) -> None:
         """Raises the errors of the hook."""

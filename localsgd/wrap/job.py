@@ -84,6 +84,15 @@ class Job:
     def add_optimizer(self, optimizer: Optimizer) -> None:
         self._optimizers.setdefault(optimizer, 0)
 
+    def obstacle_of(self, own_hooks: Sequence[object]) -> str:
+        """Why a wrapper with these communication hooks must stay torch's; empty if it need not."""
+        if not own_hooks or "settings" in self._options:
+            return ""
+        return (
+            "the program has its own communication hook, which may do more than average: remove "
+            "it, or drop it by choosing a setting, as in --settings '{0: dict(bits=4)}'"
+        )
+
     def leave_to_torch(self, wrapper: Wrapper, reason: str) -> None:
         """Says why a wrapper takes exact steps from now on. Collective if it has a training."""
         passes = wrapper.passes
@@ -213,7 +222,9 @@ class Job:
         replica = Wrappers(wrappers)
         comm, params = replica.comm, {*replica.params.values()}
         earlier = [*dict.fromkeys(it.passes for it in wrappers if it.passes is not None)]
-        reasons = [ddp.obstacle(wrapper.ddp) for wrapper in wrappers]
+        reasons = [
+            ddp.obstacle(wrapper.ddp) or self.obstacle_of(wrapper.own_hooks) for wrapper in wrappers
+        ]
         # An optimizer around the chosen one may be the obstacle.
         related = [it for it in self._common if not params.isdisjoint(params_of(it))]
         reason = max(reasons) or max(comm.collect(obstacle_among(related), label="optimizers"))

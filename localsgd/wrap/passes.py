@@ -32,6 +32,10 @@ class Passes:
         for wrapper in wrappers:
             wrapper.last_gradient = None
             wrapper.timeline = None if training.setting.period else self._timeline
+            if self._is_captured or (training.optimizers and not training.has_unused_gradients):
+                wrapper.forget_mean()
+            elif wrapper.expects_pass or wrapper.forward_passes:
+                wrapper.begin_pass(is_averaged=wrapper.expects_pass)
         for wrapper in expecting if self._is_captured else ():
             if not (training.optimizers or wrapper.is_original):
                 raise RuntimeError(

@@ -3,8 +3,10 @@
 known_gradients.py BITS HOSTS cpu|devices SITUATION...
 """
 
+import gc
 import sys
 import time
+from contextlib import suppress
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
@@ -16,7 +18,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 sys.path.append(str(Path(__file__).parents[1]))
-from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
+from support.rounded_gradients import (
+    assert_counted_alike,
+    assert_formula,
+    batch_of,
+    gradient_of,
+    mean_by_hand,
+)
 from support.watchdog import WAIT_S
 
 if sys.argv[3] == "devices":
@@ -97,6 +105,72 @@ def accumulation():
             model(0.5).backward()
         model(0.5).backward()
         step(model, optimizer)
+
+
+class Table(nn.Module):
+    def __init__(self, dtype=torch.float32):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(64, 64, device=DEVICE, dtype=dtype))
+        self.rare = nn.Parameter(torch.zeros_like(self.weight))
+
+    def forward(self, number):
+        weight = self.weight + self.rare if number == 1 else self.weight
+        return (weight * torch.tensor(batch_of(RANK, number)).to(DEVICE)).sum()
+
+
+def means_of(numbers):
+    return [sum(batch_of(rank, number) for rank in RANKS) / len(RANKS) for number in numbers]
+
+
+def many_averaged_passes():
+    def accumulate(_=None):
+        with torch.enable_grad():
+            for number in range(16):
+                model(number).backward()
+
+    def within_a_pass():
+        """As a loss that caches its gradients does."""
+        loss = torch.zeros((), requires_grad=True)
+        loss.register_hook(accumulate)
+        loss.backward()
+
+    def in_join():
+        with model.join():
+            accumulate()
+
+    for dtype, has_optimizer in (torch.float32, True), (torch.bfloat16, False):
+        net = Table(dtype)
+        model = DistributedDataParallel(net, find_unused_parameters=True)
+        optimizer = torch.optim.SGD(net.parameters(), 0.01) if has_optimizer else None
+        for way in (accumulate, within_a_pass, in_join):
+            way()
+            RESULTS.append(net.weight.grad.float().cpu().clone())
+            assert_counted_alike(RESULTS[-1].numpy(), means_of(range(16)))
+            assert_counted_alike(net.rare.grad.float().cpu().numpy(), means_of([1]))
+            if has_optimizer:
+                optimizer.step()
+            for param in net.parameters():
+                param.grad.data.zero_()
+
+
+def changes_between_passes():
+    """All ranks or only one scale the mean, and a pass fails before it reaches the model."""
+    model = DistributedDataParallel(net := Table(), find_unused_parameters=True)
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+    first, second = means_of([0, 1])
+    for factors in ([0.5] * len(RANKS), *([own] + [1] * (len(RANKS) - 1) for own in (0, 2))):
+        model(0).backward()
+        net.weight.grad.data.mul_(factors[RANK])
+        loss = model(1)
+        before = net.weight.grad.clone()
+        with suppress(RuntimeError):
+            loss.detach().backward()
+        assert net.weight.grad.equal(before)
+        loss.backward()
+        RESULTS.append(net.weight.grad.cpu())
+        assert_counted_alike(RESULTS[-1].numpy(), [first * sum(factors) / len(RANKS), second])
+        optimizer.step()
+        optimizer.zero_grad()
 
 
 def skipped_last_bucket():
@@ -225,6 +299,8 @@ def costs():
     assert (used["to_host"], used["to_device"]) == (nbytes / len(neighbors), nbytes * len(HOSTS))
 
 
+# Each new training collects garbage.
+gc.freeze()
 for name in sys.argv[4:]:
     globals()[name]()
 torch.save(RESULTS, f"results-{RANK}.pt")

@@ -9,7 +9,13 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 sys.path.append(str(Path(__file__).parents[1]))
-from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
+from support.rounded_gradients import (
+    assert_counted_alike,
+    assert_formula,
+    batch_of,
+    gradient_of,
+    mean_by_hand,
+)
 
 # The second rank of a host has a row less of the first, and nothing of the last.
 SHAPES = [(81, 37), (11,)]
@@ -37,5 +43,22 @@ for _ in range(3):
         shards = [pair[dist.get_rank() % 2].numpy() for pair in halves]
         assert_formula(weight.grad.to_local().numpy(), mean_by_hand(shards, [[0, 1], [2, 3]], 2))
     optimizer.step()
-torch.save(model.weights[0].to_local(), f"result-{dist.get_rank()}.pt")
+results = [model.weights[0].to_local().flatten()]
+
+table = fully_shard(nn.Embedding(64, 64))
+optimizer = torch.optim.SGD(table.parameters(), 0.1)
+optimizer.step()
+for way in ("averaged", "some stay on the host", "one host changes its mean"):
+    optimizer.zero_grad()
+    batches = [sum(batch_of(rank, number) for rank in range(4)) / 4 for number in range(16)]
+    for number in range(16):
+        table.set_requires_all_reduce(way != "some stay on the host" or number % 3 == 0)
+        table(torch.arange(64)).backward(torch.tensor(batch_of(dist.get_rank(), number)))
+        if way == "one host changes its mean" and number == 0:
+            table.weight.grad.mul_(1 + dist.get_rank() // 2)
+            batches[0] *= 1.5
+    assert_counted_alike(table.weight.grad.full_tensor().numpy(), batches)
+    results.append(table.weight.grad.to_local().flatten())
+    optimizer.step()
+torch.save(torch.cat(results), f"result-{dist.get_rank()}.pt")
 dist.barrier()

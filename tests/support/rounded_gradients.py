@@ -24,7 +24,7 @@ def noise_of(matrix):
     return (np.outer(hashed(seed + rows), hashed(columns) | 1) % 2**32 / 2**32 + 0.5) % 1 - 0.5
 
 
-def rounded(matrix, bits):
+def rounded(matrix, bits, share=1):
     noise = noise_of(matrix)
     matrix = matrix.astype(np.float64)
     result = np.zeros_like(matrix)
@@ -49,7 +49,8 @@ def rounded(matrix, bits):
             factor = np.float32(
                 np.clip(x @ x / (levels * columns @ x) / size, step / 2, 1.5 * step)
             )
-        result[i, used] = levels * to_bits(float(factor * size), 8) * columns
+        factor = np.float32(to_bits(float(factor * size), 8)) * share
+        result[i, used] = np.float32(levels) * factor * np.float32(columns)
     return result
 
 
@@ -65,9 +66,25 @@ def mean_by_hand(gradients, hosts, bits, weights=None):
             mean = first + sum(weights[rank] * (own[rank] - first) for rank in own) / weight
             mean = mean.astype(gradients[0].dtype).astype(float)
             is_exact = mean.ndim == 1 or len(hosts) == 1
-            terms.append(weight * (mean if is_exact else rounded(mean, bits)))
-    # Terms that cancel each other here need not give an exact zero in float32.
-    return sum(terms) / sum(weights) + 1e-30 * np.any(terms, axis=0)
+            share = weight / sum(weights)
+            terms.append(
+                np.float32(mean) * share if is_exact else np.float32(rounded(mean, bits, share))
+            )
+    return sum(terms)
+
+
+def mean_of_passes(gradients, are_averaged, hosts, bits):
+    """For the matrices of each pass and rank: only what was added to the last mean is rounded."""
+    mean = np.float32(0)
+    totals = [mean] * len(gradients[0])
+    for added, is_averaged in zip(gradients, are_averaged, strict=True):
+        if is_averaged:
+            own = [total - mean + grad for total, grad in zip(totals, added, strict=True)]
+            mean = mean + mean_by_hand(own, hosts, bits)
+            totals = [mean] * len(added)
+        else:
+            totals = [total + grad for total, grad in zip(totals, added, strict=True)]
+    return mean
 
 
 def gradient_of(rank, shape=(40, 37)):
@@ -86,7 +103,18 @@ def gradient_of(rank, shape=(40, 37)):
     return np.float32(np.rint(values * 2**14) / 2**14)
 
 
+def assert_counted_alike(found, batches):
+    """Fits a gradient as a weighted sum of the exact means of its batches."""
+    exact = np.reshape(batches, (len(batches), -1))
+    weights = np.linalg.lstsq(exact.T, np.ravel(found), rcond=None)[0]
+    assert abs(weights - 1).max() < 0.15, weights
+
+
+def batch_of(rank, number):
+    return np.random.default_rng([rank, number]).standard_normal((64, 64), np.float32)
+
+
 def assert_formula(found, wanted, rtol=1e-5):
-    """The formula is in float64, and the terms of hosts may cancel."""
+    """The formula is partly in float64, and the terms of hosts may cancel."""
     np.testing.assert_allclose(found, wanted, rtol=rtol, atol=1e-5)
     assert not found[wanted == 0].any()

@@ -6,11 +6,12 @@ import pytest
 import torch
 
 from support import sharded_jobs
-from support.wrapped_jobs import Job, assert_known_gradients, fixed, run_forked
+from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
+from support.wrapped_jobs import SLOW_LINK, Job, assert_known_gradients, fixed, run_forked
 
 SITUATIONS = [
     *("options_of_ddp", "accumulation", "skipped_last_bucket", "join", "overflow_on_one_rank"),
-    "sparse_embedding",
+    *("sparse_embedding", "many_averaged_passes", "changes_between_passes"),
 ]
 
 
@@ -45,16 +46,57 @@ def test_a_killed_job_resumes_from_its_own_checkpoint_with_the_bits_of_an_unbrok
         torch.testing.assert_close(resumed.result(f"result-{rank}.pt"), wanted, rtol=0, atol=0)
 
 
-@pytest.mark.long
-@pytest.mark.ci
-def test_the_reducer_follows_switches_between_all_settings(tmp_path):
-    settings = {3: {"bits": 4}, 6: {"bits": 8}, 9: {"bits": 2}, 12: {"period": 2}, 15: {"bits": 2}}
+KINDS = {"e": {}, "8": {"bits": 8}, "4": {"bits": 4}, "2": {"bits": 2}, "l": {"period": 2}}
+# Each kind follows each other one.
+EVERY_SWITCH = "e8e4e2el84828l424l2le"
+
+
+@pytest.mark.parametrize(
+    ("kinds", "steps", "arguments"),
+    [
+        pytest.param("e42", 2, ["few"], marks=pytest.mark.main),
+        pytest.param(EVERY_SWITCH, 1, ["few"], marks=[pytest.mark.long, pytest.mark.ci]),
+        pytest.param(EVERY_SWITCH, 1, [], marks=pytest.mark.long),
+        pytest.param("e2", 2, [], marks=pytest.mark.long),
+        pytest.param("24l8e", 3, ["few"], marks=pytest.mark.long),
+    ],
+)
+@pytest.mark.limit_s(600)
+def test_gradients_follow_switches_with_any_option_and_accumulation(
+    tmp_path, kinds, steps, arguments
+):
+    settings = {steps * index: KINDS[kind] for index, kind in enumerate(kinds)}
     variables = {"LOCALSGD_WRAP": json.dumps({"settings": settings})}
-    run_forked([job := Job(["switches.py"], tmp_path, variables, "2+1")], wrapped=True)
-    for rank, local in enumerate([1.5, 1.5, 3]):
-        means = [2, 2, pytest.approx(2, rel=1 / 8), 2, local, 2]
-        for found in job.result(f"gradients-{rank}.pt").values():
-            assert found == [[mean, mean] for mean in means for _ in range(3)]
+    job = Job(["switched_gradients.py", *arguments], tmp_path, variables, "2+1")
+    run_forked([job], wrapped=True)
+    first, *others = (job.result(f"weights-{rank}.pt") for rank in range(3))
+    torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
+    assert job.said.count("With no_sync() for all but the last") == 1
+
+
+@pytest.mark.main
+def test_a_synchronous_job_gets_2_bits_unless_that_changes_its_meaning(tmp_path):
+    variables = {"LOCALSGD_WRAP": json.dumps({"synchronous": True}), **SLOW_LINK}
+    run_forked([job := Job(["own_meaning.py"], tmp_path, variables)], wrapped=True)
+    given = [gradient_of(0), gradient_of(1)]
+    for rank in range(2):
+        found = {name: grad.numpy() for name, grad in job.result(f"result-{rank}.pt").items()}
+        for name in ("plain", "hook of torch"):
+            assert_formula(found[name], mean_by_hand(given, [[0], [1]], 2))
+        for name in ("own hook", "late own hook"):
+            assert_formula(found[name], sum(given))
+        assert_formula(found["own hook in torch's"], sum(grad.astype("f2") for grad in given))
+        assert_formula(found["lbfgs"], sum(given) / 2)
+    assert "has its own communication hook" in job.said and "no_sync" not in job.said
+
+
+@pytest.mark.long
+def test_a_given_setting_holds_for_own_hooks_and_lbfgs(tmp_path):
+    run_forked([job := Job(["own_meaning.py"], tmp_path, fixed(bits=4))], wrapped=True)
+    wanted = mean_by_hand([gradient_of(0), gradient_of(1)], [[0], [1]], 4)
+    for found in job.result("result-0.pt").values():
+        assert_formula(found.numpy(), wanted)
+    assert "communication hook is ignored" in job.said
 
 
 def sharded(bits):
@@ -67,6 +109,7 @@ def test_the_shards_of_fsdp2_have_the_formula(tmp_path):
     run_forked([job := Job(["sharded_gradients.py"], tmp_path, sharded(2), "2+2")], wrapped=True)
     for rank in range(2):
         assert job.result(f"result-{rank}.pt").equal(job.result(f"result-{rank + 2}.pt"))
+    assert job.said.count("With set_requires_all_reduce(False)") == 1
 
 
 @pytest.mark.long

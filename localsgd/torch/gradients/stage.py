@@ -26,13 +26,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.hooks import RemovableHandle
+from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from localsgd import averagers as core
 from localsgd.checks import agreed_among, checked_count, instances_of
-from localsgd.comm import NON_MEMBER, MismatchError, NoWeight, Traffic, Workers
+from localsgd.comm import NON_MEMBER, Codec, MismatchError, NoWeight, Traffic, Workers
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.log import log
 from localsgd.comm.memory import free_pages
 from localsgd.comm.waiting import ADVICE
 from localsgd.gradients import is_left_out, measured
@@ -49,6 +50,7 @@ from localsgd.torch.device import (
     pin,
     upload,
 )
+from localsgd.torch.gradients.accumulation import Accumulation, advice
 from localsgd.torch.gradients.blocks import Block, blocks_of
 from localsgd.torch.gradients.compressed import CompressedPass
 from localsgd.torch.gradients.host_pass import HostPass
@@ -96,6 +98,8 @@ class GradientStage:
     belongs_to_step: Callable[[], bool] | None = None
     skipped_is_zero = has_passed = is_averaged = was_captured = False
     is_scaled: bool | None = None
+    # Whether gradients were averaged in 4 or 2 bits, and no pass has begun since.
+    _has_mean = False
     # If the last pass did not belong to the step: one of its gradients, and that one's version.
     _postponed: tuple[Tensor, int] | None = None
 
@@ -152,7 +156,11 @@ class GradientStage:
             self.regroup()
             may_link(comm)  # now, so that no backward pass has this collective
         self._model, self._block_bytes = ref(model), block_bytes
-        self._hooks: Sequence[RemovableHandle] = ()
+        self._hooks: list[RemovableHandle] = []
+        self._accumulation = Accumulation()
+        self._were_means_equal = True
+        self._has_advised = False
+        self._codec: Codec | Levels | None = None
         self._follow(model)
         self._synchronizing, self._averaged = True, False
         # The current pass: its number, the blocks started, this worker's weight, its label, and
@@ -194,6 +202,27 @@ class GradientStage:
         # type: torch does not annotate it
         self._hooks = [param.register_post_accumulate_grad_hook(completed) for param, _ in params]  # type: ignore[no-untyped-call]
 
+    def _watch_for_next_pass(self, params: Sequence[Tensor]) -> None:
+        """Copies the mean before another pass of its step adds to it."""
+        self._has_mean = True
+        if len(self._hooks) > len(params):
+            return
+        myself = ref(self)
+        in_turn = threading.Lock()
+
+        def before_adding(gradient: Tensor) -> None:
+            with in_turn:
+                stage = myself()
+                if stage is not None and stage._has_mean and not stage._is_capturing():
+                    stage._has_mean = False
+                    stage._accumulation.keep(
+                        param for block in stage._blocks for param in block.params
+                    )
+
+        # type: torch does not annotate these
+        hook = unserializable_hook(before_adding)  # type: ignore[no-untyped-call]
+        self._hooks += [param.register_hook(hook) for param in params if param.requires_grad]  # type: ignore[no-untyped-call]
+
     def close(self) -> None:
         """Stops averaging gradients; not collective."""
         self._is_closed, model = True, self._model()
@@ -231,6 +260,8 @@ class GradientStage:
     def forget_passes(self) -> None:
         """Call it when gradients were used or discarded."""
         self.has_passed, self.is_averaged, self._postponed = False, False, None
+        self._has_mean = False
+        self._accumulation.forget()
 
     @property
     def changes_after_pass(self) -> int | None:
@@ -278,10 +309,7 @@ class GradientStage:
         self._used[:] = [0 if skip or it.grad is None else 1 + it.grad.is_sparse for it in params]
         try:
             with measured(self._averager, group, self._traffic):
-                if self._linked is None:
-                    self._average_on_host(params)
-                else:
-                    self._average_on_devices(params, self._linked)
+                self._finish_pass(params, group)
                 if self.mirror is not None and group is self._comm:
                     is_linked = isinstance(self._linked, LinkedPass)
                     options = {"gives": self._weight > 0, "is_linked": is_linked}
@@ -294,6 +322,27 @@ class GradientStage:
         if group is self._comm:
             self._averager.forget_samples()
         return True
+
+    def _finish_pass(self, params: Sequence[Tensor], group: Communicator) -> None:
+        has_few_bits = isinstance(self._codec, Levels)
+        if self._accumulation.checksum and not self._has_advised and group.rank == 0:
+            self._has_advised = True
+            log.warning(advice("optimizer.no_sync()"))
+        try:
+            self._average_remaining(params)
+        finally:
+            self._accumulation.forget()
+        if not self._were_means_equal:
+            self._begin_blocks(group, None)
+            self._average_remaining(params)
+        if has_few_bits:
+            self._watch_for_next_pass(params)
+
+    def _average_remaining(self, params: Sequence[Tensor]) -> None:
+        if self._linked is None:
+            self._average_on_host(params)
+        else:
+            self._average_on_devices(params, self._linked)
 
     def _is_capturing(self) -> bool:
         return any(is_capturing(block.params[0].device) for block in self._blocks)
@@ -354,12 +403,13 @@ class GradientStage:
 
     def _new_host_pass(self) -> HostPass:
         assert self.group is not None
-        return HostPass(self.group, self._averager.gradient_codec, self._weight, self._label)
+        return HostPass(self.group, self._codec, self._weight, self._label)
 
     def _used_by_any(self) -> list[int]:
         group, scaling = self.group, [self.is_scaled is True, self.is_scaled is False]
         assert group is not None
-        used = np.array([*self._used.tolist(), *scaling], np.int32)
+        checksum = self._accumulation.checksum
+        used = np.array([*self._used.tolist(), checksum, -checksum, *scaling], np.int32)
         group.allreduce(used, "max", label="gradients that are used")
         if used[-2:].all():
             raise ValueError(
@@ -367,7 +417,8 @@ class GradientStage:
                 f"got {'one' if self.is_scaled else 'none'} on rank {self._comm.rank} unlike on "
                 "others: enable it on all of them, which also works with bfloat16 and float32"
             )
-        return [*used[:-2].tolist()]
+        self._were_means_equal = used[-4] == -used[-3]
+        return [*used[:-4].tolist()]
 
     def has_missed_samples(self) -> bool:
         """Whether the program has recorded samples after the pass that needed them as weight."""
@@ -406,12 +457,18 @@ class GradientStage:
 
     def _begin_pass(self, group: Communicator) -> None:
         samples = self._averager.samples_of_step
-        self._begun, self._weight = 0, 1.0 if samples is None else float(samples)
+        self._weight = 1.0 if samples is None else float(samples)
         self._has_memory = True
         self._label = f"gradients of step {self._averager.step + 1}"
         if samples is not None:
             self._label += ", weighted by samples"
         self._traffic = group.traffic
+        self._accumulation.subtract()
+        self._begin_blocks(group, codec_among(group, self._averager.gradient_codec))
+
+    def _begin_blocks(self, group: Communicator, codec: Codec | Levels | None) -> None:
+        self._begun = 0
+        self._codec = codec
         self._linked = self._device_pass(group)
         self._on_host = None
         for block in self._blocks:
@@ -420,7 +477,7 @@ class GradientStage:
     def _device_pass(self, group: Communicator) -> LinkedPass | CompressedPass | None:
         """None if the gradients go through the host's memory. Collective."""
         params = [param for block in self._blocks for param in block.params]
-        codec = codec_among(group, self._averager.gradient_codec)
+        codec = self._codec
         if codec is None:
             link = link_for(group, params)
             return None if link is None else LinkedPass(group, link, self._label)

@@ -17,6 +17,7 @@ from localsgd.auto import Setting
 from localsgd.comm import Communicator
 from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.arrays import is_sharded, local_of
+from localsgd.torch.gradients.accumulation import Accumulation, advice
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import is_shard, params_of
@@ -51,6 +52,9 @@ class Shards:
         self._setting = Setting()
         self._optimizers: Sequence[Optimizer] = ()
         self._param_count = 0
+        self._accumulation = Accumulation()
+        # Whether no pass has added to the gradients since they were averaged.
+        self._has_mean = False
         self._known: WeakSet[Optimizer] = WeakSet()
 
     @property
@@ -99,6 +103,14 @@ class Shards:
     def all_have_data(self, step: int) -> bool:
         return True
 
+    def before_reduction(self) -> None:
+        """Call it before FSDP2 adds to the gradients of shards."""
+        if self.training is None or not self.training.has_unused_gradients:
+            self._accumulation.forget()
+        elif self._has_mean and isinstance(self._setting.gradient_codec, Levels):
+            self._accumulation.keep(self.params.values())
+        self._has_mean = False
+
     def end_pass(self) -> None:
         """Call it after each backward pass. Collective if that has reduced gradients."""
         found, self.reduced = [gradient() for gradient in self.reduced.values()], {}
@@ -128,9 +140,24 @@ class Shards:
                 "gradients of flat shards have no rows, so they take 8 bits; FSDP2's have rows"
             )
             codec = Setting(bits=8).gradient_codec
+        self._accumulation.subtract()
+        if checksum := self._accumulation.checksum:
+            say_once(advice("set_requires_all_reduce(False)"))
+        repeats = []
         for device_type in sorted({gradient.device.type for gradient in gradients}):
             route = Route(partial(hosts.across, device_type), self.comm, codec)
-            route.average([it for it in gradients if it.device.type == device_type])
+            own = [gradient for gradient in gradients if gradient.device.type == device_type]
+            if route.has_few_bits:
+                # All ranks must make the group, but only those of one part may need it.
+                route.group()
+            were_means_equal = route.compare(checksum) if route.has_few_bits else lambda: True
+            route.average(own)
+            if not were_means_equal():
+                repeats.append(partial(route.exact().average, own))
+        self._accumulation.forget()
+        self._has_mean = True
+        for repeat in repeats:
+            repeat()
 
     def training_for(self, optimizer: Optimizer, *, has_closure: bool) -> Training | None:
         """The training in which an optimizer is about to step. Collective if it is new."""

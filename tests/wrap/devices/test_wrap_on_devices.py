@@ -91,6 +91,7 @@ def test_compressed_gradients_are_those_of_the_formula(tmp_path, bits, hosts):
     if torch.accelerator.device_count() < sum(map(int, hosts.split("+"))):
         pytest.skip("needs a device for each rank")
     situations = ["options_of_ddp", "skipped_last_bucket", "join", "overflow_on_one_rank"]
+    situations += ["many_averaged_passes", "changes_between_passes"]
     assert_known_gradients(tmp_path, bits, hosts, "devices", situations + ["costs"] * bool(SIM))
 
 
