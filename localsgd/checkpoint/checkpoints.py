@@ -468,6 +468,12 @@ class Checkpoints:
         for problem in found.problems:
             yield f"skipped a checkpoint:  {problem}"
         manifest = found.manifest
+        if found.is_other_run:
+            yield (
+                f"loaded step {manifest.step}, which other objects or another job have saved. If "
+                f"that was another training, stop this job and use a folder other than "
+                f"{self._folder.path}"
+            )
         if in_words(manifest.configuration) != in_words(self._configuration):
             yield (
                 f"the checkpoint was saved with configuration {manifest.configuration}; this "

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import sys
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -11,21 +13,48 @@ from localsgd.checkpoint.lineage import History
 
 # By the ids of a training's objects, and by folder: the history that it has last saved or loaded.
 _HISTORIES: dict[frozenset[int], dict[Path, History]] = {}
+# Dicts and lists allow no weak references, so they are kept here by their ids, each in a list.
+_PINNED: dict[int, list[object]] = {}
 
 
 def histories_of(parts: Iterable[object]) -> dict[Path, History]:
     """The same dict for all parts of one training, and a new one if that cannot be told."""
+    parts = list(parts)
     objects = _identifying(parts)
-    key = frozenset(map(id, objects))
-    if objects and key not in _HISTORIES:
-        try:
-            for each in objects:
-                # Its id may then be used again.
-                weakref.finalize(each, _HISTORIES.pop, key, None)
-        except TypeError:
-            return {}
-        _HISTORIES[key] = {}
-    return _HISTORIES.get(key, {})
+    identities = [objects]
+    if not any(map(_trains, objects)):
+        # A loop may replace the arrays in its dict, or put the same arrays into a new one.
+        containers = [part for part in parts if _has_arrays(part)]
+        identities.append([*containers, *(each for each in objects if not _is_array(each))])
+    by_key = {frozenset(map(id, identity)): identity for identity in identities if identity}
+    histories = next((_HISTORIES[key] for key in by_key if key in _HISTORIES), {})
+    for key, identity in by_key.items():
+        if key not in _HISTORIES:
+            _HISTORIES[key] = histories
+            for each in identity:
+                _forget_with(each, key)
+    return histories
+
+
+def _forget_with(owner: object, key: frozenset[int]) -> None:
+    """Removes a key when one of its objects is gone, since that id may then be used again."""
+    try:
+        weakref.finalize(owner, _HISTORIES.pop, key, None)
+    except TypeError:
+        _PINNED[id(owner)] = [owner]
+        if _release_unused not in gc.callbacks:
+            gc.callbacks.append(_release_unused)
+
+
+def _release_unused(phase: str, info: object) -> None:
+    """Frees the pinned objects that the program no longer has, at each garbage collection."""
+    unused = [object()]
+    for address, holder in _PINNED.copy().items():
+        if sys.getrefcount(holder[0]) == sys.getrefcount(unused[0]):
+            for key in _HISTORIES.copy():
+                if address in key:
+                    _HISTORIES.pop(key, None)
+            del _PINNED[address]
 
 
 def _identifying(parts: Iterable[object]) -> list[object]:
@@ -41,6 +70,14 @@ def _identifying(parts: Iterable[object]) -> list[object]:
             values = part.values() if isinstance(part, Mapping) else part
             objects += [value for value in values if _trains(value) or _is_array(value)]
     return [*filter(_trains, objects)] or objects
+
+
+def _has_arrays(part: object) -> bool:
+    """Whether it is a dict, list or tuple with an array at any depth."""
+    if not isinstance(part, Mapping | list | tuple):
+        return False
+    values = part.values() if isinstance(part, Mapping) else part
+    return any(_is_array(value) or _has_arrays(value) for value in values)
 
 
 def _is_array(value: object) -> bool:

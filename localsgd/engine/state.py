@@ -276,6 +276,9 @@ class State:
         comm, saved = self._counting.comm, state_dict.get(SAVED_BY)
         if saved is None or comm is NON_MEMBER:
             return False
+        if "rank" not in saved:
+            # torch.distributed.checkpoint has taken each array from any rank.
+            return not saved["size"] == comm.size == 1
         rank, before = saved["rank"], Topology.parse(saved["hosts"], saved["size"])
         same_rank = (rank, before.size) == (comm.rank, comm.size)
         return not same_rank or before.shard(_LENGTH, rank) != comm.shard(_LENGTH)
@@ -284,7 +287,7 @@ class State:
         """Raises ValueError for the state of another rank, which would give a wrong anchor."""
         if self.of_another_rank(state_dict):
             comm, saved = self._counting.comm, state_dict[SAVED_BY]
-            rank, before = saved["rank"], Topology.parse(saved["hosts"], saved["size"])
+            rank, before = saved.get("rank", 0), Topology.parse(saved["hosts"], saved["size"])
             without = (
                 ". If there is only this file, load it without its 'averager': outer steps then "
                 "start again from the model"

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import accumulate
+from math import prod
+
 import numpy as np
 
 from localsgd.comm import Communicator, same_part
@@ -19,10 +22,15 @@ def copy_first_optimizer(optim: Stateful, comm: Communicator, gives: bool) -> No
     tree, forms = comm.collect([tree, forms], label="the optimizer's state")[root]
 
     # One buffer, since each message takes a latency.
-    packed = np.empty(1, [(name, dtype, tuple(shape)) for name, dtype, shape in forms])
+    sizes = [np.dtype(dtype).itemsize * prod(shape) for _, dtype, shape in forms]
+    packed = np.empty(sum(sizes), np.uint8)
+    views = {
+        name: packed[end - size : end].view(dtype).reshape(shape)
+        for (name, dtype, shape), size, end in zip(forms, sizes, accumulate(sizes), strict=True)
+    }
     for name, array in arrays.items():
-        packed[name] = array
-    if packed.nbytes:
-        comm.broadcast(packed.view(np.uint8), root)
+        views[name][...] = array
+    if packed.size:
+        comm.broadcast(packed, root)
     if comm.rank != root:
-        optim.load_state_dict(restored(tree, {name: packed[name][0, ...] for name, *_ in forms}))
+        optim.load_state_dict(restored(tree, views))

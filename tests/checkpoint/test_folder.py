@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import sys
+import weakref
 from pathlib import Path
 
 import numpy as np
@@ -143,6 +145,44 @@ def test_a_training_that_starts_over_with_the_same_objects_is_another_run(tmp_pa
             for step in range(1, 3 * period + 1):
                 saves.after(step)
     assert names(tmp_path) == ["4", "6", "20", "30"]
+
+
+def save_weights(folder: Path, weights: object, step: int) -> None:
+    with Checkpoints(folder, {"weights": weights}, solo(), when=every(1)) as saves:
+        saves.save(step)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_dict_whose_arrays_are_replaced_is_one_training(tmp_path: Path, is_nested: bool) -> None:
+    for steps in ((1, 2, 3), (10, 20, 30)):
+        weights = {}
+        for step in steps:
+            values = np.full(2, step)
+            weights["layer"] = {"w": values} if is_nested else values
+            save_weights(tmp_path, weights, step)
+            gc.collect(0)
+        last = weakref.ref(values)
+        del weights, values
+        gc.collect()
+        gc.collect(0)
+        assert last() is None
+    assert names(tmp_path) == ["2", "3", "20", "30"]
+
+
+def test_a_training_with_new_objects_for_each_save_falls_back_with_a_warning(
+    tmp_path: Path,
+) -> None:
+    for step in (10, 20, 30, 40):
+        save_weights(tmp_path, {"w": np.full(2, step)}, step)
+    damage(tmp_path, 30, 40)
+    weights = {"w": np.full(2, 0)}
+    with (
+        Checkpoints(tmp_path, {"weights": weights}, solo(), when=every(1)) as saves,
+        pytest.warns(UserWarning, match="skipped a checkpoint"),
+        pytest.warns(UserWarning, match="If that was another training"),
+    ):
+        assert saves.load() == 20
+    assert weights["w"].tolist() == [20, 20]
 
 
 def test_nothing_is_deleted_if_the_training_cannot_be_told(tmp_path: Path) -> None:

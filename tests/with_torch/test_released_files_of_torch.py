@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+import warnings
 from pathlib import Path
 
 import numpy as np
 import pytest
+import torch.distributed.checkpoint as dcp
 
 from localsgd import run_threads
 from localsgd.torch import Checkpoints
-from released import pickles, programs, stored, trainings
+from released import distributed, pickles, programs, stored, trainings
 from released.continuing import (
     RELEASED,
     cases_of,
@@ -19,6 +23,7 @@ from released.continuing import (
     require_same,
 )
 from released.torch_trainings import FreezingWorker, TorchWorker
+from support.torch_ranks import run_ranks
 from support.watchdog import WAIT_S
 
 STATES = {
@@ -119,3 +124,56 @@ def test_a_checkpoint_continues_as_it_did_in_its_release(release: str, tmp_path:
 )
 def test_a_pickle_behaves_like_a_new_object(name: str, data: bytes) -> None:
     pickles.require_same(name, data)
+
+
+@pytest.mark.parametrize("release", releases_with(distributed.FILE))
+def test_a_folder_of_torch_distributed_checkpoint_continues(release: str) -> None:
+    """Whether torch gets the objects or their state dicts."""
+
+    def resumed(folder: Path, *, as_dicts: bool):
+        parts = distributed.begin(folder.name)
+        states = {name: part.state_dict() for name, part in parts.items()} if as_dicts else parts
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            dcp.load(states, checkpoint_id=folder)
+            for name, part in parts.items() if as_dicts else ():
+                part.load_state_dict(states[name])
+        has_warned = any("these restart" in str(each.message) for each in caught)
+        assert has_warned == (folder.name == "DiLoCo")
+        assert parts["optimizer"].steps == distributed.STEPS
+        assert parts["sampler"].position == 4 * distributed.STEPS
+        distributed.train(**parts)
+        return parts["model"].weight.tolist()
+
+    def body(rank: int):
+        ends = {}
+        with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Python 3.14 will")
+            shutil.unpack_archive(RELEASED / release / distributed.FILE, folder)
+            for name in distributed.TRAININGS:
+                ends[name] = [resumed(Path(folder, name), as_dicts=way) for way in (False, True)]
+        uninterrupted = distributed.begin("periodic")
+        distributed.train(**uninterrupted)
+        distributed.train(**uninterrupted)
+        weights = uninterrupted["model"].weight.tolist()
+        # Another processor may have rounded the first half differently.
+        np.testing.assert_allclose(ends["periodic"], [weights, weights], atol=1e-6)
+        return ends
+
+    first, second = run_ranks(2, body)
+    assert first == second
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
+@pytest.mark.parametrize("name", ["DiLoCo", "AutoSGD, continued", "AutoSGD, synchronous again"])
+def test_one_worker_gets_all_of_its_averager_back_from_such_a_folder(name, tmp_path):
+    def work(comm):
+        first, second = TorchWorker(name, comm), TorchWorker(name, comm)
+        trainings.train_to_save(first)
+        dcp.save(first.parts, checkpoint_id=tmp_path)
+        # torch loads only the state that the inner optimizer has already.
+        second.take_steps(range(1, 2))
+        dcp.load(second.parts, checkpoint_id=tmp_path)
+        require_same("", name, trainings.train_to_end(second), trainings.train_to_end(first))
+
+    run_threads(1, work)

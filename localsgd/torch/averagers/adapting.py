@@ -6,6 +6,7 @@ counts steps and averages. So each of its averagers also works in PyTorch.
 
 from __future__ import annotations
 
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -20,7 +21,7 @@ from torch.profiler import record_function
 
 from localsgd import averagers as core
 from localsgd.arrays import Arena
-from localsgd.checks import check_turns, checked_flag
+from localsgd.checks import caller_level, check_turns, checked_flag
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.engine import Companion
 from localsgd.outer import OuterOptimizer, SlowMo
@@ -41,6 +42,7 @@ from localsgd.torch.arrays import (
     with_tensors,
 )
 from localsgd.torch.arrays.arrangement import restore_layout, saved_layout
+from localsgd.torch.averagers.distributed_states import follow_saved_keys, mixes_ranks
 from localsgd.torch.averagers.earlier_states import leave_out_frozen, may_include_frozen
 from localsgd.torch.averagers.selecting import Params, params_in, tensors_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
@@ -389,6 +391,7 @@ class CoreAverager(ModelAverager):
 
     def state_dict(self) -> dict[str, Any]:
         """Returns everything that this rank needs to resume."""
+        follow_saved_keys()
         if self._averager is None:
             return dict(self._saved)
         state: dict[str, Any] = with_tensors(self._averager.state_dict())
@@ -409,6 +412,9 @@ class CoreAverager(ModelAverager):
         Raises:
             TypeError, ValueError: if it does not fit; nothing has changed.
         """
+        if mixes_ranks(state_dict) and self.averager.engine.state.arrange_for is None:
+            self._load_step(state_dict["step"])
+            return
         state = with_arrays(state_dict)
         saved = state.get("arrangement") if isinstance(state, Mapping) and self._optim else None
         try:
@@ -433,6 +439,16 @@ class CoreAverager(ModelAverager):
             self.averager.load_state_dict(before)
             self._wanted = arrangement
             raise
+
+    def _load_step(self, step: int) -> None:
+        warnings.warn(
+            "torch.distributed.checkpoint has not saved each rank's anchor and outer momentum, so "
+            "these restart. localsgd.torch.Checkpoints saves them",
+            stacklevel=caller_level(),
+        )
+        self.reset()
+        self.step = step
+        self.start_period()
 
     def _listed(self) -> list[Tensor]:
         return [param for group in self._optim.param_groups for param in group["params"]]

@@ -248,7 +248,7 @@ class Safeguards:
             "pruned step": self._pruned.next_step,
             "last pauses": [*self._resting.last_pauses],
             "ended pauses": [*self._resting.ended_pauses],
-            # As text, since torch's distributed checkpoints load only keys that exist already.
+            # As text, since torch's distributed checkpoints would mix the keys of all ranks.
             "writes": json.dumps(self._writes),
         }
 
