@@ -6,6 +6,7 @@ valid during the whole training.
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
@@ -13,7 +14,7 @@ from typing import Any, Literal, NoReturn, TypeAlias
 from weakref import ref
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from localsgd.arrays.layout import Layout, check_parameters
 from localsgd.checks import (
@@ -38,7 +39,12 @@ class NamedViews(Mapping[str, Array]):
     """Named views of fixed shape and dtype; ``arrays["w"] = values`` copies into them.
 
     An object is equal only to itself, because it stands for its memory.
+
+    Attributes:
+        owners: the workers whose model these arrays belong to, if that is known.
     """
+
+    owners: Communicator | None = None
 
     def __init__(self, views: Mapping[str, Array]) -> None:
         self._views = views
@@ -72,8 +78,16 @@ class NamedViews(Mapping[str, Array]):
         # A copy would have its own memory, which is not averaged.
         raise TypeError(
             f"{type(self).__name__} cannot be copied or pickled, since workers average its memory; "
-            "copy the values instead: {name: array.copy() for name, array in arrays.items()}"
+            "copy the values instead: arrays.copy() is a dict of them"
         )
+
+    def copy(self) -> dict[str, Array]:
+        """A dict with a copy of each array, to keep or to save."""
+        return {name: array.copy() for name, array in self.items()}
+
+    def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> Array:
+        """Lets ``np.save`` store it like a dict; numpy would take it for a list of its names."""
+        return np.array(self.copy(), dtype)
 
     def _check_fits(self, name: str, given: Array) -> None:
         """Raises unless the values can be copied into the view of this name."""
@@ -113,8 +127,12 @@ class FlatArrays(NamedViews):
 
     @property
     def flat(self) -> Array:
-        """The whole buffer, shape ``(count,)``. It shares its memory with the views."""
+        """The whole buffer, shape ``(count,)``. It has the views' memory; assigning copies."""
         return self._flat
+
+    @flat.setter
+    def flat(self, values: ArrayLike) -> None:
+        NamedViews({"flat": self.flat})["flat"] = values
 
     @property
     def layout(self) -> Layout:
@@ -266,7 +284,7 @@ class Arena(FlatArrays):
                 dtypes or, with "check", values differ. It names the first difference and the ranks.
             MemoryError: on every rank, if a host has too little memory.
         """
-        self._comm = workers_of(comm)
+        self._comm = self.owners = workers_of(comm)
 
         def prepare() -> Layout:
             check_parameters(params)
@@ -306,6 +324,7 @@ class Arena(FlatArrays):
         if self._grad is None:
             made = self._comm.allocate(self._layout.count, self._layout.dtype)
             self._grad = FlatArrays(self._layout, made)
+            self._grad.owners = self._comm
 
     def section(self, names: Sequence[str]) -> Arena:
         """A separate arena for consecutive parameters, on the same memory. Not collective.
@@ -325,6 +344,9 @@ class Arena(FlatArrays):
         FlatArrays.__init__(part, layout, self.flat[place])
         part._comm, part.trainers = self._comm, {}
         part._grad = None if self._grad is None else FlatArrays(layout, self._grad.flat[place])
+        part.owners = self._comm
+        if part._grad is not None:
+            part._grad.owners = self._comm
         return part
 
     def subset(self, names: Iterable[str]) -> Subset:
@@ -366,7 +388,10 @@ def as_arenas(params: Arenas) -> tuple[Arena, ...]:
     if isinstance(params, Arena):
         return (params,)
     if not isinstance(params, Sequence) or not all(isinstance(entry, Arena) for entry in params):
-        raise TypeError(f"params must be an Arena or a sequence of Arenas, got {params!r}")
+        raise TypeError(
+            f"params must be an Arena or a sequence of Arenas, got {reprlib.repr(params)}: put the "
+            "arrays into an Arena, or average them by localsgd.average_parameters(arrays)"
+        )
     if not params:
         raise ValueError("params must hold at least one Arena, got an empty sequence")
     return tuple(params)

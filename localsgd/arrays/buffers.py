@@ -107,7 +107,7 @@ class Buffers(NamedViews):
             TypeError, ValueError: if this rank's values or rules are invalid.
             MismatchError: on every rank, if they differ or those of another rank are invalid.
         """
-        self._comm = workers_of(comm)
+        self._comm = self.owners = workers_of(comm)
 
         def prepare() -> dict[str, Rule]:
             if start not in ("broadcast", "keep"):

@@ -17,7 +17,7 @@ from localsgd.averagers.moves import (
     checked_codec,
     require_carried,
 )
-from localsgd.checks import agreed_among, as_plain, workers_of
+from localsgd.checks import agreed_among, as_plain
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
 from localsgd.engine.guard import RAISING, Guard
@@ -63,7 +63,7 @@ class DirectionalAverager(MovesAverager):
             compress: how each worker's changes are compressed; None sends them uncompressed.
             guard: as in ``ModelAverager``; it checks before a round.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
 
         def prepare() -> tuple[str, ...]:
             if compress is not None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.checks import agreed_among, checked_number, workers_of
+from localsgd.checks import agreed_among, checked_number
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
 from localsgd.engine.averager import ModelAverager, Options
@@ -53,7 +53,7 @@ class DynamicAverager(ModelAverager):
             schedule: when to check.
             threshold: for the squared norm, at least 0; 0 averages after any change.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
         self.threshold = agreed_among(
             comm,
             "thresholds",

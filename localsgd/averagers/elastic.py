@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.checks import agreed_among, checked_number, workers_of
+from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER, NotFiniteError
 from localsgd.comm.contract import Array, Communicator, Update
 from localsgd.engine.averager import ModelAverager
@@ -64,7 +64,7 @@ class ElasticAverager(ModelAverager):
             ahead: how far parameters are ahead of the point where the force acts; None: not at all.
             guard: as in ``ModelAverager``, but it cannot leave out workers or verify.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
 
         def prepare() -> tuple[float, float]:
             center = checked_number("beta", beta, above=0, at_most=1)

@@ -12,7 +12,7 @@ import numpy as np
 
 from localsgd.arrays import FlatArrays
 from localsgd.averagers.moves import MovesAverager, room_of
-from localsgd.checks import agreed_among, checked_count, workers_of
+from localsgd.checks import agreed_among, checked_count
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
 from localsgd.engine.guard import RAISING, Guard
@@ -56,7 +56,7 @@ class LowRankAverager(MovesAverager):
                 anchor.
             guard: as in ``ModelAverager``; it checks before a round.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
         self.rank, self._seed = agreed_among(
             comm,
             "ranks of matrices",

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from localsgd.checks import caller_level, checked_count, workers_of
+from localsgd.checks import caller_level, checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator
@@ -60,7 +60,7 @@ class PeriodicModelAverager(ModelAverager):
             MismatchError: on every rank, if the numbers differ or those of another rank are
                 invalid.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
         schedule = agreed_schedule(comm, lambda: post_local(period, warmup_steps))
         if period == 1:
             warnings.warn(
@@ -141,7 +141,7 @@ class HierarchicalModelAverager(ModelAverager):
                 workers, or if no level has all workers; no groups are created then.
             MismatchError: on every rank, if levels differ or those of another rank are invalid.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
         topology = None if comm is NON_MEMBER else comm.topology
 
         def prepare() -> Hierarchy:
@@ -168,6 +168,13 @@ class HierarchicalModelAverager(ModelAverager):
     @property
     def warmup_steps(self) -> int:
         return self._hierarchy.warmup_steps
+
+    @warmup_steps.setter
+    def warmup_steps(self, steps: int) -> None:
+        counting = self.engine.counting
+        counting.initial_steps = checked_count("warmup_steps", steps, at_least=0)
+        self._hierarchy = Hierarchy(self._hierarchy.levels, counting.initial_steps)
+        counting.schedule = self._hierarchy
 
     @property
     def groups(self) -> dict[int, Communicator]:

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from localsgd.arrays import Arena, FlatArrays, check_arrays
+from localsgd.arrays.groups import common_group
 from localsgd.checks import agreed, workers_of
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
@@ -25,16 +26,20 @@ def average_parameters(params: ArraysLike, comm: Communicator | None = None) -> 
         params: arenas, their ``grad``, or numpy arrays (one, a mapping or a sequence). They must
             have float values, be writeable, and have the same shapes on all ranks. A mapping may
             have another order on each rank.
-        comm: the workers; None means the arena's own, or ``localsgd.world()`` for anything else. On
-            a worker outside (``NON_MEMBER``), nothing happens.
+        comm: the workers; None means those of the arenas, also for their gradients. For plain
+            arrays, and for lists or gradients of arenas on ``solo()``, it means
+            ``localsgd.world()``. On a worker outside (``NON_MEMBER``), nothing happens.
 
     Raises:
-        TypeError, ValueError: if this rank's ``params`` are invalid.
+        TypeError, ValueError: if this rank's ``params`` are invalid, or belong to different
+            groups and there is no ``comm``.
         MismatchError: on every rank, if they differ in number, name, shape or dtype, or those of
             another rank are invalid.
     """
     if comm is None and isinstance(params, Arena):
         comm = params.comm
+    elif comm is None:
+        comm = common_group(params)
     comm = workers_of(comm)
     if comm is NON_MEMBER:
         return

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from localsgd.arrays import Arena, Arenas
-from localsgd.checks import checked_count, workers_of
+from localsgd.checks import checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator, Update
 from localsgd.engine.averager import ModelAverager, Options, agreed_schedule
@@ -61,7 +61,7 @@ class ProportionalAverager(ModelAverager):
             period: steps of the fastest worker in a round, at least 1.
             clock: returns the time in seconds.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
         super().__init__(agreed_schedule(comm, lambda: every(period)), comm, **options)
         if clock is time.monotonic and comm is not NON_MEMBER:
             clock = comm.computed  # which may be simulated

@@ -21,7 +21,7 @@ from localsgd.averagers.moves import (
     require_carried,
     room_of,
 )
-from localsgd.checks import agreed_among, checked_number, workers_of
+from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
 from localsgd.engine.guard import RAISING, Guard
@@ -68,7 +68,7 @@ class SparseAverager(MovesAverager):
             outer: the outer optimizer; None subtracts ``lr`` times the mean.
             guard: as in ``ModelAverager``; it checks before a round.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
 
         def prepare() -> tuple[float, float]:
             checked_codec(codec)

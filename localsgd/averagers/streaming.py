@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from localsgd.arrays import Arenas, Plan, fragments_of
-from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number, workers_of
+from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 from localsgd.engine.averager import ModelAverager, Options
@@ -79,7 +79,7 @@ class StreamingAverager(ModelAverager):
                 infinity in a fragment is an error when its round starts if it is compressed,
                 otherwise when the result arrives; the parameters do not change.
         """
-        comm, fragments = workers_of(comm), as_plain(fragments)
+        comm, fragments = self._workers_of(comm), as_plain(fragments)
 
         def prepare() -> Streaming:
             share = checked_number("mixing", mixing, at_most=1)

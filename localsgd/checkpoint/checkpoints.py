@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from localsgd.arrays import Arena
+from localsgd.arrays.groups import groups_in, require_all_workers
 from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.checkpoint.disks import disks_of, why_unwritable
 from localsgd.checkpoint.files import Manifest, as_json, in_words
@@ -115,6 +116,8 @@ class Checkpoints:
         # Every rank saves a file, also where workers consist of several.
         self._workers = _workers_in([comm, *parts.values()] if isinstance(parts, Mapping) else [])
         self._comm = self._workers.ranks if self._workers else workers_of(comm)
+        # If ``comm`` was not given, the groups of the arenas, which may train different models.
+        self._groups = groups_in(parts) if comm is None else []
 
         def prepare() -> tuple[dict[str, Part], CheckpointFolder, Json]:
             if self._comm is NON_MEMBER:
@@ -214,6 +217,9 @@ class Checkpoints:
                     f"parts must be {list(saved)}, got {names}; load(parts={both}) loads the "
                     "common ones"
                 )
+            if found.saved is not None and not found.saved.same_size:
+                # All ranks would get the mean of all saved ones.
+                require_all_workers(self._groups, self._comm, "Checkpoints")
             self._take_over(found, names)
             self._reached = found.manifest.step
             self._folder.continue_from(found.manifest, is_whole=len(both) == len(saved))
@@ -395,6 +401,7 @@ class Checkpoints:
         for rank, (theirs, _) in enumerate(found):
             neighbour = self._comm.topology.neighbours(rank)[0]
             if theirs != found[neighbour][0]:
+                require_all_workers(self._groups, self._comm, "Checkpoints")
                 raise CheckpointError(
                     f"{self._unusable}: it must be the same on every rank, got "
                     f"{found[neighbour][0]} on rank {neighbour} and {theirs} on rank {rank}"

@@ -47,7 +47,10 @@ def checked_number(
     """Returns a finite number after checking that it is within all limits."""
     if not isinstance(value, Real) or isinstance(value, bool):
         raise TypeError(f"{name} must be a number, got {value!r}")
-    number = float(value)
+    try:
+        number = float(value)
+    except OverflowError:
+        raise ValueError(f"{name} must be finite, got a number of over 300 digits") from None
     if not isfinite(number):
         raise ValueError(f"{name} must be finite, got {value}")
     if number < at_least:
@@ -66,6 +69,23 @@ def checked_flag(name: str, value: object) -> bool:
     if not isinstance(value, bool | np.bool_):
         raise TypeError(f"{name} must be True or False, got {value!r}")
     return bool(value)
+
+
+def from_npz(state: Any, *, keeps_arrays: bool = False) -> Any:
+    """Undoes ``np.savez(file, **state)``, which makes an array of each entry; leaves other states.
+
+    Args:
+        keeps_arrays: whether entries with several numbers were arrays before, and not lists.
+    """
+    if not isinstance(state, Mapping):
+        return state
+    entries = dict(state)
+    if not all(isinstance(entry, np.ndarray) for entry in entries.values()):
+        return state
+    return {
+        key: entry if keeps_arrays and entry.ndim and entry.dtype != object else entry.tolist()
+        for key, entry in entries.items()
+    }
 
 
 def make_fields_plain(settings: object) -> None:

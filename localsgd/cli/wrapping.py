@@ -8,8 +8,9 @@ import os
 import shutil
 import signal
 import socket
+import textwrap
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -40,6 +41,8 @@ def settings_in(text: str) -> dict[int, dict[str, Any]]:
         given = _literal(ast.parse(text.strip(), mode="eval").body)
     except SyntaxError as error:
         given, cause = None, f": {error.msg}"
+    except KeyError as error:
+        raise ValueError(f"it must have each step and key once, got {error} twice") from None
     except (TypeError, ValueError, RecursionError, MemoryError):
         given, cause = None, ": only numbers, strings, True, False, None and dicts are allowed"
     if not isinstance(given, dict):
@@ -49,6 +52,13 @@ def settings_in(text: str) -> dict[int, dict[str, Any]]:
     settings = {}
     for key, options in given.items():
         step = int(key) if isinstance(key, str) and key.isdecimal() else key
+        if isinstance(step, str):
+            raise TypeError(
+                f"every step must be an integer, got {step!r}: put the step at which a setting "
+                f"begins before it, as in {_EXAMPLE}"
+            )
+        if step in settings:
+            raise ValueError(f"it must have each step once, got {step} twice")
         settings[checked_count("every step", step, at_least=0)] = Setting.of(options).options()
     return settings
 
@@ -57,14 +67,24 @@ def _literal(node: ast.expr | None) -> Any:
     """As ``ast.literal_eval``, but it also takes ``dict(name=value)`` and JSON."""
     match node:
         case ast.Call(func=ast.Name(id="dict"), args=[], keywords=keywords):
-            return {keyword.arg: _literal(keyword.value) for keyword in keywords}
+            return _dict_of((keyword.arg, _literal(keyword.value)) for keyword in keywords)
         case ast.Dict(keys=keys, values=values):
-            return dict(zip(map(_literal, keys), map(_literal, values), strict=True))
+            return _dict_of(zip(map(_literal, keys), map(_literal, values), strict=True))
         case ast.Name(id="true" | "false" | "null" as word):
             return json.loads(word)
         case None:
             raise ValueError("a dict must not unpack another")
     return ast.literal_eval(node)
+
+
+def _dict_of(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Raises KeyError for a repeated key, of which Python would keep the last value."""
+    result = {}
+    for key, value in pairs:
+        if key in result:
+            raise KeyError(key)
+        result[key] = value
+    return result
 
 
 def _checked(context: click.Context, option: click.Parameter, value: Any) -> Any:
@@ -73,7 +93,7 @@ def _checked(context: click.Context, option: click.Parameter, value: Any) -> Any
             return settings_in(value)
         return None if value is None else checked_number("it", value, above=0, below=1)
     except (TypeError, ValueError) as error:
-        raise click.BadParameter(str(error)) from None
+        raise click.BadParameter(textwrap.shorten(str(error), 600, placeholder=" …")) from None
 
 
 OPTIONS = [

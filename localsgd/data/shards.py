@@ -21,6 +21,7 @@ from localsgd.checks import (
     agreed_beside,
     checked_count,
     checked_flag,
+    from_npz,
     loader_prefetch,
     workers_of,
 )
@@ -297,6 +298,7 @@ class ShardSampler:
             MismatchError: on every rank, if the state of one worker does not fit, or if the
                 workers' positions differ and they have no asynchronous training.
         """
+        state_dict = from_npz(state_dict)
         # In earlier versions, some ranks could be ahead of rank 0, which then did not load.
         is_old = isinstance(state_dict, Mapping) and "batch_size" not in state_dict
         may_differ = is_old or is_asynchronous(self._comm)

@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Literal, TypeAlias
 from numpy import random
 from numpy.random import Generator, SeedSequence
 
-from localsgd.checks import agreed, as_plain, checked_count, workers_of
+from localsgd.checks import agreed, as_plain, checked_count, from_npz, workers_of
 from localsgd.comm.contract import Communicator
 from localsgd.data.asynchronous import catch_up, is_asynchronous
 from localsgd.dependents import register
@@ -130,6 +130,7 @@ class RandomStreams:
             MismatchError: on every rank, if the state of another rank does not fit, or if the
                 shared streams differ and the workers have no asynchronous training.
         """
+        state_dict = from_npz(state_dict)
 
         def prepare() -> list[tuple[Generator, PCG64]]:
             require_keys(state_dict, "random streams", ("shared",))

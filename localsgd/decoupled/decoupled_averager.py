@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from localsgd.arrays import Arena, Arenas, Plan, checked_plan, fragments_of
-from localsgd.checks import agreed_among, as_plain, workers_of
+from localsgd.checks import agreed_among, as_plain
 from localsgd.comm import NON_MEMBER, all_ranks
 from localsgd.comm.contract import Array, Communicator, Traffic
 from localsgd.data import mark_asynchronous
@@ -108,7 +108,7 @@ class DecoupledAverager(ModelAverager):
             FileNotFoundError: if the run of ``localsgd replay`` has no record of this averager.
             MismatchError: on every rank, if arguments differ.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
         joins = comm is not NON_MEMBER and comm.called is not None
         self._log, self._replay = (None if path is None else Path(path) for path in (log, replay))
 

@@ -18,6 +18,7 @@ from localsgd.checks import (
     agreed_at_once,
     checked_count,
     compare_program,
+    from_npz,
     words_of,
     workers_of,
 )
@@ -37,6 +38,7 @@ from localsgd.engine.participation import Participation, checked_participation
 from localsgd.engine.policy import StepPolicy, WarmupPolicy
 from localsgd.engine.rounds import Rounds
 from localsgd.engine.supports import Supports
+from localsgd.engine.warmup import WarmupCheck
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
 from localsgd.schedules import DecidingSchedule, Schedule
@@ -72,11 +74,13 @@ class ModelAverager:
         meets: whether all workers have a round after the same step.
         comes: whether this worker was started separately and joined the others.
         engine: the parts that count steps, run rounds and keep the state.
+        warmup_check: warns if workers drift apart in the warm-up.
     """
 
     supports: ClassVar[Supports] = Supports()
     meets: ClassVar[bool] = True
     _arrays_type: ClassVar[type[KeptArrays]] = KeptArrays
+    _has_default_comm = False
 
     def __init__(
         self,
@@ -94,8 +98,9 @@ class ModelAverager:
 
         Args:
             schedule: when rounds are due, as in ``every(16)``; its ``repr`` is compared.
-            comm: the workers that take part; None means ``localsgd.world()``. A worker outside
-                (``NON_MEMBER``) counts its steps and never communicates.
+            comm: the workers that take part; None means ``localsgd.world()``, and then an arena of
+                a smaller group is refused. A worker outside (``NON_MEMBER``) counts its steps and
+                never communicates.
             outer: the outer optimizer for rounds of all workers; None takes their mean.
             compress: how hosts compress their changes in a round of all workers; None sends the
                 parameters uncompressed.
@@ -121,7 +126,7 @@ class ModelAverager:
                 f"{name} must not define update_of, which only works in averagers whose rounds "
                 "take the mean"
             )
-        self.comm = comm = workers_of(comm)
+        self.comm = comm = self._workers_of(comm)
         self.comes = comm is not NON_MEMBER and comm.called is not None
         if self.comes and self.meets:
             raise ValueError(
@@ -161,6 +166,9 @@ class ModelAverager:
         arrays = self._arrays_type(comm, rounds, outer, compressed, steps_in_mean=has_mean)
         arrays.has_update = has_update
         self.engine = Engine(counting, rounds, arrays)
+        if self._has_default_comm:
+            self.engine.trained.made_without_comm = name
+        self.warmup_check = WarmupCheck(counting, is_needed=self.meets)
         self._rule: Mean[Any] = Mean(self)
         self._policy: StepPolicy = WarmupPolicy(counting)
         if method is not None:
@@ -170,6 +178,11 @@ class ModelAverager:
         for watcher in WATCHERS:
             watcher(self)
 
+    def _workers_of(self, comm: Communicator | None) -> Communicator:
+        """The group for the constructor's argument; notes if the program has not chosen one."""
+        self._has_default_comm |= comm is None
+        return workers_of(comm)
+
     # Steps and rounds
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
@@ -178,7 +191,8 @@ class ModelAverager:
             params = Σ weight · params / Σ weight    over the workers of ``group_due``
 
         Collective when a round is due: one comparison of the step, then one reduction per arena. If
-        this raises an error, the step is not counted, and recorded samples are kept.
+        this raises an error, the step is not counted, and recorded samples are kept. In a warm-up,
+        workers also compare digests after steps 1, 2, 4, … and the last, and warn if they differ.
 
         Args:
             params: this worker's parameters; changed in place.
@@ -197,6 +211,9 @@ class ModelAverager:
             self.begin(params)
         arenas, step = engine.trained.of(params), counting.step + 1
         group, held = self.group_due(step), False
+        if self.warmup_check.is_due(step):
+            with counting.waiting():
+                self.warmup_check.compare(arenas, step)
         if self.outer is not None and step > counting.initial_steps:
             self.outer.count_step()
         # Ranks that wait for this one print it.
@@ -609,7 +626,7 @@ class ModelAverager:
         Raises:
             TypeError, ValueError: if it does not fit; nothing has changed then.
         """
-        self.engine.state.load(state_dict)
+        self.engine.state.load(from_npz(state_dict))
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
         """This rank's state, from one that a group of another size or layout has saved. Collective.

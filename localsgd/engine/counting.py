@@ -42,7 +42,7 @@ class Ledger:
 
     def __init__(self, levels: int, *, nested: bool = True) -> None:
         """``nested`` is False if the levels have separate parameters."""
-        self._nested = nested
+        self.nested = nested
         self.samples = [None] * levels
         self.settled = [0] * levels
         self.of_step: int | None = None
@@ -124,7 +124,7 @@ class Ledger:
 
     def settle(self, level: int, step: int) -> None:
         """Resets the counts after a round, for this level and those with smaller groups."""
-        for index in range(level, len(self.samples) if self._nested else level + 1):
+        for index in range(level, len(self.samples) if self.nested else level + 1):
             self.samples[index], self.settled[index] = None, step
         self.of_step = None
         if level == 0:
@@ -231,6 +231,10 @@ class Counting:
         ledger = self.ledger
 
         def checked(name: str, saved: Any) -> list[int | None]:
+            levels = len(ledger.settled)
+            if ledger.nested and isinstance(saved, list) and saved and len(saved) != levels:
+                # Of another hierarchy, only the level of all workers has the same meaning.
+                saved = saved[:1] * levels
             if not isinstance(saved, Sequence) or len(saved) != len(ledger.settled):
                 raise ValueError(
                     f"{name} must be a list with one entry for each of {len(ledger.settled)} "

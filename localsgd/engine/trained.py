@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from localsgd.arrays import Arena, Arenas, as_arenas, without
+from localsgd.arrays.groups import groups_in, require_all_workers
 from localsgd.comm import NON_MEMBER
 from localsgd.engine.counting import Counting
 from localsgd.engine.kept_arrays import KeptArrays, Use
@@ -20,7 +21,10 @@ class TrainedParameters:
         included: frozen parameters that stay in the rounds, since a loaded state of an earlier
             version has arrays for them.
         order: the names for which there are arrays, or for which a state was loaded.
+        made_without_comm: the averager's class if it has all workers by default; else None.
     """
+
+    made_without_comm: str | None = None
 
     def __init__(self, counting: Counting, arrays: KeptArrays) -> None:
         self._counting, self._arrays = counting, arrays
@@ -38,7 +42,12 @@ class TrainedParameters:
         arenas, known = as_arenas(params), self.known
         if known is not None and known.whole == arenas and known.frozen == self.frozen:
             return known.arenas
+        self._check_workers(arenas)
         return without(arenas, self.frozen)
+
+    def _check_workers(self, arenas: Sequence[Arena]) -> None:
+        if self.made_without_comm is not None:
+            require_all_workers(groups_in(arenas), self._counting.comm, self.made_without_comm)
 
     def are(self, params: Arenas, frozen: Collection[str] = ()) -> bool:
         """Whether training has begun with exactly these parameters."""
@@ -59,6 +68,7 @@ class TrainedParameters:
         """As ``ModelAverager.begin``."""
         if self._counting.comm is not NON_MEMBER:
             parameters, arrays = Parameters(as_arenas(params), self.frozen), self._arrays
+            self._check_workers(parameters.whole)
             if arrays.merges is not None and self.known is None:
                 arrays.merges.check_parameters(parameters.whole)
             if arrays.begun:

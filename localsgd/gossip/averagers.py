@@ -18,7 +18,7 @@ import numpy as np
 
 from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
 from localsgd.averagers import checked_codec, require_carried
-from localsgd.checks import agreed_among, checked_number, workers_of
+from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
 from localsgd.comm.codecs import Codec, keyed_at
@@ -68,7 +68,7 @@ class Gossip(ModelAverager):
                 columns do not sum to 1; for ``PushSumAverager``, only columns must.
             MismatchError: on every rank, if they differ.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
 
         def prepare() -> Graph:
             if not isinstance(graph, Graph):
@@ -293,7 +293,7 @@ class NoLoCoAverager(Gossip):
             pull: the factor for the distance to the pair's mean slow weights, at least 0.
             seed: for the choice of pairs.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
 
         def prepare() -> tuple[float, float, float]:
             return (
@@ -366,7 +366,7 @@ class ChocoAverager(Gossip):
             gamma: above 0 and at most 1; use a smaller one for stronger compression. The paper has
                 0.04 for the top 1 % and 0.34 for 16 levels.
         """
-        comm = workers_of(comm)
+        comm = self._workers_of(comm)
 
         def prepare() -> list[str]:
             checked_codec(codec)

@@ -25,6 +25,7 @@ from typing import Literal
 import numpy as np
 
 from localsgd.arrays import Arena, Subset
+from localsgd.arrays.groups import groups_in, require_all_workers
 from localsgd.checks import agreed_among, as_plain, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, Codec, NoWeight, Traffic
 from localsgd.comm.codecs.levels import Levels
@@ -73,6 +74,7 @@ class GradientStage:
             MismatchError: on every rank, if options differ or another rank's are invalid.
         """
         self.comm = workers_of(comm)
+        self._has_default_comm = comm is None
         max_own_norm, max_norm = as_plain((max_own_norm, max_norm))
 
         def prepare() -> list[str]:
@@ -135,6 +137,8 @@ class GradientStage:
             MismatchError: on every rank of the group, if steps differ, or only some record samples.
             RankFailure: if a worker has died.
         """
+        if self._has_default_comm and averager.comm is not self.comm:
+            require_all_workers(groups_in(arenas), self.comm, "GradientStage")
         group = self.group_due(averager)
         if trained is None:
             trained = [Subset(arena, arena.names) for arena in arenas]

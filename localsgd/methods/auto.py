@@ -7,10 +7,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
+from localsgd.arrays.groups import workers_for
 from localsgd.auto import AutoAverager, SecondMoments, Setting
 from localsgd.auto.inner import trainee_of, value_bytes_of
 from localsgd.auto.tested import untested_among
-from localsgd.checks import refuse_options, workers_of
+from localsgd.checks import refuse_options
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.engine import Guard
 from localsgd.gradients import GradientStage
@@ -97,7 +98,7 @@ class AutoSGD(FrontDoor):
             )
         inner = as_one(optim)
         comm = options.pop("comm", None)
-        comm = workers_of(inner.arenas[0].comm if comm is None and inner.arenas else comm)
+        comm = workers_for(inner.arenas, comm)
         levels = has_levels(comm, options)
         stage = GradientStage("host" if levels else "none", comm)
         recipe = automatic(

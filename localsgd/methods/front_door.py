@@ -7,7 +7,8 @@ from functools import partial
 from typing import Any, ClassVar, TypeAlias, TypedDict
 
 from localsgd.arrays import Buffers
-from localsgd.checks import agreed_among, agreed_at_once, refuse_options, workers_of
+from localsgd.arrays.groups import workers_for
+from localsgd.checks import agreed_among, agreed_at_once, refuse_options
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 from localsgd.elastic import Survival
@@ -83,7 +84,7 @@ class FrontDoor(PostLocalSGDOptimizer):
         rounds = round_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
         rounds.update(compress=compress, error_feedback=error_feedback, guard=guard)
         inner = as_one(optim)
-        comm = workers_of(inner.arenas[0].comm if comm is None and inner.arenas else comm)
+        comm = workers_for(inner.arenas, comm)
         if warmup_steps and synchronous_steps:
             raise TypeError("pass warmup_steps or synchronous_steps, got both")
         if warmup_steps and gradients is None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.checks import agreed_among, checked_number
+from localsgd.checks import agreed_among, checked_number, from_npz
 from localsgd.comm.contract import Array, Communicator
 from localsgd.engine import Guard, ModelAverager
 from localsgd.methods.control_variates import Controlled, check_plain
@@ -92,6 +92,7 @@ class ControlledArrays(Controlled):
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        state_dict = from_npz(state_dict)
         saved = current_entry(state_dict, _CONTROL).get(_CONTROL)
         if saved is None and "averager" not in state_dict:
             # The state dict of a plain optimizer.

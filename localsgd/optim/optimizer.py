@@ -24,7 +24,7 @@ from weakref import ref
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.checks import agreed
+from localsgd.checks import agreed, from_npz
 from localsgd.comm.compiled import LARGE_BYTES
 from localsgd.comm.contract import Array
 from localsgd.optim.param_groups import (
@@ -252,6 +252,7 @@ class Optimizer(ABC):
             TypeError, ValueError: naming the first parameter or group that does not fit; then
                 nothing has changed.
         """
+        state_dict = from_npz(state_dict)
         views = {name: memory.arena[name] for name, memory in self._memory.items()}
         own = self.param_groups
         if strict and _given_in(state_dict) == self._given:

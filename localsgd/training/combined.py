@@ -116,9 +116,21 @@ def as_one(optim: Any) -> InnerOptimizer:
     is_list = isinstance(optim, list | tuple)
     for each in optim if is_list else [optim]:
         if not isinstance(each, InnerOptimizer):
-            raise TypeError(f"optim must be an optimizer of localsgd.optim, got {each!r}")
+            raise TypeError(_why_no_optimizer(each))
     made: InnerOptimizer = CombinedArrays(optim) if is_list else optim
     return made
+
+
+def _why_no_optimizer(given: object) -> str:
+    rule = "optim must be an optimizer of localsgd.optim"
+    kind = type(given)
+    if any(base.__module__.startswith("torch.optim") for base in kind.__mro__):
+        return f"{rule}, got torch's {kind.__name__}: import this class from localsgd.torch"
+    if not hasattr(given, "step"):
+        return f"{rule}, got {given!r}"
+    members = [name for name in vars(InnerOptimizer) if not name.startswith("_")]
+    missing = ", ".join(name for name in members if getattr(given, name, None) is None)
+    return f"{rule} or have the same members, got a {kind.__name__} without {missing}"
 
 
 def optimizers_in(optim: Any) -> Sequence[Any]:

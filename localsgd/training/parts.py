@@ -9,7 +9,8 @@ from functools import partial
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from localsgd.arrays import Arena, Subset
-from localsgd.checks import agreed_among, caller_level, checked_count
+from localsgd.checks import agreed_beside, caller_level, checked_count
+from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
 from localsgd.resizing import Resizing, SavedStates
 
@@ -174,12 +175,22 @@ def load_together(
         loaded.set_result(prepare())
     except Exception as error:
         loaded.set_exception(error)
-    try:
-        hold(
-            lambda: agreed_among(
-                comm, "state dicts", loaded.result, lambda n: [f"step {n}"] * meets
-            )
+
+    def compare() -> object:
+        if comm is NON_MEMBER:
+            return loaded.result()
+        return agreed_beside(
+            comm,
+            "state dicts",
+            loaded.result,
+            lambda step: [f"step {step}"] * meets,
+            lambda _: (),
+            by_part=False,
+            label="load_state_dict(), which all ranks must call",
         )
+
+    try:
+        hold(compare)
     except BaseException:
         for put_back in reversed(undo):
             put_back()

@@ -333,7 +333,7 @@ def companions(
         if gradients is not None and gradients.comm is not comm:
             raise ValueError(
                 "gradients must be averaged among the averager's workers, got "
-                f"{gradients.comm!r} and {comm!r}"
+                f"{gradients.comm!r} and {comm!r}: pass comm=averager.comm to GradientStage"
             )
         if gradients is not None and gradients.after == "host" and not averager.meets:
             raise ValueError(

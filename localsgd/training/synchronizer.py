@@ -152,6 +152,7 @@ class Synchronizer:
             return
         core = self.core_for("survival")
         due, of_all = core.is_due() or not self.averager.begun, core.next_group() is core.comm
+        due |= core.warmup_check.is_due(core.step + 1)
         average = partial(self.averager.average_parameters, *self._arguments())
         self._after_round(self.hold(average, due=due))
         if of_all:

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays import Buffers
-from localsgd.checks import checked_count
+from localsgd.checks import checked_count, from_npz
 from localsgd.comm import NON_MEMBER, Communicator, Traffic
 from localsgd.engine import Companion
 from localsgd.gradients import GradientStage, divide
@@ -78,7 +78,8 @@ class PostLocalSGDOptimizer:
             optim: takes the local steps; or a list of optimizers with different parameters.
             averager: averages after them. Options need one of ``localsgd.averagers``.
             gradients: averages gradients before a step, until the averager's warm-up ends or
-                longer. It must have the averager's workers.
+                longer. It must have the averager's workers. Without it, rank 0 warns if workers
+                drift apart in the warm-up.
             state: what each round and flush does to the optimizer's state. "local" keeps each
                 worker's, "mean" averages it (and continues with the largest step count), "reset"
                 clears it. A dictionary has a schedule for each entry that is averaged, as in
@@ -102,6 +103,8 @@ class PostLocalSGDOptimizer:
         has_options = any(option is not None for option in (gradients, buffers, rate))
         if has_options or state != "local" or sync.core is not None:
             core = sync.core_for("options")
+            if gradients is not None:
+                core.warmup_check.is_needed = False
             *others, last = optimizers_in(optim)
             along = [
                 it for each in others for it in companions(core, each, state, None, None, None)
@@ -321,7 +324,8 @@ class PostLocalSGDOptimizer:
         core, buffers = self._sync.core, {} if self.buffers is None else {"buffers": self.buffers}
         comm = NON_MEMBER if core is None else core.comm
         hold = partial(self._sync.hold, due=comm is not NON_MEMBER)
-        load_together(comm, state_dict, self.averager, {"": self.optim, **buffers}, hold)
+        state = from_npz(state_dict, keeps_arrays=True)
+        load_together(comm, state, self.averager, {"": self.optim, **buffers}, hold)
 
     def __repr__(self) -> str:
         return (

@@ -9,11 +9,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
+from click.testing import CliRunner
 
 import localsgd
 from cli.jobs import COMMAND, invoke, run
-from localsgd.cli.wrapping import settings_in
+from localsgd.cli.wrapping import OPTIONS, settings_in
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
 
@@ -119,7 +121,7 @@ def test_the_line_of_autosgd_is_read_as_its_settings():
         (["wrap", "--settings", "{**{}}", "true"], "must be a dict of settings"),
         (["wrap", "--settings", "\u201c{}\u201d", "true"], "invalid character"),
         (["wrap", "--settings", "[", "true"], "must be a dict of settings"),
-        (["wrap", "--settings", "dict(period=8)", "true"], "a setting must be a dict with keys"),
+        (["wrap", "--settings", "{0: 8}", "true"], "a setting must be a dict with keys"),
         (["wrap", "--settings", "{-1: {}}", "true"], "every step must be at least 0"),
         (["wrap", "--settings", "{0: dict(period=8, bits=3)}", "true"], "bits must be 8, 4, 2, 1"),
         (["wrap", "--waiting", "1", "true"], "'--waiting': it must be"),
@@ -131,3 +133,20 @@ def test_the_line_of_autosgd_is_read_as_its_settings():
 def test_wrong_usage_is_refused_in_one_line(words, message):
     code, said = invoke(*words)
     assert code in (2, 127) and message in said and said.count("\n") == 1, said
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("{8: dict(period=16), 8: dict(bits=4)}", "got 8 twice"),
+        ("{8: {}, '8': {}}", "got 8 twice"),
+        ("{8: dict(period=16, period=4)}", "got 'period' twice"),
+        ("dict(period=16)", "put the step"),
+        pytest.param("{0: dict(period=8, lr_factor=" + "9" * 400 + ")}", "finite", id="huge"),
+        pytest.param("{0: dict(x='" + "a" * 100_000 + "')}", "with keys of", id="long"),
+    ],
+)
+def test_mistyped_settings_get_a_short_error(text, cause):
+    result = CliRunner().invoke(click.Command("wrap", params=[*OPTIONS]), ["--settings", text])
+    assert result.exit_code == 2
+    assert cause in result.output and len(result.output) < 1000

@@ -46,6 +46,7 @@ from localsgd.torch.averagers.distributed_states import follow_saved_keys, mixes
 from localsgd.torch.averagers.earlier_states import leave_out_frozen, may_include_frozen
 from localsgd.torch.averagers.selecting import Params, params_in, tensors_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
+from localsgd.torch.comm.communicators import as_torch_world
 from localsgd.torch.device import host_access, may_link, to_device
 
 # Averagers whose rounds only replace the parameters by their mean.
@@ -66,7 +67,10 @@ class ModelAverager(ABC):
 
     def __init__(self, process_group: ProcessGroup = None) -> None:
         """Collective when a process group is used for the first time."""
-        self.process_group = communicator(None) if process_group is None else process_group
+        if process_group is None:
+            comm = communicator(None)
+            process_group = as_torch_world(comm) or comm
+        self.process_group = process_group
         self.step = 0
 
     @abstractmethod
@@ -139,6 +143,8 @@ class CoreAverager(ModelAverager):
             ValueError: if this averager's outer steps need the host.
         """
         self._averager = averager
+        # Digests would wait for a GPU; the optimizer looks for DDP instead.
+        averager.warmup_check.is_needed = False
         self._outer_on_device = checked_flag("outer_on_device", outer_on_device)
         if self._outer_on_device and not _steps_by_formula(averager):
             raise ValueError(
@@ -181,8 +187,34 @@ class CoreAverager(ModelAverager):
 
     @property
     def process_group(self) -> Any:
-        """The workers, as passed to the constructor; by default the communicator of all."""
-        return self.averager.comm if self._process_group is None else self._process_group
+        """The workers, as passed to the constructor. Setting it is collective among the new ones.
+
+        By default it is torch's default group if the program has started that, and else ``comm``.
+        """
+        if self._process_group is not None:
+            return self._process_group
+        return as_torch_world(self.comm) or self.comm
+
+    @process_group.setter
+    def process_group(self, process_group: ProcessGroup) -> None:
+        if not self._arguments:
+            raise AttributeError(f"the workers of {self.averager!r} cannot be set: make a new one")
+        comm = communicator(process_group)
+        if comm is not self.comm:
+            self._change_workers(comm)
+        self._process_group = process_group
+
+    def _change_workers(self, comm: Communicator) -> None:
+        averager = self.averager
+        kept = {
+            name: getattr(averager, name) for name in ("step", "rounds", "traffic", "observers")
+        }
+        # In place, since optimizers and gradient stages refer to it.
+        type(averager).__init__(averager, comm=comm, **self._arguments)
+        averager.warmup_check.is_needed = False
+        for name, value in kept.items():
+            setattr(averager, name, value)
+        self.progress = None, None, (), None
 
     @property
     def step(self) -> int:

@@ -6,16 +6,21 @@ Source: torch.distributed.algorithms.model_averaging (PyTorch 2.13): names, argu
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
+import torch.distributed as dist
 from torch.distributed.algorithms.model_averaging import averagers, hierarchical_model_averager
 
 from localsgd import averagers as core
 from localsgd.averagers import GroupSize
 from localsgd.comm import Communicator
+from localsgd.engine import Companion
 from localsgd.schedules import post_local
 from localsgd.torch.averagers.adapting import CoreAverager
+from localsgd.torch.averagers.selecting import Params
 from localsgd.torch.comm import ProcessGroup, communicator, either
+from localsgd.torch.comm.communicators import as_torch_world
 
 
 @averagers.PeriodicModelAverager.register
@@ -87,6 +92,10 @@ class HierarchicalModelAverager(CoreAverager):
     torch, steps count from 0, and nothing is averaged during the warm-up.
     """
 
+    # The groups that the program sees and may change, and those that rounds have followed so far.
+    _groups: OrderedDict[int, Any] | None = None
+    _followed: Mapping[int, Any] = {}
+
     def __init__(
         self,
         period_group_size_dict: Mapping[int, GroupSize] | None = None,
@@ -116,11 +125,36 @@ class HierarchicalModelAverager(CoreAverager):
         self._process_group = process_group
         sizes = dict(period_group_size_dict or {})
         self._arguments = {"period_group_size_dict": sizes, "warmup_steps": warmup_steps}
+        self._make_torch_groups()
+
+    def _make_torch_groups(self) -> None:
+        """Collective, so it cannot wait until some rank reads the groups."""
+        world = as_torch_world(self.comm)
+        if world is None or world is not self.process_group:
+            return
+        self._groups = OrderedDict()
+        for period, size in self.period_group_size_dict.items():
+            if self._levels.groups[period].size == self.comm.size:
+                self._groups[period] = world
+                continue
+            blocks: Sequence[Sequence[int]] = self.comm.topology.hosts
+            if isinstance(size, int):
+                blocks = [range(first, first + size) for first in range(0, self.comm.size, size)]
+            for ranks in blocks:
+                group = dist.new_group([*ranks])
+                if self.comm.rank in ranks:
+                    self._groups[period] = group
+        self._followed = dict(self._groups)
 
     @property
     def warmup_steps(self) -> int:
-        """Steps before the first round."""
+        """Steps before the first round; may be set."""
         return int(self._arguments["warmup_steps"])
+
+    @warmup_steps.setter
+    def warmup_steps(self, value: int) -> None:
+        self._levels.warmup_steps = value
+        self._arguments = {**self._arguments, "warmup_steps": value}
 
     @property
     def period_group_size_dict(self) -> dict[int, GroupSize]:
@@ -128,9 +162,33 @@ class HierarchicalModelAverager(CoreAverager):
         return self._levels.period_group_size_dict
 
     @property
-    def period_process_group_dict(self) -> OrderedDict[int, Communicator]:
-        """This rank's group at every level, the smallest first."""
-        return OrderedDict(self._levels.groups)
+    def period_process_group_dict(self) -> OrderedDict[int, Any]:
+        """This rank's group at every level, the smallest first; all ranks may set other groups.
+
+        They are groups of torch if ``process_group`` is its default group, and else communicators.
+        """
+        return OrderedDict(self._levels.groups) if self._groups is None else self._groups
+
+    @period_process_group_dict.setter
+    def period_process_group_dict(self, groups: OrderedDict[int, Any]) -> None:
+        self._groups = groups
+
+    def _change_workers(self, comm: Communicator) -> None:
+        super()._change_workers(comm)
+        self._groups = None
+
+    def _count_step(self, params: Params, along: Sequence[Companion], *, sits_out: bool) -> bool:
+        if self._groups is not None and self._groups != self._followed:
+            periods = [*self.period_group_size_dict]
+            if self._groups.keys() != {*periods}:
+                raise ValueError(
+                    f"period_process_group_dict must keep the periods {periods}, got "
+                    f"{[*self._groups]}: make a new averager for others"
+                )
+            levels = [communicator(self._groups[period]) for period in reversed(periods)]
+            self._levels.engine.counting.levels = levels
+            self._followed = dict(self._groups)
+        return super()._count_step(params, along, sits_out=sits_out)
 
     @property
     def _levels(self) -> core.HierarchicalModelAverager:

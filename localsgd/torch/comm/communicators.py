@@ -85,6 +85,16 @@ def communicator(process_group: ProcessGroup) -> Communicator:
     return workers_of(world() if process_group is None else cast(Communicator, process_group))
 
 
+def as_torch_world(comm: Communicator) -> dist.ProcessGroup | None:
+    """torch's default group, if the program has started it with these workers; else None."""
+    if current_group() is not None or not (dist.is_available() and dist.is_initialized()):
+        return None
+    group = dist.group.WORLD
+    if group is None or group in _STARTED or group in _INHERITED:
+        return None
+    return group if (group.rank(), group.size()) == (comm.rank, comm.size) else None
+
+
 def either(comm: ProcessGroup, process_group: ProcessGroup) -> ProcessGroup:
     """The argument that was given; raises TypeError if both were."""
     if comm is not None and process_group is not None:

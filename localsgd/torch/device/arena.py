@@ -52,6 +52,10 @@ class TensorArena(Arena):
         fetch(self._own, to_change=True)
         return self._flat
 
+    @flat.setter
+    def flat(self, values: ArrayLike) -> None:
+        self.flat[...] = values
+
     def read(self) -> Array:
         fetch(self._model)
         return self._flat

@@ -78,6 +78,13 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
             # Lightning takes the state before it starts its ranks and chooses their backend.
             self._check()
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        """As in torch, the groups may be changed on all ranks between two passes."""
+        names = "process_group", "subgroup", "post_local_gradient_allreduce"
+        if name in names and value is not getattr(self, name, value):
+            self._groups = None
+        super().__setattr__(name, value)
+
     def connect(self) -> None:
         """Makes the groups if needed, as at the first use after unpickling. Collective.
 

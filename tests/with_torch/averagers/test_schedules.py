@@ -120,7 +120,7 @@ def test_a_hierarchy_shows_its_groups_and_values() -> None:
             param = parameter(float(rank))
             averager.average_parameters([param])
             values.append(param[0].item())
-        return list(groups), [group.size for group in groups.values()], averager.step, values
+        return list(groups), [group.size() for group in groups.values()], averager.step, values
 
     pairs = [0.5, 0.5, 2.5, 2.5]
     for rank, (periods, sizes, step, values) in enumerate(run_ranks(4, body)):

@@ -1,0 +1,53 @@
+"""The workers to which arrays belong, for everything that gets arenas but no ``comm``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from localsgd.arrays.arena import Arena, NamedViews
+from localsgd.checks import workers_of
+from localsgd.comm.contract import Communicator
+from localsgd.comm.transports.threads import SoloTransport
+
+
+def groups_in(params: object) -> list[Communicator]:
+    """The groups of all arenas, gradients and buffers in ``params``, except those of ``solo()``."""
+    if isinstance(params, NamedViews):
+        comm = params.owners
+        is_private = isinstance(getattr(comm, "transport", None), SoloTransport)
+        return [] if comm is None or is_private else [comm]
+    if isinstance(params, Mapping):
+        params = [*params.values()]
+    if isinstance(params, list | tuple):
+        return [group for entry in params for group in groups_in(entry)]
+    return []
+
+
+def common_group(params: object) -> Communicator | None:
+    """The one group in ``params``, or None; raises ValueError if there are different ones."""
+    groups = groups_in(params)
+    for group in groups[1:]:
+        if [*group.started_as] != [*groups[0].started_as]:
+            raise ValueError(
+                f"the arenas belong to different workers, {groups[0]!r} and {group!r}: say by "
+                "comm= which of them average"
+            )
+    return next(iter(groups), None)
+
+
+def workers_for(arenas: Sequence[Arena], comm: Communicator | None) -> Communicator:
+    """The group that a method was given, or else that of its arenas."""
+    if comm is None and arenas:
+        comm = common_group(arenas) or arenas[0].comm
+    return workers_of(comm)
+
+
+def require_all_workers(groups: Sequence[Communicator], world: Communicator, user: str) -> None:
+    """Raises ValueError if an object that took ``world`` by default would mix smaller groups."""
+    for group in groups:
+        if len(group.started_as) < len(world.started_as):
+            raise ValueError(
+                f"the Arena belongs to {group.size} of the {world.size} workers, but {user} was "
+                "made without comm=, so it has all of them: pass comm=params.comm to stay among "
+                "the arena's workers, or comm=world() to include all"
+            )
