@@ -97,11 +97,12 @@ class Levels:
 
     def decode_sum(self, records: Sequence[Array], shares: Sequence[float], matrix: Array) -> None:
         """Sets a contiguous matrix to ``Σ share · decoded record``, added in order in float32."""
-        add = loops.decoder() if _is_compiled(matrix) else _add_decoded
+        is_compiled = _is_compiled(matrix)
+        add = loops.decoder() if is_compiled else _add_decoded
         total = matrix if matrix.dtype == np.float32 else np.empty(matrix.shape, np.float32)
         with np.errstate(all="ignore"):
             terms = [
-                self._rows(record, share, matrix)
+                self._rows(record, share, matrix, is_compiled)
                 for record, share in zip(records, shares, strict=True)
             ]
             for index in range(0, len(terms), 2):
@@ -110,11 +111,10 @@ class Levels:
             if total is not matrix:
                 matrix[...] = total
 
-    def _rows(self, record: Array, share: float, matrix: Array) -> Rows:
+    def _rows(self, record: Array, share: float, matrix: Array, is_compiled: bool) -> Rows:
         signed, columns, codes = self._arrays(record, matrix)
-        middles = np.where(signed >> 15, self.tops[1], self.tops[0]).astype(np.float32) / 2
-        factors = ((signed & 0x7FFF).astype(np.int32) << 16).view(np.float32)
-        return codes, middles, factors * np.float32(share), _sizes_of(columns)
+        read = loops.scales_reader() if is_compiled else _scales
+        return codes, *read(signed, columns, float(share), self.tops)
 
     def _arrays(self, record: Array, matrix: Array) -> tuple[Array, Array, Array]:
         factors, columns, codes = self.fields(record, *matrix.shape)
@@ -131,7 +131,7 @@ def _rehearse() -> None:
     matrix = np.zeros((2, 4), np.float32)
     record = np.zeros(codec.record_bytes(2, 4), np.uint8)
     loops.encoder()(matrix, *codec._arrays(record, matrix), codec.bits)
-    rows = codec._rows(record, 1.0, matrix)
+    rows = codec._rows(record, 1.0, matrix, is_compiled=True)
     loops.decoder()(matrix, rows, rows, codec.bits, True, True)
 
 
@@ -198,6 +198,14 @@ def _seed_of(matrix: Array) -> int:
     """A hash of the mantissas, which a ``GradScaler`` does not change."""
     checksums = (matrix.view(np.int32) & MANTISSA).sum(1, np.int32)
     return int(hashed(checksums + np.arange(len(matrix), dtype=np.int32)).sum(dtype=np.int32))
+
+
+def _scales(
+    signed: Array, columns: Array, share: float, tops: tuple[float, float]
+) -> tuple[Array, Array, Array]:
+    middles = np.where(signed >> 15, tops[1], tops[0]).astype(np.float32) / 2
+    factors = ((signed & 0x7FFF).astype(np.int32) << 16).view(np.float32)
+    return middles, factors * np.float32(share), _sizes_of(columns)
 
 
 def _add_decoded(

@@ -77,11 +77,12 @@ def _matrix_measurer() -> Callable[..., int]:
         seed = 0
         for i in range(height):
             magnitudes = 0.0
-            checksum = np.int32(i)
             for j in range(width):
                 magnitudes = add(magnitudes, np.float64(abs(matrix[i, j])))
-                checksum = np.int32(checksum + (np.float32(matrix[i, j]).view(np.int32) & MANTISSA))
-            seed += mix(np.int64(checksum))
+            checksum = i
+            for j in range(width):
+                checksum += np.float32(matrix[i, j]).view(np.int32) & MANTISSA
+            seed += mix(checksum)
             size = rounded(magnitudes * (1 / width)) + TINY
             sizes[i] = size if size < np.inf else np.nan
             total += sizes[i]
@@ -193,6 +194,25 @@ def encoder() -> Callable[..., None]:
             pack(wide, codes, i, bits)
 
     return compiled_once(encode)
+
+
+def _scales(
+    signed: Array, columns: Array, share: float, tops: tuple[float, float]
+) -> tuple[Array, Array, Array]:
+    middles = np.empty(signed.size, np.float32)
+    factors = np.empty(signed.size, np.float32)
+    sizes = np.empty(columns.size, np.float32)
+    for i in range(signed.size):
+        middles[i] = (tops[1] if signed[i] >> 15 else tops[0]) / 2
+        factors[i] = np.int32((signed[i] & 0x7FFF) << 16).view(np.float32) * np.float32(share)
+    for j in range(columns.size):
+        size = np.int32((columns[j] << COLUMN_SHIFT) + COLUMN_BIAS).view(np.float32)
+        sizes[j] = size if columns[j] else _ZERO
+    return middles, factors, sizes
+
+
+def scales_reader() -> Callable[..., tuple[Array, Array, Array]]:
+    return compiled_once(_scales)
 
 
 def _add_decoded(
