@@ -243,9 +243,10 @@ class AutoAverager(ModelAverager):
         if not self.uneven:
             self._check_workers(arenas, step)
         if wanted is None or wanted == plan.setting:
-            timed = nullcontext() if chooser is None else chooser.around(self.engine.rounds)
-            with self.stopwatch.waiting(), timed:
+            with self.stopwatch.waiting():
                 self._rule.synchronize(arenas, "round", step, group, along)
+            if chooser is not None:
+                chooser.after_rounds()
         else:
             with self.stopwatch.paused():
                 self.switch.to(wanted, step, arenas, along)
@@ -290,7 +291,7 @@ class AutoAverager(ModelAverager):
 
     def _resume(self) -> None:
         if self.plan.chooser is not None:
-            self.plan.chooser.resume(self.step)
+            self.plan.chooser.resume(self.step, self.plan.setting)
 
     def start_period(self) -> None:
         if self.switch.load_given(self.step):

@@ -1,51 +1,33 @@
-"""``Chooser``: holds the meetings in which workers measure, and says when the setting changes.
+"""``Chooser``: holds the reviews in which workers compare their times, and probes the link.
 
-``measuring.py`` finds the costs, and ``stages.py`` decides by them. A measurement changes no
-parameter; a run therefore depends only on the settings and their steps.
-
-Every few seconds the workers compare their pace and the times of their rounds. That takes one small
-message, which follows a round in the background. If the pace has changed or rounds are late, and
-otherwise about twice a minute, they time some steps and review the setting, with probes of the link
-if needed. They can only agree on steps, so each meeting turns seconds into steps again.
+``table.py`` decides by what it finds. A measurement changes no parameter; a run therefore depends
+only on the settings and their steps.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, astuple, replace
+import zlib
+from collections.abc import Callable, Sequence
+from dataclasses import astuple, replace
 from typing import Any
 
 from localsgd.arrays import Arena
-from localsgd.auto.local_numbers import caution
-from localsgd.auto.measuring import CLEAR_S, ENOUGH_STEPS, Meter, Times
-from localsgd.auto.meetings import LABEL, MOST_STEPS, TIMED_S, Clock, Message, timed_steps
+from localsgd.auto.choice import Choice
+from localsgd.auto.local_numbers import SHORTEST_PERIOD
+from localsgd.auto.meetings import LABEL, Message
 from localsgd.auto.probes import Prober, Size
-from localsgd.auto.reasons import comparison
+from localsgd.auto.reasons import Reasons
 from localsgd.auto.resources import Memory, Room
-from localsgd.auto.round_times import RoundTimes, steps_until_timed
-from localsgd.auto.rule import (
-    Costs,
-    Trainee,
-    best_gradients,
-    best_local,
-    choose,
-    excess_s,
-    rounds_s,
-    slow_link,
-    wait_s,
-)
+from localsgd.auto.rule import Costs, Trainee, best_local, slow_link
 from localsgd.auto.setting import Setting, can_continue
-from localsgd.auto.siblings import Siblings
-from localsgd.auto.slow_worker import SLOW, SlowWorker
-from localsgd.auto.stages import DOUBT_S, FIRST_MARGIN, Findings, Stage, alternatives, decide
+from localsgd.auto.siblings import Registration, Siblings
 from localsgd.auto.stopwatch import Stopwatch
+from localsgd.auto.table import EXACT, Forecast, keeps_exact, next_setting
+from localsgd.auto.timing import Timing, summary
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
-from localsgd.comm.log import log
-from localsgd.comm.units import seconds_in_words
-from localsgd.engine.rounds import Rounds
+from localsgd.data.feed import own_feed
 from localsgd.store import Entries, Value, count
 
 SLOW_LINK = "LOCALSGD_SLOW_LINK"
@@ -54,20 +36,8 @@ SLOW_LINK = "LOCALSGD_SLOW_LINK"
 # step so far. That may be only its forward pass, a third of it.
 _HOPELESS_S = 0.1
 _HOPELESS_STEPS = 4
-# A first guess is corrected by only the last steps, since the first ones are slow.
-_LAPS_OF_GUESS = 12
-# A trial ignores its first steps, in which DDP arranges its buckets and memory is new.
-_UNTIMED_STEPS = 2
-# Reviews are this far apart, or so far that probes take a hundredth of the time.
-_INTERVAL_S = 30.0
-_INTERVAL_IN_PROBES = 100
-# A state has a stage as its entries "chosen" and "provisional", and a doubt in its clock.
-_SAVED_STAGES = {
-    (False, False): Stage.MEASURING,
-    (False, True): Stage.FIRST_GUESS,
-    (True, True): Stage.CHECKING,
-    (True, False): Stage.SETTLED,
-}
+# The pace does not show a faster link, so it is probed this often, or for 1 % of the time.
+_PROBE_INTERVAL_S = 30.0
 
 
 def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None:
@@ -82,17 +52,12 @@ def rehearsal(trainee: Trainee, comm: Communicator) -> dict[int, Setting] | None
     return {0: best_local(slow_link(trainee), trainee, 0.1)}
 
 
-def _steps_of_guess(guess: Setting) -> int:
-    """Until its rounds are timed, too, unless a guess that is far off would last long then."""
-    steps = steps_until_timed(guess)
-    return steps if ENOUGH_STEPS < steps <= MOST_STEPS else ENOUGH_STEPS
-
-
 class Chooser:
-    """Chooses in the first steps, and again if the setting stays unsuitable.
+    """Tries settings in the first steps, and again if the job has changed.
 
     Attributes:
         next_review: the step after which the workers compare their times.
+        has_chosen: whether timed steps have ever led to a setting.
         guesses_gradients: whether a first guess must not be local, since the safeguards need to see
             a step of the optimizer first.
     """
@@ -102,85 +67,71 @@ class Chooser:
     ) -> None:
         self._comm = comm
         self._stopwatch = stopwatch
-        self._value_bytes = trainee.value_bytes
+        self._trainee = trainee
         self._waiting = waiting
-        self.meter = Meter(comm, stopwatch, trainee, waiting)
-        self.stage = Stage.MEASURING
+        self._reasons = Reasons(comm)
+        self._registration = Registration(comm, trainee.inner)
+        self.prober = Prober(comm)
         self.next_review = 2
+        self.has_chosen = False
         self.guesses_gradients = False
-        self._has_fallen_back = False
-        self._last_findings: Findings | None = None
-        # The last step that a review ignores.
-        self._untimed_step = 0
-        self._clock = Clock()
+        # All ranks have the same.
+        self.choice = Choice()
+        self._workers = comm.size
+        self._siblings = Siblings()
+        self._size = Size.of(())
+        self._link: Costs | None = None
+        self._costs_at_choice: Costs | None = None
+        self._until_probe_s = _PROBE_INTERVAL_S
+        self._last_review = 0
+        self._last_untimed = 0
         self._message: Message | None = None
-        self._slow_worker = SlowWorker()
-        self._warned: set[str] = set()
-        self._size: Size | None = None
+        # For the first guess: the model, and when the current step began, if it is one of the first
+        # two of this process.
         self._arenas: Sequence[Arena] = ()
-        # When the current step began, if it is one of the first two of this process.
         self._began_s: float | None = comm.now() - comm.traffic.seconds
         self._looks_again = True
         self._step_factor = 1.0
-
-    @property
-    def prober(self) -> Prober:
-        return self.meter.prober
-
-    @property
-    def has_chosen(self) -> bool:
-        """Whether the setting comes from timed steps."""
-        return self.stage not in (Stage.MEASURING, Stage.FIRST_GUESS)
-
-    @has_chosen.setter
-    def has_chosen(self, saved: bool) -> None:
-        self.stage = _SAVED_STAGES[bool(saved), self.is_provisional]
-
-    @property
-    def is_provisional(self) -> bool:
-        """Whether the next review may correct the setting at once."""
-        return self.stage in (Stage.FIRST_GUESS, Stage.CHECKING)
-
-    @is_provisional.setter
-    def is_provisional(self, saved: bool) -> None:
-        self.stage = _SAVED_STAGES[self.has_chosen, bool(saved)]
 
     def expect(self, arenas: Sequence[Arena]) -> None:
         """Shows the model before training has begun."""
         self._arenas = arenas
         self._size = Size.of(arenas)
-        self.meter.registration.nbytes = self._size.nbytes
+        self._registration.nbytes = self._size.nbytes
         self.prober.is_divided = Room.of(arenas).is_divided
 
-    def follow(self, setting: Setting) -> None:
-        """Call it when the rounds of a setting begin."""
-        self.meter.round_times = RoundTimes(setting, is_simulated=self._comm.simulated)
+    def follow(self, step: int, setting: Setting) -> None:
+        """Begins the trial of the setting that holds after this step."""
+        self.choice = Choice(self.choice.table)
+        self._time_from(step, setting)
 
-    @contextmanager
-    def around(self, rounds: Rounds) -> Iterator[None]:
-        """A block with the rounds after a step, which are timed, and which a message may follow."""
-        with self.meter.round_times.recording(rounds):
-            yield
-        if self._message is not None:
-            self._message.start(self._comm)
+    def _time_from(self, step: int, setting: Setting) -> None:
+        self._stopwatch.clear(_plain(setting))
+        self._message = None
+        self._last_review = step
+        # In the first two steps, DDP arranges its buckets and memory is new.
+        self._last_untimed = step + (1 if setting.period else 2)
+        self.next_review = step + (SHORTEST_PERIOD if setting.period else 4)
 
     def count(self, step: int) -> None:
-        """Records the end of a step, and times the following one if the next review needs it."""
-        self.meter.end_step(step)
+        """Records the end of a step."""
+        self._stopwatch.stop()
+        self._registration.count_step()
         if self._looks_again:
             self._began_s = self._computed_s()
         else:
             self._began_s = None
             self._arenas = ()
         self._looks_again = False
-        self._stopwatch.start(is_on=self._clock.is_timed)
+        if step >= self._last_untimed:
+            self._stopwatch.start()
 
     # The first guess
 
     @property
     def looks_ahead(self) -> bool:
         """Whether ``look_ahead`` is due, as once in each of the first two steps of a process."""
-        is_known = self._began_s is not None and self._size is not None
+        is_known = self._began_s is not None and bool(self._registration.nbytes)
         return is_known and len(self._comm.topology.hosts) > 1 and not self._comm.growable
 
     def describe_step(self, computed_s: float, *, factor: float = 1.0) -> None:
@@ -194,37 +145,24 @@ class Chooser:
             self._began_s = self._computed_s() - computed_s
         self._step_factor = factor
 
-    def look_ahead(self, step: int) -> Setting | None:
-        """A setting for the step after this one, if exact gradients are hopeless. Collective."""
+    def look_ahead(self) -> Setting | None:
+        """A setting for the current step, if exact gradients are hopeless. Collective."""
         assert self._began_s is not None
-        meter = self.meter
-        own = [self._computed_s() - self._began_s, self._step_factor, self._size, self._siblings()]
+        own = [self._computed_s() - self._began_s, self._step_factor, self._job(self._size)]
         with self._stopwatch.preparing():
-            found = self._comm.collect_ranks(own, label=LABEL)
-            computed, factors, sizes, siblings = zip(*found, strict=True)
-            meter.siblings = Siblings.of(siblings)
+            computed, factors, jobs = zip(*self._comm.collect_ranks(own, label=LABEL), strict=True)
+            self._agree_on(jobs)
             computed_s = max(1e-6, *computed)
-            size = Size(*max(sizes))
-
-            begin_s = self._comm.now()
-            costs = replace(meter.exact_costs(size), step_s=computed_s * min(factors))
-            exact_s = costs.gradients_s(None, size.nbytes / size.values)
+            self._link = self._link or self._probe()
+            exact_s = self._link.gradients_s(None, self._trainee.value_bytes)
             self._looks_again &= exact_s >= _HOPELESS_S
             if exact_s < max(_HOPELESS_S, _HOPELESS_STEPS * computed_s):
                 return None
-
-            meter.costs = meter.with_estimate(costs, size, begin_s)
-            findings = self._findings(meter.costs, size, synchronous=self.guesses_gradients)
-            best = choose(findings.costs, findings.trainee, self._waiting)
-            chosen = self._fitting(best, Setting(), findings, size, self._arenas)
-        if chosen is not None:
-            self.stage = Stage.FIRST_GUESS
-            self._clock = Clock()
-            self._last_findings = findings
-            self.next_review = step + _steps_of_guess(chosen)
-            if chosen.period is None:
-                self._plan_trial(step, chosen, findings)
-        return chosen
+            self.choice = Choice()
+            forecast = self._forecast(computed_s * min(factors), self.guesses_gradients)
+            guess = self._fitting(None, forecast, self._arenas)
+        self._costs_at_choice = forecast.costs
+        return None if guess == EXACT else guess
 
     def end_look(self) -> None:
         """Records that all ranks have completed ``look_ahead`` in this step."""
@@ -235,245 +173,209 @@ class Chooser:
         self._stopwatch.timeline.read()
         return self._comm.computed() - self._comm.traffic.seconds
 
-    # Meetings
+    # Reviews
 
     @property
     def awaits_message(self) -> bool:
-        """Whether the next meeting only reads times that have traveled in the background."""
+        """Whether the next review only reads times that have traveled in the background."""
         return self._message is not None
+
+    def after_rounds(self) -> None:
+        """Lets a waiting message follow the round that has just started."""
+        if self._message is not None:
+            self._message.start(self._comm)
 
     def review(
         self,
         step: int,
         current: Setting,
         arenas: Sequence[Arena],
+        adapt: Callable[[Setting], Setting],
         *,
-        has_round: bool = False,
-        may_fail: bool = False,
-        has_fallen_back: bool = False,
+        has_round: bool,
+        may_fail: bool,
+        has_fallen_back: bool,
     ) -> Setting | None:
-        """The setting from now on; None unless this is the first choice or a change. Collective.
+        """The next setting to try, ``current`` if the choice settles on it, or None. Collective.
 
         Args:
+            adapt: returns the setting that the program can take instead of a wanted one.
             has_round: whether one starts after this step, which a message can follow.
             may_fail: whether workers may be lost.
             has_fallen_back: whether local steps have ended for good.
         """
-        self._has_fallen_back = has_fallen_back
-        message, self._message = self._message, None
-        if message is None:
-            siblings = self._siblings() if self._clock.is_timed else self.meter.siblings
-            most_laps = _LAPS_OF_GUESS if self.stage is Stage.FIRST_GUESS else MOST_STEPS
-            most_laps = min(most_laps, step - self._untimed_step)
-            message = Message(self.meter.own_times(step, arenas, siblings, most_laps))
-            # After a loss, only some workers might have a message that went in the background.
-            if has_round and not (self._clock.is_timed or self._comm.growable or may_fail):
-                costs = self.meter.costs
-                latency = costs.latency_s / costs.step_s if costs else 0.0
-                self._message = message
-                self.next_review = step + 1 + int(2 * latency)
-                return None
-        with self._stopwatch.paused():
-            times = self.meter.times_of(message.of_ranks(self._comm))
-            plain = replace(current, continues=False, equalizes=False)
-            chosen = self._meet(step, plain, times, arenas)
-        self._stopwatch.start(is_on=self._clock.is_timed)
-        if chosen is not None and can_continue(current, chosen) and not may_fail:
-            return replace(chosen, continues=True)
-        return chosen
-
-    def _meet(
-        self, step: int, current: Setting, times: Times, arenas: Sequence[Arena]
-    ) -> Setting | None:
-        """Plans the next meeting, and reviews the setting if steps were timed for that."""
-        self._clock = self._clock.after(times.seconds, times.busy_s, times.steps)
-        is_late = self._are_rounds_late(current, times)
-        if not self._clock.is_timed:
-            clock = replace(self._clock, left_s=0.0) if is_late else self._clock
-            pace_s = times.seconds / times.steps if times.steps else clock.pace_s
-            self._plan(step, clock.at_pace(pace_s), current)
-            return None
-        costs = self._costs(current, times) if times.laps.count else None
-        if costs is None:
-            self.next_review = step + max(1, times.laps.count)
-            return None
-
-        self._stopwatch.clear()
-        are_first_steps = self.is_provisional or not self.has_chosen
-        warning = self._slow_worker.warning(times.laps, are_first_steps=are_first_steps)
-        if not times.is_by_speed:
-            self._warn_once("slow worker", warning)
-        findings = replace(self._findings_of_review(step, costs, times), is_late=is_late)
-        self.meter.costs = costs
-        self._last_findings = findings
-
-        before = self.stage
-        self.stage, wanted = decide(before, current, findings)
-        chosen = self._fitting(wanted, current, findings, times.size, arenas) or current
-        if chosen == current != wanted:
-            self.stage = Stage.SETTLED
-        self._plan_after_review(step, current, chosen, findings, times)
-        if self._comm.rank == self._comm.part == 0:
-            log.debug(
-                f"review after step {step}, of {times.laps} and {times.size}: {findings.costs}. "
-                f"From {before.value} to {self.stage.value}, with {chosen}"
-            )
-        if not self.is_provisional:
-            trainee = findings.trainee
-            self._warn_once("caution", caution(chosen, trainee.workers, trainee.momentum))
-        is_first = before is Stage.MEASURING and chosen == wanted
-        return chosen if is_first or chosen != current else None
-
-    def _costs(self, current: Setting, times: Times) -> Costs | None:
-        """None if it is too early for a first choice. Collective."""
-        if self.stage is Stage.MEASURING or (self.meter.costs is None and not self.has_chosen):
-            return self.meter.first_costs(times, current)
-        # Steps that were not timed before the first choice may have waited for the compiler.
-        clock = self._clock if self.has_chosen else Clock()
-        return self.meter.later_costs(times, current, clock, probes=not self.is_provisional)
-
-    def _findings(self, costs: Costs, size: Size, *, synchronous: bool = False) -> Findings:
-        trainee = self.meter.trainee_of(size)
-        if synchronous or self._has_fallen_back:
-            trainee = replace(trainee, synchronous=True)
-        return Findings(costs.times(self.meter.load(size)), trainee, self._waiting)
-
-    def gradients_instead(self, step: int) -> Setting:
-        """The best gradients by the last review, for a fall-back after this step. Collective."""
-        costs = self.meter.costs
+        setting = _plain(current)
+        message = self._message
         self._message = None
-        self.stage = Stage.CHECKING
-        if costs is None or self._size is None:
-            # Nothing was measured since a state was loaded.
-            self._clock = Clock()
-            self.next_review = step + ENOUGH_STEPS
-            self._untimed_step = step + _UNTIMED_STEPS
-            return Setting(bits=2 if len(self._comm.topology.hosts) > 1 else None)
-        size = Size(*max(self._comm.collect_ranks(self._size, label=LABEL)))
-        findings = self._last_findings = self._findings(costs, size, synchronous=True)
-        chosen = best_gradients(findings.costs, findings.trainee, self._waiting)
-        self._plan_trial(step, chosen, findings)
-        return chosen
+        if message is None:
+            self._stopwatch.timeline.read()
+            laps = summary([*self._stopwatch.laps], setting)
+            message = Message([laps, self._job(Size.of(arenas)), int(bool(own_feed().clock()))])
+            # In the background, it postpones the review to the start of another round.
+            can_wait = self.choice.is_settled or setting.delay <= SHORTEST_PERIOD // 2
+            # After a loss, only some workers might have a message that went in the background.
+            if has_round and can_wait and not (self._comm.growable or may_fail):
+                self._message = message
+                self.next_review = step + 1 + setting.delay
+                return None
+        # The message may have to wait for a round.
+        with self._stopwatch.waiting() if setting.period else self._stopwatch.paused():
+            summaries, jobs, by_speed = zip(*message.of_ranks(self._comm), strict=True)
+        self._agree_on(jobs)
+        if (timing := Timing.of(summaries, setting)) is None:
+            self.next_review = step + 2
+            return None
+        self._reasons.debug(f"review after step {step}, of {setting.in_words}: {timing}")
+        seconds = (step - (self._last_review or step)) * timing.pace_s
+        self._last_review = step
+        if not any(by_speed):
+            self._reasons.slow_worker(timing, seconds)
 
-    def _plan_trial(self, step: int, setting: Setting, findings: Findings) -> None:
-        """Synchronous steps show their whole cost at once."""
-        pace_s = findings.costs.step_s + wait_s(setting, findings.costs, findings.trainee)
-        self._untimed_step = step + (_UNTIMED_STEPS if setting.bits else 0)
-        self.next_review = self._untimed_step + timed_steps(TIMED_S, pace_s)
-        self._clock = Clock()
+        wanted = None
+        with self._stopwatch.preparing():
+            if not self.choice.is_settled or self._starts_again(setting, timing, seconds):
+                wanted = self._judge(setting, timing, arenas, adapt, has_fallen_back)
+        meeting_s = self._meeting_s(setting, timing)
+        self.next_review = step + self.choice.steps_to_review(setting, timing, meeting_s)
+        if wanted is None:
+            return None
+        self.has_chosen = True
+        if wanted == setting:
+            return current
+        return replace(wanted, continues=can_continue(current, wanted) and not may_fail)
 
-    def _findings_of_review(self, step: int, costs: Costs, times: Times) -> Findings:
-        laps = times.laps
-        before = self.meter.costs
-        is_shorter = before is not None and FIRST_MARGIN * costs.step_s < before.step_s
-        are_unlike = laps.slowdown >= SLOW
-        doubt_s = self._clock.doubt_s or 0.0
-        # Workers that hardly compute need not wait for a second review.
-        if laps.wait_s > laps.step_s:
-            doubt_s = max(doubt_s, laps.count * laps.pace_s + self.meter.probes_s)
-        return replace(
-            self._findings(costs, times.size),
-            doubt_s=doubt_s,
-            are_unlike=are_unlike,
-            # The limits of a sampler may keep workers unlike for good.
-            is_balancing=times.is_by_speed and step < MOST_STEPS and (are_unlike or is_shorter),
-            is_rebalanced=times.is_by_speed and is_shorter,
-        )
+    def _job(self, size: Size) -> list[Any]:
+        """What all ranks must agree on, with a checksum of what they should already share."""
+        shared = self.choice, self._link, self._until_probe_s, self._last_review, self._workers
+        siblings = self._registration.siblings(with_new=not self.has_chosen)
+        return [size, siblings, zlib.crc32(repr(shared).encode())]
 
-    def _are_rounds_late(self, current: Setting, times: Times) -> bool:
-        """Adds these steps to the debt; returns whether it is as large as the cost of a switch."""
-        if self.meter.costs is None or not current.period:
+    def _agree_on(self, jobs: Sequence[Sequence[Any]]) -> None:
+        sizes, siblings, checksums = zip(*jobs, strict=True)
+        self._size = Size(*max(sizes))
+        self._siblings = Siblings.of(siblings)
+        if len({*checksums}) > 1 or self._workers != self._comm.size:
+            # A worker has joined or was lost, perhaps during a review.
+            self._workers = self._comm.size
+            self.choice = Choice()
+            self._link = None
+            self._last_review = 0
+            self._until_probe_s = _PROBE_INTERVAL_S
+
+    def _starts_again(self, setting: Setting, timing: Timing, seconds: float) -> bool:
+        """Whether the settled choice is out of date. Collective."""
+        is_harmful = self._siblings.is_game and setting.outer_momentum > 0
+        self._until_probe_s -= seconds
+        if is_harmful or self.choice.has_changed(setting, timing, seconds, self._waiting):
+            self._link = None
+        elif setting == EXACT or self._until_probe_s > 0:
             return False
-        costs = self.meter.with_rounds(self.meter.costs, times)
-        trainee = self.meter.trainee_of(times.size)
-        debt_s = self._clock.debt_s + times.steps * excess_s(current, costs, trainee, self._waiting)
-        self._clock = replace(self._clock, debt_s=max(0.0, debt_s))
-        return debt_s > max(CLEAR_S / 2, rounds_s(current, costs, trainee))
+        else:
+            self._link = self._probe()
+            before = self._costs_at_choice
+            if before is None or 2 * self._load * self._link.exact_s > before.exact_s:
+                return False
+        self.choice = Choice()
+        return True
+
+    def _judge(
+        self,
+        setting: Setting,
+        timing: Timing,
+        arenas: Sequence[Arena],
+        adapt: Callable[[Setting], Setting],
+        synchronous: bool,
+    ) -> Setting | None:
+        """The setting after this trial; None while it continues. Collective."""
+        self.choice.table[setting] = timing
+        wanted = setting
+        if setting != EXACT or not keeps_exact(timing, self._waiting):
+            forecast = self._forecast(timing.bare_s, synchronous)
+            wanted = _plain(adapt(self._fitting(setting, forecast, arenas)))
+            if timing.is_complete or not setting.period:
+                self._costs_at_choice = forecast.costs
+        if wanted == setting:
+            if not timing.is_complete:
+                return None
+            self.choice.settle(timing)
+        return wanted
+
+    def gradients_instead(self) -> Setting:
+        """The best gradients by what is known, for a fall-back. Collective."""
+        self._agree_on(self._comm.collect_ranks(self._job(self._size), label=LABEL))
+        if (costs := self._costs_at_choice) is None:
+            is_exact = len(self._comm.topology.hosts) == 1 or self._trainee.needs_exact_gradients
+            return Setting(bits=None if is_exact else 2)
+        with self._stopwatch.preparing():
+            return next_setting(self.choice.table, None, self._forecast(costs.step_s, True))
+
+    def _meeting_s(self, setting: Setting, timing: Timing) -> float:
+        """A review takes a latency, and may wait for a round of another optimizer."""
+        latency_s = self._link.latency_s if self._link else 0.0
+        return latency_s + (setting.delay * timing.pace_s if self._siblings.nbytes else 0.0)
+
+    # The forecast; all of this is collective
+
+    def _probe(self) -> Costs:
+        begin_s = self._comm.now()
+        link = self.prober.exact(self._size)
+        probe_s = max(self._comm.collect_ranks(round(self._comm.now() - begin_s, 3), label=LABEL))
+        self._until_probe_s = max(_PROBE_INTERVAL_S, 100 * probe_s)
+        return link
+
+    def _forecast(self, bare_s: float, synchronous: bool) -> Forecast:
+        self._link = self.prober.completed(self._link or self._probe(), self._size)
+        costs = replace(self._link.times(self._load), step_s=bare_s)
+        before = self._costs_at_choice
+        is_faster = before is None or 2 * costs.exact_s / bare_s <= before.exact_s / before.step_s
+        trainee = self._current_trainee
+        trainee = replace(trainee, synchronous=trainee.synchronous or synchronous)
+        return Forecast(costs, trainee, self._waiting, is_faster)
 
     def _fitting(
-        self,
-        wanted: Setting,
-        current: Setting,
-        findings: Findings,
-        size: Size,
-        arenas: Sequence[Arena],
-    ) -> Setting | None:
-        """The setting, or the first alternative for which all hosts have the memory. Collective.
+        self, current: Setting | None, forecast: Forecast, arenas: Sequence[Arena]
+    ) -> Setting:
+        """The next setting for which all hosts have the memory; its loops start to compile."""
+        memory = Memory(self._comm, self._size, Room.of(arenas), current or EXACT)
+        lacks: dict[Setting, str] = {}
+        while True:
+            wanted = next_setting(self.choice.table, current, replace(forecast, unfit={*lacks}))
+            if wanted == current or (lack := memory.lack([wanted])) is None:
+                break
+            lacks[wanted] = lack
+        if lacks and (wanted == current or not wanted.period):
+            first, *_ = lacks.values()
+            message = f"workers continue with {wanted.in_words}, since {first}"
+            self._reasons.warn_once("memory", message)
+        self.prober.prepare_for(wanted, self._size)
+        return wanted
 
-        Its loops start to compile. If local steps do not fit, a warning says why.
-        """
-        if wanted == current:
-            return wanted
-        memory = Memory(self._comm, size, Room.of(arenas), current)
-        fitting = (it for it in alternatives(wanted, findings) if memory.lack([it]) is None)
-        chosen = next(fitting, None)
-        if chosen is None or (wanted.period and not chosen.period):
-            lack = memory.lack([wanted])
-            words = (chosen or current).in_words
-            self._warn_once("memory", f"workers continue with {words}, since {lack}")
-        if chosen is not None:
-            self.prober.prepare_for(chosen, size)
-        return chosen
+    @property
+    def _load(self) -> float:
+        """The bytes of all optimizers that share the link, relative to those of this one."""
+        return 1 + self._siblings.nbytes / self._size.nbytes
 
-    def _plan_after_review(
-        self, step: int, current: Setting, chosen: Setting, findings: Findings, times: Times
-    ) -> None:
-        step_s = findings.costs.step_s
-        if self.is_provisional and chosen.period is None:
-            self._plan_trial(step, chosen, findings)
-            return
-        if self.is_provisional:
-            self.next_review = step + MOST_STEPS
-            self._clock = Clock()
-            return
-        pause_s = self.meter.probes_s + self._stall_s(chosen)
-        clock = Clock(pace_s=step_s, left_s=max(_INTERVAL_S, _INTERVAL_IN_PROBES * pause_s))
-        if chosen == current:
-            clock = replace(clock, pace_s=step_s + times.laps.pace_s - times.laps.step_s)
-        # A debt that was due, and has changed nothing, would only cause one review after another.
-        if chosen == current and findings.waits_too_long(current) and not findings.is_late:
-            clock = replace(clock, debt_s=self._clock.debt_s)
-        if self.stage is Stage.DOUBTING:
-            doubt_s = self._clock.doubt_s or 0.0
-            clock = replace(clock, doubt_s=doubt_s, left_s=DOUBT_S - doubt_s)
-        self._plan(step, clock, chosen)
-
-    def _plan(self, step: int, clock: Clock, setting: Setting) -> None:
-        latency_s = 0.0 if self.meter.costs is None else self.meter.costs.latency_s
-        self._clock, steps = clock.planned(latency_s + self._stall_s(setting))
-        self.next_review = step + steps
-
-    def _stall_s(self, setting: Setting) -> float:
-        """How long a meeting may wait for a round of another optimizer."""
-        if self.meter.costs is None or not self.meter.siblings.nbytes:
-            return 0.0
-        return setting.delay * self.meter.costs.step_s
-
-    def _siblings(self) -> Siblings:
-        return self.meter.registration.siblings(with_new=not self.has_chosen)
-
-    # Messages
+    @property
+    def _current_trainee(self) -> Trainee:
+        size = self._size
+        return replace(
+            self._trainee.among(self._comm.size, len(self._comm.topology.hosts)),
+            # Outer momentum makes two players circle.
+            inner="other" if self._siblings.is_game else self._trainee.inner,
+            value_bytes=size.nbytes / size.values,
+            largest=size.largest / size.values,
+            exact_share=size.exact / size.values,
+        )
 
     def report(self, step: int, setting: Setting, line: str) -> None:
-        """Logs the reason for a choice, and the line that repeats the run."""
-        costs = self.meter.costs
-        assert costs is not None
-        step_takes = seconds_in_words(costs.step_s)
-        waits = seconds_in_words(costs.gradients_s(None, self._value_bytes))
-        if self._comm.rank == self._comm.part == 0:
-            log.info(
-                f"a step takes {step_takes}, and would wait {waits} for exact gradients, so from "
-                f"step {step + 1} on workers use {setting.in_words}. To repeat this run:\n  {line}"
-            )
-            if self._last_findings is not None and (setting.bits or setting.period):
-                log.info(comparison(setting, self._last_findings))
-        self._warn_once("network", self.prober.advice)
-
-    def _warn_once(self, topic: str, message: str | None) -> None:
-        if message is not None and topic not in self._warned:
-            self._warned.add(topic)
-            if self._comm.rank == self._comm.part == 0:
-                log.warning(message)
+        """Logs the trial that begins after this step, or the choice."""
+        if self.choice.is_settled:
+            self._reasons.choice(self.choice.table, _plain(setting), self._current_trainee, line)
+        else:
+            self._reasons.trial(step, setting, line)
+        if self.has_chosen:
+            self._reasons.caution(setting, self._current_trainee)
+        self._reasons.warn_once("network", self.prober.advice)
 
     # The state
 
@@ -482,37 +384,35 @@ class Chooser:
         return {
             "next": Value(self, "next_review", count, missing=0),
             "chosen": Value(self, "has_chosen", missing=True),
-            "provisional": Value(self, "is_provisional", missing=False),
             "costs": Value(self, "_saved_costs", missing=None),
-            "probes": Value(self.meter, "probes_s", missing=0.0),
-            "clock": Value(self, "_saved_clock", missing={}),
-            "correction": Value(self.meter, "correction", missing=1.0),
+            "clock": {"pace_s": Value(self, "_saved_pace_s", missing=0.0)},
         }
 
-    def resume(self, step: int) -> None:
-        """Plans a review soon after a state was loaded, since the link may be another."""
-        self.meter.forget()
-        self._untimed_step = 0
-        self._clock = Clock()
-        self._message = None
-        if self.has_chosen:
-            self.stage = Stage.SETTLED
-        self.next_review = min(self.next_review, step + ENOUGH_STEPS)
+    def resume(self, step: int, setting: Setting) -> None:
+        """Keeps the loaded setting, as long as steps take what they took when it was chosen."""
+        is_ruled_out = self._trainee.synchronous and setting.period is not None
+        is_settled = (self.has_chosen or setting != EXACT) and not is_ruled_out
+        self.choice = Choice(is_settled=is_settled, pace_s=self.choice.pace_s)
+        self._link = None
+        self._time_from(step, setting)
+
+    @property
+    def _saved_pace_s(self) -> float:
+        return self.choice.pace_s
+
+    @_saved_pace_s.setter
+    def _saved_pace_s(self, saved: float) -> None:
+        self.choice.pace_s = float(saved)
 
     @property
     def _saved_costs(self) -> list[Any] | None:
-        return None if self.meter.costs is None else [*astuple(self.meter.costs)]
+        return None if self._costs_at_choice is None else [*astuple(self._costs_at_choice)]
 
     @_saved_costs.setter
     def _saved_costs(self, saved: Sequence[Any] | None) -> None:
-        self.meter.costs = None if saved is None else Costs(*saved)
+        self._costs_at_choice = None if saved is None else Costs(*saved)
 
-    @property
-    def _saved_clock(self) -> dict[str, Any]:
-        return asdict(self._clock)
 
-    @_saved_clock.setter
-    def _saved_clock(self, saved: dict[str, Any]) -> None:
-        self._clock = Clock(**saved)
-        if self._clock.doubt_s is not None:
-            self.stage = Stage.DOUBTING
+def _plain(setting: Setting) -> Setting:
+    """Without the keys that describe only how it begins."""
+    return replace(setting, continues=False, equalizes=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from localsgd.auto.inner import BiasCorrection, Damping
@@ -41,13 +41,14 @@ class AutoPolicy:
 
     def before_gradients(self, hold: Hold) -> None:
         """In the first steps of a process, avoids exact gradients that would take far too long."""
+        self._stopwatch.begin_pass()
         chooser, counting = self._plan.chooser, self._counting
         if chooser is None or not chooser.looks_ahead:
             return
         if self._plan.was_local or self._plan.setting.bits:
             return
         counting.comm.progress[0] = counting.step + 1 - counting.jumped
-        setting = hold(lambda: chooser.look_ahead(counting.step))
+        setting = hold(chooser.look_ahead)
         chooser.end_look()
         if setting is not None:
             self._switch_now(setting)
@@ -61,7 +62,8 @@ class AutoPolicy:
         return self._plan.setting.gradient_codec if self._plan.averages_gradients else None
 
     def communicating(self) -> AbstractContextManager[None]:
-        return self._stopwatch.waiting()
+        # In local steps it stays within a host, and no setting would make it shorter.
+        return nullcontext() if self._plan.setting.period else self._stopwatch.waiting()
 
     def adjusting(self, optim: Any) -> AbstractContextManager[None]:
         setting = self._plan.inner_setting(self._counting.step)

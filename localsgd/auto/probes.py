@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -16,11 +16,12 @@ from localsgd.auto.setting import CODECS, Setting
 from localsgd.comm import tcp_advice
 from localsgd.comm.codecs import PlacedCodec
 from localsgd.comm.contract import Array, Communicator, Update
+from localsgd.comm.cores import thread_count
 from localsgd.comm.log import log
-from localsgd.comm.reduction.fused import prepare
+from localsgd.comm.reduction.fused import LARGE_MODEL, prepare
 from localsgd.engine import Companion, is_buffers
 from localsgd.engine.trial_rounds import trial_round
-from localsgd.gradients.pieces import matrix_shape
+from localsgd.gradients.pieces import Shape, matrix_shape
 from localsgd.outer.ramped import Ramped
 
 _LABEL = "a measurement of the link"
@@ -38,6 +39,11 @@ _SLOW_S = 0.25
 _SLOW_VALUE_S = 1e-6
 # For a value on one core; processors differ by a factor of 2 (``benchmarks/round_floor.py``).
 _DIRECT_S, _THROUGH_OWNERS_S = 5e-9, 8e-9
+# The same for gradients in 4 or 2 bits, at best.
+_GRADIENT_S = 3e-9
+# See ``Costs``. Simulated rounds need no reserve, and at best the whole backward pass overlaps.
+_RESERVE = 0.3
+_OVERLAP = 2 / 3
 
 # Prepares to work on a number of values, and returns a function that does it and waits for it.
 Task = Callable[[int], Callable[[], None]]
@@ -59,7 +65,8 @@ class Size(NamedTuple):
     Attributes:
         dtype: the name of its main dtype. Sizes often cross the slow link, so it is empty for
             float32 and bfloat16, which the bytes tell apart.
-        exact: the values that stay exact in gradients of 4 or 2 bits.
+        exact: the values that stay exact in gradients of 4 or 2 bits, and as many as their scales
+            take room for.
     """
 
     nbytes: int
@@ -73,10 +80,18 @@ class Size(NamedTuple):
         sizes = [it.stop - it.start for arena in arenas for it in arena.layout.parts.values()]
         nbytes = sum(arena.layout.count * arena.dtype.itemsize for arena in arenas)
         _, dtype = max(((it.layout.count, it.dtype.name) for it in arenas), default=(0, ""))
-        shapes = (shape for arena in arenas for shape in arena.layout.shapes)
-        exact = sum(math.prod(shape) for shape in shapes if not matrix_shape(shape))
+        exact = sum(_exact_values(tuple(it.layout.shapes), it.dtype.itemsize) for it in arenas)
         size = cls(max(1, nbytes), max(1, sum(sizes)), max([1, *sizes]), exact=exact)
         return size if _dtype_of(size).name == dtype else size._replace(dtype=dtype)
+
+
+@lru_cache(maxsize=16)
+def _exact_values(shapes: tuple[Shape, ...], itemsize: int) -> int:
+    count = 0
+    for shape in shapes:
+        matrix = matrix_shape(shape)
+        count += (2 * matrix[0] + matrix[1]) // itemsize if matrix else math.prod(shape)
+    return count
 
 
 def _dtype_of(size: Size) -> np.dtype[Any]:
@@ -101,14 +116,13 @@ class Prober:
         along: what rounds average in addition to the parameters.
         devices: None if the model is on the host.
         advice: how to make the network faster, if this host's kernel limits it.
-        compiling_s: how long this rank has compiled in the last ``with_compression``.
         is_divided: as in ``Room``.
     """
 
     along: Sequence[Companion] = ()
     devices: Devices | None = None
     advice: str | None = None
-    compiling_s, is_divided = 0.0, False
+    is_divided = False
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -137,11 +151,25 @@ class Prober:
             copy_share=1 / self._fewest_ranks if self.is_divided else 1.0,
             state_s=state_s,
             buffers_s=buffers_s,
+            reserve=0.0 if self._comm.simulated else _RESERVE,
+            overlap=_OVERLAP,
         )
 
     @property
     def _fewest_ranks(self) -> int:
         return min(map(len, self._comm.topology.hosts))
+
+    def completed(self, costs: Costs, size: Size) -> Costs:
+        """Adds the costs of compression to those from ``exact``, if they lack them. Collective.
+
+        For all but tiny models they are estimates, since a probe would compile for seconds.
+        """
+        if costs.compressed_s is not None or len(self._comm.topology.hosts) == 1:
+            return costs
+        if size.values < LARGE_MODEL:
+            return self.with_compression(costs, size)
+        threads = min(self._comm.collect_ranks(thread_count(), label=_LABEL))
+        return self.with_estimate(costs, size, threads)
 
     def with_compression(self, costs: Costs, size: Size) -> Costs:
         """Adds the time of a compressed round to the costs from ``exact``. Collective.
@@ -154,9 +182,8 @@ class Prober:
         self._find_advice(costs, size)
         is_slow = costs.exact_s > _SLOW_VALUE_S * size.values
         values = min(size.values, _FEWEST_VALUES) if is_slow else size.values
-        dtype, begin_s = _dtype_of(size), comm.now()
+        dtype = _dtype_of(size)
         prepare(comm, values, dtype, *self._round_options(dtype, 0), waits=True)
-        self.compiling_s = comm.now() - begin_s
         name = f"a compressed round of {dtype}"
         latency_s, compressed_s = self._probe(name, values, partial(self._round, dtype))
         return _compressed(costs, compressed_s, latency_s)
@@ -173,6 +200,10 @@ class Prober:
         latency_s = costs.latency_s * (2 if hosts == 2 else 1)
         one_core_s = core_s(size, is_direct=fewest_bits(hosts) == 1)
         codec_s = 0.0 if comm.simulated else one_core_s / (threads * self._fewest_ranks)
+        # A device encodes its gradients itself.
+        if not (comm.simulated or costs.copy_s):
+            gradients_s = _GRADIENT_S * size.values / (threads * self._fewest_ranks)
+            costs = replace(costs, codec_s=gradients_s)
         return _compressed(costs, latency_s + codec_s, latency_s)
 
     def _find_advice(self, costs: Costs, size: Size) -> None:

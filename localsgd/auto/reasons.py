@@ -1,36 +1,85 @@
-"""Tells the user why a setting was chosen."""
+"""``Reasons``: tells the user what is tried and chosen, and what slows the job."""
 
 from __future__ import annotations
 
+import logging
+from statistics import median_low
+
 from localsgd.auto.efficiency import efficiency
 from localsgd.auto.inner import changes_in_words
-from localsgd.auto.rule import best_gradients, best_local, wait_s
+from localsgd.auto.local_numbers import caution
+from localsgd.auto.rule import Trainee
 from localsgd.auto.setting import Setting
-from localsgd.auto.stages import Findings
+from localsgd.auto.table import Table
+from localsgd.auto.timing import LASTING_S, Timing
+from localsgd.comm.contract import Communicator
+from localsgd.comm.log import log
 from localsgd.comm.units import seconds_in_words
 
+# A worker is named if its steps take this many times as long as the others'.
+_SLOW = 1.3
 
-def comparison(chosen: Setting, findings: Findings) -> str:
-    """The time and the progress of a step, with the best gradients and with local steps."""
-    costs = findings.costs
-    trainee = findings.trainee
 
-    def step_with(setting: Setting) -> str:
-        is_timed = setting.period is None and setting.bits in costs.waits
-        seconds = seconds_in_words(costs.step_s + wait_s(setting, costs, trainee))
-        share = efficiency(setting, trainee.workers)
-        return f"{'takes' if is_timed else 'should take'} {seconds} for about {share:.0%}"
+class Reasons:
+    """Only the first rank logs them."""
 
-    gradients = best_gradients(costs, trainee, findings.waiting) if chosen.period else chosen
-    kind = f"gradients in {gradients.bits} bits" if gradients.bits else "exact gradients"
-    text = f"with {kind}, a step {step_with(gradients)} of DDP's progress"
-    if trainee.synchronous:
-        return text
-    local = chosen if chosen.period else best_local(costs, trainee, findings.waiting)
-    text += f"; a local step {step_with(local)}"
-    if trainee.untested:
-        text += f". Local steps are untested with {trainee.untested}"
-    if not chosen.period:
-        return text
-    remedy = "To keep your training as it is, pass synchronous=True" * trainee.has_gradients
-    return f"{text}. {changes_in_words(chosen)}{remedy}".rstrip()
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._warned: set[str] = set()
+        self._chosen_line = ""
+        self._slow_s: dict[int, float] = {}
+
+    def trial(self, step: int, setting: Setting, line: str) -> None:
+        """It has the line, too, since the job may end or be killed before the choice."""
+        self._log(f"trying {setting.in_words} from step {step + 1} on: {line}")
+
+    def choice(self, table: Table, chosen: Setting, trainee: Trainee, line: str) -> None:
+        if line == self._chosen_line:
+            return
+        self._chosen_line = line
+        rows = [
+            f"  {seconds_in_words(timing.pace_s)} per step, for about "
+            f"{efficiency(setting, trainee.workers):.0%} of DDP's progress: {setting.in_words}\n"
+            for setting, timing in table.items()
+            if timing.has_rounds or not setting.period
+        ]
+        notes = changes_in_words(chosen)
+        if trainee.untested and chosen != Setting() and not trainee.synchronous:
+            notes += f"Local steps are untested with {trainee.untested}. "
+        if chosen.period and trainee.has_gradients:
+            notes += "To keep your training as it is, pass synchronous=True. "
+        self._log(
+            f"workers use {chosen.in_words}. Measured:\n{''.join(rows)}"
+            f"{notes}To repeat this run:\n  {line}"
+        )
+
+    def caution(self, setting: Setting, trainee: Trainee) -> None:
+        self.warn_once("caution", caution(setting, trainee.workers, trainee.momentum))
+
+    def slow_worker(self, timing: Timing, seconds: float) -> None:
+        """Names one that stays slower; ``seconds`` have passed since the last call."""
+        slowest_s = max(timing.of_ranks)
+        usual_s = median_low(timing.of_ranks)
+        rank = timing.of_ranks.index(slowest_s)
+        is_slow = timing.is_complete and slowest_s >= _SLOW * usual_s > 0
+        self._slow_s = {rank: self._slow_s.get(rank, 0.0) + seconds} if is_slow else {}
+        if is_slow and self._slow_s[rank] * (slowest_s / usual_s - 1) >= LASTING_S:
+            self.warn_once(
+                "slow worker",
+                f"a step takes {seconds_in_words(slowest_s)} on rank {rank} and "
+                f"{seconds_in_words(usual_s)} on others, which wait for it. To give it smaller "
+                "batches, take them from ShardSampler(…, by_speed=True), or for a Trainer of "
+                "transformers call attach(trainer, AutoSGD, by_speed=True) without localsgd wrap",
+            )
+
+    def warn_once(self, topic: str, message: str | None) -> None:
+        if message is not None and topic not in self._warned:
+            self._warned.add(topic)
+            self._log(message, logging.WARNING)
+
+    def debug(self, message: str) -> None:
+        self._log(message, logging.DEBUG)
+
+    def _log(self, message: str, level: int = logging.INFO) -> None:
+        if self._comm.rank == self._comm.part == 0:
+            log.log(level, message)

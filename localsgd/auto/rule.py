@@ -1,4 +1,4 @@
-"""The rule by which ``AutoSGD`` and ``localsgd plan`` choose how to synchronize.
+"""The forecast, by which ``localsgd plan`` chooses a setting, and ``AutoSGD`` those to try.
 
 Exact gradients stay while workers wait for at most a given share of the time. Beyond that, it takes
 the setting with the least expected time to the loss, (step + waiting) / efficiency, among:
@@ -58,6 +58,7 @@ class Costs:
             at most of a step, and local steps to wait less by it.
         copy_share: the share of the model that a rank copies in a compressed round.
         overlap: the share of a step behind which gradients in 4 or 2 bits may be sent.
+        codec_s: the least time that their codec adds to a step.
     """
 
     step_s: float
@@ -77,6 +78,7 @@ class Costs:
     int4_wait_s: float = 0.0
     int2_wait_s: float = 0.0
     overlap: float = 0.0
+    codec_s: float = 0.0
 
     @property
     def waits(self) -> dict[int, float]:
@@ -139,7 +141,8 @@ class Trainee:
         has_sgd: whether one of several optimizers is SGD, whatever their kind is together.
         has_mixed_groups: whether parameters that rounds do not share have their rate in common with
             others. Outer momentum cannot make up for changes of their steps.
-        exact_share: the share of the values that stay exact in gradients of 4 or 2 bits.
+        exact_share: the share of the values that stay exact in gradients of 4 or 2 bits, and
+            of their scales.
         synchronous: whether local steps are ruled out.
         untested: the name of an optimizer with which local steps were not tested; empty for none.
         needs_exact_gradients: whether the optimizer works with their differences, as L-BFGS does.
@@ -173,12 +176,14 @@ def choose(
     *,
     fragments: Sequence[int] = (1, 2, 4, 8),
     in_background: bool = True,
+    may_block: bool = True,
 ) -> Setting:
     """The setting with the least expected time to the loss.
 
     Args:
         waiting: the share of the time that exact gradients, and rounds, may make workers wait.
         fragments, in_background: the numbers of fragments to try, and whether to try a delay.
+        may_block: whether to try rounds without a delay, too.
 
     >>> print(choose(Costs(step_s=1, exact_s=0.05, compressed_s=0.01), Trainee(), 0.1))
     dict()
@@ -192,7 +197,14 @@ def choose(
         return gradients
     if trainee.untested and wait_s(gradients, costs, trainee) <= costs.step_s:
         return gradients
-    local = best_local(costs, trainee, waiting, fragments=fragments, in_background=in_background)
+    local = best_local(
+        costs,
+        trainee,
+        waiting,
+        fragments=fragments,
+        in_background=in_background,
+        may_block=may_block,
+    )
     limit_s = WORTH_A_CHANGE * time_to_loss(gradients, costs, trainee)
     return local if time_to_loss(local, costs, trainee) <= limit_s else gradients
 
@@ -217,27 +229,31 @@ def wait_s(setting: Setting, costs: Costs, trainee: Trainee) -> float:
     if other in costs.waits:
         # Both have the same codec and overlap, so only their bytes differ.
         hidden_s = _exchange_s(costs, trainee, other) - costs.waits[other]
-    return max(0.0, _exchange_s(costs, trainee, bits) - hidden_s)
+    return max(costs.codec_s, _exchange_s(costs, trainee, bits) - hidden_s)
 
 
 def best_gradients(costs: Costs, trainee: Trainee, waiting: float) -> Setting:
     """Exact ones if they wait little enough; otherwise those with the least time to the loss."""
-    can_compress = costs.compressed_s is not None and trainee.has_gradients
-    can_compress &= not trainee.needs_exact_gradients
-    if not can_compress or wait_s(Setting(), costs, trainee) <= _allowed_s(costs, waiting):
+    if wait_s(Setting(), costs, trainee) <= _allowed_s(costs, waiting):
         return Setting()
+    settings = (Setting(bits=bits) for bits in bits_of_gradients(costs, trainee))
+    return min(settings, key=lambda setting: time_to_loss(setting, costs, trainee))
+
+
+def bits_of_gradients(costs: Costs, trainee: Trainee) -> list[int | None]:
+    """Those that the job can use; None stands for exact ones."""
+    if costs.compressed_s is None or not trainee.has_gradients or trainee.needs_exact_gradients:
+        return [None]
     # With many hosts, or hardly any matrices, they save too little for a trial.
     most_bytes = 0.75 * trainee.value_bytes
-    fewer_bits = (bits for bits in (4, 2) if _exchanged_bytes(trainee, bits) < most_bytes)
-    settings = (Setting(bits=bits) for bits in (None, 8, *fewer_bits))
-    return min(settings, key=lambda setting: time_to_loss(setting, costs, trainee))
+    return [None, 8, *(bits for bits in (4, 2) if exchanged_bytes(trainee, bits) < most_bytes)]
 
 
 def _allowed_s(costs: Costs, waiting: float) -> float:
     return costs.step_s * waiting / (1 - waiting)
 
 
-def _exchanged_bytes(trainee: Trainee, bits: int) -> float:
+def exchanged_bytes(trainee: Trainee, bits: int) -> float:
     """For a value in 4 or 2 bits, in an all-reduce with as much traffic: each host sends to all."""
     value_bytes = trainee.exact_share * trainee.value_bytes + (1 - trainee.exact_share) * bits / 8
     return value_bytes * (trainee.hosts or 2) / 2
@@ -245,7 +261,7 @@ def _exchanged_bytes(trainee: Trainee, bits: int) -> float:
 
 def _exchange_s(costs: Costs, trainee: Trainee, bits: int) -> float:
     """How long the link takes for a step's gradients in 4 or 2 bits."""
-    share = _exchanged_bytes(trainee, bits) / trainee.value_bytes
+    share = exchanged_bytes(trainee, bits) / trainee.value_bytes
     # They make one trip, where a round makes two.
     once_s = costs.latency_s / 2 + share * max(0.0, costs.exact_s - costs.latency_s)
     return max(1, math.floor(costs.averages)) * once_s
@@ -258,16 +274,21 @@ def best_local(
     *,
     fragments: Sequence[int] = (1, 2, 4, 8),
     in_background: bool = True,
+    may_block: bool = True,
+    shortest: int = 1,
 ) -> Setting:
-    """The mildest local steps that wait little enough; the arguments are those of ``choose``."""
+    """The mildest local steps that wait little enough, with at least the ``shortest`` period.
+
+    The other arguments are those of ``choose``.
+    """
     allowed_s = _allowed_s(costs, waiting)
     compresses = costs.compressed_s is not None
     planned_s = (1 - costs.reserve) * allowed_s
     found = (
         setting
         for bits in (_bits_of_rounds(trainee) if compresses else (None,))
-        for setting in _local_settings(costs, trainee, planned_s, bits, fragments)
-        if in_background or not setting.delay
+        for setting in _local_settings(costs, trainee, planned_s, bits, fragments, shortest)
+        if (in_background if setting.delay else may_block or not in_background)
     )
     best = min(found, key=lambda setting: (setting.severity, setting.fragments))
     # Buffers may take half of the time that workers may wait.
@@ -294,18 +315,14 @@ def still_suits(
     return mildest <= setting.severity <= severest and not is_harmful
 
 
-def rounds_s(setting: Setting, costs: Costs, trainee: Trainee) -> float:
-    """How long the rounds of a period should take together, by the probes."""
-    return setting.fragments * costs.latency_s + _sending_s(costs, trainee, setting.bits)
-
-
-def excess_s(setting: Setting, costs: Costs, trainee: Trainee, waiting: float) -> float:
-    """By how much a local step waits longer than it may, if half of the reserve is to remain."""
-    costs = replace(costs, reserve=costs.reserve / 2)
-    fragment_s = _fragment_s(costs, trainee, setting.bits, setting.fragments)
-    exposed_s = _exposed_s(costs, fragment_s, setting.fragments, setting.delay)
-    allowed_s = (1 - costs.reserve) * costs.step_s * waiting / (1 - waiting)
-    return exposed_s / (setting.period or 1) - allowed_s
+def with_late_rounds(costs: Costs, trainee: Trainee, setting: Setting, waited_s: float) -> Costs:
+    """The costs with rounds so long that each step of this setting waits for ``waited_s``."""
+    assert setting.period is not None
+    # Only the largest fragments are late.
+    share = max(1 / setting.fragments, trainee.largest)
+    real_s = setting.delay * costs.step_s + share * setting.period * waited_s
+    expected_s = _fragment_s(replace(costs, reserve=0.0), trainee, setting.bits, setting.fragments)
+    return replace(costs, round_factor=costs.round_factor * real_s / max(expected_s, 1e-9))
 
 
 def _sending_s(costs: Costs, trainee: Trainee, bits: int | None) -> float:
@@ -330,19 +347,25 @@ def _exposed_s(costs: Costs, fragment_s: float, fragments: int, delay: int) -> f
 
 
 def _local_settings(
-    costs: Costs, trainee: Trainee, allowed_s: float, bits: int | None, counts: Sequence[int]
+    costs: Costs,
+    trainee: Trainee,
+    allowed_s: float,
+    bits: int | None,
+    counts: Sequence[int],
+    shortest: int,
 ) -> Iterator[Setting]:
     """For some numbers of fragments and delays, the shortest period that waits little enough."""
     step_s, is_direct = costs.step_s, bits is not None and _is_direct(trainee.hosts)
     for fragments in counts:
         fragment_s = _fragment_s(costs, trainee, bits, fragments)
-        for delay in sorted({0, math.floor(fragment_s / step_s), math.ceil(fragment_s / step_s)}):
+        steps = fragment_s / step_s
+        for delay in sorted({0, math.floor(steps), max(1, math.ceil(steps))}):
             exposed_s = _exposed_s(costs, fragment_s, fragments, delay)
             # The rounds of the fragments share the link, so each ends before the next starts.
             in_turn = max(fragments, max(fragments, PERIOD_IN_DELAYS) * delay)
             for_latency = (fragments - 1) * costs.latency_s / (_MOST_LATENCY * step_s)
-            shortest = shortest_period(trainee, delay)
-            period = math.ceil(max(shortest, in_turn, for_latency, exposed_s / allowed_s))
+            stable = shortest_period(trainee, delay)
+            period = math.ceil(max(shortest, stable, in_turn, for_latency, exposed_s / allowed_s))
             yield Setting(period, bits, fragments, delay, direct=is_direct)
 
 

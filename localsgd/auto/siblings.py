@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from itertools import count
 from typing import NamedTuple
@@ -12,6 +13,8 @@ from localsgd.comm.contract import Communicator
 
 _REGISTRY: WeakKeyDictionary[Communicator, WeakSet[Registration]] = WeakKeyDictionary()
 _TICKS = count()
+# An optimizer is in use if it has stepped during so many steps of another.
+_RECENT_STEPS = 32
 
 
 class Siblings(NamedTuple):
@@ -42,20 +45,20 @@ class Registration:
     def __init__(self, comm: Communicator, inner: Inner) -> None:
         self._comm, self._inner, self.nbytes = comm, inner, 0
         self._stepped: int | None = None
-        self._asked = next(_TICKS)
+        self._recent = deque([next(_TICKS)], maxlen=_RECENT_STEPS)
         _REGISTRY.setdefault(comm, WeakSet()).add(self)
 
     def count_step(self) -> None:
         self._stepped = next(_TICKS)
+        self._recent.append(self._stepped)
 
     def siblings(self, *, with_new: bool) -> Siblings:
-        """Those that have stepped since the last call; ``with_new`` adds those that never have."""
+        """Those that have stepped recently; ``with_new`` adds those that never have."""
         others = [
             other
             for other in _REGISTRY.get(self._comm, ())
             if other is not self
-            and (with_new if other._stepped is None else other._stepped > self._asked)
+            and (with_new if other._stepped is None else other._stepped > self._recent[0])
         ]
-        self._asked = next(_TICKS)
         has_muon = any(each._inner == "muon" for each in (self, *others))
         return Siblings(sum(other.nbytes for other in others), bool(others) and not has_muon)

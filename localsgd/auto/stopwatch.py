@@ -1,19 +1,19 @@
-"""Measures how long steps compute and wait, for the automatic choice."""
+"""``Stopwatch``: times the steps of one rank, and finds what they would take without a link."""
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
-from statistics import fmean, median, median_low
 
 import numpy as np
 
+from localsgd.auto.setting import Setting
 from localsgd.auto.timeline import Activity, Timeline, Totals, timeline_of
+from localsgd.auto.timing import Lap, kept_steps
 from localsgd.comm.compiled import Compiler
 from localsgd.comm.contract import Array, Communicator
 
@@ -26,19 +26,22 @@ class _Lap:
         compiled: ``Compiler.ended`` at its beginning.
         contention_s: the stopwatch's ``_contention`` then, moved by what it has shown in waits.
         before: the totals at its beginning, once the device has got there.
+        begin_s, pass_s: the host's times at its beginning, and at that of its first pass.
     """
 
     compiled: int
     contention_s: Array
+    begin_s: float
+    pass_s: float | None = None
     before: Totals = field(default_factory=Totals)
 
 
 class Stopwatch:
-    """Times the steps of one optimizer while it is on.
+    """That of one optimizer.
 
     Attributes:
-        laps: by step, the seconds that the worker computed and those that it waited. A device adds
-            a step when it has finished it; ``timeline.read()`` waits for that.
+        laps: the last steps with the current setting. A device adds a step when it has finished
+            it; ``timeline.read()`` waits for that.
         is_idle: whether the worker is out of data in the current step.
     """
 
@@ -47,34 +50,38 @@ class Stopwatch:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        self.laps: dict[int, tuple[float, float]] = {}
         self.is_idle = False
+        self.clear(Setting())
 
     @property
     def timeline(self) -> Timeline:
         return timeline_of(self._comm)
 
-    def start(self, *, is_on: bool) -> None:
-        """Begins a step."""
+    def clear(self, setting: Setting) -> None:
+        """Forgets all steps, also the current one; the next ones have this setting."""
+        self.laps: deque[Lap] = deque(maxlen=kept_steps(setting))
+        self._setting = setting
         self._lap = None
-        if is_on:
-            self._lap = _Lap(Compiler.ended, self._contention())
-            self.timeline.read_later(self._lap.before.update)
 
-    def stop(self, step: int) -> None:
-        """Records the step that has ended, if it was timed and no loop was compiled meanwhile."""
+    def start(self) -> None:
+        self._lap = _Lap(Compiler.ended, self._contention(), self._comm.now())
+        self.timeline.read_later(self._lap.before.update)
+
+    def begin_pass(self) -> None:
+        """Call it when the host has prepared a batch, or at the latest before the average."""
+        if self._lap is not None and self._lap.pass_s is None:
+            self._lap.pass_s = self._comm.now()
+
+    def stop(self) -> None:
+        """Records the step, if it was started and no loop was compiled meanwhile."""
         lap = self._lap
         if lap is not None and not self.timeline.has_compiled_since(lap.compiled):
             displaced_s = max(0.0, float((self._contention() - lap.contention_s).min()))
-            lost_s = math.inf if self.is_idle else displaced_s
-            self.timeline.read_later(partial(_add_lap, self.laps, step, lap.before, lost_s))
+            lost_s = np.inf if self.is_idle else displaced_s
+            add = partial(_add_lap, self.laps, lap.before, lost_s, self._stalled_s(lap))
+            self.timeline.read_later(add)
         self._lap = None
         self.is_idle = False
-
-    def clear(self) -> None:
-        """Forgets all steps, also the current one."""
-        self.laps = {}
-        self._lap = None
 
     def waiting(self) -> AbstractContextManager[None]:
         """A block with the communication of an ordinary step."""
@@ -91,71 +98,47 @@ class Stopwatch:
     @contextmanager
     def _doing(self, activity: Activity) -> Iterator[None]:
         lap = self._lap
-        before_s = None if lap is None else lap.contention_s - self._contention()
+        if lap is None:
+            with self.timeline.doing(activity):
+                yield
+            return
+        contention_s = self._contention() - lap.contention_s
+        host_s = self._comm.now() - lap.begin_s
         with self.timeline.doing(activity):
             yield
-        if lap is not None and before_s is not None:
-            lap.contention_s = before_s + self._contention()
+        lap.contention_s = self._contention() - contention_s
+        if lap.pass_s is None:
+            lap.begin_s = self._comm.now() - host_s
+
+    def _stalled_s(self, lap: _Lap) -> float:
+        """How long the device had no work: with compressed gradients, its host cannot run ahead."""
+        if lap.pass_s is None or not (self._setting.gradient_codec and self.timeline.has_device):
+            return 0.0
+        return max(0.0, lap.pass_s - lap.begin_s)
 
     def _contention(self) -> Array:
-        """Three clocks that all run while communication takes the core from a timed step.
+        """Three clocks that all run while a codec takes the core from a step.
 
         They count while this thread waits for a core, others compute, and collectives run.
         """
-        if not (self._comm.simulated or self.timeline.has_device):
-            with suppress(OSError, IndexError):
-                queued_s = 1e-9 * int(Path("/proc/thread-self/schedstat").read_text().split()[1])
-                others_s = time.process_time() - time.thread_time()
-                return np.array([queued_s, others_s, self._comm.traffic.seconds])
+        if self._setting.bits and not (self._comm.simulated or self.timeline.has_device):
+            others_s = time.process_time() - time.thread_time()
+            return np.array([_queued_s(), others_s, self._comm.traffic.seconds])
         return np.zeros(3)
 
 
+def _queued_s() -> float:
+    with suppress(OSError, IndexError), open("/proc/thread-self/schedstat", "rb", 0) as file:
+        return 1e-9 * int(file.read().split()[1])
+    return 0.0
+
+
 def _add_lap(
-    laps: dict[int, tuple[float, float]], step: int, before: Totals, lost_s: float, after: Totals
+    laps: deque[Lap], before: Totals, lost_s: float, stalled_s: float, after: Totals
 ) -> None:
     """``lost_s`` is time without any wait in which the worker has not computed either."""
-    computed_s = max(0.0, after.busy_s - before.busy_s - lost_s)
-    laps[step] = rounded(computed_s), rounded(after.usual_s - before.usual_s - computed_s)
-
-
-def rounded(seconds: float) -> float:
-    """With few digits, since laps cross the slow link as text."""
-    return float(f"{seconds:.3g}")
-
-
-@dataclass(frozen=True)
-class Laps:
-    """What the stopwatches of all ranks show for the same steps, in seconds per step.
-
-    Attributes:
-        count: the number of these steps.
-        step_s: the mean computation of the slowest rank.
-        wait_s: the mean wait of the rank that came last in each step, and waits only for the link.
-        pace_s: the mean of the whole steps.
-        usual_s: the median computation of each rank, in which a pause does not count.
-    """
-
-    count: int
-    step_s: float = 0.0
-    wait_s: float = 0.0
-    pace_s: float = 0.0
-    usual_s: Sequence[float] = ()
-
-    @property
-    def slowdown(self) -> float:
-        """How many times as long as the others the slowest rank computes."""
-        usual_s = median_low(self.usual_s)
-        return max(self.usual_s) / usual_s if usual_s > 0 else 1.0
-
-    @classmethod
-    def of(cls, ranks: Sequence[Mapping[int, Sequence[float]]]) -> Laps:
-        """From the ``laps`` of each rank."""
-        steps = set(ranks[0]).intersection(*ranks)
-        if not steps:
-            return cls(0)
-        computed = [[laps[step][0] for step in steps] for laps in ranks]
-        wait_s = fmean(min(laps[step][1] for laps in ranks) for step in steps)
-        pace_s = max(fmean(sum(laps[step]) for step in steps) for laps in ranks)
-        # A clock may not show the steps of a tiny model.
-        step_s = max(1e-6, *map(fmean, computed))
-        return cls(len(steps), step_s, wait_s, pace_s, [*map(median, computed)])
+    whole_s = after.usual_s - before.usual_s
+    busy_s = max(0.0, after.busy_s - before.busy_s - lost_s)
+    # Host and device could work at the same time.
+    bare_s = min(busy_s, max(stalled_s, busy_s - stalled_s))
+    laps.append(Lap(whole_s, bare_s, whole_s - busy_s))

@@ -94,11 +94,12 @@ class Switch:
             step,
             plan.setting,
             arenas,
+            self._full_rate.instead_of,
             has_round=has_round,
             may_fail=self._may_fail,
             has_fallen_back=self._state is State.FALLEN_BACK,
         )
-        return None if chosen is None else self._with_one_model(self._full_rate.instead_of(chosen))
+        return None if chosen is None else self._with_one_model(chosen)
 
     def _is_reviewed(self, step: int) -> bool:
         return not self._is_held and self._plan.is_reviewed(step)
@@ -144,6 +145,8 @@ class Switch:
 
         self.report(event)
         self._engine.counting.step = step
+        if plan.chooser is not None:
+            plan.chooser.follow(step, setting)
         for follower in self.followers:
             follower(before, setting)
 
@@ -181,7 +184,7 @@ class Switch:
         if plan.is_automatic and plan.needs_exact_gradients:
             return self._with_one_model(Setting())
         if plan.chooser is not None:
-            return self._with_one_model(plan.chooser.gradients_instead(step))
+            return self._with_one_model(plan.chooser.gradients_instead())
         default = Setting(bits=2 if plan.is_rehearsal else None)
         return self._with_one_model(plan.given_fallback(step) or default)
 
@@ -204,8 +207,6 @@ class Switch:
     def _phase_from(self, step: int) -> Phase:
         plan = self._plan
         plan.restart(step)
-        if plan.chooser is not None:
-            plan.chooser.follow(plan.setting)
         return phase_of(plan.setting, keeps_equal=plan.keeps_equal)
 
     # Loading; nothing here is collective

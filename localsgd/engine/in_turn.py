@@ -69,7 +69,7 @@ class InTurn(Mean[ModelAverager]):
     def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
         """Starts the round of a fragment; before streaming begins, averages everything."""
         if due.fragment is None:
-            return super().combine(arenas, due, weight)
+            return self._combine_whole(arenas, due, weight)
         stream, outer = self.streams[due.fragment], self.averager.outer
         if due.kind == "flush":
             return self._average(stream.fragment, arenas, weight, due.label(), due.ready)
@@ -98,6 +98,11 @@ class InTurn(Mean[ModelAverager]):
         if not in_background:
             self._arrive(stream, arenas, due.step)
         return weight
+
+    def _combine_whole(
+        self, arenas: Sequence[Arena], due: Due, weight: float | None
+    ) -> float | None:
+        return super().combine(arenas, due, weight)
 
     def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
         if due.fragment is None:

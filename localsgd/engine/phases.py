@@ -153,10 +153,12 @@ class InPhases(InTurn):
         if self._workers_differ(arenas):
             self.engine.rounds.average_now(arenas)
 
-    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
+    def _combine_whole(
+        self, arenas: Sequence[Arena], due: Due, weight: float | None
+    ) -> float | None:
         """Also runs a flush of all fragments at once: a compressed one, or one of equal workers."""
-        if due.kind == "round" or due.fragment is not None:
-            return super().combine(arenas, due, weight)
+        if due.kind == "round":
+            return super()._combine_whole(arenas, due, weight)
         options, label = self._flush_options, due.label()
         weight = flush_weight(due.group, weight, label)
         if self._are_equal:
@@ -181,7 +183,8 @@ class InPhases(InTurn):
                 alone.ready(None)
                 alone.join(None)
             along = ()
-        self._run(arenas, self.rounds_due(arenas, "round", step, due.group, along))
+        for of_fragment in self.rounds_due(arenas, "round", step, due.group, along):
+            self.engine.rounds.run(self, arenas, of_fragment)
         for stream in arriving:
             self._guard.verify_result(stream, due, streaming, is_direct=self._phase.is_direct)
 

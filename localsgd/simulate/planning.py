@@ -188,7 +188,8 @@ def _automatic(job: Workload, target: float) -> tuple[Candidate, Needs | None]:
     costs = Costs(job.step_time_s, exact_s, compressed_s if cluster.hosts > 1 else None, latency_s)
     has_levels = 1 < cluster.hosts < cluster.size
     trainee = Trainee(value_bytes=np.dtype(job.dtype).itemsize, has_levels=has_levels)
-    setting = choose(costs, trainee.among(cluster.size, cluster.hosts), waiting)
+    trainee = trainee.among(cluster.size, cluster.hosts)
+    setting = choose(costs, trainee, waiting, may_block=cluster.hosts == 1)
     size = Size(int(trainee.value_bytes) * job.parameters, job.parameters, 1)
     copies = cluster.hosts / 2 if setting.direct else 1
     needs = Needs(

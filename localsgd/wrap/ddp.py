@@ -392,7 +392,7 @@ def intercept() -> None:
                 wrapper.begin_inner_pass()
             wrapper.join_count = None
             if wrapper.passes is not None:
-                wrapper.passes.training.is_step_due = True
+                wrapper.passes.training.begin_forward()
         return original(ddp, *inputs, **named)
 
     def prepare_for_backward(original: Any, reducer: Any, outputs: Any) -> None:

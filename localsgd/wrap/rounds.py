@@ -113,12 +113,6 @@ class Rounds:
                     safeguards.run(partial(change, by_name=True))
                 safeguards.follow()
 
-    def meet(self) -> None:
-        """Counts a step after which the averager is due. Collective."""
-        averager = self._averager
-        along = self.along if averager.plan.setting.period else ()
-        self.safeguards.meet(partial(averager.average_parameters, self.arenas, along))
-
     def flush(self) -> None:
         """Gives all workers their mean. Collective."""
         if self._averager.switch.state is State.PAUSED:

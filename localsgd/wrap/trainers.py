@@ -103,7 +103,7 @@ class _Gathers:
         if not (is_known and self._is_training(caller)):
             return real()
         if not (self._is_local() and self._statistics.stays_local()):
-            return self._untimed(real)
+            return self._waited_for(real)
         if caller == COUNTING:
             return self._count_for_loss(own)
         if caller in SEEN:
@@ -129,11 +129,11 @@ class _Gathers:
         self._statistics = Statistics("auto")
         return real()
 
-    def _untimed(self, real: Callable[[], Any]) -> Any:
-        """Otherwise the chooser would expect local steps to take this time, too."""
-        if (training := self._training()) is None:
+    def _waited_for(self, real: Callable[[], Any]) -> Any:
+        """Local steps need no such gather, so its time is a cost of synchronous ones."""
+        if (training := self._training()) is None or self._is_local():
             return real()
-        with training.averager.stopwatch.paused():
+        with training.averager.stopwatch.waiting():
             return real()
 
     def _is_local(self) -> bool:

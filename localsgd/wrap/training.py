@@ -20,9 +20,10 @@ pass counts as a step, and settings with a period leave the job plain DDP.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any, Protocol
 
 import torch.distributed as dist
@@ -150,6 +151,11 @@ class Training:
         """How gradients are averaged now; any thread may ask."""
         return Setting() if self._has_ended else self._plan.setting
 
+    def begin_forward(self) -> None:
+        """Call it before a forward pass with gradients."""
+        self.is_step_due = True
+        self.averager.stopwatch.begin_pass()
+
     def look_ahead(self, computed_s: float = 0.0, forward_passes: int = 0) -> None:
         """Call it before gradients are averaged; collective in the first two steps.
 
@@ -157,6 +163,7 @@ class Training:
             computed_s: how long the current step had taken before this training was made.
             forward_passes: those of this step, if the last backward pass is still to come.
         """
+        self.averager.stopwatch.begin_pass()
         if (chooser := self._plan.chooser) is not None and chooser.looks_ahead:
             # A backward pass takes about as long as two forward passes.
             factor = 3 * forward_passes / (3 * forward_passes - 2) if forward_passes else 1.0
@@ -192,12 +199,14 @@ class Training:
         if is_counted:
             # A closure prepares the rounds when it has run.
             if not self.averager.begun or (self.setting.period and closure is None):
-                self._communicate(self.rounds.prepare, optimizer)
+                with self._communicating():
+                    self.rounds.prepare(optimizer)
             if self._mend_first_scales() and is_scaled:
                 step = None
         loss = None if step is None else self._take_step(optimizer, step, closure)
         if is_counted:
-            self._communicate(self._count, optimizer)
+            with self._communicating():
+                self._count(optimizer)
             self._skips.record_step()
         safeguards.after_step()
 
@@ -250,8 +259,10 @@ class Training:
         # The program expects the weights to change only in a step.
         with rounds.safeguards.deferring() if may_write else nullcontext():
             if self.setting.period or not self.averager.begun:
-                self._communicate(rounds.prepare, None)
-            self._communicate(self._count, None)
+                with self._communicating():
+                    rounds.prepare(None)
+            with self._communicating():
+                self._count(None)
         self._skips.record_step(is_skipped=True)
 
     def set_step(self, step: int) -> None:
@@ -280,7 +291,10 @@ class Training:
             if not self.setting.period:
                 self.rounds.prepare(optimizer)
                 self._unite_resumed_hosts()
-            self.rounds.meet()
+            along = self.rounds.along if self.setting.period else ()
+            self.rounds.safeguards.meet(
+                partial(self.averager.average_parameters, self.rounds.arenas, along)
+            )
             self.figures.merged_step = self._plan.streaming.warmup_steps
             # In join() a rank may have no next step.
             if self._replica.is_joined:
@@ -335,14 +349,13 @@ class Training:
             with self.averager.stopwatch.preparing():
                 self._replica.follow(after)
 
-    def _communicate(
-        self, work: Callable[[Optimizer | None], None], optimizer: Optimizer | None
-    ) -> None:
-        """Explains the errors of work in which ranks may meet."""
+    @contextmanager
+    def _communicating(self) -> Iterator[None]:
+        """Explains the errors of a block in which ranks may meet."""
         figures = self.figures
         figures.is_in_round = True
         try:
-            work(optimizer)
+            yield
         except MismatchError as error:
             if not self.setting.period:
                 raise

@@ -12,7 +12,6 @@ import pytest
 
 import localsgd
 from localsgd import Arena, AutoSGD, Buffers, Checkpoints, MismatchError, every, optim, run_threads
-from localsgd.auto.stopwatch import Laps
 from localsgd.simulate import Cluster, Link, Workload, plan, simulate
 from localsgd.tuning import Setting
 from support.losing import Lost, die_before
@@ -71,8 +70,8 @@ def messages():
     [
         (0.05, None, None),
         (0.3, 8, None),
-        # It blocks for 0.94 steps, and workers may wait for a ninth of a step.
-        pytest.param(10, 2, 9, marks=pytest.mark.long),
+        # It takes 0.94 steps, in the background.
+        pytest.param(10, 2, 8, marks=pytest.mark.long),
         # The largest array is 0.4 of the model, so it needs a delay of 4 or 15; a period has four.
         (100, 2, 16),
         pytest.param(400, 2, 60, marks=pytest.mark.long),
@@ -155,13 +154,6 @@ def test_long_steps_that_wait_as_long_again_are_measured_only_once():
     assert on_link(1.5, work).results == [(None, 8)] * 4
 
 
-def test_a_step_is_the_mean_of_the_slowest_worker_with_its_pauses():
-    ranks = [
-        {step: (3.0 if step % 4 == rank else 1.0, 0.5) for step in range(8)} for rank in range(4)
-    ]
-    assert Laps.of(ranks) == Laps(8, step_s=1.5, wait_s=0.5, pace_s=2.0, usual_s=[1.0] * 4)
-
-
 def test_a_slow_worker_is_not_taken_for_a_slow_link():
     def work(comm):
         params, training = start(comm)
@@ -187,17 +179,18 @@ def test_a_long_ping_gives_a_period_that_hides_it():
 
 def test_the_logged_line_repeats_the_run_bit_for_bit(messages):
     chosen = on_link(100, lambda comm: finished(*start(comm), 20)).results
-    message, _ = messages
-    assert "from step 1 on workers use a round in 2 bits every" in message
+    (message,) = messages
+    trial, line = message.split(": ", 1)
+    assert trial == "trying a round in 2 bits every 16 steps in the background from step 1 on"
 
     def repeat(comm):
         params = start(comm)[0]
         names = {"AutoSGD": AutoSGD, "optimizer": optim.AdamW(params, lr=0.01)}
-        return finished(params, eval(message.splitlines()[-1].strip(), names), 20)
+        return finished(params, eval(line, names), 20)
 
     for values in (*chosen, *run_threads(4, repeat, hosts="1+1+1+1")):
         np.testing.assert_array_equal(values, chosen[0])
-    assert len(messages) == 2
+    assert len(messages) == 1
 
 
 @pytest.mark.parametrize("stop", [pytest.param(2, marks=pytest.mark.long), 13])
@@ -251,8 +244,8 @@ def test_a_choice_from_slow_first_steps_is_soon_corrected_without_an_exact_avera
 
     cold = {(rank, step): 5.0 for rank in range(4) for step in (1, 2)}
     first, corrected, exact_steps, computing = on_link(100, work, stragglers=cold).results[0]
-    # Probes alone would give 16, but real rounds are faster.
-    assert (first, corrected) == (8, 12) and computing > 0.9
+    # As for this link without slow steps.
+    assert (first, corrected) == (8, 16) and computing > 0.9
     # Fewer than five rounds of 2.25 bits in 32, with those that end a setting, and their headers.
     assert exact_steps < 0.4
 

@@ -136,8 +136,8 @@ def test_comparing_the_pace_makes_no_local_step_longer_and_survives_a_copy():
 
     network = f"wan={32 * VALUES / 1.25}bit/s,750ms"
     for seconds, ranks in simulate(work, workers=2, step_time_s=1.0, network=network).results:
-        # A round takes 0.75 s and 4.125 bits in 32 of 1.25 s.
-        assert seconds == {1, 1.9} and ranks == 2
+        # A round takes 0.75 s and 8.25 bits in 32 of 1.25 s, of which a step hides 1 s.
+        assert seconds == {1, 1.1} and ranks == 2
 
 
 def test_a_loader_that_delivers_in_bursts_counts_with_its_mean_time():
@@ -190,12 +190,9 @@ def test_waiting_for_rare_rounds_does_not_count_as_computation():
         params = Arena({f"w{i}": np.zeros(16, np.float32) for i in range(4)}, comm)
         training = AutoSGD(optim.SGD(params, lr=0.01))
         chooser = training._auto.plan.chooser
-        for number in range(600):
-            if number == 400:
-                # The next review would take thousands of steps to come.
-                chooser._clock = replace(chooser._clock, left_s=0.0)
+        for _ in range(600):
             step(params, training)
-        return chooser.meter.costs.step_s
+        return max(timing.bare_s for timing in chooser.choice.table.values())
 
     found = simulate(work, workers=2, step_time_s=0.1, network="wan=2kbit/s,1ms").results[0]
     assert found == pytest.approx(0.1, rel=0.01)
@@ -271,18 +268,19 @@ def test_time_that_collectives_take_from_the_core_counts_as_waiting(monkeypatch)
     """In a step of 10 s, the thread is queued for 5 s, others compute for 3, collectives take 4."""
     clocks = {"now": 0.0, "queued": 0, "others": 0.0}
     comm = Mock(simulated=False, traffic=Traffic(), now=float, computed=lambda: clocks["now"])
-    monkeypatch.setattr(stopwatch.Path, "read_text", lambda _: f"0 {clocks['queued']} 0")
+    monkeypatch.setattr(stopwatch, "_queued_s", lambda: clocks["queued"])
     clock = Mock(process_time=lambda: clocks["others"], thread_time=float)
     monkeypatch.setattr(stopwatch, "time", clock)
     watch = stopwatch.Stopwatch(comm)
-    watch.start(is_on=True)
-    clocks.update(now=10.0, queued=5 * 10**9, others=3.0)
+    watch.clear(Setting(bits=4))
+    watch.start()
+    clocks.update(now=10.0, queued=5, others=3.0)
     comm.traffic = Traffic(seconds=4.0)
     with watch.waiting():
-        clocks.update(now=12.0, queued=6 * 10**9, others=4.0)
+        clocks.update(now=12.0, queued=6, others=4.0)
         comm.traffic = Traffic(seconds=6.0)
-    watch.stop(1)
-    assert watch.laps == {1: (7.0, 5.0)}
+    watch.stop()
+    assert [*watch.laps] == [(12.0, 7.0, 5.0)]
 
 
 def test_one_long_step_that_waits_for_half_as_long_is_enough_for_a_choice():
@@ -319,4 +317,4 @@ def test_a_choice_from_the_first_steps_of_a_slow_worker_is_checked_soon(first_s,
     slow = {(1, step): first_s - 1 for step in (1, 2)}
     found = simulate(work, workers=2, step_time_s=1.0, network=link(1.5), stragglers=slow).results
     # A trial of compressed gradients begins with two steps that are not timed.
-    assert found[0][2] == first and found[0][3 + 2 * bool(first.bits)].period == 8
+    assert found[0][1] == first and found[0][3 + 2 * bool(first.bits)].period == 8

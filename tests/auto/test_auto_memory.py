@@ -10,7 +10,7 @@ from localsgd import Arena, AutoSGD, optim, run_threads
 from localsgd.auto import resources
 from localsgd.auto.probes import Size
 from localsgd.auto.resources import Room
-from localsgd.auto.rule import Costs, Trainee, rounds_s
+from localsgd.auto.rule import Costs, Trainee, _sending_s
 from localsgd.simulate import simulate
 from localsgd.tuning import Setting
 
@@ -140,7 +140,7 @@ def test_the_devices_of_a_host_divide_the_memory_and_the_time_of_copies(monkeypa
     streaming = Setting(**STREAMING)
     assert "need 600 B more memory on the device" in run_threads(4, work, hosts="2+2")[0]
     whole, half = (Costs(1, 0, 0, copy_s=4, copy_share=share) for share in (1, 0.5))
-    assert [rounds_s(streaming, costs, Trainee()) for costs in (whole, half)] == [4, 2]
+    assert [_sending_s(costs, Trainee(), streaming.bits) for costs in (whole, half)] == [4, 2]
 
 
 def test_a_forked_process_holds_no_second_copy_of_the_arrays_of_rounds():

@@ -8,7 +8,6 @@ import pytest
 from localsgd import Arena, AutoSGD, optim, run_threads
 from localsgd.auto import Costs, Setting, Trainee, choose
 from localsgd.auto.efficiency import efficiency
-from localsgd.auto.stages import Findings, Stage, decide
 from localsgd.simulate import Cluster, Link, Workload, plan, simulate
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
@@ -49,31 +48,6 @@ def test_it_takes_the_least_time_to_the_loss(exact_s, changes, kind):
 
 def test_efficiencies_lie_between_those_of_the_table():
     assert efficiency(Setting(period=16), workers=8) == pytest.approx((0.63 + 0.435) / 2)
-
-
-@pytest.mark.parametrize(
-    ("real_waits", "kinds"),
-    [
-        # The backward pass hides the link, so nothing else could be better.
-        ({4: 0.01}, [4]),
-        ({4: 0.3, 2: 0.05}, [4, 2]),
-        # The codec is the limit.
-        ({4: 0.1, 2: 0.1}, [4, 2, 4]),
-        ({4: 0.45, 2: 0.45}, [4, 2, "local"]),
-        # Half of the bytes would save only 0.25.
-        ({4: 0.9}, [4, "local"]),
-    ],
-)
-def test_it_tries_only_the_gradients_that_could_win(real_waits, kinds):
-    costs = Costs(step_s=1, exact_s=4, compressed_s=0.001, overlap=2 / 3)
-    stage, settings = Stage.MEASURING, [Setting()]
-    for _ in range(6):
-        stage, setting = decide(stage, settings[-1], Findings(costs, TWO, 0.1, doubt_s=60))
-        if setting != settings[-1]:
-            settings.append(setting)
-        if not setting.period:
-            costs = costs.with_waits({**costs.waits, setting.bits: real_waits[setting.bits]})
-    assert [*map(kind_of, settings[1:])] == kinds and stage is Stage.SETTLED
 
 
 def train(comm, steps=24, inner=optim.AdamW, state=None, **options):
@@ -131,9 +105,19 @@ class Homemade(optim.AdamW):
         return super().step(closure)
 
 
-def test_the_message_compares_both_ways_and_names_an_untested_optimizer(caplog):
-    """Sending 2 bits takes 10 steps, of which the backward pass may hide two thirds of one."""
-    on_link(160, steps=1, inner=Homemade)
-    (message,) = (text for text in caplog.messages if text.startswith("with gradients in 2 bits"))
-    assert "a step should take 10." in message and "s for about 95% of DDP's progress;" in message
-    assert "; a local step should take 1" in message and "untested with Homemade" in message
+def test_each_trial_has_one_line_and_the_choice_has_their_times(caplog):
+    """2 bits and their scales take 0.068 of the 10 s."""
+    on_link(10, steps=80)
+    *trials, choice = caplog.messages
+    assert [len(trial.splitlines()) for trial in trials] == [1, 1]
+    rounds = "a round in 2 bits every 8 steps in the background"
+    first, gradients, local, notes, line = choice.splitlines()
+    assert first == f"workers use {rounds}. Measured:"
+    assert gradients.startswith("  1.68 s per step, for about 95% of DDP's progress: synchronous")
+    assert local == f"  1 s per step, for about 88% of DDP's progress: {rounds}"
+    assert "outer momentum" in notes and trials[-1].endswith(line.strip())
+
+
+def test_the_choice_names_an_untested_optimizer(caplog):
+    on_link(40, steps=60, inner=Homemade)
+    assert "untested with Homemade" in caplog.messages[-1]

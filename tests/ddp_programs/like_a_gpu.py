@@ -96,8 +96,25 @@ def slow_connection():
     for model in steps(40, kernel_s=0.02):
         ends.append(torch.accelerator.current_stream().record_event())
         laps = training_of(model).averager.stopwatch.laps
-        longest_s = max([longest_s, *map(sum, laps.values())])
+        longest_s = max([longest_s, *(lap.whole_s for lap in laps)])
     return longest_s, had_ended
+
+
+def slow_loader():
+    """The last period, if the host needs as long for a batch as the device for its pass."""
+    SIM.configure(link_bytes_per_s=4 * 64 * 64)
+    done = dist.ProcessGroupGloo(dist.HashStore(), 0, 1).barrier()
+    model = DistributedDataParallel(nn.Linear(64, 64, bias=False).to(DEVICE))
+    optimizer = torch.optim.AdamW(model.parameters())
+    x = torch.randn(8, 64).to(DEVICE)
+    for _ in range(24):
+        time.sleep(0.15)
+        optimizer.zero_grad()
+        # A long kernel, during which the host continues.
+        torch.ops.sim.await_work(x, done.boxed(), 0.15)
+        model(x).square().mean().backward()
+        optimizer.step()
+    return training_of(model).setting.period
 
 
 def full_device():

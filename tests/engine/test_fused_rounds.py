@@ -337,11 +337,11 @@ def test_parts_run_side_by_side(monkeypatch):
 
 def test_a_step_in_which_a_loop_is_compiled_is_not_timed():
     watch, loop = Stopwatch(solo()), compiled.compiled(lambda: 1)
-    for step in (1, 2):
-        watch.start(is_on=True)
+    for timed_steps in (0, 1):
+        watch.start()
         loop()
-        watch.stop(step)
-    assert [*watch.laps] == [2]
+        watch.stop()
+        assert len(watch.laps) == timed_steps
 
 
 def test_a_subclass_with_its_own_update_does_not_inherit_the_formula():

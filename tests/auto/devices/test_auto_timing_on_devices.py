@@ -33,7 +33,7 @@ def test_it_chooses_local_steps_on_two_hosts_and_its_line_repeats_them_on_the_cp
         assert kind in job.said
     assert all(result["fall"] > 0.3 and result["foreign"].abs().max() > 0.01 for result in results)
     if SIM:
-        settings = settings_in(re.findall(r"this run:\n  --settings '(.*)'", job.said)[-1])
+        settings = settings_in(re.findall(r"--settings '(.*)'", job.said)[-1])
         again = Job(["first_job.py", form, "cpu"], tmp_path, options(settings=settings), "2+2")
         run_forked([again], wrapped=True, imports=imports)
         assert_same(results, [again.result(name) for name in ("result.pt", "result-2.pt")])
@@ -68,6 +68,12 @@ def test_so_are_the_collectives_of_the_program_whose_line_is_named(tmp_path):
 @simulated
 def test_the_first_mean_does_not_count_as_the_second_forward_pass(tmp_path):
     assert run(tmp_path, "slow_first_pass", options()).result("result-0.pt") == 1
+
+
+@simulated
+@pytest.mark.ci
+def test_a_device_that_waits_for_its_host_does_not_count_as_computing(tmp_path):
+    assert run(tmp_path, "slow_loader", options()).result("result-0.pt") is not None
 
 
 @simulated

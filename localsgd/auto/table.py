@@ -1,0 +1,199 @@
+"""The choice: a pure function from a table of timed settings to the next setting.
+
+A setting costs its seconds per step divided by its efficiency. Those in the table cost what the
+clock has shown. The others cost what the forecast expects at best, so each is tried if it could
+win, and only then.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TypeAlias
+
+from localsgd.auto import rule
+from localsgd.auto.efficiency import efficiency
+from localsgd.auto.rule import Costs, Trainee
+from localsgd.auto.setting import Setting
+from localsgd.auto.timing import Timing
+
+Table: TypeAlias = Mapping[Setting, Timing]
+
+EXACT = Setting()
+# The running setting stays unless it costs this many times as much as another.
+MARGIN = 1.05
+# A pace or a period counts as another one if it differs by this factor.
+CHANGE = 1.5
+# Before their trial has ended, exact gradients must have lost this long, which is no noise.
+_CLEAR_S = 0.5
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """What is known without a trial.
+
+    Attributes:
+        costs: by the probes, with the current step.
+        waiting: the share of the time that exact gradients, and rounds, may make workers wait.
+        is_link_faster: whether the model now takes far fewer steps to send than at the last choice.
+        unfit: the settings for which memory is lacking.
+    """
+
+    costs: Costs
+    trainee: Trainee
+    waiting: float
+    is_link_faster: bool = False
+    unfit: Set[Setting] = frozenset()
+
+
+def keeps_exact(timing: Timing, waiting: float) -> bool:
+    """Whether exact gradients with this timing stay, so that no probe is needed."""
+    is_clear = timing.is_complete or timing.steps * timing.wait_s >= _CLEAR_S
+    return not (is_clear and timing.waits_longer(waiting))
+
+
+def next_setting(table: Table, current: Setting | None, forecast: Forecast) -> Setting:
+    """The setting for the next steps. ``current`` is in the table; None asks for a first guess."""
+    if current is not None and current.period and not forecast.trainee.synchronous:
+        return _after_local_steps(table, current, forecast)
+    if current == EXACT:
+        timing = table[EXACT]
+        # A busy machine also makes the first steps wait, so the probe must roughly agree.
+        is_doubtful = not timing.is_complete and _averages(timing, forecast) > 4
+        if is_doubtful or keeps_exact(timing, forecast.waiting):
+            return EXACT
+    paces = _paces_of_gradients(table, forecast)
+    bare_s = forecast.costs.step_s
+    if EXACT not in table and paces[EXACT] * (1 - forecast.waiting) <= bare_s:
+        return EXACT
+
+    costs = {setting: _cost(setting, pace_s, forecast) for setting, pace_s in paces.items()}
+    if current in costs:
+        timing = table[current]
+        # A trial ends early only if even its fastest window has lost.
+        pace_s = timing.pace_s if timing.is_complete else timing.fastest_s
+        costs[current] = _cost(current, pace_s, forecast) / MARGIN
+    best = min(costs, key=costs.__getitem__)
+
+    trainee = forecast.trainee
+    is_too_risky = trainee.untested and paces[best] <= 2 * bare_s
+    has_lost = any(setting.period for setting in table)
+    if trainee.synchronous or is_too_risky or has_lost or not (local := _local_steps(forecast)):
+        return best
+    local_s = rule.time_to_loss(local, forecast.costs, trainee)
+    # Local steps have their own, larger margin.
+    gradients_s = costs[best] * (MARGIN if best == current else 1)
+    return local if local_s <= rule.WORTH_A_CHANGE * gradients_s else best
+
+
+def _cost(setting: Setting, pace_s: float, forecast: Forecast) -> float:
+    return pace_s / efficiency(setting, forecast.trainee.workers)
+
+
+def _averages(exact: Timing, forecast: Forecast) -> float:
+    """The wait for exact gradients, relative to one probed average."""
+    return exact.wait_s / max(1e-9, forecast.costs.gradients_s(None, forecast.trainee.value_bytes))
+
+
+def _paces_of_gradients(table: Table, forecast: Forecast) -> dict[Setting, float]:
+    """The seconds per step of those that are timed, or worth a trial."""
+    costs = forecast.costs
+    trainee = forecast.trainee
+    # Steps may have become longer since a trial, but that does not shorten its wait.
+    timed = {
+        setting: max(timing.pace_s, costs.step_s + timing.wait_s)
+        for setting, timing in table.items()
+        if setting.period is None
+    }
+    if EXACT in table:
+        # A step may have several averages.
+        costs = replace(costs, averages=_averages(table[EXACT], forecast))
+    waits = {setting.bits: pace_s - costs.step_s for setting, pace_s in timed.items()}
+    costs = costs.with_waits({bits: max(wait_s, 1e-9) for bits, wait_s in waits.items() if bits})
+    untimed = [Setting(bits=bits) for bits in rule.bits_of_gradients(costs, trainee)]
+    untimed = [setting for setting in untimed if setting not in forecast.unfit]
+    if Setting(bits=4) in untimed and rule.exchanged_bytes(trainee, 4) < 8.25 / 8:
+        untimed = [setting for setting in untimed if setting.bits != 8]
+    paces = {setting: costs.step_s + rule.wait_s(setting, costs, trainee) for setting in untimed}
+    return {
+        setting: pace_s
+        for setting, pace_s in (paces | timed).items()
+        if setting not in forecast.unfit
+    }
+
+
+def _after_local_steps(table: Table, current: Setting, forecast: Forecast) -> Setting:
+    """Leaving them sends the model and the optimizer's state, so it needs more evidence."""
+    timing = table[current]
+    local = _better_rounds(table, current, forecast)
+    is_judged = timing.is_complete and local == current
+    without_overlap = replace(forecast, costs=replace(forecast.costs, overlap=0.0))
+    costs = {
+        setting: _cost(setting, pace_s, forecast)
+        for setting, pace_s in _paces_of_gradients(table, without_overlap).items()
+        if (is_judged if setting in table else forecast.is_link_faster)
+    }
+    local_s = _cost(local, timing.pace_s if is_judged else timing.bare_s, forecast)
+    if MARGIN * min(costs.values(), default=math.inf) >= local_s:
+        return local
+    gradients = replace(without_overlap, trainee=replace(forecast.trainee, synchronous=True))
+    return next_setting(table, None, gradients)
+
+
+def _better_rounds(table: Table, current: Setting, forecast: Forecast) -> Setting:
+    """Longer periods if the clock demands them; otherwise those for the timed step."""
+    assert current.period is not None
+    timing = table[current]
+    costs = forecast.costs
+    earlier = [
+        other
+        for setting, other in table.items()
+        if setting.period and setting != current and other.has_rounds
+    ]
+    expected = _local_steps(forecast, current) or current
+    has_opponent = current.outer_momentum > 0 and forecast.trainee.inner == "other"
+    has_other_hosts = expected.direct != current.direct
+    if has_opponent or has_other_hosts:
+        return expected
+
+    if timing.has_rounds and timing.waits_longer(forecast.waiting):
+        # A wait that longer periods have not shortened has another cause.
+        if any(other.wait_s < MARGIN * timing.wait_s for other in earlier):
+            return current
+        slower = rule.with_late_rounds(costs, forecast.trainee, current, timing.wait_s)
+        shortest = math.ceil(CHANGE * current.period)
+        return _local_steps(replace(forecast, costs=slower), current, shortest) or current
+
+    if earlier:
+        return current
+    is_milder = CHANGE * expected.severity < current.severity
+    is_needed = not timing.has_rounds and expected.severity > CHANGE * current.severity
+    return expected if is_milder or is_needed else current
+
+
+def _local_steps(
+    forecast: Forecast, current: Setting | None = None, shortest: int = 1
+) -> Setting | None:
+    """The mildest that should wait little enough, and fit into memory."""
+    variants = _variants(forecast, current, shortest)
+    return next((each for each in variants if each not in forecast.unfit), None)
+
+
+def _variants(forecast: Forecast, current: Setting | None, shortest: int) -> Iterator[Setting]:
+    """Local steps from the best to those that need the least memory."""
+    arguments = forecast.costs, forecast.trainee, forecast.waiting
+    best_local = partial(rule.best_local, *arguments, shortest=shortest)
+    in_background = partial(best_local, may_block=forecast.trainee.hosts == 1)
+    best = in_background()
+    if current is not None:
+        # With the same fragments, a switch sends nothing and keeps the outer momentum.
+        similar = in_background(fragments=[current.fragments])
+        if similar.severity <= CHANGE * best.severity:
+            yield similar
+    yield best
+    for factor in (2, 4, 8):
+        yield in_background(fragments=[factor * best.fragments])
+    for factor in (1, 8):
+        yield best_local(fragments=[factor * best.fragments], in_background=False)
