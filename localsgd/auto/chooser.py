@@ -196,7 +196,7 @@ class Chooser:
         may_fail: bool,
         has_fallen_back: bool,
     ) -> Setting | None:
-        """The next setting to try, ``current`` if the choice settles on it, or None. Collective.
+        """The setting that is tried or chosen now; None if there is nothing new. Collective.
 
         Args:
             adapt: returns the setting that the program can take instead of a wanted one.
@@ -231,6 +231,7 @@ class Chooser:
         if not any(by_speed):
             self._reasons.slow_worker(timing, seconds)
 
+        is_first = setting == EXACT and not (self.has_chosen or self.choice.table)
         wanted = None
         with self._stopwatch.preparing():
             if not self.choice.is_settled or self._starts_again(setting, timing, seconds):
@@ -238,7 +239,7 @@ class Chooser:
         meeting_s = self._meeting_s(setting, timing)
         self.next_review = step + self.choice.steps_to_review(setting, timing, meeting_s)
         if wanted is None:
-            return None
+            return current if is_first else None
         self.has_chosen = True
         if wanted == setting:
             return current

@@ -10,6 +10,7 @@ optimizer is an error in local steps.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -106,7 +107,9 @@ class Joining:
         training.averager.engine.counting.ledger.sit_out(training.averager.step)
         while step := max(it or 0 for it in comm.collect(None, label=_LABEL)):
             training.set_step(step - 1)
-            training.rounds.meet()
+            rounds = training.rounds
+            count_step = partial(training.averager.average_parameters, rounds.arenas, rounds.along)
+            rounds.safeguards.meet(count_step)
             training.rounds.safeguards.after_step()
 
     def _count_ranks_with_data(self) -> Any:

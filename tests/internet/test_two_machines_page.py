@@ -85,7 +85,7 @@ def assert_printed(shown, printed):
     """The page's lines come, but for numbers, the chosen setting, and each `…`."""
     patterns = []
     for line in shown.splitlines():
-        line = re.sub(r"(?<=workers use ).*|(?<=in the end with ).*?(?=\. This)", "…", line)
+        line = re.sub(r"(?<=trying ).*|(?<=in the end with ).*?(?=\. This)", "…", line)
         parts = re.split(r"…|\d[\d.,]*(?: (?:[mµ]?s|[kMG]B)\b)?", line)
         patterns.append(".*".join(map(re.escape, parts)))
     for pattern in patterns:

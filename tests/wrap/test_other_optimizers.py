@@ -53,7 +53,7 @@ def test_master_weights_are_found_although_steps_are_too_small_for_bfloat16(tmp_
 @pytest.mark.long
 def test_they_are_measured_like_others(tmp_path):
     _, said = run(tmp_path, {"LOCALSGD_WRAP": json.dumps({"waiting": 0.001})}, "by hand", "ZeRO")
-    assert said.count("trying synchronous steps") >= 2 and "a round" not in said
+    assert said.count("workers use synchronous steps") >= 2 and "a round" not in said
 
 
 @pytest.mark.long
