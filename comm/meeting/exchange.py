@@ -94,7 +94,8 @@ class Exchange:
 
         while send_early and not all_here() and (messages := send_early()):
             self.sent_early += messages
-        mail.until(all_here, missing)
+        # Another host may be many steps behind.
+        mail.until(all_here, missing, backs_off=True)
         for host, (end, into, came) in arrivals.items():
             nbytes = mail.count_up_to(came, end if is_payload else came.nbytes)
             tables[host] = into[:end].tobytes()

@@ -62,9 +62,9 @@ class Mail:
         """Starts receiving a short message of at most the size of ``into``."""
         return self._transport.receive(into, source, CONTROL, exact=False)
 
-    def until(self, done: Callable[[], bool], missing: Missing) -> None:
-        """Waits until ``done()`` is true; ``missing()`` returns the ranks for which it waits."""
-        self._waiter.until(done, missing, spin_s=MESSAGE_SPIN_S)
+    def until(self, done: Callable[[], bool], missing: Missing, *, backs_off: bool = False) -> None:
+        """As ``Waiter.until``."""
+        self._waiter.until(done, missing, spin_s=MESSAGE_SPIN_S, backs_off=backs_off)
 
     def count_up_to(self, arrival: Arrival, control: int) -> int:
         """The length of an arrived message in bytes, of which ``control`` are not payload."""

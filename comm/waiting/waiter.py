@@ -31,6 +31,7 @@ _LONGEST_SPIN_S = 5e-3
 MESSAGE_SPIN_S = 300e-6
 # Long waits sleep longer. Otherwise many waiting ranks on few cores slow down the late ones.
 _NAP_SHARE, _LONGEST_NAP_S = 0.01, 1e-3
+_LONGEST_BACKOFF_S = 8e-3
 _LOOK_EVERY_S = 0.25
 # After this time, others are told for which ranks this one waits.
 _SHOW_AFTER_S = 0.25
@@ -218,11 +219,13 @@ class Waiter:
         monitor: Monitor | None = None,
         *,
         spin_s: float = _LONGEST_SPIN_S,
+        backs_off: bool = False,
     ) -> None:
         """Waits until ``done()`` is true; ``missing()`` returns the ranks for which it waits.
 
         ``monitor`` provides information about them; None means that of the group. It polls for at
-        most ``spin_s`` before it sleeps.
+        most ``spin_s`` before it sleeps. ``backs_off`` lets each sleep in the background be as long
+        as the wait so far; it suits waits in which polling moves no data.
         """
         monitor = monitor or self._monitor
         if done():
@@ -238,7 +241,7 @@ class Waiter:
                     return
                 if self._clock() - begin > spin_s:
                     break
-            self._wait_long(done, missing, monitor, begin)
+            self._wait_long(done, missing, monitor, begin, backs_off)
         finally:
             self.waited_s += self._clock() - begin
 
@@ -265,6 +268,7 @@ class Waiter:
         missing: Missing,
         monitor: Monitor,
         begin: float,
+        backs_off: bool,
     ) -> None:
         self._usual.note(monitor.computed_s(), begin)
         usual_s = self._usual.seconds(begin)
@@ -274,6 +278,8 @@ class Waiter:
                 wait.update(self._clock(), done)
                 nap_s = min(_NAP_SHARE * wait.waited_s, _LONGEST_NAP_S)
                 if (awaited := AWAITED.get()) is not None and not awaited.is_set():
+                    if backs_off:
+                        nap_s = min(wait.waited_s, _LONGEST_BACKOFF_S)
                     awaited.wait(max(nap_s, _NAP_IN_BACKGROUND_S))
                 else:
                     time.sleep(max(nap_s, _NAP_S))

@@ -11,6 +11,9 @@ from torch import Tensor
 
 def flat_of(tensor: Tensor, host: Tensor) -> Tensor:
     """Real numbers of shape ``(n,)``: a view, or a copy if the tensor has gaps or another order."""
+    is_plain = not (tensor.requires_grad or tensor.is_complex() or tensor.is_neg())
+    if is_plain and tensor.is_contiguous() and host.is_contiguous():
+        return tensor.as_strided((tensor.numel(),), (1,))
     laid = _laid(tensor, host).resolve_conj().resolve_neg().contiguous()
     real = torch.view_as_real(laid) if laid.is_complex() else laid
     # ``view`` would keep the stride of a single element, which then could not be seen as bytes.
