@@ -21,7 +21,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from localsgd.auto.efficiency import efficiency
-from localsgd.auto.local_numbers import USUAL_MOMENTUM, Inner, shortest_period, with_numbers
+from localsgd.auto.local_numbers import (
+    SHORTEST_PERIOD,
+    USUAL_MOMENTUM,
+    Inner,
+    shortest_period,
+    with_numbers,
+)
 from localsgd.auto.setting import Setting
 
 # Local steps change the program, so they may take at most this share of the time of gradients.
@@ -284,9 +290,13 @@ def best_local(
     allowed_s = _allowed_s(costs, waiting)
     compresses = costs.compressed_s is not None
     planned_s = (1 - costs.reserve) * allowed_s
+    widths = _bits_of_rounds(trainee) if compresses else (None,)
+    if compresses and not may_block and _sending_s(costs, trainee, 8) > SHORTEST_PERIOD * planned_s:
+        # Even in the background, 8 bits would take the processor and delay the program's messages.
+        widths = widths[1:]
     found = (
         setting
-        for bits in (_bits_of_rounds(trainee) if compresses else (None,))
+        for bits in widths
         for setting in _local_settings(costs, trainee, planned_s, bits, fragments, shortest)
         if (in_background if setting.delay else may_block or not in_background)
     )
