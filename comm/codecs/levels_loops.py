@@ -79,7 +79,7 @@ def _matrix_measurer() -> Callable[..., int]:
             magnitudes = 0.0
             for j in range(width):
                 magnitudes = add(magnitudes, np.float64(abs(matrix[i, j])))
-            checksum = i
+            checksum = np.int64(i)
             for j in range(width):
                 checksum += np.float32(matrix[i, j]).view(np.int32) & MANTISSA
             seed += mix(checksum)

@@ -36,9 +36,9 @@ def batches(epochs, size=32):
 
 
 def network(*between):
-    """With other values on each rank."""
+    """With other values on each rank. The first matrix is large enough to be rounded."""
     torch.manual_seed(dist.get_rank())
-    return nn.Sequential(nn.Linear(16, 32), *between, nn.Tanh(), nn.Linear(32, 4))
+    return nn.Sequential(nn.Linear(16, 64), *between, nn.Tanh(), nn.Linear(64, 4))
 
 
 def sgd(params):
@@ -114,8 +114,8 @@ class Centering(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.register_buffer("center", torch.zeros(32))
-        self.register_buffer("cache", torch.zeros(32), persistent=False)
+        self.register_buffer("center", torch.zeros(64))
+        self.register_buffer("cache", torch.zeros(64), persistent=False)
 
     def forward(self, x):
         self.center.lerp_(x.detach().mean(0), 0.1 * self.training)
@@ -126,7 +126,7 @@ class Centering(nn.Module):
 @habit
 def buffers():
     """100 steps, so that rounds average buffers."""
-    model = DistributedDataParallel(network(nn.BatchNorm1d(32), Centering()))
+    model = DistributedDataParallel(network(nn.BatchNorm1d(64), Centering()))
     optimizer = sgd(model.parameters())
     for x, y in [*batches(range(7))][:100]:
         cross_entropy(model(x), y).backward()
@@ -138,7 +138,7 @@ def buffers():
 
 @habit
 def own_buffers():
-    net = network(nn.BatchNorm1d(32), Centering())
+    net = network(nn.BatchNorm1d(64), Centering())
     net[2].center += dist.get_rank()
     return plain(net, broadcast_buffers=False)
 
@@ -146,7 +146,7 @@ def own_buffers():
 class Checkpointed(nn.Module):
     def __init__(self, reentrant):
         super().__init__()
-        self.net, self.shared, self.reentrant = network(), nn.Linear(32, 32), reentrant
+        self.net, self.shared, self.reentrant = network(), nn.Linear(64, 64), reentrant
 
     def forward(self, x):
         x = self.net[0](x)

@@ -66,43 +66,40 @@ def test_synchronous_steps_give_every_rank_the_bits_that_ddp_gives(states, habit
         assert distance(own[habit], of_ddp[habit]) == 0
 
 
-# Only these have a matrix that is large enough to be rounded.
-ROUNDED = ["checkpoints", "reentrant_checkpoints"]
-
-
-@pytest.mark.parametrize("habit", ROUNDED)
+@pytest.mark.parametrize("habit", HABITS)
 @pytest.mark.ci
-def test_rounded_gradients_of_recomputed_layers_give_one_model(states, habit):
-    first, second = (of_rank[habit] for of_rank in states["few bits"])
-    assert distance(first, second) == 0 < distance(first, states["ddp"][0][habit])
+def test_gradients_in_2_bits_are_rounded_and_give_about_the_model_of_ddp(states, habit):
+    """Ranks differ only where they do under DDP."""
+    assert differing_in(states["few bits"], habit) == differing_in(states["ddp"], habit)
+    own, of_ddp = (movement(states, name, habit) for name in ("few bits", "ddp"))
+    # One host's error in one step is about 0.35.
+    assert 0.01 < (own - of_ddp).norm() / of_ddp.norm() < 0.25
     assert learned_from_other_host(states, "few bits", habit) > 0.9
 
 
-@pytest.mark.parametrize("habit", sorted({*HABITS} - {*ROUNDED, "communication_hook"}))
-@pytest.mark.ci
-def test_the_exchange_of_few_bits_gives_every_rank_the_model_of_ddp(states, habit):
-    """These matrices are so small that they stay exact; only the order of additions may differ."""
-    for own, of_ddp in zip(states["few bits"], states["ddp"], strict=True):
-        assert distance(own[habit], of_ddp[habit]) < 1e-5
+def differing_in(of_ranks, habit):
+    first, second = (of_rank[habit] for of_rank in of_ranks)
+    return {name for name in first if not torch.equal(first[name], second[name])}
+
+
+def movement(states, name, habit):
+    """Of the first matrix on rank 0."""
+    first = states["ddp"][0]["untrained"]["0.weight"]
+    return [it for it in states[name][0][habit].values() if it.shape == first.shape][-1] - first
 
 
 @pytest.mark.parametrize("habit", HABITS)
 @pytest.mark.ci
 def test_local_steps_give_another_model_which_the_last_round_gives_to_all(states, habit):
-    first, second = (of_rank[habit] for of_rank in states["local"])
+    first = states["local"][0][habit]
     assert distance(first, states["ddp"][0][habit]) > 1e-5
     own = {name for name in first if any(it in name for it in OF_EACH_RANK.get(habit, ()))}
-    differing = {name for name in first if not torch.equal(first[name], second[name])}
-    assert differing == own
+    assert differing_in(states["local"], habit) == own
 
 
 def learned_from_other_host(states, name, habit):
     """How far rank 0 has moved the weights of the input that it never sees, relative to DDP."""
-    first = states["ddp"][0]["untrained"]["0.weight"]
-    own, of_ddp = (
-        ([it for it in of[0][habit].values() if it.shape == first.shape][-1] - first)[:, -1]
-        for of in (states[name], states["ddp"])
-    )
+    own, of_ddp = (movement(states, job, habit)[:, -1] for job in (name, "ddp"))
     return own @ of_ddp / of_ddp.square().sum()
 
 
