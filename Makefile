@@ -14,6 +14,8 @@ INSTALL := pip install --quiet --no-compile --editable
 # The one environment with torch grows as needed: its stamps are torch, tools, ready, ray and peers.
 TORCH := .venv-frameworks
 ADD := $(TORCH)/bin/python -m pip install --quiet --no-compile -c tests/requirements-torch.txt
+# That of torch 2.14.
+TRITON := 3.8.0
 
 # Tests start hundreds of processes, each of which would compile all sources anew.
 export PYTHONDONTWRITEBYTECODE :=
@@ -61,6 +63,12 @@ $(SIZES:%=test-%-mpich): test-%-mpich: .venv-mpich/ready
 # The adapter on a simulated accelerator (needs g++).
 test-devices: $(TORCH)/torch
 	LOCALSGD_TEST_DEVICE=sim $(TORCH)/bin/pytest -q -m "not faults" $(ALSO) tests/devices tests/*/devices
+
+# The GPU kernels in Triton's interpreter and compiler (needs g++); TRITON=3.2.0 is torch 2.6's.
+test-kernels: triton
+	PYTHONPATH=$(CURDIR)/$(TORCH)/triton-$(TRITON) $(TORCH)/bin/pytest -q $(ALSO) tests/kernels
+
+triton: $(TORCH)/triton-$(TRITON)/ready
 
 # SharedDiLoCo with a real S3 server on loopback (needs micromamba).
 test-bucket: .venv/ready .venv-seaweedfs/ready
@@ -192,6 +200,11 @@ $(TORCH)/ray: $(TORCH)/ready
 # In a folder that only its tests have on their path, since trainers import it wherever they can.
 $(TORCH)/deepspeed/ready: $(TORCH)/ready
 	DS_BUILD_OPS=0 $(ADD) --no-deps --upgrade --target $(@D) deepspeed==0.20.4 einops hjson py-cpuinfo
+	touch $@
+
+# Likewise, since torch imports it wherever it can.
+$(TORCH)/triton-%/ready: $(TORCH)/torch
+	$(ADD) --no-deps --upgrade --target $(@D) triton==$*
 	touch $@
 
 $(TORCH)/peers: $(TORCH)/ready benchmarks/pace/requirements.txt

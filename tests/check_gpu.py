@@ -16,6 +16,7 @@ import runpy
 import subprocess
 import sys
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -31,7 +32,8 @@ import localsgd.torch as ours
 import simulated_device
 from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.device import link_for
-from localsgd.torch.gradients import levels
+from localsgd.torch.device.side_stream import using
+from localsgd.torch.gradients.device_codec import Operations, device_codec, prepare_kernels
 from support.wrapped_jobs import PROGRAMS, SLOW_LINK, WRAP, assert_like_ddp, environment, results_in
 
 NO_GPU = 77
@@ -79,21 +81,53 @@ def line(name, steps):
     return f"{name:<26}" + "".join(f"{cell:>18}" for cell in cells)
 
 
-def codec_line(width, device):
-    """The time to encode a piece of gradients, and to decode it for two hosts."""
-    codec = Levels(4)
-    matrices = torch.randn(1, width // 4, width, device=device)
-    shape = matrices.shape[1:]
-    records = torch.empty(1, codec.record_bytes(*shape), dtype=torch.uint8, device=device)
-    seconds = []
-    for _ in range(9):
-        start = perf_counter()
-        levels.encode(codec, matrices, records.zero_())
-        for _ in range(2):
-            levels.decode(codec, records, 0.5, *shape)
-        torch.accelerator.synchronize()
-        seconds.append(perf_counter() - start)
-    return f"gradients in 4 bits take {1e9 * median(seconds) / matrices.numel():.2f} ns per value"
+def codec_lines(width, device):
+    """For both codecs: the rate with two hosts, and the time that they add to a backward pass."""
+    model = network(width, device)
+    inputs = torch.randn(2 * width, width, device=device)
+    # As many values as the model has, in tiles of a piece's size.
+    tiles = torch.randn(4 * LAYERS, width // 4, width, device=device)
+    stream = torch.Stream(device, priority=-1)
+
+    def compress(way, codec):
+        torch.accelerator.set_device_index(device.index)
+        with using(stream):
+            for tile in tiles:
+                records = tile.new_zeros(codec.record_bytes(*tile.shape), dtype=torch.uint8)
+                way.encode(codec, [tile], records)
+                # The exchange waits for each message.
+                stream.synchronize()
+                way.decode_sum(codec, records.expand(2, -1), {0: 0.5, 1: 0.5}, [tile])
+
+    def median_s(background, *, with_pass):
+        seconds = []
+        with ThreadPoolExecutor(1) as thread:
+            for _ in range(5):
+                loss = model(inputs).square().mean()
+                torch.accelerator.synchronize(device)
+                start = perf_counter()
+                running = thread.submit(background)
+                if with_pass:
+                    loss.backward()
+                running.result()
+                torch.accelerator.synchronize(device)
+                seconds.append(perf_counter() - start)
+        return median(seconds)
+
+    pass_s = median_s(lambda: None, with_pass=True)
+    yield f"codec of gradients, beside a backward pass of {1e3 * pass_s:.1f} ms:"
+    for codec in Levels(4), Levels(2):
+        prepare_kernels(codec, model.parameters())
+        ways = {"torch": Operations(), "Triton": device_codec(codec, tiles)}
+        for name, way in ways.items():
+            label = f"{codec.bits} bits with {name}"
+            if name == "Triton" and isinstance(way, Operations):
+                yield f"{label}: not in use"
+                continue
+            work = partial(compress, way, codec)
+            rate = tiles.numel() / median_s(work, with_pass=False)
+            added_s = median_s(work, with_pass=True) - pass_s
+            yield f"{label}: {rate / 1e9:.3g} billion values/s, adds {1e3 * added_s:.1f} ms"
 
 
 def time_methods(width):
@@ -117,7 +151,7 @@ def time_methods(width):
             values = b"".join(it.detach().cpu().numpy().tobytes() for it in model.parameters())
             comm.agree(sha256(values).hexdigest(), f"the parameters after {name}")
     if comm.rank == 0:
-        print(*lines, codec_line(width, device), sep="\n")
+        print(*lines, *codec_lines(width, device), sep="\n")
 
 
 def wrap_is_like_ddp(kind):

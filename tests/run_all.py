@@ -72,7 +72,7 @@ def plan(chosen):
 
     # No test may use an environment while pip changes it.
     torch = make(
-        ".venv-frameworks/tools .venv-frameworks/ray .venv-frameworks/deepspeed/ready",
+        ".venv-frameworks/tools .venv-frameworks/ray .venv-frameworks/deepspeed/ready triton",
         required=True,
     )
     plain = make(".venv/ready .venv-mpich/ready", required=True)
@@ -93,10 +93,12 @@ def plan(chosen):
     tests = [make("test", *both, required=True, jobs=JOBS)]
     for suite in ("suite-numpy", "suite-torch"):
         tests.append(make(f"{suite} MARKS='not main and not {SLOW}'", *both, required=True))
-    tests += [make(it, torch, required=True) for it in ("lint", "docs")]
+    tests += [make(it, torch, required=True) for it in ("lint", "docs", "test-kernels")]
     tests += of_files(["tests/conformance"], PYTEST, (plain,))
     versions = "test-versions QUICK=--quick VERSIONS='3.10 3.13'"
     tests += [make(it, plain) for it in ("test-4", "test-6", versions)]
+    # That of the oldest torch, which would need ROCm's linker for AMD.
+    tests.append(make("test-kernels TRITON=3.2.0 ALSO='-k \"not gfx\"'", torch))
     if shutil.which("micromamba"):
         tests.append(make("test-bucket", plain))
     else:

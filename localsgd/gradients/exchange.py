@@ -5,7 +5,7 @@ every rank decodes the same messages in the same order, also that of its own hos
 the same bits, and nothing is kept from one step to the next.
 
 ``pieces.py`` cuts the gradients, ``comm/codecs/levels.py`` encodes the pieces, and
-``comm/relay.py`` sends them. For devices, ``torch/gradients/levels.py`` has the codec, and
+``comm/relay.py`` sends them. For devices, ``torch/gradients/device_codec.py`` has the codec, and
 ``torch/gradients/on_device.py`` orders its stream with that of the training.
 """
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from localsgd.auto import Setting
 from localsgd.comm.codecs.levels import Levels
 from localsgd.gradients.exchange import codec_among
+from localsgd.torch.gradients.device_codec import prepare_kernels
 from localsgd.wrap import ranks
 from localsgd.wrap.ddp import Wrapper
 from localsgd.wrap.gradients import Route
@@ -70,6 +71,7 @@ class Wrappers:
     def _route_of_all(self, setting: Setting) -> Route:
         group = self.group
         codec = codec_among(self.comm, setting.gradient_codec)
+        prepare_kernels(codec, self.params.values())
         devices = None
         if isinstance(codec, Levels) and self.has_levels:
             device = next(iter(self.params.values())).device

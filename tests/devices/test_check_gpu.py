@@ -29,6 +29,6 @@ def test_it_times_each_method_and_fails_if_the_tests_do():
     lines = ended.stdout.partition("from here on.\n")[2].splitlines()
     assert lines[-3:] == ["tests: FAILED", "timed job: passed", "wrap: passed"], ended
     assert "not real hardware" in lines[1] and lines[2].endswith("means go between the devices")
-    assert [len(line[26:].split()) for line in lines[4:-4]] == [2, 3, 3, 3, 3]
-    assert lines[-4].endswith("ns per value")
+    assert [len(line[26:].split()) for line in lines[4:-8]] == [2, 3, 3, 3, 3]
+    assert "values/s, adds" in lines[-5] and lines[-4] == "2 bits with Triton: not in use"
     assert ended.returncode == 1

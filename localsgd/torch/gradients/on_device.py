@@ -21,14 +21,14 @@ from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array
 from localsgd.comm.waiting import Background
 from localsgd.gradients.exchange import Exchange
-from localsgd.gradients.pieces import Layout, Stack
+from localsgd.gradients.pieces import Layout
 from localsgd.torch.arrays import Form
 from localsgd.torch.arrays.forms import array_on
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import Download, Link, to_device, to_host
 from localsgd.torch.device.flat import flat_of
 from localsgd.torch.device.side_stream import aside, using
-from localsgd.torch.gradients import levels
+from localsgd.torch.gradients.device_codec import device_codec, write_sum
 
 
 @outside_modes()
@@ -162,10 +162,9 @@ class _DevicePiece:
                 tiles = stack.views(self.gradients)
                 records = encoded[stack.place]
                 if stack.shape:
-                    matrices = torch.stack(tiles) if tiles[1:] else tiles[0][None]
-                    levels.encode(self.codec, matrices, records.view(len(tiles), -1))
+                    device_codec(self.codec, tiles[0]).encode(self.codec, tiles, records)
                 else:
-                    records.view(tiles[0].dtype).copy_(torch.cat(tiles))
+                    torch.cat(tiles, out=records.view(tiles[0].dtype))
             Download([(encoded, torch.from_numpy(message))]).wait()
 
     def _write_on_host(self, message: Array) -> None:
@@ -186,19 +185,12 @@ class _DevicePiece:
             stream.synchronize()
             (received,) = to_device([torch.from_numpy(messages)], [device])
             for stack in self.layout.stacks:
-                terms = (self._term(stack, received, host) for host in self.shares)
-                total = next(terms)
-                for term in terms:
-                    total += term
-                tiles = [tile.view(-1) for tile in stack.views(self.gradients)]
-                torch._foreach_copy_(tiles, torch.split(total.reshape(-1), [*map(len, tiles)]))
-
-    def _term(self, stack: Stack, messages: Tensor, host: int) -> Tensor:
-        records = messages[host, stack.place]
-        share = self.shares[host]
-        if stack.shape:
-            return levels.decode(
-                self.codec, records.view(len(stack.tiles), -1), share, *stack.shape
-            )
-        dtype = self.gradients[0].dtype
-        return records.view(dtype).to(torch.promote_types(dtype, torch.float32)) * share
+                tiles = stack.views(self.gradients)
+                records = received[:, stack.place]
+                if stack.shape:
+                    decoder = device_codec(self.codec, tiles[0])
+                    decoder.decode_sum(self.codec, records, self.shares, tiles)
+                else:
+                    values = records.view(tiles[0].dtype)
+                    values = values.to(torch.promote_types(values.dtype, torch.float32))
+                    write_sum((values[host] * share for host, share in self.shares.items()), tiles)

@@ -16,11 +16,13 @@ from torch.optim import LBFGS, Optimizer
 from localsgd import methods
 from localsgd.auto import Setting
 from localsgd.comm import NON_MEMBER
+from localsgd.gradients.exchange import codec_among
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.store import Value, weakly
 from localsgd.torch.arrays import ModuleBuffers, adopt
 from localsgd.torch.device.timing import DeviceTasks, time_by_device
 from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradients
+from localsgd.torch.gradients.device_codec import prepare_kernels
 from localsgd.torch.gradients.stage import After, has_finite_gradients
 from localsgd.torch.methods.front_door import FrontDoor
 from localsgd.torch.training import as_one
@@ -112,6 +114,8 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         self.averager.guarded = self._sync.guarded = GuardedRounds(
             self.averager, inner, model, has_levels=levels
         )
+        if has_gradients:
+            self._prepare_kernels(model)
         if (chooser := averager.plan.chooser) is not None:
             time_by_device(comm, model.parameters())
             chooser.expect(adopted.params.arenas)
@@ -130,6 +134,13 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
                 "SyncBatchNorm only sees each worker's own batch, since torch.distributed was not "
                 "started: call localsgd.frameworks.connect() first"
             )
+
+    def _prepare_kernels(self, model: Module) -> None:
+        """For all settings that may come, since the first is chosen within a backward pass."""
+        given = self._auto.plan.given
+        settings = [Setting(bits=4), Setting(bits=2)] if given is None else given.values()
+        for setting in settings:
+            prepare_kernels(codec_among(self.comm, setting.gradient_codec), model.parameters())
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Removes the gradients. If other workers take a step with theirs, it counts as skipped."""

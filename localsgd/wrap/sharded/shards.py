@@ -18,6 +18,7 @@ from localsgd.comm import Communicator
 from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.arrays import is_sharded, local_of
 from localsgd.torch.gradients.accumulation import Accumulation, advice
+from localsgd.torch.gradients.device_codec import prepare_kernels
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import is_shard, params_of
@@ -89,6 +90,8 @@ class Shards:
 
     def follow(self, setting: Setting) -> None:
         self._setting = setting
+        if setting.gradient_codec is not None and self.has_rows:
+            prepare_kernels(setting.gradient_codec, self.params.values())
 
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return [self.sources.get(id(param), local_of(param)) for param in params]

@@ -13,6 +13,7 @@ from localsgd.gradients.exchange import Exchange
 from localsgd.gradients.pieces import PIECE_VALUES, message_bytes
 from localsgd.torch import AutoSGD, Survival
 from localsgd.torch.arrays.forms import array_on
+from localsgd.torch.gradients.device_codec import prepare_kernels
 from localsgd.torch.gradients.on_device import follow_codec, start_on_device
 from support.accelerator import (
     SIM,
@@ -54,6 +55,8 @@ def test_a_device_has_the_bits_of_the_host(mode):
             on_host = [grad.to(dtype, copy=True) for grad in given]
             # The device has not yet run these kernels when the exchange starts.
             on_device = [grad.to(device) * 1 for grad in on_host]
+            # Only a real GPU gets them.
+            prepare_kernels(Levels(bits), [nn.Parameter(on_device[0])])
             exchange.start([*map(array_on, on_host)])
             exchange_on_device(exchange, on_device)
             found = [grad.cpu() for grad in on_device]
