@@ -2,25 +2,46 @@
 
 from __future__ import annotations
 
-from benchmarks.pace.runs import DISTANT, ROWS, Row, Run, briefly, run
+from dataclasses import replace
+from statistics import median
+
+from benchmarks.pace.runs import DISTANT, ROWS, Job, Row, Run, briefly
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
+from localsgd.tuning import Setting, with_momentum
 
-_REPEATS, _TRL_STEPS = 10, 80
-_FIRST_STEPS = 4
+_RUNS = 3
+_SLOW_STEPS = 64
+_FIRST_STEPS = 12
 
 
 def _percent(share: float) -> str:
     return f"{100 * share:.0f} %"
 
 
-def _range(shares: list[float]) -> str:
-    return f"{100 * min(shares):.0f} to {_percent(max(shares))}"
+def _alternatives(chosen: Setting) -> list[Setting]:
+    """The chosen setting, the fewest bits for gradients, and rounds with another period."""
+    period = 8 if (chosen.period or 0) > 12 else 16
+    rounds = with_momentum(Setting(period, 2, 4, period // 4, direct=True), "adam", workers=2)
+    return [replace(chosen, continues=False, equalizes=False), Setting(bits=2), rounds]
 
 
-def _cells(ours: Run) -> list[str]:
-    shares = f"{_percent(ours.late)} ({_percent(ours.whole)})"
-    return [briefly(ours.setting), f"{ours.first_s:.1f} s", shares]
+def _measure(name: str, job: Job, report: Report) -> tuple[Run, list[str]]:
+    """The median run of ``wrap`` and its cells; adds its goals to the report."""
+    runs = sorted(map(job.chosen, range(_RUNS)), key=lambda run: run.progress)
+    ours = runs[_RUNS // 2]
+    given = [*map(job.given, _alternatives(ours.setting))]
+    ratio = max(run.progress for run in given) / ours.progress
+    trials_s = median(run.start_s for run in runs) - given[0].start_s
+    where = f"{name}, {job.link}"
+    report.goals += [
+        Goal("computing", where, ours.late, 0.9, True, "of the time"),
+        Goal("it chooses well", where, ratio, 1.05, False, "times the best given setting's time"),
+        Goal("it chooses soon", where, trials_s, max(1.5, 12 * ours.bare_s), False, "s"),
+    ]
+    least, *_, most = sorted(round(100 * run.late) for run in runs)
+    choice = [briefly(ours.setting), f"{trials_s:.1f} s", f"{ratio:.2f}"]
+    return ours, [name, str(job.link), *choice, f"{_percent(ours.late)} [{least} - {most}]"]
 
 
 def _streaming(row: Row, period: int) -> float:
@@ -35,48 +56,33 @@ def _streaming(row: Row, period: int) -> float:
 
 def computing() -> Report:
     question = (
-        "What share of the time do workers compute in the second half of a run? Parentheses have "
-        "the whole run of one or two minutes, with its probes. The compiled loops are on disk, as "
-        "from the second job on a machine."
+        "What share of the time do workers compute in the second half of a run? `wrap` has the "
+        "median and the range of three runs."
     )
     report = Report("pace", question, command="make bench-pace")
-    report.columns = ["parameters, step", "link", "it chose", "first step", "localsgd wrap"]
+    report.columns = ["parameters, step", "link", "it chose", "probes and trials"]
+    report.columns += ["time ÷ best given", "localsgd wrap"]
     report.columns += ["torchft's DiLoCo", "torch's post-local SGD"]
     report.columns += ["limit without compression", "limit for DDP"]
     for row in ROWS:
         # It leaves the compiled loops on disk.
-        row._replace(steps=_FIRST_STEPS).wrapped()
-        ours, name = row.wrapped(), f"{row}, {row.link}"
+        row._replace(steps=_FIRST_STEPS).job().chosen(0)
+        ours, cells = _measure(str(row), row.job(), report)
         period = ours.setting.period or 8
         peers = _streaming(row, period), row.of_peer("post-local", period)
         # DDP can send during the backward pass.
         ddp = row.step_s / max(row.step_s, row.step_s / 3 + row.sending_s)
         shares = map(_percent, [*peers, min(1, period * row.step_s / row.sending_s), ddp])
-        report.rows.append([str(row), str(row.link), *_cells(ours), *shares])
-        report.goals.append(Goal("computing", name, ours.late, 0.9, True, "of the time"))
-        report.goals.append(Goal("whole run", name, ours.whole, 0.85, True, "of the time"))
-        report.goals.append(Goal("first step", name, ours.first_s, 5, False, "s"))
-        report.goals.append(Goal("period", name, period, 12, False, "steps"))
+        report.rows.append([*cells, *shares])
         if row.link.rate_mbit <= 1000:
-            report.goals.append(Goal("peer", name, ours.late / max(peers), 1.5, True, "times"))
-    others = {"the same, 3 small collectives per step": ROWS[-1].wrapped("--collectives", 3)}
+            report.goals.append(Goal("peer", str(row), ours.late / max(peers), 1.5, True, "times"))
+    with_collectives = ROWS[-1]._replace(steps=_SLOW_STEPS).job("--collectives", 3)
+    others = {"the same, 3 small collectives per step": with_collectives}
     for kind in ("sft", "dpo"):
-        ours = others[f"TRL's {kind.upper()}, 0.5 s"] = run(
-            "trl_defaults", DISTANT, _TRL_STEPS, kind
-        )
-        report.goals.append(Goal("computing", kind, ours.late, 0.9, True, "of the time"))
-    report.rows += [[name, str(DISTANT), *_cells(it), *[""] * 4] for name, it in others.items()]
-    runs = [ROWS[0].wrapped(number=it) for it in range(_REPEATS)]
-    periods = [it.setting.period or 1 for it in runs]
-    report.goals.append(Goal("spread", "periods", max(periods) / min(periods), 1.5, False, "times"))
-    late = _range([it.late for it in runs])
-    whole = _range([it.whole for it in runs])
-    corrections = max(it.settings for it in runs) - 1
-    report.goals.append(Goal("corrections", "first row", corrections, 1, False, "times"))
-    report.notes.append(
-        f"{_REPEATS} runs of the first row ended with a period of at most {max(periods)}, "
-        f"and computed for {late} ({whole})."
-    )
+        others[f"TRL's {kind.upper()}, 0.5 s"] = Job("trl_defaults", DISTANT, _SLOW_STEPS, (kind,))
+    for name, job in others.items():
+        _, cells = _measure(name, job, report)
+        report.rows.append([*cells, *[""] * 4])
     return report
 
 

@@ -7,10 +7,14 @@ import re
 import sys
 from ast import literal_eval
 from collections.abc import Sequence
+from functools import cache
+from hashlib import sha256
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from benchmarks.jobs import ROOT
 from benchmarks.two_hosts import WRAP, Link, launch
+from localsgd.auto.efficiency import efficiency
 from localsgd.tuning import Setting
 
 FOLDER = ROOT / "out/pace"
@@ -18,32 +22,63 @@ DISTANT = Link(50, 40)
 
 
 class Run(NamedTuple):
-    """The share of the time spent computing, in all steps and in their second half.
+    """The seconds of a step without communication and of each step, and the last setting."""
 
-    Attributes:
-        setting, settings: the last one, and how many were chosen.
-    """
-
-    whole: float
-    late: float
-    first_s: float
+    bare_s: float
+    seconds: Sequence[float]
     setting: Setting
-    settings: int
+
+    @property
+    def late(self) -> float:
+        """The share of the time spent computing, in the whole periods of the second half."""
+        period = self.setting.period or 1
+        steps = period * max(1, len(self.seconds) // (2 * period))
+        return self.bare_s / fmean(self.seconds[-steps:])
+
+    @property
+    def progress(self) -> float:
+        """That of the second half, relative to DDP without any communication."""
+        return self.late * efficiency(self.setting, workers=2)
+
+    @property
+    def start_s(self) -> float:
+        """What the run has taken beyond the pace of its second half."""
+        return sum(self.seconds) - len(self.seconds) * self.bare_s / self.late
 
 
-def run(
-    program: str, link: Link, *words: object, prefix: Sequence[str] = WRAP, number: int = 0
-) -> Run:
-    name = re.sub(r"\W+", "-", f"{program} {link} {words} {number}")
-    path, module = FOLDER / f"{name}.json", f"benchmarks.pace.{program}"
-    command = [*prefix, sys.executable, "-m", module, str(path), *map(str, words)]
-    result, said = launch(command, link, path)
-    seconds, last = result["seconds"], ["", *re.findall(r"dict\((.*?)\)", said)][-1]
-    whole, late = (
-        result["bare_s"] * len(it) / sum(it) for it in (seconds, seconds[len(seconds) // 2 :])
-    )
-    options = {key: literal_eval(value) for key, value in re.findall(r"(\w+)=([^,]+)", last)}
-    return Run(whole, late, seconds[0], Setting(**options), said.count("To repeat this run"))
+class Job(NamedTuple):
+    """A program of this package with its arguments."""
+
+    program: str
+    link: Link
+    steps: int
+    words: tuple[object, ...]
+
+    def chosen(self, number: int) -> Run:
+        """Under ``wrap``, which chooses the settings."""
+        return self.run(WRAP, str(number))
+
+    def given(self, setting: Setting) -> Run:
+        steps = 4 * (setting.period or 2)
+        prefix = *WRAP, "--settings", f"{{0: {setting}}}"
+        return self._replace(steps=steps).run(prefix, briefly(setting))._replace(setting=setting)
+
+    def run(self, prefix: Sequence[str] = (), label: str = "") -> Run:
+        name = re.sub(r"\W+", "-", f"{self.program} {self.link} {self.steps} {self.words} {label}")
+        path = FOLDER / (_source_digest() if prefix else "peers") / f"{name}.json"
+        module = f"benchmarks.pace.{self.program}"
+        command = [*prefix, sys.executable, "-m", module, path, self.steps, *self.words]
+        result, said = launch([*map(str, command)], self.link, path)
+        last = ["", *re.findall(r"dict\((.*?)\)", said)][-1]
+        options = {key: literal_eval(value) for key, value in re.findall(r"(\w+)=([^,]+)", last)}
+        return Run(result["bare_s"], result["seconds"], Setting(**options))
+
+
+@cache
+def _source_digest() -> str:
+    """Results of another source of the library are not used."""
+    files = sorted(path for name in ("comm", "localsgd") for path in (ROOT / name).rglob("*.py"))
+    return sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:12]
 
 
 def briefly(setting: Setting) -> str:
@@ -72,18 +107,18 @@ class Row(NamedTuple):
         """The least time in which the link carries the model."""
         return self.millions * (32 if self.dtype == "float32" else 16) / self.link.rate_mbit
 
-    def wrapped(self, *words: object, number: int = 0) -> Run:
-        return run("train", *self, *words, number=number)
+    def job(self, *words: object) -> Job:
+        return Job("train", self.link, self.steps, (self.millions, self.dtype, self.step_s, *words))
 
     def of_peer(self, peer: str, period: int, **options: Any) -> float:
         """The share of computing in the second period."""
         words = "--peer", peer, "--options", json.dumps({"period": period, **options})
-        return run("train", *self._replace(steps=2 * period), *words, prefix=()).late
+        return self._replace(steps=2 * period).job(*words).run().late
 
 
 ROWS = (
-    Row(Link(1000), 160, 124, "float32", 0.25),
-    Row(Link(10_000), 160, 124, "float32", 0.25),
-    Row(Link(1000), 96, 500, "bfloat16", 1),
-    Row(DISTANT, 160, 20, "float32", 0.25),
+    Row(Link(1000), 96, 124, "float32", 0.25),
+    Row(Link(10_000), 96, 124, "float32", 0.25),
+    Row(Link(1000), 64, 500, "bfloat16", 1),
+    Row(DISTANT, 96, 20, "float32", 0.25),
 )
