@@ -243,7 +243,9 @@ class AutoAverager(ModelAverager):
         if not self.uneven:
             self._check_workers(arenas, step)
         if wanted is None or wanted == plan.setting:
-            with self.stopwatch.waiting():
+            # The step after a flush completes it, which no other period would make shorter.
+            follows_flush = self._rule.is_due(step)
+            with self.stopwatch.paused() if follows_flush else self.stopwatch.waiting():
                 self._rule.synchronize(arenas, "round", step, group, along)
             if chooser is not None:
                 chooser.after_rounds()

@@ -81,6 +81,7 @@ class Chooser:
         self._siblings = Siblings()
         self._size = Size.of(())
         self._link: Costs | None = None
+        self._probed_bytes = 0
         self._costs_at_choice: Costs | None = None
         self._until_probe_s = _PROBE_INTERVAL_S
         self._last_review = 0
@@ -205,12 +206,16 @@ class Chooser:
             has_fallen_back: whether local steps have ended for good.
         """
         setting = _plain(current)
+        if self._stopwatch.setting != setting:
+            # This worker has joined, or a loss has undone a switch.
+            self._stopwatch.clear(setting)
         message = self._message
         self._message = None
         if message is None:
             self._stopwatch.timeline.read()
             laps = summary([*self._stopwatch.laps], setting)
-            message = Message([laps, self._job(Size.of(arenas)), int(bool(own_feed().clock()))])
+            is_by_speed = bool(own_feed().clock())
+            message = Message(step, [laps, self._job(Size.of(arenas)), is_by_speed])
             # In the background, it postpones the review to the start of another round.
             can_wait = self.choice.is_settled or setting.delay <= SHORTEST_PERIOD // 2
             # After a loss, only some workers might have a message that went in the background.
@@ -237,7 +242,8 @@ class Chooser:
             if not self.choice.is_settled or self._starts_again(setting, timing, seconds):
                 wanted = self._judge(setting, timing, arenas, adapt, has_fallen_back)
         meeting_s = self._meeting_s(setting, timing)
-        self.next_review = step + self.choice.steps_to_review(setting, timing, meeting_s)
+        steps = self.choice.steps_to_review(setting, timing, meeting_s)
+        self.next_review = max(step + 1, message.step + steps)
         if wanted is None:
             return current if is_first else None
         self.has_chosen = True
@@ -253,7 +259,9 @@ class Chooser:
 
     def _agree_on(self, jobs: Sequence[Sequence[Any]]) -> None:
         sizes, siblings, checksums = zip(*jobs, strict=True)
-        self._size = Size(*max(sizes))
+        if (size := Size(*max(sizes))).nbytes != self._probed_bytes:
+            self._link = None
+        self._size = size
         self._siblings = Siblings.of(siblings)
         if len({*checksums}) > 1 or self._workers != self._comm.size:
             # A worker has joined or was lost, perhaps during a review.
@@ -320,6 +328,7 @@ class Chooser:
     def _probe(self) -> Costs:
         begin_s = self._comm.now()
         link = self.prober.exact(self._size)
+        self._probed_bytes = self._size.nbytes
         probe_s = max(self._comm.collect_ranks(round(self._comm.now() - begin_s, 3), label=LABEL))
         self._until_probe_s = max(_PROBE_INTERVAL_S, 100 * probe_s)
         return link

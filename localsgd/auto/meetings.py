@@ -10,9 +10,10 @@ LABEL = "the times of the last steps"
 
 
 class Message:
-    """A rank's times, which all ranks exchange at once or in the background."""
+    """A rank's times after a step, which all ranks exchange at once or in the background."""
 
-    def __init__(self, own: list[Any]) -> None:
+    def __init__(self, step: int, own: list[Any]) -> None:
+        self.step = step
         self._own, self._of_ranks = own, list[Any]()
         self._request: Request | None = None
 

@@ -40,8 +40,8 @@ class Stopwatch:
     """That of one optimizer.
 
     Attributes:
-        laps: the last steps with the current setting. A device adds a step when it has finished
-            it; ``timeline.read()`` waits for that.
+        setting, laps: the current one, and its last steps. A device adds a step when it has
+            finished it; ``timeline.read()`` waits for that.
         is_idle: whether the worker is out of data in the current step.
     """
 
@@ -60,7 +60,7 @@ class Stopwatch:
     def clear(self, setting: Setting) -> None:
         """Forgets all steps, also the current one; the next ones have this setting."""
         self.laps: deque[Lap] = deque(maxlen=kept_steps(setting))
-        self._setting = setting
+        self.setting = setting
         self._lap = None
 
     def start(self) -> None:
@@ -112,7 +112,7 @@ class Stopwatch:
 
     def _stalled_s(self, lap: _Lap) -> float:
         """How long the device had no work: with compressed gradients, its host cannot run ahead."""
-        if lap.pass_s is None or not (self._setting.gradient_codec and self.timeline.has_device):
+        if lap.pass_s is None or not (self.setting.gradient_codec and self.timeline.has_device):
             return 0.0
         return max(0.0, lap.pass_s - lap.begin_s)
 
@@ -121,7 +121,7 @@ class Stopwatch:
 
         They count while this thread waits for a core, others compute, and collectives run.
         """
-        if self._setting.bits and not (self._comm.simulated or self.timeline.has_device):
+        if self.setting.bits and not (self._comm.simulated or self.timeline.has_device):
             others_s = time.process_time() - time.thread_time()
             return np.array([_queued_s(), others_s, self._comm.traffic.seconds])
         return np.zeros(3)

@@ -79,10 +79,13 @@ def next_setting(table: Table, current: Setting | None, forecast: Forecast) -> S
 
     trainee = forecast.trainee
     is_too_risky = trainee.untested and paces[best] <= 2 * bare_s
-    has_lost = any(setting.period for setting in table)
-    if trainee.synchronous or is_too_risky or has_lost or not (local := _local_steps(forecast)):
+    if trainee.synchronous or is_too_risky or not (local := _local_steps(forecast)):
         return best
     local_s = rule.time_to_loss(local, forecast.costs, trainee)
+    for setting, timing in table.items():
+        if timing.has_rounds and setting not in forecast.unfit:
+            local = setting
+            local_s = _cost(setting, timing.pace_s, forecast)
     # Local steps have their own, larger margin.
     gradients_s = costs[best] * (MARGIN if best == current else 1)
     return local if local_s <= rule.WORTH_A_CHANGE * gradients_s else best
@@ -146,7 +149,6 @@ def _better_rounds(table: Table, current: Setting, forecast: Forecast) -> Settin
     """Longer periods if the clock demands them; otherwise those for the timed step."""
     assert current.period is not None
     timing = table[current]
-    costs = forecast.costs
     earlier = [
         other
         for setting, other in table.items()
@@ -158,19 +160,23 @@ def _better_rounds(table: Table, current: Setting, forecast: Forecast) -> Settin
     if has_opponent or has_other_hosts:
         return expected
 
-    if timing.has_rounds and timing.waits_longer(forecast.waiting):
+    if not timing.has_rounds:
+        milder, severer = sorted([expected.severity, current.severity])
+        return expected if severer > CHANGE * milder and not earlier else current
+
+    at_most = rule.with_late_rounds(forecast.costs, forecast.trainee, current, timing.wait_s)
+    by_clock = replace(forecast, costs=at_most)
+    if timing.waits_longer(forecast.waiting):
         # A wait that longer periods have not shortened has another cause.
         if any(other.wait_s < MARGIN * timing.wait_s for other in earlier):
             return current
-        slower = rule.with_late_rounds(costs, forecast.trainee, current, timing.wait_s)
-        shortest = math.ceil(CHANGE * current.period)
-        return _local_steps(replace(forecast, costs=slower), current, shortest) or current
+        return _local_steps(by_clock, current, math.ceil(CHANGE * current.period)) or current
 
-    if earlier:
-        return current
+    if at_most.round_factor < 1:
+        expected = _local_steps(by_clock, current) or current
     is_milder = CHANGE * expected.severity < current.severity
-    is_needed = not timing.has_rounds and expected.severity > CHANGE * current.severity
-    return expected if is_milder or is_needed else current
+    is_better = MARGIN * _cost(expected, 1, forecast) < _cost(current, 1, forecast)
+    return expected if (is_milder or is_better) and not earlier else current
 
 
 def _local_steps(

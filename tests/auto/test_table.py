@@ -74,6 +74,12 @@ def test_a_forecast_ends_them_only_on_a_much_faster_link():
     assert after(SLOW, forecast(0.01, is_link_faster=True)) == EXACT
 
 
+def test_they_return_if_that_forecast_was_wrong():
+    gradients = [Setting(bits=bits) for bits in (None, 4, 2)]
+    table = {SLOW: timed(SLOW), **{setting: timed(setting, 9.0) for setting in gradients}}
+    assert next_setting(table, EXACT, forecast(0.01)) == SLOW
+
+
 @pytest.mark.parametrize("factor", [0.5, 1, 2])
 def test_a_guess_that_is_far_off_is_corrected_before_its_rounds_are_timed(factor):
     setting = after(SLOW, forecast(950 * factor), steps=8)
