@@ -49,6 +49,8 @@ _DIRECT_BYTES = 1 << 20
 _BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, 8
 # Encoding so many takes about as long as handling their message.
 _FEWEST_DIRECT_VALUES = 1 << 19
+# Sending fewer compressed gradients takes more processor time than encoding them.
+_MESSAGE_VALUES = 1 << 19
 # So many are offered before a rank looks for arrivals, since with gloo that look waits for them.
 _BATCHES_AHEAD = 4
 # Exact values need more memory in transit, and should stay in the cache.
@@ -189,6 +191,10 @@ class PassBetweenHosts(Pass):
             )
             most = values // max(1, length * len(self._atoms))
             self._batch = max(1, min(most, self.chunks // _FEWEST_BATCHES))
+            if self._scaled is not None and self._scaled is self._job.codec:
+                # With two batches, one is sent during the latency of the other.
+                wanted = min(most, _MESSAGE_VALUES // max(1, length), -(-self.chunks // 2))
+                self._batch = max(self._batch, wanted)
             if self._is_direct:
                 self._batch = max(self._batch, min(most, _FEWEST_DIRECT_VALUES // max(1, length)))
         if self._scaled is not None and len(self._weights) == 1:

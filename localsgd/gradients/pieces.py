@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from math import prod
 from typing import Any, NamedTuple, TypeAlias
 
@@ -132,33 +132,40 @@ class HostPiece:
     def nbytes(self) -> int:
         return self.layout.nbytes
 
+    @cached_property
+    def _stacks(self) -> list[tuple[Stack, list[Array]]]:
+        return [(stack, stack.views(self.gradients)) for stack in self.layout.stacks]
+
     def write(self, message: Array) -> None:
-        for stack in self.layout.stacks:
-            for tile, place in self._tiles(stack):
-                if stack.shape:
-                    self.codec.encode(tile, message[place])
-                else:
-                    message[place].view(tile.dtype)[:] = tile
+        for stack, tiles in self._stacks:
+            records = message[stack.place]
+            if not stack.shape:
+                np.concatenate(tiles, out=records.view(tiles[0].dtype))
+                continue
+            for tile, record in zip(tiles, records.reshape(len(tiles), -1), strict=True):
+                self.codec.encode(tile, record)
 
     def read(self, messages: Array) -> None:
         shares = [*self.shares.values()]
-        for stack in self.layout.stacks:
-            add = self.codec.decode_sum if stack.shape else _exact_sum
-            for tile, place in self._tiles(stack):
-                add([messages[host, place] for host in self.shares], shares, tile)
-
-    def _tiles(self, stack: Stack) -> Iterator[tuple[Array, slice]]:
-        start = stack.place.start
-        for tile in stack.views(self.gradients):
-            nbytes = self.codec.record_bytes(*stack.shape) if stack.shape else tile.nbytes
-            yield tile, slice(start, start + nbytes)
-            start += nbytes
+        for stack, tiles in self._stacks:
+            of_hosts = [messages[host, stack.place] for host in self.shares]
+            if not stack.shape:
+                _exact_sum(of_hosts, shares, tiles)
+                continue
+            by_tile = (records.reshape(len(tiles), -1) for records in of_hosts)
+            for tile, *records in zip(tiles, *by_tile, strict=True):
+                self.codec.decode_sum(records, shares, tile)
 
 
-def _exact_sum(records: Sequence[Array], shares: Sequence[float], tile: Array) -> None:
+def _exact_sum(records: Sequence[Array], shares: Sequence[float], tiles: Sequence[Array]) -> None:
+    dtype = tiles[0].dtype
     with np.errstate(all="ignore"):
         first, *others = (
-            record.view(tile.dtype).astype(work_dtype(tile.dtype)) * share
+            record.view(dtype).astype(work_dtype(dtype)) * share
             for record, share in zip(records, shares, strict=True)
         )
-        tile[:] = sum(others, first)
+        total = sum(others, first).astype(dtype, copy=False)
+    start = 0
+    for tile in tiles:
+        tile[:] = total[start : start + tile.size]
+        start += tile.size

@@ -17,6 +17,7 @@ from torch.futures import Future
 from localsgd.comm import Codec, Communicator, Topology
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Request
+from localsgd.comm.reduction.fused import prepare
 from localsgd.gradients.exchange import Exchange
 from localsgd.torch.arrays import Form
 from localsgd.torch.arrays.forms import array_on
@@ -55,6 +56,8 @@ class Route:
         self._overlaps_within_host = overlaps_within_host
         self._exchange = Exchange(comm, codec) if isinstance(codec, Levels) else None
         self._requests: list[Request] = []
+        # In 8 bits, those of the current pass.
+        self._reduced_values = 0
 
     @outside_modes()
     def average(self, gradients: Sequence[Tensor]) -> None:
@@ -116,6 +119,7 @@ class Route:
         """Raises the errors of the hook."""
         while self._requests:
             self._requests.pop(0).wait()
+        self._reduced_values = 0
         if self._exchange is not None:
             self._exchange.wait()
 
@@ -170,6 +174,9 @@ class Route:
             return
         assert not isinstance(self.codec, Levels)
         (host,) = to_host([values])
-        self._comm.allreduce(Form.of(host).array(host), "mean", codec=self.codec, label="gradients")
+        array = Form.of(host).array(host)
+        self._reduced_values += array.size
+        prepare(self._comm, self._reduced_values, array.dtype, self.codec)
+        self._comm.allreduce(array, "mean", codec=self.codec, label="gradients")
         if not values.is_cpu:
             upload([(values, host)])

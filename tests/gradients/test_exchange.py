@@ -10,6 +10,8 @@ import pytest
 from localsgd import Arena, AutoSGD, MismatchError, RankFailure, Survival, optim, run_threads
 from localsgd.comm import NoWeight, relay
 from localsgd.comm.codecs.levels import Levels
+from localsgd.comm.reduction import fused
+from localsgd.comm.reduction.transfers import Transfers
 from localsgd.gradients.exchange import Exchange
 from localsgd.gradients.pieces import layouts_of, matrix_shape, message_bytes
 from localsgd.simulate import simulate
@@ -88,6 +90,29 @@ def test_the_size_of_a_pass_decides_whether_the_codec_is_compiled(
 
     run_threads(2, work, hosts="1+1", deadline_s=WAIT_S)
     assert bool(requests) == compiles
+
+
+def test_a_large_model_in_8_bits_asks_for_compiled_loops_and_sends_few_messages(monkeypatch):
+    requests = []
+    lengths = []
+    send = Transfers.send
+
+    def counted(transfers, message, *place):
+        lengths.append(message.nbytes)
+        send(transfers, message, *place)
+
+    def work(comm):
+        params = Arena({"w": np.zeros(1 << 20, np.float32)}, comm)
+        optimizer = AutoSGD(optim.SGD(params, lr=1), comm=comm, settings={0: {"bits": 8}})
+        params.grad.flat[:] = 1 + 2 * comm.rank
+        optimizer.step()
+        assert (params.flat == -2).all()
+
+    monkeypatch.setattr(fused, "request", lambda kind, *_, **__: requests.append(kind) or True)
+    monkeypatch.setattr(Transfers, "send", counted)
+    run_threads(2, work, hosts="1+1", deadline_s=WAIT_S)
+    # Each host sends two batches of values and two of results, with a scale for every 256.
+    assert requests and lengths.count(2**18 + 4 * 2**10) == 8
 
 
 def test_twenty_buckets_travel_during_the_pass_and_share_one_latency():
