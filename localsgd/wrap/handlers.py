@@ -22,8 +22,9 @@ Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 
 _NUMBERS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2
-# Interrupts the main thread. The held signal itself would count twice in an event loop.
-_WAKE = signal.SIGURG
+# The first of these that the program leaves alone interrupts the main thread. The held signal itself
+# would count twice in an event loop.
+_WAKING = signal.SIGURG, signal.SIGWINCH, *range(signal.SIGRTMIN, signal.SIGRTMAX)
 # A launcher forwards the signal that Slurm has already sent to all processes.
 _ECHO_S = 0.5
 # For this long after a handler has run, signals pass at once, such as those that it forwards.
@@ -39,8 +40,8 @@ class Policy(Protocol):
     def should_hold(self, number: int) -> bool:
         """Must be safe in a signal handler, and in any thread."""
 
-    def wait(self, has_run: Callable[[], bool]) -> None:
-        """Returns when the handlers have run, or should be held no longer."""
+    def wait(self, arrived: Callable[[], set[int]], has_run: Callable[[], bool]) -> None:
+        """Returns when the handlers of the arrived signals have run, or should wait no longer."""
 
 
 @dataclass(frozen=True)
@@ -72,6 +73,7 @@ class Handlers:
         self._is_installed = False
         # Wakes the thread; None until the program has a handler.
         self._pipe: int | None = None
+        self._waking = 0
 
     def install(self) -> None:
         """Stands in for present and future handlers; the program still sees its own."""
@@ -117,17 +119,28 @@ class Handlers:
 
     def _set(self, number: int, handler: Any) -> Any:
         """Replaces ``signal.signal``."""
+        if number == self._waking and _is_main_thread():
+            self._take_free_signal()
         if number not in _NUMBERS or not _is_main_thread():
-            return _set_handler(number, handler)
+            return _unwrapped(_set_handler(number, handler))
+        if self.held.get(number, handler) != handler:
+            self.deliver()
         if _can_hold(handler):
             if self._pipe is None and self.policy is not None:
                 self._pipe = self._start_thread()
             self.mask |= 1 << number
-            return _unwrapped(_set_handler(number, _StandIn(handler)))
-        self.mask &= ~(1 << number)
-        if number in self.held:
+        else:
+            self.mask &= ~(1 << number)
+        former = _set_handler(number, _StandIn(handler) if _can_hold(handler) else handler)
+        # The signal may have arrived just now.
+        if self.held.get(number, handler) != handler:
             self.deliver()
-        return _unwrapped(_set_handler(number, handler))
+        return _unwrapped(former)
+
+    def _take_free_signal(self) -> None:
+        number = next(number for number in _WAKING if _get_handler(number) == signal.SIG_DFL)
+        _set_handler(number, self._wake)
+        self._waking = number
 
     def _should_hold(self, number: int) -> bool:
         policy = self.policy
@@ -144,7 +157,7 @@ class Handlers:
         else:
             os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
         os.register_at_fork(after_in_child=self._forget)
-        _set_handler(_WAKE, self._wake)
+        self._take_free_signal()
         vars(os)["_exit"] = delivering_first(os._exit)
         threading.Thread(
             target=self._run, args=[reading], name="localsgd-signals", daemon=True
@@ -164,16 +177,20 @@ class Handlers:
         deliveries = self.deliveries
         if self._requested == deliveries or not (self.held or self._should_hold(number)):
             return
+
+        def arrived() -> set[int]:
+            return {number, *self.held.copy()}.intersection(_NUMBERS)
+
         try:
             if (policy := self.policy) is not None:
-                policy.wait(lambda: self.deliveries != deliveries)
+                policy.wait(arrived, lambda: self.deliveries != deliveries)
         finally:
             self._request(deliveries)
 
     def _request(self, deliveries: int) -> None:
         if self.deliveries == deliveries:
             self._requested = deliveries
-            signal.pthread_kill(threading.main_thread().ident or 0, _WAKE)
+            signal.pthread_kill(threading.main_thread().ident or 0, self._waking)
 
     def _wake(self, number: int, frame: FrameType | None) -> None:
         if self._requested == self.deliveries:
@@ -217,6 +234,8 @@ def _can_hold(handler: object) -> bool:
 
 
 def _unwrapped(handler: object) -> object:
+    if handler == HANDLERS._wake:
+        return _NATIVE.SIG_DFL
     return handler.handler if isinstance(handler, _StandIn) else handler
 
 

@@ -7,9 +7,10 @@ The program's handler runs:
 
 - after the fastest host's current step, if all hosts get a signal within 3 seconds;
 - after 3 seconds, if only some get it, or if all ranks stay at one step, as in an evaluation;
-- after 14 seconds, if a host cannot catch up in time;
+- after 14 seconds, if a host cannot catch up in time. No launcher kills after ``SIGUSR1`` or
+  ``SIGUSR2``, so these wait until no rank has taken a step for 60 seconds;
 - before the program gets an error from the backward pass, the step, a collective or a
-  ``DataLoader``, and before it exits, removes the handler, or destroys its process group;
+  ``DataLoader``, and before it exits, replaces the handler, or destroys its process group;
 - at once for a second signal, more than half a second after the first;
 - at once if steps are synchronous, a rank has no handler, or one has ended.
 
@@ -24,6 +25,7 @@ first finishes a running validation.
 from __future__ import annotations
 
 import atexit
+import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -39,6 +41,9 @@ _ALONE_S = 3.0
 _IDLE_S = 3.0
 # Launchers kill after 30 seconds. This leaves the handler more than half of that.
 _LATEST_S = 14.0
+# Early warnings come minutes before the end, so they wait until no rank has moved for this long.
+_WARNINGS = {signal.SIGUSR1, signal.SIGUSR2}
+_STUCK_S = 60.0
 _POLL_S = 0.05
 
 
@@ -99,11 +104,11 @@ class Signals:
         masks = self._stopping.shared("handlers").values()
         return self._is_local() and sum(mask >> number & 1 for mask in masks) == self.comm.size
 
-    def wait(self, has_run: Callable[[], bool]) -> None:
+    def wait(self, arrived: Callable[[], set[int]], has_run: Callable[[], bool]) -> None:
         """Asks for a common step once each host has a signal, and waits while that may come."""
         with suppress(RankFailure):
             topic = self._topic
-            is_common = self._await_step(topic, has_run)
+            is_common = self._await_step(topic, arrived, has_run)
             # A later signal to the other hosts must not wait for this one.
             is_withdrawn = not is_common and topic == self._topic
             self._stopping.share(topic, None if is_withdrawn else self._steps)
@@ -112,7 +117,7 @@ class Signals:
     def _topic(self) -> str:
         return f"signal {self._agreements}"
 
-    def _await_step(self, topic: str, has_run: Callable[[], bool]) -> bool:
+    def _await_step(self, topic: str, arrived: Callable[[], set[int]], has_run: Callable[[], bool]) -> bool:
         """Returns whether each host has got a signal."""
         begin_s = moved_s = time.monotonic()
         is_common = False
@@ -127,7 +132,8 @@ class Signals:
                 is_common = True
                 self._stopping.request(topic)
             is_idle = len({*steps.values()}) == 1 and now_s > moved_s + _IDLE_S
-            if is_idle or now_s > begin_s + (_LATEST_S if is_common else _ALONE_S):
+            end_s = moved_s + _STUCK_S if arrived() <= _WARNINGS else begin_s + _LATEST_S
+            if is_idle or now_s > (end_s if is_common else begin_s + _ALONE_S):
                 break
             time.sleep(_POLL_S)
         return is_common

@@ -143,6 +143,47 @@ def chains():
     return [steps for steps, _ in loop.seen]
 
 
+def catches_up(name):
+    """The slow host needs longer than the limit after which launchers kill, which is lowered."""
+    loop = Loop(number := signal.Signals[name])
+    sys.modules["localsgd.wrap.signals"]._LATEST_S = 0.5
+    while loop.steps < 40:
+        fall_behind(loop.steps + 1, number, pause_s=3)
+        loop.step()
+    dist.barrier()
+    return [steps for steps, _ in loop.seen]
+
+
+def postpones():
+    """A temporary handler notes the signal during a save, and the former one gets it afterwards."""
+    loop = Loop(signal.SIGTERM)
+    loop.step(), dist.barrier(), time.sleep(0.5), loop.step()
+    noted = []
+    former = signal.signal(signal.SIGTERM, lambda *arguments: noted.append(arguments))
+    send(signal.SIGTERM, [RANK])
+    signal.signal(signal.SIGTERM, former)
+    count = len(noted)
+    dist.barrier()
+    return count
+
+
+def handles_others():
+    """The program takes the signals that could end a hold, one before and one during training."""
+    loop = Loop(signal.SIGTERM, signal.SIGURG)
+    loop.step(), dist.barrier(), time.sleep(0.5), loop.step()
+    assert signal.getsignal(signal.SIGWINCH) is signal.SIG_DFL
+    assert signal.signal(signal.SIGWINCH, signal.getsignal(signal.SIGURG)) is signal.SIG_DFL
+    calls = []
+    for number in signal.SIGURG, signal.SIGWINCH, signal.SIGTERM:
+        signal.raise_signal(number)
+        calls.append(len(loop.seen))
+    signal.signal(signal.SIGWINCH, signal.SIG_IGN)
+    while len(loop.seen) == calls[-1] < 3:
+        time.sleep(0.01)
+    dist.barrier()
+    return [*calls[:2], len(loop.seen)]
+
+
 def without_handler():
     loop = Loop()
     loop.step(), loop.step()

@@ -46,6 +46,23 @@ def test_a_handler_may_call_the_one_that_it_has_replaced(tmp_path):
     assert slow == fast >= 7
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "waits"), [("SIGUSR1", True), ("SIGTERM", False)])
+def test_only_an_early_warning_waits_for_a_host_beyond_the_limit(tmp_path, name, waits):
+    (slow,), (fast,) = run_signaled(tmp_path, "catches_up", name)[0]
+    assert (slow == fast) == waits
+
+
+@pytest.mark.long
+def test_a_held_handler_runs_before_it_is_replaced(tmp_path):
+    assert run_signaled(tmp_path, "postpones")[0] == [1, 1]
+
+
+@pytest.mark.long
+def test_the_program_keeps_every_signal_that_it_handles(tmp_path):
+    assert run_signaled(tmp_path, "handles_others")[0] == [[1, 2, 3]] * 2
+
+
 def test_the_manual_recommends_a_signal_that_torchrun_survives():
     handled = get_args_parser().get_default("signals_to_handle")
     if handled is None:
