@@ -22,8 +22,8 @@ Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 
 _NUMBERS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2
-# The first of these that the program leaves alone interrupts the main thread. The held signal itself
-# would count twice in an event loop.
+# The first of these that the program leaves alone interrupts the main thread. The held signal
+# itself would count twice in an event loop.
 _WAKING = signal.SIGURG, signal.SIGWINCH, *range(signal.SIGRTMIN, signal.SIGRTMAX)
 # A launcher forwards the signal that Slurm has already sent to all processes.
 _ECHO_S = 0.5

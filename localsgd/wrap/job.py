@@ -240,6 +240,7 @@ class Job:
             passes.training.end()
         tables = tables_with_max_norm(replica.params, (wrapper.ddp for wrapper in wrappers))
         passes = Passes(replica, self.new_training(replica, optimizers, tables))
+        passes.training.rounds.safeguards.tables = {id(replica.params[name]) for name in tables}
         passes.training.is_step_due = any(it.training.is_step_due for it in earlier)
         passes.training.figures.has_hook = any(it.is_original and it.has_hook for it in wrappers)
         passes.is_latest = any(it.is_latest for it in earlier)

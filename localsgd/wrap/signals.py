@@ -117,7 +117,9 @@ class Signals:
     def _topic(self) -> str:
         return f"signal {self._agreements}"
 
-    def _await_step(self, topic: str, arrived: Callable[[], set[int]], has_run: Callable[[], bool]) -> bool:
+    def _await_step(
+        self, topic: str, arrived: Callable[[], set[int]], has_run: Callable[[], bool]
+    ) -> bool:
         """Returns whether each host has got a signal."""
         begin_s = moved_s = time.monotonic()
         is_common = False

@@ -23,7 +23,7 @@ from localsgd.torch.arrays import local_of
 from localsgd.torch.arrays.forms import Form, array_on, tensor_on
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import Download, to_host, upload
-from localsgd.torch.device.arena import free_bytes, share_of
+from localsgd.torch.device.arena import free_bytes
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.protection import Protection
 from localsgd.torch.device.side_stream import Incoming, Outgoing
@@ -147,7 +147,8 @@ class Weights(Arena):
         if not spans:
             return None
         if not self._copying.overlaps() or _device_of(entries.values()) is None:
-            Download(zip(sources, map(tensor_on, arrays), strict=True)).wait()
+            host = tensor_on(into.flat)
+            Download(zip(sources, (host[span.in_buffer] for span in spans), strict=True)).wait()
             return self._protection.mark(arrays[0], None)
         copies = [Outgoing(sources, arrays)]
         return self._protection.mark(arrays[0], lambda: copies.pop().wait())
@@ -168,14 +169,13 @@ class Weights(Arena):
                     name: stack.enter_context(changing(entry.memory, entry.host))
                     for name, entry in entries.items()
                 }
+                host = tensor_on(result)
                 own = [
-                    (span.name, flats[span.name][span.in_tensor], tensor_on(array))
-                    for span, array in zip(spans, arrays, strict=True)
+                    (span.name, flats[span.name][span.in_tensor], host[span.in_buffer])
+                    for span in spans
                 ]
                 if adds:
-                    for name, flat, new in own:
-                        change = new.to(flat.device) if incoming is None else incoming.take(flat)
-                        self._add(name, flat, share_of(change, mixing, values.dtype))
+                    self._add(own, incoming, mixing)
                 else:
                     self._replace(own)
                 if values.is_divided:
@@ -203,12 +203,26 @@ class Weights(Arena):
                 for span in self._spans(part, rank):
                     dist.broadcast(flats[span.name][span.in_tensor], rank, group)
 
-    def _add(self, name: str, flat: Tensor, change: Tensor) -> None:
-        protection, key = self._protection, id(self._entries[name].tensor)
-        if key in protection.pruned:
-            change.masked_fill_(flat == 0, 0)
-        if key not in protection.resting:
-            flat.add_(protection.unless_stale(change))
+    def _add(
+        self, own: Sequence[tuple[str, Tensor, Tensor]], incoming: Incoming | None, mixing: float
+    ) -> None:
+        """Gets names, flat parts of their tensors, and changes on the host or in ``incoming``."""
+        protection = self._protection
+        flats: list[Tensor] = []
+        changes: list[Tensor] = []
+        for name, flat, new in own:
+            key = id(self._entries[name].tensor)
+            change = new.to(flat.device) if incoming is None else incoming.take(flat)
+            if key in protection.pruned:
+                change.masked_fill_(flat == 0, 0)
+            if key not in protection.resting:
+                flats.append(flat)
+                changes.append(protection.unless_stale(change))
+        if changes and mixing:
+            # The factor is rounded as on the host.
+            torch._foreach_mul_(changes, float(self.dtype.type(1 - mixing)))
+        if changes:
+            torch._foreach_add_(flats, changes)
 
     def _replace(self, own: Sequence[tuple[str, Tensor, Tensor]]) -> None:
         """Gets names, flat parts of their tensors, and new values on the host."""

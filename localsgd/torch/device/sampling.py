@@ -47,13 +47,14 @@ class Sampler:
         with torch.inference_mode():
             views = [*map(torch.as_strided, tensors, self._shapes, self._strides)]
             values = [self._joined([views[row] for row in rows]) for rows in self._groups]
-        return torch.cat(values).take(self._index)
+        return (values[0] if len(values) == 1 else torch.cat(values)).take(self._index)
 
     def _joined(self, views: list[Tensor]) -> Tensor:
         # A library may offload some of the tensors for a while.
         if len({*map(Tensor.get_device, views)}) > 1:
             views = [view.to(self.device) for view in views]
-        return torch.cat(views).real.to(self.device, torch.float32)
+        joined = torch.cat(views)
+        return (joined.real if joined.is_complex() else joined).to(self.device, torch.float32)
 
 
 def layout_of(tensor: Tensor) -> object:

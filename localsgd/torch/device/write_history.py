@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.linalg import vector_norm
 
 from localsgd.torch.device.transfers import to_device, to_host
 
@@ -45,35 +44,42 @@ class WriteHistory:
 
     def count_step(self, has_write: Tensor) -> None:
         """Notes whether the program has changed any tensor after a step, however little."""
-        self._recent_writes = (1 - 1 / _HABIT_STEPS) * self._recent_writes + has_write
+        self._recent_writes = has_write.add(self._recent_writes, alpha=1 - 1 / _HABIT_STEPS)
 
     @property
     def is_habit(self) -> bool:
         """Whether writes are a part of the program's method."""
         return bool(self._recent_writes > _HABIT_WRITES)
 
-    def harmless_length(self, sample: Tensor, step: int, period: int) -> Tensor:
-        """For each tensor, how far a write to ``sample`` may go now; 0 if none is expected."""
-        way = vector_norm(sample - self.values, dim=1)
-        interval = self._interval_until(step)
+    def harmless_length(self, way: Tensor, size: Tensor, interval: Tensor, period: int) -> Tensor:
+        """For each tensor, how far a write may go now; 0 if none is expected.
+
+        Args:
+            way, size: the distance of its sample from ``values``, and from 0.
+            interval: the result of ``interval_until``.
+        """
         is_periodic = (interval == self._intervals) & (interval <= _MOST_PERIODS * period)
-        is_frequent = interval <= _FREQUENT_PERIODS * period * (1 + is_periodic)
-        is_frequent &= self._steps > 0
+        often = _FREQUENT_PERIODS * period
+        is_frequent = (interval.add(is_periodic, alpha=-often) <= often).logical_and(self._steps)
         # Any write is a large share of a bias that is almost 0.
-        sizes = vector_norm(sample, dim=1)
-        sizes = torch.maximum(sizes, sizes.median())
-        frequent = torch.minimum(_FREQUENT_WAYS * way, _FREQUENT_SHARE * sizes)
-        length = torch.maximum(frequent * is_frequent, _PERIODIC_WAYS * way * is_periodic)
+        size = torch.maximum(size, size.median())
+        periodic, frequent, most = torch._foreach_mul(
+            [way, way, size], [_PERIODIC_WAYS, _FREQUENT_WAYS, _FREQUENT_SHARE]
+        )
+        length = torch.maximum(torch.minimum(frequent, most) * is_frequent, periodic * is_periodic)
         return length.nan_to_num(0, 0)
 
-    def record(self, is_written: Tensor, sample: Tensor, step: int) -> None:
+    def record(self, is_written: Tensor, sample: Tensor, step: int, interval: Tensor) -> None:
         """Notes a write after this step to some tensors, which has resulted in ``sample``."""
-        self._intervals = torch.where(is_written, self._interval_until(step), self._intervals)
+        self._intervals = torch.where(is_written, interval, self._intervals)
         self._steps = self._steps.masked_fill(is_written, step)
         self.values = torch.where(is_written[:, None], sample, self.values)
 
-    def _interval_until(self, step: int) -> Tensor:
-        """One write may be missing, since a resumed job has not seen that before its checkpoint."""
+    def interval_until(self, step: int) -> Tensor:
+        """The steps since each tensor's last write.
+
+        One write may be missing, since a resumed job has not seen that before its checkpoint.
+        """
         elapsed = step - self._steps
         return torch.where(elapsed == 2 * self._intervals, self._intervals, elapsed)
 

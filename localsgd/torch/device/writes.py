@@ -7,7 +7,7 @@ After a large change, the rounds restart. These writes cause no restart, or only
 
 - What the program does after every step, and a change that it undoes before the next one, as in SAM
   or when it swaps in a moving average for an evaluation.
-- Keeping some values within a bound, as a clamp or ``Embedding(max_norm=)`` does.
+- A clamp of some values that is at most as long as 16 steps, and ``Embedding(max_norm=)``.
 - A regular correction, such as normalizing rows after every tenth step, up to 32 periods apart. It
   still restarts the rounds if it replaces the weights, or takes back most of the progress of more
   than four periods, because outer momentum would overshoot.
@@ -18,9 +18,11 @@ A write to only a few values may go unnoticed.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.linalg import vector_norm
 
 from localsgd.torch.device.sampling import SAMPLES, Sampler
 from localsgd.torch.device.transfers import to_device
@@ -29,11 +31,26 @@ from localsgd.torch.device.write_history import WriteHistory
 # A clamp takes back at most the last step, in some of the values. So a write counts if it is this
 # many times as long as a step, or the smaller multiple if it changes nearly all that moved.
 _STEPS_IF_PARTIAL, _STEPS_IF_WHOLE, _NEARLY_ALL, _ENOUGH_VALUES = 2.0, 0.5, 0.9, 16
+# An occasional clamp takes back several steps. A longer one counts like any other write.
+_STEPS_IF_CLAMPED = 16.0
 # What the program does after every step is a part of that step, up to these multiples.
 _USUAL_WRITES, _RARE_WRITES = 4.0, 64.0
 # A change that is undone, as in SAM, leaves less than these shares of the weights and of a step.
 _TRACE_OF_WEIGHTS = 1e-7
 _TRACE_OF_STEP = 1e-4
+
+
+class _Bounds(NamedTuple):
+    """For each tensor, the multiples above of its recent steps, writes and moved values."""
+
+    partial: Tensor
+    whole: Tensor
+    clamped: Tensor
+    trace: Tensor
+    usual: Tensor
+    rare: Tensor
+    next_write: Tensor
+    nearly_all: Tensor
 
 
 class WriteWatch:
@@ -45,8 +62,14 @@ class WriteWatch:
         history: the program's earlier writes.
     """
 
-    def __init__(self, tensors: Callable[[], Sequence[Tensor]]) -> None:
-        """``tensors`` returns them as they are now; at least one, and none that is empty."""
+    def __init__(
+        self, tensors: Callable[[], Sequence[Tensor]], has_max_norm: Sequence[bool]
+    ) -> None:
+        """
+        Args:
+            tensors: returns them as they are now; at least one, and none that is empty.
+            has_max_norm: for each, whether forward passes shorten its rows, however much.
+        """
         self._tensors = tensors
         first = tensors()
         self.sampler = Sampler(first)
@@ -54,6 +77,9 @@ class WriteWatch:
         # An optimizer that switches to other weights and back changes their last bits.
         roundings = [max(1e-5, torch.finfo(tensor.dtype).eps / 2) for tensor in first]
         (self._rounding,) = to_device([torch.tensor(roundings, device="cpu")], [device])
+        self._has_max_norm: Tensor | None = None
+        if any(has_max_norm):
+            (self._has_max_norm,) = to_device([torch.tensor(has_max_norm, device="cpu")], [device])
         self._fewest = _ENOUGH_VALUES * self.sampler.repeats
         self._step = self._write = self._moved = torch.zeros(len(first), device=device)
         self._checks = 0
@@ -71,47 +97,72 @@ class WriteWatch:
             step: the number of steps so far.
             period: the steps per round.
         """
-        regular = self.history.harmless_length(self.sample, step, period)
+        history = self.history
+        before = self.sample
         change = self._change()
         changed = change.count_nonzero(1)
-        write = torch.linalg.vector_norm(change, dim=1)
-        size = torch.linalg.vector_norm(self.sample, dim=1)
+        # On a GPU each operation is a launch, so those of one kind are taken together.
+        vectors = torch.stack([change, self.sample, before, before - history.values])
+        write, size, size_before, way = vector_norm(vectors, dim=2)
+        bounds = self._bounds()
         rounding = self._rounding * size
-        limit = torch.maximum(self._limit(write, changed), regular) + rounding
-        unexplained = change.masked_fill(self._is_clamped(change, changed), 0)
+        interval = history.interval_until(step)
 
-        trace = _TRACE_OF_WEIGHTS * size + _TRACE_OF_STEP * self._step
-        self.history.count_step((write > trace).any())
-        self.history.record(write > 2 * self._write + rounding, self.sample, step)
-        self._write = torch.maximum(write.nan_to_num(0, 0), self._write / 2)
-        return torch.all(torch.linalg.vector_norm(unexplained, dim=1) <= limit).logical_not()
+        regular = history.harmless_length(way, size_before, interval, period)
+        limit = torch.maximum(self._limit(write, changed, bounds), regular) + rounding
+        unexplained = change.masked_fill(self._is_clamped(change, changed, write, bounds), 0)
 
-    def _limit(self, write: Tensor, changed: Tensor) -> Tensor:
+        history.count_step((write > bounds.trace.add(size, alpha=_TRACE_OF_WEIGHTS)).any())
+        history.record(write > rounding.add(self._write, alpha=2), self.sample, step, interval)
+        self._write = torch.maximum(write.nan_to_num(0, 0), bounds.next_write)
+        return torch.all(vector_norm(unexplained, dim=1) <= limit).logical_not()
+
+    def _bounds(self) -> _Bounds:
+        tensors, factors = zip(
+            (self._step, _STEPS_IF_PARTIAL),
+            (self._step, _STEPS_IF_WHOLE),
+            (self._step, _STEPS_IF_CLAMPED),
+            (self._step, _TRACE_OF_STEP),
+            (self._write, _USUAL_WRITES),
+            (self._write, _RARE_WRITES),
+            (self._write, 0.5),
+            (self._moved, _NEARLY_ALL),
+            strict=True,
+        )
+        return _Bounds(*torch._foreach_mul(tensors, factors))
+
+    def _limit(self, write: Tensor, changed: Tensor, bounds: _Bounds) -> Tensor:
         """For each tensor, the length up to which a write is a part of the last step."""
-        is_whole = changed >= torch.maximum(_NEARLY_ALL * self._moved, self._fewest)
-        # A projection changes all values, too, but after every step.
-        is_whole &= write > _RARE_WRITES * self._write
-        is_whole &= self._checks > 1
+        limit = bounds.partial
+        if self._checks > 1:
+            is_whole = changed >= torch.maximum(bounds.nearly_all, self._fewest)
+            # A projection changes all values, too, but after every step.
+            is_whole &= write > bounds.rare
+            limit = torch.where(is_whole, bounds.whole, limit)
         self._checks += 1
-        limit = self._step * (_STEPS_IF_PARTIAL - is_whole * (_STEPS_IF_PARTIAL - _STEPS_IF_WHOLE))
-        return torch.maximum(limit, _USUAL_WRITES * self._write)
+        return torch.maximum(limit, bounds.usual)
 
-    def _is_clamped(self, change: Tensor, changed: Tensor) -> Tensor:
+    def _is_clamped(
+        self, change: Tensor, changed: Tensor, write: Tensor, bounds: _Bounds
+    ) -> Tensor:
         """True for values that were only kept within a bound, as by a clamp or by ``max_norm``.
 
         They have returned a part of their way since the last write, or have shrunk, but not to 0.
-        Either counts only if other values of the tensor have stayed.
+        Either counts only if other values of the tensor have stayed, and the write is small.
         """
         has_returned = change * (self.sample - self.history.values) <= 0
-        has_returned &= (changed < _NEARLY_ALL * self._moved)[:, None]
+        has_returned &= (changed < bounds.nearly_all)[:, None]
         has_shrunk = change * self.sample < 0
         has_shrunk &= (changed < SAMPLES / 2)[:, None]
-        return has_returned | has_shrunk
+        is_small = write <= bounds.clamped
+        if self._has_max_norm is not None:
+            is_small |= self._has_max_norm
+        return (has_returned | has_shrunk) & is_small[:, None]
 
     def after_step(self) -> None:
         """Call it after the step's round, if there is one."""
         change = self._change()
-        length = torch.linalg.vector_norm(change, dim=1).nan_to_num(0, 0)
+        length = vector_norm(change, dim=1).nan_to_num(0, 0)
         self._step = torch.maximum(length, self._step / 2)
         moved = change.count_nonzero(1)
         self._moved = torch.where(moved > 0, moved, self._moved)

@@ -43,8 +43,10 @@ class GuardedRounds:
         self._swaps_weights = any(map(is_schedule_free, optimizers))
         self.safeguards = Safeguards(self._averager, self, optimizers, has_levels=has_levels)
         self._has_looked = False
-        tables = tables_with_max_norm(dict(model.named_parameters()), [model])
+        params = dict(model.named_parameters())
+        tables = tables_with_max_norm(params, [model])
         self._averager.expect_differences(tables)
+        self.safeguards.tables = {id(params[name]) for name in tables}
         state = self._averager.engine.state
         state.declare("safeguards", Value(self.safeguards, "saved", missing={}))
         self._resume = state.after_loading

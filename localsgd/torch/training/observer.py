@@ -18,6 +18,11 @@ from localsgd.torch.device.sampling import layout_of
 from localsgd.torch.device.writes import WriteWatch
 from localsgd.torch.training.round_check import RoundCheck, Step
 
+# Once rounds have held for a cycle of so many periods, only the first of each cycle are checked.
+# A finding needs three in a row.
+_CYCLE_PERIODS = 16
+_CHECKED_PERIODS = 4
+
 
 class Observer:
     """Never communicates, and never waits for a device.
@@ -34,11 +39,16 @@ class Observer:
         averager: AutoAverager,
         params: Mapping[str, Tensor],
         in_use: Callable[[], Sequence[Tensor]],
+        tables: Collection[int],
     ) -> None:
-        """``in_use`` returns for each parameter the tensor that the model uses now."""
+        """
+        Args:
+            in_use: returns for each parameter the tensor that the model uses now.
+            tables: the ids of the embeddings with ``max_norm``.
+        """
         self._averager = averager
         self.params = params
-        self._watch = WriteWatch(in_use)
+        self._watch = WriteWatch(in_use, [id(param) in tables for param in params.values()])
         self.history = self._watch.history
         sampler = self._watch.sampler
         self.check = RoundCheck(sampler, self.sample, has_peers=averager.comm.size > 1)
@@ -50,6 +60,7 @@ class Observer:
         self._previous: Step | None = None
         self._had_round = False
         self._rounds_at_period = averager.rounds
+        self._periods = 0
         self._copied_count = 0
         self._resting: Collection[int] = ()
 
@@ -57,6 +68,16 @@ class Observer:
     def sample(self) -> Tensor:
         """The values that it has seen last, shape ``(parameters, 64)``."""
         return self._watch.sample
+
+    @property
+    def _checks_rounds(self) -> bool:
+        """Always if an optimizer has a copy of the weights, to which it may return in any step."""
+        cycle, period = divmod(self._periods, _CYCLE_PERIODS)
+        return cycle == 0 or period < _CHECKED_PERIODS or self._copied_count > 0
+
+    def check_all_rounds(self) -> None:
+        """Call it after a restart, since the program may work differently from now on."""
+        self._periods = 0
 
     def watches(self, params: Mapping[str, Tensor]) -> bool:
         return [*map(id, params.values())] == [*map(id, self.params.values())]
@@ -75,13 +96,18 @@ class Observer:
             resting: the ids of those that get no results.
         """
         self._resting = resting
-        self._stepped = self._watch.read()
         if len(copied) != self._copied_count:
             self._copied_count = len(copied)
             self.check.expect_pull([id(param) in copied for param in self.params.values()])
+        if self._checks_rounds:
+            self._stepped = self._watch.read()
 
     def after_step(self) -> None:
         self._watch.after_step()
+        if not self._checks_rounds:
+            self._previous = self._stepped = None
+            self._count_period()
+            return
         has_met = self._stepped is not None
         stepped = self.sample if self._stepped is None else self._stepped
         step = Step(self._start, self._before, stepped, self.sample)
@@ -122,14 +148,19 @@ class Observer:
         self._had_round = True
 
     def _record_round(self, step: Step) -> None:
-        averager = self._averager
         self.check.record_round(step)
+        # While others are out of data, rounds may leave this worker as it is.
+        if self._count_period() and not self._averager.uneven:
+            self.check.end_period([id(param) in self._resting for param in self.params.values()])
+
+    def _count_period(self) -> bool:
+        """Returns whether all parameters have had another round."""
+        averager = self._averager
         is_complete = averager.rounds >= self._rounds_at_period + averager.plan.setting.fragments
         if is_complete:
             self._rounds_at_period = averager.rounds
-        # While others are out of data, rounds may leave this worker as it is.
-        if is_complete and not averager.uneven:
-            self.check.end_period([id(param) in self._resting for param in self.params.values()])
+            self._periods += 1
+        return is_complete
 
     def _gradient(self) -> Tensor:
         """A sample of the gradients, with zeros for those that are missing or sparse."""

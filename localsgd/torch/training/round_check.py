@@ -13,6 +13,8 @@ can do harm. With given settings, that holds only if it seems to communicate. Th
 
 - It misses a share below 0.04, as that of MADGRAD with a momentum of 0.99. Under ZeRO, it misses
   any optimizer that undoes rounds gradually. It ignores parameters with fewer than 16 values.
+- After 16 periods it looks at 4 of every 16, so a fault that begins later is found up to 14 periods
+  later. An optimizer with a copy of the weights is always checked.
 - Compressed rounds may leave a parameter unchanged if it hardly trains. So unless its rate is 0, it
   counts as not reached only if rounds change no parameter at all.
 - It cannot make a copy equal that the program keeps outside of the optimizer. For 64 steps after
@@ -98,6 +100,7 @@ class RoundCheck:
         # and the sum of their shares; the periods in a row that have not reached it.
         self._undone = self._judged = self._shares = self._unreached = zeros
         self._has_copy = self._is_reached = zeros > 0
+        self._expects_pull = False
         self._most_unreached = _ROUNDS if has_peers else math.inf
         # The samples around each parameter's previous round.
         self._earlier_before = self._earlier_stepped = sample
@@ -107,6 +110,7 @@ class RoundCheck:
 
     def expect_pull(self, has_copy: Sequence[bool]) -> None:
         """Says of each parameter whether its optimizer keeps a copy of the weights."""
+        self._expects_pull = any(has_copy)
         (self._has_copy,) = to_device([torch.tensor(has_copy, device="cpu")], [self._enough.device])
 
     def record_step(self, step: Step) -> None:
@@ -154,10 +158,8 @@ class RoundCheck:
         is_counted = change != 0
         whole = _dot(change, change)
         last_movement = previous.stepped - previous.start
-        change, movement = _without(
-            [gradient * is_counted, last_movement * is_counted],
-            [change, (step.stepped - previous.end) * is_counted],
-        )
+        vectors = torch.stack([gradient, last_movement, change, step.stepped - previous.end])
+        change, movement = _without_first(_without_first(vectors * is_counted))
         unexplained = _dot(change, change)
         values = is_counted.sum(1) / self._repeats
         returns = (movement + change).abs() < _TOLERANCE * change.abs()
@@ -184,15 +186,17 @@ class RoundCheck:
         self._unreached = torch.zeros_like(self._unreached)
 
     def _findings(self) -> Findings:
-        # A slow pull shows only in the mean over all parameters that have a copy.
-        has_evidence = self._has_copy & (self._judged >= _ROUNDS)
-        shares = (self._shares * self._has_copy).sum()
-        is_pulled = shares > _LEAST_PULL * (self._judged * self._has_copy).sum()
         return Findings(
             undone=self._undone >= _ROUNDS,
-            pulled=has_evidence & is_pulled,
+            pulled=self._pulled() if self._expects_pull else self._has_copy,
             unreached=self._unreached >= self._most_unreached,
         )
+
+    def _pulled(self) -> Tensor:
+        """A slow pull shows only in the mean over all parameters that have a copy."""
+        has_evidence = self._has_copy & (self._judged >= _ROUNDS)
+        shares = (self._shares * self._has_copy).sum()
+        return has_evidence & (shares > _LEAST_PULL * (self._judged * self._has_copy).sum())
 
     def _is_free(self, step: Step, has_round: Tensor) -> Tensor:
         """False for values that the program holds in place, as by a mask: it may undo those."""
@@ -202,17 +206,14 @@ class RoundCheck:
         return is_free
 
 
-def _without(directions: Sequence[Tensor], vectors: Sequence[Tensor]) -> list[Tensor]:
-    """In each row, the parts of vectors that are orthogonal to all directions (Gram-Schmidt)."""
-    left = [*directions, *vectors]
-    for _ in directions:
-        direction, *left = left
-        # Squares of small gradients would underflow.
-        direction = (direction / direction.abs().amax(1, keepdim=True)).nan_to_num(0)
-        length = _dot(direction, direction).clamp(min=1)
-        left = [it - (_dot(it, direction) / length)[:, None] * direction for it in left]
-    return left
+def _without_first(vectors: Tensor) -> Tensor:
+    """In each row, the parts of the other samples that are orthogonal to the first."""
+    # Squares of small gradients would underflow.
+    direction = (vectors[0] / vectors[0].abs().amax(1, keepdim=True)).nan_to_num(0)
+    length = _dot(direction, direction).clamp(min=1)
+    others = vectors[1:]
+    return others - (_dot(others, direction) / length)[..., None] * direction
 
 
 def _dot(first: Tensor, second: Tensor) -> Tensor:
-    return (first * second).sum(1)
+    return (first * second).sum(-1)

@@ -72,6 +72,7 @@ class Safeguards:
 
     Attributes:
         protection: what rounds must leave as it is.
+        tables: the ids of the embeddings with ``max_norm``; set it before the first step.
     """
 
     def __init__(
@@ -95,6 +96,7 @@ class Safeguards:
         self._averager = averager
         self._guarded: Guarded = proxy(guarded)
         self._optimizers = optimizers
+        self.tables: set[int] = set()
         self._repair = None if repair is None else weakly(repair)
         self._repairs_nan = repair is not None
         self._switch = averager.switch
@@ -153,7 +155,7 @@ class Safeguards:
         if params:
             in_use = partial(Safeguards._in_use, proxy(self), [*params.values()])
             with outside_modes():
-                self._observer = Observer(self._averager, params, in_use)
+                self._observer = Observer(self._averager, params, in_use, self.tables)
                 self._observer.history.load([*params], self._earlier_writes)
             self.protection.is_stale = self._observer.is_stale
             self._set_stale(self._was_stale)
@@ -374,6 +376,8 @@ class Safeguards:
                 return
             self._set_stale(False)
             self.seek_pruned()
+            if self._observer is not None:
+                self._observer.check_all_rounds()
             if cause is not None and not self._switch.is_held:
                 self._announce_fallback(cause, averager.step)
                 averager.fall_back()

@@ -78,6 +78,50 @@ def test_of_four_regular_writes_only_harmful_ones_restart_the_rounds(write, inte
 
 
 @pytest.mark.main
+@pytest.mark.parametrize("value", [1.0, 9.0, -1.0], ids=["shrunk", "grown", "negated"])
+def test_outer_momentum_repeats_no_large_write_to_a_few_values(value):
+    def work(comm):
+        run = Run(comm)
+        run.weight.data[:, :2] = 5
+        run.train(20)
+        run.weight.data[:, :2] = value
+        run.train(20)
+        return (run.weight[:, :2] - value).abs().max().item()
+
+    # 20 steps of about 0.01, which the momentum doubles.
+    assert max(on_two_hosts(work)) < 0.4
+
+
+def test_a_large_rollback_of_a_few_rows_restarts_the_rounds(caplog):
+    def work(comm):
+        table = nn.Embedding.from_pretrained(START - 5, freeze=False)
+
+        def rows(step):
+            if step == 150:
+                table.weight.data[:4] = START[:4] - 5
+            return torch.arange(16)
+
+        train_table(comm, table, rows, 160)
+
+    on_two_hosts(work)
+    assert "after step 154, rounds start again" in caplog.text
+
+
+def test_rounds_that_are_undone_only_after_they_have_long_held_are_noticed():
+    def work(comm):
+        run = Run(comm)
+        run.train(4 * 21)
+        kept = run.weight.detach().clone()
+        inner = run.optimizer.optim
+        inner.register_step_pre_hook(lambda *_: (run.weight.data.copy_(kept), None)[1])
+        inner.register_step_post_hook(lambda *_: kept.copy_(run.weight.data))
+        run.train(4 * 16)
+        return run.optimizer.setting.period
+
+    assert on_two_hosts(work) == [None, None]
+
+
+@pytest.mark.main
 def test_a_rollback_among_regular_writes_is_noticed():
     def work(comm, rollback):
         run = Run(comm)
