@@ -89,8 +89,12 @@ test-tools: .venv/ready $(TORCH)/deepspeed/ready ## Compare wrap with DDP in too
 	.venv/bin/python tests/tools/check_tools.py $(TOOLS)
 
 # The suites on every Python claimed and the oldest packages; VERSIONS="3.10 torch", QUICK=--quick.
-test-versions: .venv/ready .venv-mpich/ready
+test-versions: .venv/ready .venv-mpich/ready $(if $(VERSIONS),,test-released)
 	.venv/bin/python tests/versions.py $(QUICK) $(VERSIONS)
+
+# The main tests of the last release, or of RELEASE=commit, against today's source.
+test-released: $(TORCH)/torch .venv/ready .venv-mpich/ready
+	$(TORCH)/bin/python tests/released/own_tests.py $(RELEASE)
 
 check-gpu: $(TORCH)/torch ## Run the tests of devices on real GPUs
 	$(TORCH)/bin/python tests/check_gpu.py $(if $(DEVICE),--device $(DEVICE)) -- -m "not faults" $(ALSO)

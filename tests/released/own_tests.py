@@ -1,0 +1,68 @@
+"""Runs the main tests of a release against today's source, which must be installed as editable.
+
+    .venv-frameworks/bin/python tests/released/own_tests.py [COMMIT [PATH ...]]
+
+It takes them from git, so the clone needs that commit. Each test that fails must be excused below.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+LAST_RELEASE = "9aa1befe"
+
+# By the reason: parts of the ids of the last release's tests that may fail.
+EXCUSED = {
+    "the groups of a hierarchy are torch's now, as the changelog says": [
+        "test_a_hierarchy_shows_its_groups_and_values"
+    ],
+}
+
+
+def unpack(commit: str, folder: Path) -> None:
+    """Writes the release's files, with today's packages in place of its own."""
+    archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    for path in (ROOT / "localsgd", ROOT / "comm", *ROOT.glob(".venv*")):
+        shutil.rmtree(folder / path.name, ignore_errors=True)
+        (folder / path.name).symlink_to(path)
+
+
+def failures(folder: Path, paths: Sequence[str]) -> list[str]:
+    """The ids of the tests that fail, and the files that cannot be imported."""
+    pytest = Path(sys.executable).with_name("pytest")
+    options = ["-q", "-rfE", "--tb=line", "--color=no", "--continue-on-collection-errors"]
+    chosen = ["-m", "main and not long and not faults", *paths]
+    ended = subprocess.run(
+        [pytest, *options, *chosen], cwd=folder, stdout=subprocess.PIPE, text=True, check=False
+    )
+    print(ended.stdout)
+    failed = re.findall(r"^(?:FAILED|ERROR) (tests\S*)", ended.stdout, re.MULTILINE)
+    if ended.returncode != bool(failed):
+        sys.exit(f"pytest has ended with code {ended.returncode}")
+    return failed
+
+
+def excuse_of(test: str) -> str | None:
+    reasons = (reason for reason, parts in EXCUSED.items() if any(part in test for part in parts))
+    return next(reasons, None)
+
+
+def main(commit: str = LAST_RELEASE, *paths: str) -> int:
+    with tempfile.TemporaryDirectory() as folder:
+        unpack(commit, Path(folder))
+        failed = failures(Path(folder), paths)
+    for test in failed:
+        print(f"{test}: {excuse_of(test) or 'NOT EXCUSED'}")
+    return int(not all(map(excuse_of, failed)))
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
