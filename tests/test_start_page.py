@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+import localsgd
 from localsgd.cli.new_program import PROGRAM, TORCH_PROGRAM
 from support.pages import ROOT, blocks, commands
 from support.watchdog import run_program
@@ -68,3 +71,32 @@ def test_the_changed_program_resumes_with_the_same_bits(tmp_path: Path) -> None:
     assert run(again, tmp_path) == printed
     assert saved_in(tmp_path) == ["step-000000050", "step-000000100"]
     assert run(again, tmp_path) == printed.splitlines(keepends=True)[-1]
+
+
+def test_averagers_average_after_the_steps_of_the_table() -> None:
+    rows = re.findall(r"^\| `(\w+Averager\(.*\))` \| (.*) \|$", PAGE.read_text("utf-8"), re.M)
+
+    def work(comm, code):
+        averager = eval(code, dict(vars(localsgd)))
+        params = localsgd.Arena({"w": np.zeros(1)})
+        steps = {1.5: [], 0.5: []}
+        for step in range(1, 60):
+            params.flat[:] = comm.rank * (step > averager.warmup_steps)
+            averager.average_parameters(params)
+            steps.get(params.flat[0], []).append(step)
+        return [str(of_level) for of_level in steps.values() if of_level]
+
+    assert len(rows) == 3
+    for code, text in rows:
+        levels = localsgd.run_threads(4, work, code, hosts="2+2")[0]
+        for steps, listed in zip(levels, re.findall(r"(?:\d+, )+", text), strict=True):
+            assert steps.startswith(f"[{listed}")
+
+
+@pytest.mark.long
+def test_the_test_of_the_page_passes_on_two_ranks(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    (test,) = (block for block in blocks(PAGE, "python") if "pytest" in block)
+    (tmp_path / "test_train.py").write_text(test)
+    (line,) = (line for line in commands(PAGE) if "pytest" in line)
+    assert run(line, tmp_path).count("1 passed") == 2
