@@ -77,6 +77,9 @@ def from_npz(state: Any, *, keeps_arrays: bool = False) -> Any:
     Args:
         keeps_arrays: whether entries with several numbers were arrays before, and not lists.
     """
+    if isinstance(state, np.ndarray) and state.shape == ():
+        # The result of ``np.save(file, state)``.
+        return state.item()
     if not isinstance(state, Mapping):
         return state
     entries = dict(state)

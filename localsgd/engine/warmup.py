@@ -46,7 +46,7 @@ class WarmupCheck:
             self._has_warned = True
             warnings.warn(
                 f"gradients are not averaged in the warm-up, which ends at step {self._last_step}, "
-                "so each worker trains alone until then: pass "
+                "or workers have begun with different values, so each trains its own model: pass "
                 "gradients=GradientStage(comm=averager.comm) to PostLocalSGDOptimizer, or call "
                 "average_parameters(params.grad) before each of these steps",
                 stacklevel=caller_level(),

@@ -77,6 +77,7 @@ def test_states_continue_bit_for_bit_after_savez(name):
         if name != "AutoSGD, mixing":
             for part in (second.training.optim, second.training.averager):
                 part.load_state_dict(reloaded(np.savez, **part.state_dict()))
+                part.load_state_dict(reloaded(np.save, part.state_dict()))
         require_same("", name, trainings.train_to_end(second), trainings.train_to_end(first))
 
     run_threads(trainings.RANKS, work, hosts=trainings.HOSTS)
