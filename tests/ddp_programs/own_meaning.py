@@ -40,7 +40,18 @@ def train(hook=None, hook_step=0, kind=torch.optim.SGD):
     return net.weight.grad
 
 
+def pass_after_step():
+    """As a GAN's generator adds to the critic's used gradients, which is no accumulation."""
+    model = DistributedDataParallel(net := nn.Embedding(40, 37))
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+    for after_pass in (optimizer.step, optimizer.zero_grad, optimizer.step):
+        model(torch.arange(40)).backward(torch.tensor(gradient_of(dist.get_rank())))
+        after_pass()
+    return net.weight.grad
+
+
 PROGRAMS = {
+    "pass after step": pass_after_step,
     "plain": train,
     "lbfgs": partial(train, kind=torch.optim.LBFGS),
     "hook of torch": partial(
