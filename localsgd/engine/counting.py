@@ -16,7 +16,7 @@ step since the level's last round, and 0 otherwise.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -42,7 +42,7 @@ class Ledger:
 
     def __init__(self, levels: int, *, nested: bool = True) -> None:
         """``nested`` is False if the levels have separate parameters."""
-        self.nested = nested
+        self._nested = nested
         self.samples = [None] * levels
         self.settled = [0] * levels
         self.of_step: int | None = None
@@ -122,9 +122,21 @@ class Ledger:
         self.samples, self.settled = [None] * levels, [step] * levels
         self.of_step, self.skipped = None, False
 
+    def with_own_levels(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Converts the state of an averager with another number of levels.
+
+        Only the level of all workers means the same in both, so each level gets its counts.
+        """
+        levels = len(self.settled)
+        match state:
+            case {"samples": [samples, *lower], "settled": [settled, *others]} if self._nested:
+                if len(lower) == len(others) != levels - 1:
+                    return {**state, "samples": [samples] * levels, "settled": [settled] * levels}
+        return state
+
     def settle(self, level: int, step: int) -> None:
         """Resets the counts after a round, for this level and those with smaller groups."""
-        for index in range(level, len(self.samples) if self.nested else level + 1):
+        for index in range(level, len(self.samples) if self._nested else level + 1):
             self.samples[index], self.settled[index] = None, step
         self.of_step = None
         if level == 0:
@@ -231,10 +243,6 @@ class Counting:
         ledger = self.ledger
 
         def checked(name: str, saved: Any) -> list[int | None]:
-            levels = len(ledger.settled)
-            if ledger.nested and isinstance(saved, list) and saved and len(saved) != levels:
-                # Of another hierarchy, only the level of all workers has the same meaning.
-                saved = saved[:1] * levels
             if not isinstance(saved, Sequence) or len(saved) != len(ledger.settled):
                 raise ValueError(
                     f"{name} must be a list with one entry for each of {len(ledger.settled)} "

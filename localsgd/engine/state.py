@@ -236,6 +236,7 @@ class State:
             self.arrange_for(state_dict, False)
         entries = self._entries(use)
         state = state_dict if use == "running" else current_state(state_dict, entries)
+        state = self._counting.ledger.with_own_levels(state)
         found = [*each_entry(entries, state, "an averager's state dict")]
         for name, entry, value in found:
             entry.check_state_dict(name, value)
