@@ -472,15 +472,15 @@ class Checkpoints:
                     f"step-000000120, but these look like checkpoints: {', '.join(names)}"
                 )
             return
-        for problem in found.problems:
-            yield f"skipped a checkpoint:  {problem}"
         manifest = found.manifest
+        doubt = ""
         if found.is_other_run:
-            yield (
-                f"loaded step {manifest.step}, which other objects or another job have saved. If "
-                f"that was another training, stop this job and use a folder other than "
-                f"{self._folder.path}"
+            doubt = (
+                f". Step {manifest.step} is loaded, which other objects or another job have saved. "
+                "If that was another training, stop this job and give it its own folder"
             )
+        for problem in found.problems:
+            yield f"skipped a checkpoint:  {problem}{doubt}"
         if in_words(manifest.configuration) != in_words(self._configuration):
             yield (
                 f"the checkpoint was saved with configuration {manifest.configuration}; this "

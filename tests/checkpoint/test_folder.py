@@ -178,7 +178,6 @@ def test_a_training_with_new_objects_for_each_save_falls_back_with_a_warning(
     weights = {"w": np.full(2, 0)}
     with (
         Checkpoints(tmp_path, {"weights": weights}, solo(), when=every(1)) as saves,
-        pytest.warns(UserWarning, match="skipped a checkpoint"),
         pytest.warns(UserWarning, match="If that was another training"),
     ):
         assert saves.load() == 20
