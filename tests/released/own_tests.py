@@ -59,7 +59,13 @@ def unpack(commit: str, folder: Path) -> None:
 def failures(folder: Path, paths: Sequence[str]) -> list[str]:
     """The ids of the tests that fail, and the files that cannot be imported."""
     pytest = Path(sys.executable).with_name("pytest")
-    options = ["-q", "-rfE", "--tb=line", "--color=no", "--show-capture=no",]
+    options = [
+        "-q",
+        "-rfE",
+        "--tb=line",
+        "--color=no",
+        "--show-capture=no",
+    ]
     chosen = ["-m", "main and not long and not faults", "--continue-on-collection-errors", *paths]
     ended = subprocess.run(
         [pytest, *options, *chosen], cwd=folder, stdout=subprocess.PIPE, text=True, check=False
