@@ -259,7 +259,7 @@ class AutoAverager(ModelAverager):
                 f"step {step + 1} on workers use its own learning rate"
             )
         if chooser is not None and wanted is not None:
-            chooser.report(step, plan.setting, self.line)
+            chooser.report(max(plan.past), plan.setting, self.line)
         return True
 
     def _check_workers(self, arenas: Sequence[Arena], step: int) -> None:

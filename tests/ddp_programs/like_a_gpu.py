@@ -21,6 +21,11 @@ KERNELS.define("kernel(Tensor(a!) on, float seconds) -> ()")
 KERNELS.impl("kernel", lambda on, seconds: time.sleep(seconds), "CPU")
 
 
+def native_kernel(seconds):
+    """For rounds in the background, whose thread would deadlock on the GIL in a Python kernel."""
+    torch.ops.sim.await_work(torch.empty(1, device=DEVICE), DONE.boxed(), seconds)
+
+
 def steps(count, width=16, layers=1, kernel_s=0.0):
     """Yields the wrapper after each backward pass. The program never reads its loss."""
     net = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(layers)))
@@ -29,7 +34,8 @@ def steps(count, width=16, layers=1, kernel_s=0.0):
     for _ in range(count):
         optimizer.zero_grad()
         loss = model(x).mean()
-        torch.ops.slow.kernel(torch.empty(1, device=DEVICE), kernel_s)
+        if kernel_s:
+            torch.ops.slow.kernel(torch.empty(1, device=DEVICE), kernel_s)
         loss.backward()
         yield model
         optimizer.step()
@@ -93,7 +99,8 @@ def slow_connection():
 
     dist.new_group = slowly
     longest_s = 0.0
-    for model in steps(40, kernel_s=0.02):
+    for model in steps(40):
+        native_kernel(0.02)
         ends.append(torch.accelerator.current_stream().record_event())
         laps = training_of(model).averager.stopwatch.laps
         longest_s = max([longest_s, *(lap.whole_s for lap in laps)])
@@ -103,15 +110,13 @@ def slow_connection():
 def slow_loader():
     """The last period, if the host needs as long for a batch as the device for its pass."""
     SIM.configure(link_bytes_per_s=4 * 64 * 64)
-    done = dist.ProcessGroupGloo(dist.HashStore(), 0, 1).barrier()
     model = DistributedDataParallel(nn.Linear(64, 64, bias=False).to(DEVICE))
     optimizer = torch.optim.AdamW(model.parameters())
     x = torch.randn(8, 64).to(DEVICE)
     for _ in range(24):
         time.sleep(0.15)
         optimizer.zero_grad()
-        # A long kernel, during which the host continues.
-        torch.ops.sim.await_work(x, done.boxed(), 0.15)
+        native_kernel(0.15)
         model(x).square().mean().backward()
         optimizer.step()
     return training_of(model).setting.period
@@ -132,5 +137,6 @@ def full_device():
 
 dist.init_process_group(BACKEND)
 DEVICE = device_of(dist.get_rank())
+DONE = dist.ProcessGroupGloo(dist.HashStore(), 0, 1).barrier()
 torch.save(globals()[sys.argv[1]](), f"result-{dist.get_rank()}.pt")
 dist.barrier()
