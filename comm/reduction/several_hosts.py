@@ -47,9 +47,7 @@ _UNDER_WAY_BYTES = 32 << 20
 _DIRECT_BYTES = 1 << 20
 # The most values in the batches of all atoms, and the fewest batches, so that sending overlaps.
 _BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, 8
-# Encoding so many takes about as long as handling their message.
-_FEWEST_DIRECT_VALUES = 1 << 19
-# Sending fewer compressed gradients takes more processor time than encoding them.
+# Sending fewer compressed values takes more processor time than encoding them.
 _MESSAGE_VALUES = 1 << 19
 # So many are offered before a rank looks for arrivals, since with gloo that look waits for them.
 _BATCHES_AHEAD = 4
@@ -196,7 +194,7 @@ class PassBetweenHosts(Pass):
                 wanted = min(most, _MESSAGE_VALUES // max(1, length), -(-self.chunks // 2))
                 self._batch = max(self._batch, wanted)
             if self._is_direct:
-                self._batch = max(self._batch, min(most, _FEWEST_DIRECT_VALUES // max(1, length)))
+                self._batch = max(self._batch, min(most, _MESSAGE_VALUES // max(1, length)))
         if self._scaled is not None and len(self._weights) == 1:
             # Nothing but messages is kept meanwhile.
             nbytes = self._scaled.encoded_bytes(length)

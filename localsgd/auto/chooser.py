@@ -17,7 +17,7 @@ from localsgd.auto.choice import Choice
 from localsgd.auto.local_numbers import SHORTEST_PERIOD
 from localsgd.auto.meetings import LABEL, Message
 from localsgd.auto.probes import Prober, Size
-from localsgd.auto.reasons import Reasons
+from localsgd.auto.reasons import Reasons, explanation
 from localsgd.auto.resources import Memory, Room
 from localsgd.auto.rule import Costs, Trainee, best_local, slow_link
 from localsgd.auto.setting import Setting, can_continue
@@ -69,7 +69,7 @@ class Chooser:
         self._stopwatch = stopwatch
         self._trainee = trainee
         self._waiting = waiting
-        self._reasons = Reasons(comm)
+        self.reasons = Reasons(comm)
         self._registration = Registration(comm, trainee.inner)
         self.prober = Prober(comm)
         self.next_review = 2
@@ -230,11 +230,11 @@ class Chooser:
         if (timing := Timing.of(summaries, setting)) is None:
             self.next_review = step + 2
             return None
-        self._reasons.debug(f"review after step {step}, of {setting.in_words}: {timing}")
+        self.reasons.debug(f"review after step {step}, of {setting.in_words}: {timing}")
         seconds = (step - (self._last_review or step)) * timing.pace_s
         self._last_review = step
         if not any(by_speed):
-            self._reasons.slow_worker(timing, seconds)
+            self.reasons.slow_worker(timing, seconds)
 
         is_first = setting == EXACT and not (self.has_chosen or self.choice.table)
         wanted = None
@@ -356,7 +356,7 @@ class Chooser:
         if lacks and (wanted == current or not wanted.period):
             first, *_ = lacks.values()
             message = f"workers continue with {wanted.in_words}, since {first}"
-            self._reasons.warn_once("memory", message)
+            self.reasons.warn_once("memory", message)
         self.prober.prepare_for(wanted, self._size)
         return wanted
 
@@ -379,13 +379,15 @@ class Chooser:
 
     def report(self, step: int, setting: Setting, line: str) -> None:
         """Logs the trial that begins after this step, or the choice."""
+        known = self.choice.table, self._costs_at_choice, self._current_trainee
+        self.reasons.draft(line, explanation(step, _plain(setting), line, *known))
         if self.choice.is_settled:
-            self._reasons.choice(self.choice.table, _plain(setting), self._current_trainee, line)
+            self.reasons.conclude()
         else:
-            self._reasons.trial(step, setting, line)
+            self.reasons.trial(step, setting, line)
         if self.has_chosen:
-            self._reasons.caution(setting, self._current_trainee)
-        self._reasons.warn_once("network", self.prober.advice)
+            self.reasons.caution(setting, self._current_trainee)
+        self.reasons.warn_once("network", self.prober.advice)
 
     # The state
 

@@ -8,9 +8,9 @@ from statistics import median_low
 from localsgd.auto.efficiency import efficiency
 from localsgd.auto.inner import changes_in_words
 from localsgd.auto.local_numbers import caution
-from localsgd.auto.rule import Trainee
+from localsgd.auto.rule import Costs, Trainee
 from localsgd.auto.setting import Setting
-from localsgd.auto.table import Table
+from localsgd.auto.table import EXACT, Table
 from localsgd.auto.timing import LASTING_S, Timing
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
@@ -20,6 +20,36 @@ from localsgd.comm.units import seconds_in_words
 _SLOW = 1.3
 
 
+def explanation(
+    step: int, chosen: Setting, line: str, table: Table, costs: Costs | None, trainee: Trainee
+) -> str:
+    """The message of a choice. Scripts look for its first two lines."""
+    if EXACT in table:
+        wait_s = table[EXACT].wait_s
+    else:
+        wait_s = costs.gradients_s(None, trainee.value_bytes) if costs else 0.0
+    bare_s = table[chosen].bare_s if chosen in table else costs.step_s if costs else 0.0
+    lines = [
+        f"a step takes {seconds_in_words(bare_s)}, and would wait {seconds_in_words(wait_s)} for "
+        f"exact gradients, so from step {step + 1} on workers use {chosen.in_words}. "
+        f"To repeat this run:\n  {line}"
+    ]
+    if {*table, chosen} == {EXACT}:
+        return lines[0]
+    lines += [
+        f"With {setting.in_words}, a step took {seconds_in_words(timing.pace_s)}, for about "
+        f"{efficiency(setting, trainee.workers):.0%} of DDP's progress."
+        for setting, timing in table.items()
+        if timing.has_rounds or not setting.period
+    ]
+    notes = changes_in_words(chosen)
+    if trainee.untested and not trainee.synchronous:
+        notes += f"Local steps are untested with {trainee.untested}. "
+    if chosen.period and trainee.has_gradients:
+        notes += "To keep your training as it is, pass synchronous=True"
+    return "\n".join([*lines, notes]).rstrip()
+
+
 class Reasons:
     """Only the first rank logs them."""
 
@@ -27,31 +57,23 @@ class Reasons:
         self._comm = comm
         self._warned: set[str] = set()
         self._chosen_line = ""
+        self._draft = "", ""
         self._slow_s: dict[int, float] = {}
 
     def trial(self, step: int, setting: Setting, line: str) -> None:
-        """It has the line, too, since the job may end or be killed before the choice."""
+        """It has the line, too, since the job may be killed before the choice."""
         self._log(f"trying {setting.in_words} from step {step + 1} on: {line}")
 
-    def choice(self, table: Table, chosen: Setting, trainee: Trainee, line: str) -> None:
-        if line == self._chosen_line:
-            return
-        self._chosen_line = line
-        rows = [
-            f"  {seconds_in_words(timing.pace_s)} per step, for about "
-            f"{efficiency(setting, trainee.workers):.0%} of DDP's progress: {setting.in_words}\n"
-            for setting, timing in table.items()
-            if timing.has_rounds or not setting.period
-        ]
-        notes = changes_in_words(chosen)
-        if trainee.untested and chosen != Setting() and not trainee.synchronous:
-            notes += f"Local steps are untested with {trainee.untested}. "
-        if chosen.period and trainee.has_gradients:
-            notes += "To keep your training as it is, pass synchronous=True. "
-        self._log(
-            f"workers use {chosen.in_words}. Measured:\n{''.join(rows)}"
-            f"{notes}To repeat this run:\n  {line}"
-        )
+    def draft(self, line: str, message: str) -> None:
+        """Keeps the message for ``conclude``."""
+        self._draft = line, message
+
+    def conclude(self) -> None:
+        """Logs the last draft, when the choice has settled or the job ends; once for each line."""
+        line, message = self._draft
+        if line != self._chosen_line:
+            self._chosen_line = line
+            self._log(message)
 
     def caution(self, setting: Setting, trainee: Trainee) -> None:
         self.warn_once("caution", caution(setting, trainee.workers, trainee.momentum))

@@ -107,6 +107,7 @@ class Outcome:
                     f"cut off, or has left the loop{f'. {OWN_DECISIONS}' * report.is_local}"
                 )
             if report.trainings[0].comm.rank == report.trainings[0].comm.part == 0:
+                report.conclude_choices()
                 log.info(report.summary())
                 if warning := report.unmerged():
                     log.warning(warning)

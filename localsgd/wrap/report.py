@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from localsgd.auto import Setting
+from localsgd.auto.reasons import Reasons
 from localsgd.auto.timeline import Activity, Timeline, timeline_of
 from localsgd.comm import Communicator
 from localsgd.comm.units import size_in_words
@@ -32,9 +33,11 @@ class Figures:
         begin_s, end_s: when the first pass began, and when the last step ended.
         has_hook: whether the program's hook has sent gradients, in a size that only it knows.
         is_in_round: whether the training thread is in the averager.
+        reasons: those of the choice; None if the settings were given.
     """
 
     has_hook = False
+    reasons: Reasons | None = None
 
     def __init__(self, comm: Communicator) -> None:
         self.comm, self.setting, self.is_in_round = comm, Setting(), False
@@ -92,6 +95,12 @@ class Report:
     @property
     def _latest(self) -> Figures:
         return max(self.trainings, key=lambda figures: figures.end_s)
+
+    def conclude_choices(self) -> None:
+        """Logs those that were still in a trial."""
+        for figures in self.trainings:
+            if figures.reasons is not None:
+                figures.reasons.conclude()
 
     def summary(self) -> str:
         """The setting, the bytes against DDP's, and the waiting."""

@@ -133,6 +133,7 @@ class Training:
             chooser.prober.along = self.rounds.along
             chooser.prober.devices = DeviceTasks(comm, inner, group=replica.group)
         self.figures = report.add(comm)
+        self.figures.reasons = None if chooser is None else chooser.reasons
         self._report = report
         self._skips = Skips()
         self.has_unused_gradients = False

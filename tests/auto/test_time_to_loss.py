@@ -111,10 +111,10 @@ def test_each_trial_has_one_line_and_the_choice_has_their_times(caplog):
     *trials, choice = caplog.messages
     assert [len(trial.splitlines()) for trial in trials] == [1, 1]
     rounds = "a round in 2 bits every 8 steps in the background"
-    first, gradients, local, notes, line = choice.splitlines()
-    assert first == f"workers use {rounds}. Measured:"
-    assert gradients.startswith("  1.68 s per step, for about 95% of DDP's progress: synchronous")
-    assert local == f"  1 s per step, for about 88% of DDP's progress: {rounds}"
+    first, line, gradients, local, notes = choice.splitlines()
+    assert first.endswith(f"from step 5 on workers use {rounds}. To repeat this run:")
+    assert gradients.startswith("With synchronous steps in 2 bits, a step took 1.68 s")
+    assert local == f"With {rounds}, a step took 1 s, for about 88% of DDP's progress."
     assert "outer momentum" in notes and trials[-1].endswith(line.strip())
 
 

@@ -247,5 +247,5 @@ def test_localsgd_run_gives_the_variables_of_torchrun_and_logs_a_flag_to_paste()
     ended = run_program([*run, PROGRAMS / "under_localsgd_run.py"], env=environment())
     assert ended.returncode == 0, ended.stderr
     assert sorted(ended.stdout.splitlines()) == [f"rank {n} is local rank {n}" for n in "01"]
-    flag, text = shlex.split(re.findall(r"(--settings '.*')", ended.stderr)[-1])
+    flag, text = shlex.split(re.findall(r"To repeat this run:\n(.*)", ended.stderr)[-1])
     assert flag == "--settings" and isinstance(settings_in(text), dict)
