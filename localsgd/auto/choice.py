@@ -37,13 +37,15 @@ class Choice:
 
     def has_changed(self, setting: Setting, timing: Timing, seconds: float, waiting: float) -> bool:
         """Whether the settled job has changed for good, so many seconds after the last call."""
-        is_slower = timing.fastest_s > CHANGE * self.pace_s
-        is_faster = CHANGE * timing.slowest_s < self.pace_s
+        shortest_s = self.pace_s / CHANGE
+        longest_s = self.pace_s * CHANGE
+        is_other = not shortest_s <= timing.pace_s <= longest_s
+        is_unanimous = timing.fastest_s > longest_s or timing.slowest_s < shortest_s
         has_limit = setting == EXACT or timing.has_rounds
         # The wait may have been above its limit from the start, for want of a better setting.
         limit = max(MARGIN * waiting, CHANGE * self.wait_s / max(self.pace_s, 1e-9))
         is_late = has_limit and timing.waits_longer(limit)
-        if not (timing.is_complete and (is_slower or is_faster or is_late)):
+        if not (timing.is_complete and (is_other or is_late)):
             self.changed_s = None
             return False
         if self.changed_s is None:
@@ -51,7 +53,7 @@ class Choice:
             self.changed_s = timing.steps * max(0.0, timing.wait_s - self.wait_s) * is_late
         else:
             self.changed_s += seconds
-        return self.changed_s >= LASTING_S
+        return self.changed_s >= LASTING_S and (is_unanimous or is_late)
 
     def steps_to_review(self, setting: Setting, timing: Timing, meeting_s: float) -> int:
         """Soon in a trial; later every few seconds, so that meetings take 2 % of the time."""

@@ -218,6 +218,7 @@ class Chooser:
             message = Message(step, [laps, self._job(Size.of(arenas)), is_by_speed])
             # In the background, it postpones the review to the start of another round.
             can_wait = self.choice.is_settled or setting.delay <= SHORTEST_PERIOD // 2
+            can_wait &= self.choice.changed_s is None
             # After a loss, only some workers might have a message that went in the background.
             if has_round and can_wait and not (self._comm.growable or may_fail):
                 self._message = message

@@ -22,21 +22,21 @@ _SLOW = 1.3
 
 def explanation(
     step: int, chosen: Setting, line: str, table: Table, costs: Costs | None, trainee: Trainee
-) -> str:
-    """The message of a choice. Scripts look for its first two lines."""
+) -> list[str]:
+    """The choice, in words that scripts look for; and then the trials and the changes, if any."""
     if EXACT in table:
         wait_s = table[EXACT].wait_s
     else:
         wait_s = costs.gradients_s(None, trainee.value_bytes) if costs else 0.0
     bare_s = table[chosen].bare_s if chosen in table else costs.step_s if costs else 0.0
-    lines = [
+    choice = (
         f"a step takes {seconds_in_words(bare_s)}, and would wait {seconds_in_words(wait_s)} for "
         f"exact gradients, so from step {step + 1} on workers use {chosen.in_words}. "
         f"To repeat this run:\n  {line}"
-    ]
+    )
     if {*table, chosen} == {EXACT}:
-        return lines[0]
-    lines += [
+        return [choice]
+    lines = [
         f"With {setting.in_words}, a step took {seconds_in_words(timing.pace_s)}, for about "
         f"{efficiency(setting, trainee.workers):.0%} of DDP's progress."
         for setting, timing in table.items()
@@ -47,7 +47,8 @@ def explanation(
         notes += f"Local steps are untested with {trainee.untested}. "
     if chosen.period and trainee.has_gradients:
         notes += "To keep your training as it is, pass synchronous=True"
-    return "\n".join([*lines, notes]).rstrip()
+    details = "\n  ".join([*lines, notes]).rstrip()
+    return [choice, details] if details else [choice]
 
 
 class Reasons:
@@ -57,23 +58,24 @@ class Reasons:
         self._comm = comm
         self._warned: set[str] = set()
         self._chosen_line = ""
-        self._draft = "", ""
+        self._draft: tuple[str, list[str]] = "", []
         self._slow_s: dict[int, float] = {}
 
     def trial(self, step: int, setting: Setting, line: str) -> None:
         """It has the line, too, since the job may be killed before the choice."""
         self._log(f"trying {setting.in_words} from step {step + 1} on: {line}")
 
-    def draft(self, line: str, message: str) -> None:
-        """Keeps the message for ``conclude``."""
-        self._draft = line, message
+    def draft(self, line: str, messages: list[str]) -> None:
+        """Keeps the messages for ``conclude``."""
+        self._draft = line, messages
 
     def conclude(self) -> None:
         """Logs the last draft, when the choice has settled or the job ends; once for each line."""
-        line, message = self._draft
+        line, messages = self._draft
         if line != self._chosen_line:
             self._chosen_line = line
-            self._log(message)
+            for message in messages:
+                self._log(message)
 
     def caution(self, setting: Setting, trainee: Trainee) -> None:
         self.warn_once("caution", caution(setting, trainee.workers, trainee.momentum))

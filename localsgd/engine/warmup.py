@@ -39,7 +39,7 @@ class WarmupCheck:
         """Collective, unless workers may be out of data, and so cannot average by hand either."""
         comm = self._counting.comm
         if not self._counting.ledger.uneven:
-            own = "".join(arena.digest() for arena in arenas)
+            own = "".join(comm.within("".join(arena.digest() for arena in arenas)))
             if len({*comm.collect(own, label=f"step {step} of the warm-up")}) == 1:
                 return
         if not self._has_warned and comm.rank == comm.part == 0:

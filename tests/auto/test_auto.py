@@ -225,7 +225,7 @@ def test_it_chooses_again_only_if_a_change_lasts(lasts, messages):
     found = on_link(2.9, work, stragglers={(it, step): 49.0 for it in range(4) for step in slow})
     _, *settings = found.results[0][1].values()
     assert [setting.period for setting in settings] == [8, None][: 1 + lasts]
-    assert len(messages) == 2 + lasts
+    assert sum(message.startswith("trying") for message in messages) == 1 + lasts
     given = {step: setting.options() for step, setting in found.results[0][1].items()}
     again = run_threads(4, lambda it: finished(*start(it, settings=given), end), hosts="1+1+1+1")
     np.testing.assert_array_equal(again, [values for values, _ in found.results])

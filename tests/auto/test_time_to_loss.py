@@ -108,10 +108,11 @@ class Homemade(optim.AdamW):
 def test_each_trial_has_one_line_and_the_choice_has_their_times(caplog):
     """2 bits and their scales take 0.068 of the 10 s."""
     on_link(10, steps=80)
-    *trials, choice = caplog.messages
+    *trials, choice, details = caplog.messages
     assert [len(trial.splitlines()) for trial in trials] == [1, 1]
     rounds = "a round in 2 bits every 8 steps in the background"
-    first, line, gradients, local, notes = choice.splitlines()
+    first, line = choice.splitlines()
+    gradients, local, notes = details.split("\n  ")
     assert first.endswith(f"from step 5 on workers use {rounds}. To repeat this run:")
     assert gradients.startswith("With synchronous steps in 2 bits, a step took 1.68 s")
     assert local == f"With {rounds}, a step took 1 s, for about 88% of DDP's progress."

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Protocol
 
 import numpy as np
@@ -128,7 +129,7 @@ def compare_with_numpy(
     candidate.encode(codec, tiles, encoded)
     candidate.decode_sum(codec, encoded.view(hosts, -1), shares, tiles[:count])
     encoded, decoded = to_host([encoded, torch.stack(tiles[:count])])
-    if not np.array_equal(encoded.numpy(), records.reshape(-1)):
+    if not encoded.equal(torch.from_numpy(records).view(-1)):
         raise ArithmeticError(f"encoded {matrices.dtype} differs from the reference")
     is_same = (decoded == means) & (decoded.signbit() == means.signbit())
     if not (is_same | (decoded.isnan() & means.isnan())).all():
@@ -151,9 +152,9 @@ def _checked_kernels(codec: Levels, device: torch.device, dtype: torch.dtype) ->
 
 def _trial_matrices(height: int, width: int) -> Tensor:
     """Two tiles for each host, with every kind of row that the encoder knows."""
-    random = np.random.default_rng(0)
-    values = random.standard_normal((len(_TRIAL_SHARES), 2, height, width))
-    values *= np.exp(random.standard_normal(width))
+    generator = torch.Generator().manual_seed(0)
+    normal = partial(torch.randn, generator=generator, dtype=torch.float64, device="cpu")
+    values = normal((len(_TRIAL_SHARES), 2, height, width)) * normal(width).exp()
     values[..., 0, :] = 0
     values[..., 1, ::3] = 0
     values[..., 2, 1:] *= 1e-3
@@ -161,6 +162,6 @@ def _trial_matrices(height: int, width: int) -> Tensor:
     # Subnormal numbers, which a GPU may flush to zero.
     values[..., 3, :] *= 1e-38
     values[..., 5] = 0
-    values[0, 1, 4, 1] = np.nan
-    values[1, 1, 5, 2] = np.inf
-    return torch.from_numpy(values)
+    values[0, 1, 4, 1] = torch.nan
+    values[1, 1, 5, 2] = torch.inf
+    return values

@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache, partial
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.futures import Future
@@ -170,13 +169,13 @@ class _DevicePiece:
     def _write_on_host(self, message: Array) -> None:
         """The encoder adds in float64; the decoder does not need it."""
         for stack in self.layout.stacks:
-            tiles = [*map(array_on, to_host(stack.views(self.gradients)))]
+            tiles = to_host(stack.views(self.gradients))
             records = message[stack.place]
             if stack.shape:
                 for tile, record in zip(tiles, records.reshape(len(tiles), -1), strict=True):
-                    self.codec.encode(tile, record)
+                    self.codec.encode(array_on(tile), record)
             else:
-                np.concatenate(tiles, out=records.view(tiles[0].dtype))
+                records[:] = torch.cat(tiles).view(torch.uint8).numpy()
 
     def read(self, messages: Array) -> None:
         device = self.ready.device

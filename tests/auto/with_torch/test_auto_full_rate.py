@@ -63,7 +63,7 @@ def test_settings_that_are_chosen_by_measuring_get_it_too(caplog):
         job = simulate(work, workers=2, step_time_s=1.0, network="wan=4kbit/s,1ms")
     # The minimum of (w - 2)² / 2 + w² / 2; rounds are compressed.
     assert job.results == pytest.approx([1, 1], abs=0.03)
-    assert "the learning rate is multiplied by 0.505" in caplog.text
+    assert "lr_factor=0.505" in caplog.messages[0] and "stay as they are" in caplog.messages[-1]
     assert caplog.text.count("its own learning rate") == 1
 
 
