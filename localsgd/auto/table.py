@@ -51,7 +51,7 @@ class Forecast:
 def keeps_exact(timing: Timing, waiting: float) -> bool:
     """Whether exact gradients with this timing stay, so that no probe is needed."""
     is_clear = timing.is_complete or timing.steps * timing.wait_s >= _CLEAR_S
-    return not (is_clear and timing.waits_longer(waiting))
+    return not (is_clear and timing.wait_share > waiting)
 
 
 def next_setting(table: Table, current: Setting | None, forecast: Forecast) -> Setting:
@@ -166,7 +166,7 @@ def _better_rounds(table: Table, current: Setting, forecast: Forecast) -> Settin
 
     at_most = rule.with_late_rounds(forecast.costs, forecast.trainee, current, timing.wait_s)
     by_clock = replace(forecast, costs=at_most)
-    if timing.waits_longer(forecast.waiting):
+    if timing.wait_share > forecast.waiting:
         # A wait that longer periods have not shortened has another cause.
         if any(other.wait_s < MARGIN * timing.wait_s for other in earlier):
             return current

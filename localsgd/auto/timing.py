@@ -40,7 +40,7 @@ def kept_steps(setting: Setting) -> int:
 
 
 def summary(laps: Sequence[Lap], setting: Setting) -> list[Any]:
-    """What a rank tells the others: its number of laps, and the means of their windows."""
+    """What a rank tells the others: all that ``Timing.of`` needs of its laps."""
     fewest = TRIAL_STEPS // WINDOWS + 2
     if (
         setting.period is None
@@ -50,7 +50,10 @@ def summary(laps: Sequence[Lap], setting: Setting) -> list[Any]:
     unit = setting.period if setting.period and _has_rounds(len(laps), setting) else 1
     windows = [[*map(_mean, zip(*each, strict=True))] for each in _windows(laps, unit)]
     waits = [_mean([lap.wait_s]) for lap in laps] if setting == Setting() else []
-    return [len(laps), windows, waits]
+    # The first step may still be slow.
+    wholes = sorted(lap.whole_s for lap in laps[1:] or laps) or [0.0]
+    means = [_mean(wholes), _mean(wholes[:-1] or wholes)]
+    return [len(laps), windows, waits, means, _mean([median_low(wholes)])]
 
 
 def _windows(values: Sequence[Any], unit: int = 1) -> list[Sequence[Any]]:
@@ -75,7 +78,9 @@ class Timing:
     Attributes:
         steps: how many were timed.
         pace_s, fastest_s, slowest_s: the whole time of the median window, and of the other two.
+        median_s: that of the median step, which even frequent pauses do not change.
         wait_s: that of the rank that comes last, and so waits only for the link.
+        wait_share: the share of the time that this is.
         of_ranks: what each rank would take at best without communication.
         has_rounds: whether the windows are whole periods of local steps.
         is_complete: whether the steps are enough to end a trial.
@@ -85,7 +90,9 @@ class Timing:
     pace_s: float
     fastest_s: float
     slowest_s: float
+    median_s: float
     wait_s: float
+    wait_share: float
     of_ranks: Sequence[float]
     has_rounds: bool
     is_complete: bool
@@ -93,7 +100,7 @@ class Timing:
     @classmethod
     def of(cls, summaries: Sequence[Sequence[Any]], setting: Setting) -> Timing | None:
         """From the ``summary`` of each rank; None if one has no steps."""
-        counts, windows, waits = zip(*summaries, strict=True)
+        counts, windows, waits, means, medians = zip(*summaries, strict=True)
         if not (steps := min(counts)):
             return None
         ranks = [[Lap(*window) for window in own] for own in windows]
@@ -101,26 +108,31 @@ class Timing:
         # A clock may not show the steps of a tiny model.
         paces = [max(1e-6, *(lap.whole_s for lap in window)) for window in by_window]
         least_waits = [min(lap.wait_s for lap in window) for window in by_window]
-        if all(waits):
+        is_long = steps > TRIAL_STEPS / WINDOWS and steps * min(paces) >= LASTING_S
+        has_periods = steps >= WINDOWS * (setting.period or 1)
+        is_complete = has_periods and (is_long or steps >= TRIAL_STEPS)
+        whole_s = median_low(paces)
+        if setting == Setting():
+            # Exact gradients also stay if a loader's bursts are too rare for the windows. A
+            # pause that has not come again by the end of the trial is no burst.
+            of_all, without_longest = zip(*means, strict=True)
+            whole_s = max(whole_s, *(without_longest if is_complete else of_all))
             # In each step, another rank may be the last.
             by_step = zip(*(own[-steps:] for own in waits), strict=True)
             least_waits = [*map(fmean, _windows([*map(min, by_step)]))]
-        is_long = steps > TRIAL_STEPS / WINDOWS and steps * min(paces) >= LASTING_S
-        has_periods = steps >= WINDOWS * (setting.period or 1)
         return cls(
             steps=steps,
             pace_s=median_low(paces),
             fastest_s=min(paces),
             slowest_s=max(paces),
+            median_s=max(medians),
             wait_s=median_low(least_waits),
+            wait_share=median_low(least_waits) / whole_s,
             of_ranks=[median_low(lap.bare_s for lap in own) for own in ranks],
             has_rounds=_has_rounds(steps, setting),
-            is_complete=has_periods and (is_long or steps >= TRIAL_STEPS),
+            is_complete=is_complete,
         )
 
     @property
     def bare_s(self) -> float:
         return max(1e-6, *self.of_ranks)
-
-    def waits_longer(self, share: float) -> bool:
-        return self.wait_s > share * self.pace_s

@@ -140,15 +140,17 @@ def test_comparing_the_pace_makes_no_local_step_longer_and_survives_a_copy():
         assert seconds == {1, 1.1} and ranks == 2
 
 
-def test_a_loader_that_delivers_in_bursts_counts_with_its_mean_time():
+@pytest.mark.parametrize(("burst", "exact_s"), [(4, 0.015), (8, 0.05)])
+def test_a_loader_that_delivers_in_bursts_counts_with_its_mean_time(burst, exact_s):
     def work(comm):
         params, training = start(comm)
         for _ in range(40):
             step(params, training)
         return training.line
 
-    stalls = {(rank, number): 1.18 for rank in (0, 1) for number in range(1, 40, 4)}
-    found = simulate(work, workers=2, step_time_s=0.005, network=link(0.015), stragglers=stalls)
+    stall_s = {4: 1.18, 8: 8.0}[burst]
+    stalls = {(rank, number): stall_s for rank in (0, 1) for number in range(1, 40, burst)}
+    found = simulate(work, workers=2, step_time_s=0.005, network=link(exact_s), stragglers=stalls)
     assert found.results == ["AutoSGD(optimizer, settings={})"] * 2
 
 

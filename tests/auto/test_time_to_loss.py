@@ -88,6 +88,17 @@ def test_a_settled_choice_is_not_tried_again():
     assert max(past) < 12
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("exact_s", "kind"), [(2, 2), (10, "local")])
+def test_nor_in_2000_steps_with_evaluations_and_with_saves_on_one_rank(exact_s, kind):
+    pauses = {(rank, step): 30.0 for rank in (0, 1) for step in range(50, 2000, 50)}
+    pauses |= {(0, step): 60.0 for step in range(77, 2000, 130)}
+    link = {"network": f"wan={32 * np.prod(SHAPE) / exact_s:.0f}bit/s,0.1ms", "stragglers": pauses}
+    job = simulate(lambda comm: train(comm, 2000)[0], workers=2, step_time_s=1.0, **link)
+    step, setting = max(job.results[0].items())
+    assert step < 12 and kind_of(setting) == kind
+
+
 def test_synchronous_keeps_one_model_on_any_link_also_after_a_local_checkpoint():
     local = [state for *_, state in on_link(100, steps=3)]
     for state in (None, local):
