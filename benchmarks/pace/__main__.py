@@ -1,4 +1,9 @@
-"""Runs what is not in out/pace yet, and rewrites its table. Needs root."""
+"""Runs what is not in out/pace yet, and rewrites its table. Needs root.
+
+Three given settings run once each, and "time ÷ best given" compares seconds per step ÷ efficiency.
+"Probes and trials" is how much longer the start takes than with the chosen setting given. The
+compiled loops are on disk, as from the second job on a machine.
+"""
 
 from __future__ import annotations
 
