@@ -64,6 +64,9 @@ class Transport(ABC):
         next_number: a number that this rank has not used for a group, nor any higher one.
         delays_long_messages: whether a message of more than a chunk takes a further round trip, as
             in MPI's rendezvous protocol. It must be equal on all ranks.
+        sends_on_request: whether a message leaves only when its receiver has asked for it, as in
+            gloo. That request queues behind the receiver's own messages, so a rank must start to
+            receive before it sends. Otherwise the link carries one direction after the other.
     """
 
     rank: int
@@ -75,6 +78,7 @@ class Transport(ABC):
     names: Sequence[int] = ()
     next_number = 1
     delays_long_messages = False
+    sends_on_request = False
 
     @abstractmethod
     def send(self, data: Array, dest: int, tag: int) -> Pending:

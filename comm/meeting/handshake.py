@@ -141,7 +141,8 @@ class Handshake:
             is_payload: whether this is data of the caller, for the traffic statistics.
             send_early: sends the next data to other hosts, with the tag MEAN, and returns what it
                 sent. It is called while the headers of other hosts are on their way, until it
-                returns nothing. If the calls differ, this data is discarded.
+                returns nothing. If the calls differ, this data is discarded. It is not called if
+                the transport ``sends_on_request``.
 
         Raises:
             MismatchError: on every rank, if their calls differ.
@@ -222,7 +223,7 @@ class Handshake:
             if self._elsewhere:
                 same = _all_same(_rows(table))
                 data = offer() if offer and same else None
-                early = send_early if same else None
+                early = send_early if same and not self._mail.sends_on_request else None
                 tables = self._exchange.trade(table, data, is_payload=is_payload, send_early=early)
                 self._monitor.traded = self.sequence
             # Usually all headers are equal.

@@ -27,7 +27,7 @@ class Mail:
         sent, received: bytes of payload so far.
         control: bytes of headers and JSON values sent so far.
         is_direct: whether messages were sent outside of collectives.
-        delays_long_messages: as in ``Transport``.
+        delays_long_messages, sends_on_request: as in ``Transport``.
     """
 
     def __init__(self, transport: Transport, waiter: Waiter) -> None:
@@ -35,6 +35,7 @@ class Mail:
         self.sent = self.received = self.control = 0
         self.is_direct = False
         self.delays_long_messages = transport.delays_long_messages
+        self.sends_on_request = transport.sends_on_request
 
     def send(
         self, data: Array, dest: int, tag: int, control: int | None = None

@@ -60,6 +60,8 @@ class GlooTransport(Transport):
         ranks: the members, as ranks of ``given``.
     """
 
+    sends_on_request = True
+
     def __init__(
         self,
         process_group: dist.ProcessGroup,
