@@ -127,8 +127,7 @@ def is_ready(use: Hashable, count: int, rehearse: Callable[[], object]) -> bool:
     """Whether the loops of a use are compiled; never without numba.
 
     Once the use has had enough values, with these ``count``, ``rehearse`` runs in the background.
-    It must call the loops with arguments of the later types, and change no state. After a
-    ``request``, this waits for the compiler.
+    It must call the loops with arguments of the later types, and change no state.
     """
     if count < _LONG or not _has_numba():
         return False
@@ -137,16 +136,13 @@ def is_ready(use: Hashable, count: int, rehearse: Callable[[], object]) -> bool:
         if _VALUES[use] < _WORTH_COMPILING and os.environ.get("LOCALSGD_COMPILE") != "first":
             return False
         _begin(use, rehearse)
-    if use in _REQUESTED:
-        _REHEARSALS[use].compile()
     return _REHEARSALS[use].loop() is not None
 
 
 def request(use: Hashable, rehearse: Callable[[], object], *, waits: bool = False) -> bool:
-    """Starts compiling for a use that is too large for numpy; returns whether there is numba."""
+    """Starts compiling for a use with much work ahead; returns whether there is numba."""
     if _has_numba():
         _begin(use, rehearse)
-        _REQUESTED.add(use)
         if waits:
             _REHEARSALS[use].compile()
     return _has_numba()
@@ -249,7 +245,6 @@ def settle() -> None:
 # Held while numba loads or compiles, and during a fork: a child would inherit numba's locks without
 # the thread that releases them.
 _COMPILING = threading.RLock()
-_REQUESTED: set[Hashable] = set()
 # The number of values so far, by their use.
 _VALUES: Counter[Hashable] = Counter()
 _COMPILED: dict[Hashable, Any] = {}

@@ -1,4 +1,4 @@
-"""Keeps compiled loops on disk, so that only the first job on a machine waits for the compiler.
+"""Keeps compiled loops on disk, so that only the first job on a machine compiles them.
 
 numba's own cache does not serve here. It writes next to the source, never finds a closure over
 other compiled functions again, and lets two processes give one file to different loops. This one
@@ -104,8 +104,10 @@ class LoopCache:
             if checksum != _checksum(path, content):
                 raise ValueError(f"{path} is damaged")
             from numba.core.compiler import CompileResult
+            from numba.core.runtime.nrt import rtsys
 
-            context.refresh()
+            # Machine code needs only the runtime. Preparing the compiler would take half a second.
+            rtsys.initialize(context)  # type: ignore[no-untyped-call]
             return CompileResult._rebuild(context, *pickle.loads(content))  # type: ignore[no-untyped-call]
         except FileNotFoundError:
             return None

@@ -85,7 +85,7 @@ class Levels:
         return records[..., : 2 * height], records[..., 2 * height : start], codes
 
     def compile(self, *, waits: bool = False) -> bool:
-        """Starts compiling the loops, for which the next use waits; False without numba."""
+        """Starts compiling the loops, which then replace numpy; False without numba."""
         return request(Levels, _rehearse, waits=waits)
 
     def encode(self, matrix: Array, record: Array) -> None:

@@ -55,7 +55,7 @@ def prepare(
 ) -> None:
     """Starts compiling for means with these options, if a model of ``count`` values is large.
 
-    The first such mean then waits for the compiler, or with ``waits`` this call. Without numba, one
+    Means use numpy until that is done, unless this call ``waits`` for it. Without numba, one
     rank of the host says what it would gain. Not collective.
     """
     job = Job("mean", (), codec=codec, update=update)
@@ -115,7 +115,8 @@ def _raw(array: Array) -> Array:
 
 
 def _rule_of(job: Job) -> ScalarRule | None:
-    return job.update.rule if isinstance(job.update, HasRule) else None
+    # ``isinstance`` with a protocol is slow.
+    return getattr(job.update, "rule", None)
 
 
 class _Kind(NamedTuple):

@@ -141,7 +141,7 @@ class CompressedFlushes:
         else:
             for part, compression in zip(fragment.parts, codecs, strict=True):
                 count = sum(it.layout.count for it in arenas if it.dtype == part.dtype)
-                prepare(comm, count // _LARGER_MODEL, part.dtype, compression)
+                prepare(comm, count // _LARGER_MODEL, part.dtype, compression, waits=True)
         label = self._rounds.due("flush", step, comm, (), index).label()
         weight = flush_weight(comm, self._counting.weight(index), label)
         self._rounds.average(comm, fragment.parts, weight, label, codecs=codecs, updates=updates)

@@ -140,7 +140,7 @@ def large(monkeypatch):
     """Models of these tests count as large, and no loops are ready."""
     monkeypatch.delenv("LOCALSGD_COMPILE")
     monkeypatch.setattr(fused, "LARGE_MODEL", SIZE // 2)
-    for name in ("_REHEARSALS", "_REQUESTED", "_VALUES"):
+    for name in ("_REHEARSALS", "_VALUES"):
         monkeypatch.setattr(compiled, name, type(getattr(compiled, name))())
 
 
@@ -151,7 +151,20 @@ def two_periods(comm, setting, dtype="bfloat16"):
 
 @pytest.mark.parametrize("direct", [True, False])
 @pytest.mark.long
-def test_the_first_round_of_a_large_model_is_compiled(large, monkeypatch, direct):
+def test_a_large_model_trains_while_its_loops_compile_and_then_uses_them(
+    large, monkeypatch, direct
+):
+    has_trained = threading.Event()
+    rehearse = fused._rehearse
+
+    def slow_compiler(*arguments):
+        assert has_trained.wait(60)
+        rehearse(*arguments)
+
+    monkeypatch.setattr(fused, "_rehearse", slow_compiler)
+    on("2+1", lambda comm: two_periods(comm, {**STREAMING, "direct": direct}))
+    has_trained.set()
+    compiled.settle()
     monkeypatch.delattr(Scaled, "decode")
     on("2+1", lambda comm: two_periods(comm, {**STREAMING, "direct": direct}))
 
