@@ -28,7 +28,9 @@ def explanation(
         wait_s = table[EXACT].wait_s
     else:
         wait_s = costs.gradients_s(None, trainee.value_bytes) if costs else 0.0
-    bare_s = table[chosen].bare_s if chosen in table else costs.step_s if costs else 0.0
+    bare_s = costs.step_s if costs else 0.0
+    if table:
+        bare_s = table.get(chosen, [*table.values()][-1]).bare_s
     choice = (
         f"a step takes {seconds_in_words(bare_s)}, and would wait {seconds_in_words(wait_s)} for "
         f"exact gradients, so from step {step + 1} on workers use {chosen.in_words}. "

@@ -141,4 +141,5 @@ def _add_lap(
     busy_s = max(0.0, after.busy_s - before.busy_s - lost_s)
     # Host and device could work at the same time.
     bare_s = min(busy_s, max(stalled_s, busy_s - stalled_s))
-    laps.append(Lap(whole_s, bare_s, whole_s - busy_s))
+    collectives_s = after[Activity.IN_COLLECTIVES] - before[Activity.IN_COLLECTIVES]
+    laps.append(Lap(whole_s, bare_s, whole_s - busy_s, collectives_s))

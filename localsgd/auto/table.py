@@ -170,7 +170,7 @@ def _better_rounds(table: Table, current: Setting, forecast: Forecast) -> Settin
         # A wait that longer periods have not shortened has another cause.
         if any(other.wait_s < MARGIN * timing.wait_s for other in earlier):
             return current
-        return _local_steps(by_clock, current, math.ceil(CHANGE * current.period)) or current
+        return _local_steps(by_clock, current, 2 * current.period) or current
 
     if at_most.round_factor < 1:
         expected = _local_steps(by_clock, current) or current

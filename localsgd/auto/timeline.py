@@ -25,7 +25,7 @@ class Activity(IntEnum):
     """In nested blocks, the highest counts."""
 
     COMPUTING = 0
-    # The program's own collectives. No setting makes them shorter.
+    # The program's own collectives. No setting removes them, but rounds can delay them.
     IN_COLLECTIVES = 1
     # For gradients or rounds.
     WAITING = 2

@@ -27,11 +27,13 @@ class Lap(NamedTuple):
         whole_s: the time from the end of the step before.
         bare_s: what it would take at best without communication.
         wait_s: how long it has waited for gradients or rounds.
+        collectives_s: the part of ``bare_s`` in the program's own collectives.
     """
 
     whole_s: float
     bare_s: float
     wait_s: float
+    collectives_s: float = 0.0
 
 
 def kept_steps(setting: Setting) -> int:
@@ -50,10 +52,23 @@ def summary(laps: Sequence[Lap], setting: Setting) -> list[Any]:
     unit = setting.period if setting.period and _has_rounds(len(laps), setting) else 1
     windows = [[*map(_mean, zip(*each, strict=True))] for each in _windows(laps, unit)]
     waits = [_mean([lap.wait_s]) for lap in laps] if setting == Setting() else []
+    if unit > 1:
+        waits = _queued_behind_rounds(laps, unit)
     # The first step may still be slow.
     wholes = sorted(lap.whole_s for lap in laps[1:] or laps) or [0.0]
     means = [_mean(wholes), _mean(wholes[:-1] or wholes)]
     return [len(laps), windows, waits, means, _mean([median_low(wholes)])]
+
+
+def _queued_behind_rounds(laps: Sequence[Lap], period: int) -> list[float]:
+    """For each step of a period, from the latest on, the delay of the program's collectives.
+
+    They share the link with rounds, and so are slow in the same steps of every period.
+    """
+    seconds = [lap.collectives_s for lap in reversed(laps)]
+    usual = [median_low(seconds[phase::period]) for phase in range(period)]
+    least_s = min(usual)
+    return [_mean([usual_s - least_s]) for usual_s in usual] if least_s else []
 
 
 def _windows(values: Sequence[Any], unit: int = 1) -> list[Sequence[Any]]:
@@ -120,15 +135,19 @@ class Timing:
             # In each step, another rank may be the last.
             by_step = zip(*(own[-steps:] for own in waits), strict=True)
             least_waits = [*map(fmean, _windows([*map(min, by_step)]))]
+        queued_s = 0.0
+        if setting.period and all(waits):
+            queued_s = fmean(map(min, zip(*waits, strict=True)))
+        wait_s = median_low(least_waits) + queued_s
         return cls(
             steps=steps,
             pace_s=median_low(paces),
             fastest_s=min(paces),
             slowest_s=max(paces),
             median_s=max(medians),
-            wait_s=median_low(least_waits),
-            wait_share=median_low(least_waits) / whole_s,
-            of_ranks=[median_low(lap.bare_s for lap in own) for own in ranks],
+            wait_s=wait_s,
+            wait_share=wait_s / whole_s,
+            of_ranks=[max(0.0, median_low(lap.bare_s for lap in own) - queued_s) for own in ranks],
             has_rounds=_has_rounds(steps, setting),
             is_complete=is_complete,
         )

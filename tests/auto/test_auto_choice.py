@@ -282,7 +282,7 @@ def test_time_that_collectives_take_from_the_core_counts_as_waiting(monkeypatch)
         clocks.update(now=12.0, queued=6, others=4.0)
         comm.traffic = Traffic(seconds=6.0)
     watch.stop()
-    assert [*watch.laps] == [(12.0, 7.0, 5.0)]
+    assert [*watch.laps] == [(12.0, 7.0, 5.0, 0.0)]
 
 
 def test_one_long_step_that_waits_for_half_as_long_is_enough_for_a_choice():

@@ -124,6 +124,25 @@ def test_a_timing_has_regular_pauses_but_no_evaluation_and_no_wait_for_other_ran
     assert (timing.pace_s, timing.bare_s, timing.wait_s) == (3.5, 1.5, 0.5)
 
 
+@pytest.mark.parametrize(
+    ("is_slow", "wait_s"),
+    [
+        pytest.param(lambda rank, step: step % 4 == 0, 0.25, id="behind each round"),
+        pytest.param(lambda rank, step: step % 4 == rank, 0, id="for the other rank"),
+        pytest.param(lambda rank, step: step % 10 == 0, 0, id="to log"),
+    ],
+)
+def test_the_period_grows_if_rounds_delay_the_collectives_of_the_program(is_slow, wait_s):
+    rounds = next_setting({}, None, forecast(40, TWO))
+    assert rounds.period == 8
+    slow = Lap(2.5, 2.5, 0, collectives_s=1.5)
+    fast = Lap(1.5, 1.5, 0, collectives_s=0.5)
+    ranks = [[slow if is_slow(rank, step) else fast for step in range(32)] for rank in range(2)]
+    timing = Timing.of([summary(laps, rounds) for laps in ranks], rounds)
+    assert timing.wait_s == wait_s
+    assert (next_setting({rounds: timing}, rounds, forecast(40, TWO)).period > 8) == (wait_s > 0)
+
+
 def test_a_settled_choice_starts_again_only_if_a_large_change_lasts():
     choice = Choice()
     choice.settle(timed(SLOW))
