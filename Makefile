@@ -125,7 +125,7 @@ bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (roo
 bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits (root)
 	$(TORCH)/bin/python -m benchmarks.gradients
 
-# It continues from the results in out/links; delete that folder after a change to the library.
+# It continues from the results in out/links, and takes about two hours.
 bench-links: $(TORCH)/peers ## Measure the time to DDP's loss on slow links, with peers (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links
 

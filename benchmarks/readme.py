@@ -19,6 +19,7 @@ _TITLES = {
     "hosts_distant": "Distant hosts",
     "hosts_peers": "Compared with MPI and torch",
     "links": "Time to DDP's loss",
+    "links_parts": "Steps and pace",
     "pace": "Time spent computing",
     "round_floor": "Cost of a round",
 }

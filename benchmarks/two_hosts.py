@@ -8,9 +8,12 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from benchmarks.jobs import ROOT
 from testbed import Hosts, NotAvailable
 from testbed.launch import INTERFACE
 from testbed.network import address
@@ -31,6 +34,13 @@ class Link(NamedTuple):
         rate = self.rate_mbit
         words = f"{rate} Mbit/s" if rate < 1000 else f"{rate / 1000:g} Gbit/s"
         return f"{words}, ping {self.ping_ms} ms" if self.ping_ms else words
+
+
+@cache
+def source_digest() -> str:
+    """Names the folder of saved results, so that those of another source are not used."""
+    files = sorted(path for name in ("comm", "localsgd") for path in (ROOT / name).rglob("*.py"))
+    return sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:12]
 
 
 def launch(

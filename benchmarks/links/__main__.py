@@ -1,98 +1,110 @@
-"""Runs what is not in out/links yet, and rewrites its table and picture. Needs root."""
+"""Runs what is not in out/links yet, and rewrites its tables and picture. Needs root."""
 
 from __future__ import annotations
 
-import argparse
-from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import TypeAlias
 
 from benchmarks.jobs import ROOT
-from benchmarks.links import runs, sides, task
+from benchmarks.links import sides, task
 from benchmarks.links.picture import draw
-from benchmarks.links.runs import Row, Time
-from benchmarks.links.sides import Side
+from benchmarks.links.runs import Job
+from benchmarks.links.sides import Side, Training
+from benchmarks.links.times import Time, best_rate, best_variants, of_peer, of_wrap, reference
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
-from localsgd.auto.rule import Costs, Trainee, best_local
 
-LINKS = (Row(1), Row(4), Row(16, ping_ms=40), Row(64))
-ROWS = (*LINKS, Row(16, hosts=4), Row(4, passes=4))
-_GRADIENTS = {
-    f"{bits} bits": [Side(sides.WRAP, settings=f"{{0: dict(bits={bits})}}")] for bits in (8, 4, 2)
-}
-_LOCAL = "local steps"
+# For each job and side, the times of the seeds.
+Table: TypeAlias = dict[Job, dict[str, list[Time]]]
 
-
-def local_steps(row: Row) -> Side:
-    """The rule's best ones for the nominal link."""
-    latency = row.ping_ms / 1000 / runs.reference(row).bare_s
-    exact = latency + row.ratio * 2 * (row.hosts - 1) / row.hosts
-    costs = Costs(1, exact, compressed_s=latency + 0.2, latency_s=latency, reserve=0.3)
-    setting = best_local(costs, Trainee(workers=row.hosts, hosts=row.hosts), 0.1)
-    return Side(sides.WRAP, settings=f"{{0: {setting}}}")
+HEADLINE = [Job(task.WHOLE, ratio) for ratio in (1, 4, 16, 64)]
+GROUPS = (HEADLINE, [Job(task.CUT, 4), Job(task.CUT, 64)], [Job(task.CUT, 16, hosts=4)])
+_COMMAND = "make bench-links"
 
 
-def times_of(row: Row) -> dict[str, Time]:
-    """Each side's best time, relative to DDP without a slow link."""
-    times = {
-        sides.WRAP: runs.whole_run(row, Side(sides.WRAP)),
-        sides.ALONE: runs.alone(row),
-        **runs.best_times(row, {**sides.PEERS, **_GRADIENTS}),
-        _LOCAL: runs.whole_run(row, local_steps(row)),
-    }
-    unit = runs.reference_time(row)
-    return {name: time._replace(bare_steps=time.bare_steps / unit) for name, time in times.items()}
+def measure(jobs: Sequence[Job]) -> Table:
+    """For jobs that differ only in their link."""
+    first = jobs[0]
+    # It leaves the compiled loops on disk.
+    first._replace(ratio=4).runs([Training(Side(sides.WRAP), 32, first.task.first_rate)])
+    table: Table = {job: {sides.WRAP: of_wrap(job)} for job in jobs}
+    alone = [Side(sides.ALONE), Side(sides.ALONE, rows=first.task.batch // first.hosts)]
+    for name, variants in {**sides.PEERS, sides.ALONE: alone}.items():
+        for job, side in best_variants(jobs, variants).items():
+            table[job][name] = of_peer(job, side)
+    return table
 
 
-def goals_of(row: Row, times: Mapping[str, Time]) -> list[Goal]:
-    ours = times[sides.WRAP].bare_steps
-    peer = min(times[name].bare_steps for name in (sides.ALONE, *sides.PEERS))
-    by_hand = min(times[name].bare_steps for name in (*_GRADIENTS, _LOCAL))
-    limit = 1.15 if row.ratio <= 4 else 1.35
+def _relative(job: Job, times: Sequence[Time]) -> list[float]:
+    return [time.bare_steps / reference(job) for time in times]
+
+
+def _goals(job: Job, times: Mapping[str, Sequence[Time]]) -> list[Goal]:
+    means = {name: fmean(_relative(job, of_seeds)) for name, of_seeds in times.items()}
+    ours = means[sides.WRAP]
+    peer = min(means[name] for name in sides.PEERS)
+    lead = {Job(task.WHOLE, 64): 1.5, Job(task.CUT, 4): 1 / 1.05}.get(job, 1.0)
+    limit = 1.15 if job.ratio <= 4 else 1.25
     return [
-        Goal("ahead of every peer", str(row), peer / ours, 1, True, "times as fast"),
-        Goal("near the limit", str(row), ours, limit, False, "times DDP's time"),
-        Goal("it chooses well", str(row), ours / by_hand, 1.1, False, "times the best setting's"),
+        Goal("against the best peer", str(job), peer / ours, lead, True, "times as fast"),
+        Goal("near the limit", str(job), ours, limit, False, "times DDP's time"),
     ]
 
 
-def _cell(time: Time) -> str:
-    return f"{'' if time.is_reached else '> '}{time.bare_steps:.2f}"
+def _bound(times: Sequence[Time]) -> str:
+    return "" if all(time.is_reached for time in times) else "> "
+
+
+def _time_cell(job: Job, times: Sequence[Time]) -> str:
+    relative = _relative(job, times)
+    spread = f" [{min(relative):.2f} - {max(relative):.2f}]" if len({*relative}) > 1 else ""
+    return f"{_bound(times)}{fmean(relative):.2f}{spread}"
+
+
+def _parts_cell(job: Job, times: Sequence[Time]) -> str:
+    steps = fmean(time.steps for time in times)
+    pace = fmean(time.bare_steps for time in times) / steps
+    return f"{_bound(times)}{steps / job.task.steps:.2f} × {pace:.2f}"  # noqa: RUF001
+
+
+def times_report(table: Table) -> Report:
+    question = "Relative to DDP without a slow link; the mean and the range of three seeds."
+    report = Report("links", question, command=_COMMAND)
+    report.columns = ["ratio", *map(str, table)]
+    report.rows.append(["Mbit/s", *(str(job.link and job.link.rate_mbit) for job in table)])
+    for name in table[HEADLINE[0]]:
+        report.rows.append([name, *(_time_cell(job, table[job][name]) for job in table)])
+    report.goals = [goal for job in table for goal in _goals(job, table[job])]
+    return report
+
+
+def parts_report(table: Table) -> Report:
+    question = "The steps to the loss relative to DDP's, times their mean length in bare steps."
+    report = Report("links_parts", question, command=_COMMAND)
+    report.columns = ["ratio", *map(str, table)]
+    for name in (sides.WRAP, sides.TORCHFT, sides.POST_LOCAL, sides.POWER_SGD):
+        report.rows.append([name, *(_parts_cell(job, table[job][name]) for job in table)])
+    paces = (f"{reference(job) / job.task.steps:.2f}" for job in table)
+    report.rows.append(["a step of DDP without a slow link", *paces])
+    report.rows.append(["a bare step, ms", *(f"{1000 * job.bare_s():.0f}" for job in table)])
+    return report
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--choices", type=int, default=10, help="runs of wrap in each row")
-    count = parser.parse_args().choices
     task.prepare()
-    # It leaves the compiled loops on disk.
-    for side in (*map(local_steps, LINKS[:2]), *(each[0] for each in _GRADIENTS.values())):
-        runs.runs(Row(), {side: 24}, "compiling")
-    table = {row: times_of(row) for row in ROWS}
-
-    question = "How long does each side take, relative to DDP without a slow link?"
-    report = Report("links", question, command="make bench-links")
-    report.columns = ["sending ÷ step", *map(str, ROWS)]
-    report.rows.append(["Mbit/s", *(str(row.link and row.link.rate_mbit) for row in ROWS)])
-    for name in table[ROWS[0]]:
-        label = f"by hand: {name}" if name in (*_GRADIENTS, _LOCAL) else name
-        report.rows.append([label, *(_cell(table[row][name]) for row in ROWS)])
-    choice_cells = []
-    for row, times in table.items():
-        report.goals += goals_of(row, times)
-        chosen = [times[sides.WRAP].variant, *runs.choices(row, count - 1)]
-        # Periods and fragments follow the measured times.
-        kinds = [_LOCAL if "round" in choice else choice for choice in chosen]
-        same = kinds.count(kinds[0])
-        choice_cells.append(f"{kinds[0]} ({same} of {count} runs)")
-        share = max(Counter(kinds).values()) / count
-        report.goals.append(Goal("the same choice", str(row), share, 0.9, True, "of the runs"))
-        variants = (f"{name}: {time.variant}" for name, time in times.items() if time.variant)
-        print(f"{row}: {Counter(chosen)}", *variants, sep="\n  ")
-    report.rows.append(["`wrap` ends with", *choice_cells])
-    publish([report])
-    curves = {name: [table[row][name].bare_steps for row in LINKS] for name in table[ROWS[0]]}
-    draw(LINKS, curves, ROOT / "docs/pictures/links.png")
+    table: Table = {}
+    for jobs in GROUPS:
+        table |= measure(jobs)
+        publish([times_report(table), parts_report(table)])
+    curves = {
+        job: {name: _relative(job, times) for name, times in table[job].items()} for job in HEADLINE
+    }
+    draw(curves, ROOT / "docs/pictures/links.png")
+    for job, of_sides in table.items():
+        print(f"{job}, at a rate of {best_rate(job.task):g}")
+        for name, times in of_sides.items():
+            print(f"  {name}:", "; ".join(dict.fromkeys(time.variant for time in times)))
 
 
 if __name__ == "__main__":

@@ -20,21 +20,23 @@ class Side(NamedTuple):
         size: PowerSGD's rank, or the period.
         start: the steps with exact gradients before PowerSGD begins.
         outer: the rate and the momentum of DiLoCo's outer optimizer.
-        settings: those of ``wrap``; empty lets it choose.
+        rows: those of a step of one machine; 0 for the task's batch.
     """
 
     method: str
     size: int = 0
     start: int = 0
     outer: tuple[float, float] = (1.0, 0.0)
-    settings: str = ""
+    rows: int = 0
 
     def __str__(self) -> str:
         if self.method == POWER_SGD:
             return f"rank {self.size} from step {self.start}"
         if self.method == TORCHFT:
-            return "period {}, outer rate {:g}, momentum {:g}".format(self.size, *self.outer)
-        return f"period {self.size}" if self.size else self.settings
+            return f"period {self.size}, momentum {self.outer[1]:g}"
+        if self.method == ALONE:
+            return f"{self.rows} rows" if self.rows else "whole batch"
+        return f"period {self.size}" if self.size else ""
 
     @property
     def period(self) -> int:
@@ -47,21 +49,33 @@ class Side(NamedTuple):
         return self._replace(start=min(self.start, EARLIEST_START), outer=_PUBLISHED_OUTER)
 
 
+class Training(NamedTuple):
+    """It ends after so many steps, or sooner if it has the held-out loss of ``target``."""
+
+    side: Side
+    steps: int
+    rate: float
+    seed: int = 0
+    target: float | None = None
+
+
 # With error feedback, torch allows no earlier one.
 EARLIEST_START = 2
 _PUBLISHED_OUTER = (0.7, 0.9)
-_PERIODS = (8, 32, 128)
+# All divide DDP's steps.
+_PERIODS = (32, 96, 8)
 
+# The likely winners come first, so that others can give up early.
 PEERS = {
-    DDP: [Side(DDP)],
-    BFLOAT16: [Side(BFLOAT16)],
-    POWER_SGD: [
-        Side(POWER_SGD, rank, start) for rank in (1, 4, 16) for start in (EARLIEST_START, 32)
-    ],
-    POST_LOCAL: [Side(POST_LOCAL, period) for period in _PERIODS],
     TORCHFT: [
         Side(TORCHFT, period, outer=outer)
+        for outer in ((0.7, 0.5), _PUBLISHED_OUTER)
         for period in _PERIODS
-        for outer in (_PUBLISHED_OUTER, (0.7, 0.5))
     ],
+    POST_LOCAL: [Side(POST_LOCAL, period) for period in _PERIODS],
+    POWER_SGD: [
+        Side(POWER_SGD, rank, start) for start in (EARLIEST_START, 32) for rank in (4, 16, 1)
+    ],
+    BFLOAT16: [Side(BFLOAT16)],
+    DDP: [Side(DDP)],
 }

@@ -1,4 +1,4 @@
-"""The program of each host: trains with some sides in turn, and times bare steps between them.
+"""The program of each host: trains with some sides in turn.
 
 It calls only torch and the peers, so ``localsgd wrap`` gets an ordinary program with DDP.
 """
@@ -23,14 +23,13 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from benchmarks.links import sides, task
-from benchmarks.links.sides import Side
+from benchmarks.links import sides
+from benchmarks.links import task as tasks
+from benchmarks.links.sides import Side, Training
+from benchmarks.links.task import Task
 
-_BARE_STEPS = 12
 _SNAPSHOT_STEPS = 16
-_CHECK_STEPS = 64
-# A side that needs longer is slower than one machine that takes DDP's steps.
-_MOST_STEPS = 2 * task.STEPS
+_CHECK_STEPS = 32
 
 
 @contextmanager
@@ -62,7 +61,7 @@ def distributed(side: Side, model: nn.Module, optimizer: Optimizer) -> Iterator[
 
 
 def _with_ddp(side: Side, model: nn.Module) -> DistributedDataParallel:
-    # Four buckets overlap the backward pass. PowerSGD gets one, since each costs latencies.
+    # Small buckets overlap the backward pass. PowerSGD gets one, since each costs latencies.
     bucket_mb = 100 if side.method == sides.POWER_SGD else 2
     ddp = DistributedDataParallel(
         model, bucket_cap_mb=bucket_mb, forward_sync_buffers=False, init_sync=False
@@ -93,96 +92,65 @@ class ForwardClock:
 
     def mean_s(self) -> float:
         """Over all hosts, without the first pass. Collective."""
-        return _mean_of_hosts(fmean(self._seconds[1:]))
+        total = torch.tensor(fmean(self._seconds[1:]))
+        dist.all_reduce(total)
+        return float(total) / dist.get_world_size()
 
 
-def _mean_of_hosts(seconds: float) -> float:
-    total = torch.tensor(seconds)
-    dist.all_reduce(total)
-    return float(total) / dist.get_world_size()
-
-
-def bare_step(given: argparse.Namespace) -> tuple[float, float]:
-    """The seconds of a step without communication, and of its forward passes. Collective."""
-    model = task.new_model()
+def train(task: Task, training: Training) -> dict[str, Any]:
+    """Returns the fields of a ``Run``. Evaluations are not timed."""
+    side = training.side
+    model = tasks.new_model(task)
     clock = ForwardClock(model)
-    optimizer = task.new_optimizer(model)
-    batches = task.batches(dist.get_rank(), dist.get_world_size(), given.bare_rows)
-    task.take_step(model, optimizer, next(batches), given.passes)
-    dist.barrier()
-    begin_s = time.perf_counter()
-    for batch in islice(batches, _BARE_STEPS):
-        task.take_step(model, optimizer, batch, given.passes)
-    return _mean_of_hosts((time.perf_counter() - begin_s) / _BARE_STEPS), clock.mean_s()
-
-
-def train(side: Side, steps: int, given: argparse.Namespace) -> dict[str, Any]:
-    """Takes these steps, and with a target as many more as it needs. Evaluations take no time."""
-    model = task.new_model()
-    clock = ForwardClock(model)
-    optimizer = task.new_optimizer(model)
-    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, task.rate_factor)
-    batches = task.batches(dist.get_rank(), dist.get_world_size(), given.rows)
+    optimizer = torch.optim.AdamW(model.parameters(), training.rate, fused=True)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, tasks.rate_factor)
+    rows = side.rows or task.batch
+    batches = tasks.batches(task, training.seed, dist.get_rank(), dist.get_world_size(), rows)
     seconds = []
     snapshots: dict[int, Mapping[str, Tensor]] = {}
     losses: dict[int, float] = {}
     with distributed(side, model, optimizer) as (module, stepping):
         dist.barrier()
-        for step, batch in enumerate(batches, 1):
+        for step, batch in enumerate(islice(batches, training.steps), 1):
             begin_s = time.perf_counter()
-            task.take_step(module, stepping, batch, given.passes)
+            tasks.take_step(module, stepping, batch)
             schedule.step()
             seconds.append(round(time.perf_counter() - begin_s, 5))
-            if given.target is None:
-                if step == steps:
-                    break
+            if training.target is None or step % max(_SNAPSHOT_STEPS, side.period):
                 continue
-            if step % max(_SNAPSHOT_STEPS, side.period) == 0:
-                snapshots[step] = {name: it.clone() for name, it in model.state_dict().items()}
-            if step >= steps and step % max(_CHECK_STEPS, side.period) == 0:
-                losses[step] = _loss_of_first(snapshots[step])
-                if losses[step] <= given.target or step >= _MOST_STEPS:
+            snapshots[step] = {name: param.data.clone() for name, param in model.named_parameters()}
+            if step >= task.steps and step % _CHECK_STEPS == 0:
+                losses[step] = _loss_of_first(task, snapshots[step])
+                if losses[step] <= training.target:
                     break
     # Back to the last snapshot that lacks the loss.
     for step in sorted(snapshots, reverse=True):
         if step not in losses:
-            losses[step] = _loss_of_first(snapshots[step])
-        if losses[step] > given.target or given.target == float("inf"):
+            losses[step] = _loss_of_first(task, snapshots[step])
+        if losses[step] > (training.target or 0):
             break
-    return {"seconds": seconds, "losses": sorted(losses.items()), "forward_s": clock.mean_s()}
+    return {"forward_s": clock.mean_s(), "seconds": seconds, "losses": sorted(losses.items())}
 
 
-def _loss_of_first(weights: Mapping[str, Tensor]) -> float:
+def _loss_of_first(task: Task, weights: Mapping[str, Tensor]) -> float:
     """That of the first host's model, which a program would save. Collective."""
-    loss = torch.tensor(task.held_out_loss(weights) if dist.get_rank() == 0 else 0.0)
+    loss = torch.tensor(tasks.held_out_loss(task, weights) if dist.get_rank() == 0 else 0.0)
     dist.all_reduce(loss)
-    return float(loss)
+    return float(loss.nan_to_num(torch.inf))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("result", type=Path)
-    parser.add_argument("runs", type=json.loads, help="pairs of a side and its least steps")
-    parser.add_argument("--target", type=float, help="the held-out loss; without it, only time")
-    parser.add_argument("--rows", type=int, default=task.BATCH, help="per step of all hosts")
-    parser.add_argument("--bare-rows", type=int, default=task.BATCH, help="per bare step")
-    parser.add_argument("--passes", type=int, default=1, help="per step")
+    parser.add_argument("task", choices=tasks.TASKS)
+    parser.add_argument("trainings", type=json.loads)
     given = parser.parse_args()
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     torch.set_flush_denormal(True)
     dist.init_process_group("gloo")
-    results = []
-    bare = [bare_step(given)]
-    for side, steps in given.runs:
-        result = train(Side(*side), steps, given)
-        bare.append(bare_step(given))
-        bare_s, forward_s = map(fmean, zip(*bare[-2:], strict=True))
-        # The machine's speed also changes during a run.
-        drift = result.pop("forward_s") / forward_s
-        results.append(
-            {**result, "bare_s": bare_s * (drift if given.bare_rows == given.rows else 1)}
-        )
+    trainings = [Training(Side(*side), *rest) for side, *rest in given.trainings]
+    results = [train(tasks.TASKS[given.task], training) for training in trainings]
     if dist.get_rank() == 0:
         given.result.write_text(json.dumps(results))
     dist.barrier()

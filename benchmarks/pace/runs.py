@@ -7,13 +7,11 @@ import re
 import sys
 from ast import literal_eval
 from collections.abc import Sequence
-from functools import cache
-from hashlib import sha256
 from statistics import fmean
 from typing import Any, NamedTuple
 
 from benchmarks.jobs import ROOT
-from benchmarks.two_hosts import WRAP, Link, launch
+from benchmarks.two_hosts import WRAP, Link, launch, source_digest
 from localsgd.auto.efficiency import efficiency
 from localsgd.tuning import Setting
 
@@ -65,20 +63,13 @@ class Job(NamedTuple):
 
     def run(self, prefix: Sequence[str] = (), label: str = "") -> Run:
         name = re.sub(r"\W+", "-", f"{self.program} {self.link} {self.steps} {self.words} {label}")
-        path = FOLDER / (_source_digest() if prefix else "peers") / f"{name}.json"
+        path = FOLDER / (source_digest() if prefix else "peers") / f"{name}.json"
         module = f"benchmarks.pace.{self.program}"
         command = [*prefix, sys.executable, "-m", module, path, self.steps, *self.words]
         result, said = launch([*map(str, command)], self.link, path)
         last = ["", *re.findall(r"dict\((.*?)\)", said)][-1]
         options = {key: literal_eval(value) for key, value in re.findall(r"(\w+)=([^,]+)", last)}
         return Run(result["bare_s"], result["seconds"], Setting(**options))
-
-
-@cache
-def _source_digest() -> str:
-    """Results of another source of the library are not used."""
-    files = sorted(path for name in ("comm", "localsgd") for path in (ROOT / name).rglob("*.py"))
-    return sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:12]
 
 
 def briefly(setting: Setting) -> str:
