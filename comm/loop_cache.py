@@ -107,7 +107,7 @@ class LoopCache:
             from numba.core.runtime.nrt import rtsys
 
             # Machine code needs only the runtime. Preparing the compiler would take half a second.
-            rtsys.initialize(context)  # type: ignore[no-untyped-call]
+            rtsys.initialize(context)
             return CompileResult._rebuild(context, *pickle.loads(content))  # type: ignore[no-untyped-call]
         except FileNotFoundError:
             return None
