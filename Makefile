@@ -125,9 +125,9 @@ bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (roo
 bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits (root)
 	$(TORCH)/bin/python -m benchmarks.gradients
 
-# It continues from the results in out/links, and takes about two hours.
+# It continues from the results in out/links, and takes over two hours; ALSO=--headline 80 minutes.
 bench-links: $(TORCH)/peers ## Measure the time to DDP's loss on slow links, with peers (root)
-	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links $(ALSO)
 
 # It continues from the results in out/pace.
 bench-pace: $(TORCH)/peers ## Compare wrap with its peers at the pace of a GPU (root)

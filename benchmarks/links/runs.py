@@ -60,7 +60,10 @@ class Job(NamedTuple):
         """A step without communication; at the speed that the machine had during a run."""
         training = Training(Side(sides.ALONE), _BARE_STEPS + 8, self.task.first_rate)
         (bare,) = self.unslowed.runs([training])
-        return bare.pace_s(_BARE_STEPS) * (during or bare).forward_s / bare.forward_s
+        if during is None:
+            return bare.pace_s(_BARE_STEPS)
+        # These are the steps whose forward passes were timed.
+        return fmean(bare.seconds[1:]) * during.forward_s / bare.forward_s
 
     def runs(self, trainings: Sequence[Training]) -> list[Run]:
         """Peers take turns in one launch; ``wrap`` needs one for each training."""

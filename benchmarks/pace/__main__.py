@@ -1,9 +1,4 @@
-"""Runs what is not in out/pace yet, and rewrites its table. Needs root.
-
-Three given settings run once each, and "time ÷ best given" compares seconds per step ÷ efficiency.
-"Probes and trials" is how much longer the start takes than with the chosen setting given. The
-compiled loops are on disk, as from the second job on a machine.
-"""
+"""Runs what is not in out/pace yet, and rewrites its table. Needs root."""
 
 from __future__ import annotations
 
@@ -45,7 +40,7 @@ def _measure(name: str, job: Job, report: Report) -> tuple[Run, list[str]]:
         Goal("it chooses soon", where, trials_s, max(1.5, 12 * ours.bare_s), False, "s"),
     ]
     least, *_, most = sorted(round(100 * run.late) for run in runs)
-    choice = [briefly(ours.setting), f"{trials_s:.1f} s", f"{ratio:.2f}"]
+    choice = [briefly(ours.setting), f"{max(0, trials_s):.1f} s", f"{ratio:.2f}"]
     return ours, [name, str(job.link), *choice, f"{_percent(ours.late)} [{least} - {most}]"]
 
 
