@@ -52,12 +52,11 @@ def summary(laps: Sequence[Lap], setting: Setting) -> list[Any]:
     unit = setting.period if setting.period and _has_rounds(len(laps), setting) else 1
     windows = [[*map(_mean, zip(*each, strict=True))] for each in _windows(laps, unit)]
     waits = [_mean([lap.wait_s]) for lap in laps] if setting == Setting() else []
-    if unit > 1:
-        waits = _queued_behind_rounds(laps, unit)
+    queued = _queued_behind_rounds(laps, unit) if unit > 1 else []
     # The first step may still be slow.
     wholes = sorted(lap.whole_s for lap in laps[1:] or laps) or [0.0]
     means = [_mean(wholes), _mean(wholes[:-1] or wholes)]
-    return [len(laps), windows, waits, means, _mean([median_low(wholes)])]
+    return [len(laps), windows, waits, queued, means, _mean([median_low(wholes)])]
 
 
 def _queued_behind_rounds(laps: Sequence[Lap], period: int) -> list[float]:
@@ -115,7 +114,7 @@ class Timing:
     @classmethod
     def of(cls, summaries: Sequence[Sequence[Any]], setting: Setting) -> Timing | None:
         """From the ``summary`` of each rank; None if one has no steps."""
-        counts, windows, waits, means, medians = zip(*summaries, strict=True)
+        counts, windows, waits, queued, means, medians = zip(*summaries, strict=True)
         if not (steps := min(counts)):
             return None
         ranks = [[Lap(*window) for window in own] for own in windows]
@@ -135,9 +134,7 @@ class Timing:
             # In each step, another rank may be the last.
             by_step = zip(*(own[-steps:] for own in waits), strict=True)
             least_waits = [*map(fmean, _windows([*map(min, by_step)]))]
-        queued_s = 0.0
-        if setting.period and all(waits):
-            queued_s = fmean(map(min, zip(*waits, strict=True)))
+        queued_s = fmean(map(min, zip(*queued, strict=True))) if all(queued) else 0.0
         wait_s = median_low(least_waits) + queued_s
         return cls(
             steps=steps,
