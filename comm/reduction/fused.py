@@ -17,7 +17,7 @@ import numpy as np
 from ..codecs import Changes, Codec, PlacedCodec, Scaled, Way, is_direct, is_placed
 from ..codecs.scaled import Loops
 from ..compiled import compiled_once, is_ready, request
-from ..contract import Array, Communicator, HasRule, ScalarRule, Update
+from ..contract import Array, Communicator, ScalarRule, Update
 from ..cores import LEAST_VALUES, elementwise, in_threads
 from ..dtypes import FLOATS, address_of
 from ..log import log
@@ -93,7 +93,7 @@ def _rehearse_adding() -> None:
 
 def apply_update(update: Callable[[slice, Array], object], part: slice, mean: Array) -> None:
     """As ``update(part, mean)``, with the loop of the second pass once that is compiled."""
-    rule = update.rule if isinstance(update, HasRule) and mean.dtype == np.float32 else None
+    rule = _rule_of(update) if mean.dtype == np.float32 else None
     if rule is not None and len(rule.kept) <= 2 and rule.kept[0].dtype == np.float32:
         rehearse = partial(
             _step, ScalarRule(rule.step, [_NONE] * len(rule.kept), rule.numbers), part, _NONE
@@ -114,9 +114,9 @@ def _raw(array: Array) -> Array:
     return array.view(np.uint16) if array.dtype == _BFLOAT16 else array
 
 
-def _rule_of(job: Job) -> ScalarRule | None:
+def _rule_of(update: object) -> ScalarRule | None:
     # ``isinstance`` with a protocol is slow.
-    return getattr(job.update, "rule", None)
+    return getattr(update, "rule", None)
 
 
 class _Kind(NamedTuple):
@@ -142,7 +142,7 @@ class _Kind(NamedTuple):
     ) -> _Kind | None:
         """None if the update has no formula."""
         assert codec.loops is not None
-        rule, hosts = _rule_of(job), len(topology.hosts) * is_direct(job.codec)
+        rule, hosts = _rule_of(job.update), len(topology.hosts) * is_direct(job.codec)
         if (hosts or job.update is not None) and (rule is None or len(rule.kept) > 2):
             return None
         step, kept, numbers = (rule.step, rule.kept, rule.numbers) if rule else (None, (), ())
@@ -214,7 +214,7 @@ class Fused:
         if codec is None or (kind := _Kind.of(job, codec, dtype, topology, rank)) is None:
             return None
         is_compiled = is_ready(kind, count, partial(_rehearse, codec, kind))
-        return cls(job, codec, kind, _rule_of(job)) if is_compiled else None
+        return cls(job, codec, kind, _rule_of(job.update)) if is_compiled else None
 
     def is_finite(self, buffer: Array) -> bool:
         check = loops.checking(self._halves.buffer)
