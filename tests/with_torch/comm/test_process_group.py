@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,9 @@ from torch.nn import Parameter
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, RankFailure
 from localsgd.comm import cores
+from localsgd.comm.waiting import MEAN
 from localsgd.torch.comm import communicator
+from localsgd.torch.comm.process_group import GlooTransport
 from support.marked import long
 from support.torch_ranks import run_ranks
 from support.watchdog import JOB_S
@@ -83,6 +86,32 @@ def test_groups_of_the_same_ranks_do_not_take_each_others_messages(size: int) ->
 
     expected = {name: [[name, rank] for rank in range(size)] for name in ("first", "second")}
     assert run_ranks(size, body) == [expected] * size
+
+
+def test_a_mean_asks_for_the_other_hosts_values_before_it_sends():
+    """The request would queue behind the values, and the two directions would take turns."""
+
+    def body(rank):
+        comm = apart(2)
+        calls = []
+
+        def recorded(method):
+            def call(transport, data, other, tag, **options):
+                if tag == MEAN:
+                    calls.append(method.__name__)
+                return method(transport, data, other, tag, **options)
+
+            return call
+
+        # Over MPI, the rank that comes first would send while it waits.
+        time.sleep(0.2 * rank)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(GlooTransport, "send", recorded(GlooTransport.send))
+            patch.setattr(GlooTransport, "receive", recorded(GlooTransport.receive))
+            comm.allreduce(np.ones(1 << 20, np.float32), "mean")
+        return calls[0]
+
+    assert run_ranks(2, body) == ["receive", "receive"]
 
 
 def test_groups_split_by_some_of_the_ranks_are_apart_from_those_of_all() -> None:
