@@ -36,7 +36,15 @@ _SERVERS = {}
 
 
 def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as free:
+    """For a minute, only a server that asks for this very port gets it.
+
+    A closed connection holds it. Otherwise another test could take it while ranks import torch.
+    """
+    with (
+        socket.create_server(("127.0.0.1", 0)) as free,
+        socket.create_connection(free.getsockname()),
+    ):
+        free.accept()[0].close()
         return str(free.getsockname()[1])
 
 
