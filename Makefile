@@ -118,7 +118,7 @@ check: lint docs test ## Run lint, docs and test
 bench: $(TORCH)/torch .venv-bench-mpich/ready ## Measure the speed of rounds (root); NAMES=host_mpi
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks $(NAMES)
 
-# It continues from the results in out/two.
+# It continues from the results in out/two; delete that folder after a change to the library.
 bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.two
 

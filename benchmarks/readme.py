@@ -22,6 +22,7 @@ _TITLES = {
     "links_parts": "Steps and pace",
     "pace": "Time spent computing",
     "round_floor": "Cost of a round",
+    "wrap_step": "Compared with DDP",
 }
 
 

@@ -2,10 +2,10 @@
 
     python -m benchmarks.round_floor
 
-The floor is two passes in 8 bits, without messages, exact rounding, NaN or short blocks. Rounds are
-those of AutoSGD, between two threads on one core. Both take turns, and count processor time. A
-round in the background also copies the parameters out and adds its result to them, which a GPU
-does itself; so its ratio is shown with and without these copies.
+The least arithmetic is two passes in 8 bits, without messages, exact rounding, NaN or short blocks.
+Rounds are those of AutoSGD, between two threads on one core. Both take turns, and count processor
+time. A round in the background also copies the parameters out and adds its result to them, which a
+GPU does itself; so its ratio is shown with and without these copies.
 """
 
 from __future__ import annotations
@@ -115,7 +115,8 @@ def main() -> None:
     report = Report(
         "round_floor", question, notes=[" ".join(str(__doc__).split("\n\n")[2].split())]
     )
-    report.columns = ["parameters", "bits", "delay", "floor", "round", "ratio", "without copies"]
+    report.columns = ["parameters", "bits", "delay", "least arithmetic", "round"]
+    report.columns += ["ratio", "without copies"]
     for dtype in options.dtypes:
         floor = _floor(values := normal.astype(dtype))
         for bits, delay in product(options.bits, options.delays):

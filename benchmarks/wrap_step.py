@@ -15,21 +15,24 @@ from contextlib import ExitStack
 from statistics import median, quantiles
 from typing import Any
 
+from benchmarks.readme import publish
+from benchmarks.report import Report, shown
+
+_SMALL = "a GPT of 182,000 parameters"
 # The steps in a block, and the blocks of each job.
-MODELS = {"small": (4, 200), "LoRA": (1, 20)}
+MODELS = {_SMALL: (4, 200), "LoRA for distilgpt2": (1, 20)}
 _BATCH, _CONTEXT = 2, 128
 _NO_DROPOUT: dict[str, Any] = {"attn_pdrop": 0, "embd_pdrop": 0, "resid_pdrop": 0}
 _WRAP = [sys.executable, "-m", "localsgd.cli", "wrap", "--waiting", "0.99"]
 
 
 def model_of(kind: str) -> Any:
-    """A GPT of 182,000 parameters, or adapters for distilgpt2."""
     import torch
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
 
     torch.manual_seed(0)
-    if kind == "small":
+    if kind == _SMALL:
         config = GPT2Config(vocab_size=256, n_layer=2, n_embd=64, n_head=2, **_NO_DROPOUT)
         return GPT2LMHeadModel(config)
     model = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", **_NO_DROPOUT)
@@ -73,19 +76,27 @@ def _block_s(ranks: list[Any]) -> float:
     return max(float(rank.stdout.readline()) for rank in ranks)
 
 
-def compare(kind: str) -> None:
+def compare(kind: str) -> list[str]:
     steps, blocks = MODELS[kind]
     with ExitStack() as stack:
         jobs = [_started(stack, prefix, kind) for prefix in ([], _WRAP)]
         times = [[*map(_block_s, jobs)] for _ in range(blocks)][blocks // 10 :]
     low, ratio, high = quantiles(own_s / ddp_s for ddp_s, own_s in times)
-    total = sum(own_s for _, own_s in times) / sum(ddp_s for ddp_s, _ in times)
-    print(
-        f"{kind}: DDP takes {1000 * median(it for it, _ in times) / steps:.1f} ms, and wrap "
-        f"{ratio:.3f} times that (quartiles {low:.3f} and {high:.3f}; {total:.3f} in all)"
+    step_s = median(ddp_s for ddp_s, _ in times) / steps
+    return [kind, shown(step_s), f"{ratio:.2f} [{low:.2f} - {high:.2f}]"]
+
+
+def main() -> None:
+    method = (
+        "A job with DDP and a wrapped one take turns, in blocks of a few steps. "
+        "Each has two ranks on loopback."
     )
+    columns = ["model", "a step of DDP", "`wrap`, relative to that"]
+    publish([Report("wrap_step", method, columns=columns, rows=[*map(compare, MODELS)])])
 
 
 if __name__ == "__main__":
-    for name in sys.argv[1:] or MODELS:
-        train(name) if "RANK" in os.environ else compare(name)
+    if "RANK" in os.environ:
+        train(sys.argv[1])
+    else:
+        main()
