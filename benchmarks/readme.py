@@ -29,6 +29,11 @@ _TITLES = {
 def publish(reports: Sequence[Report]) -> None:
     """Rewrites these sections, and prints them with their goals."""
     rewrite(ROOT / "benchmarks/README.md", reports)
+    show(reports)
+
+
+def show(reports: Sequence[Report]) -> None:
+    """Prints these sections with their goals."""
     for report in reports:
         print(report.markdown(), *report.goals, sep="\n")
 

@@ -15,12 +15,12 @@ from contextlib import ExitStack
 from statistics import median, quantiles
 from typing import Any
 
-from benchmarks.readme import publish
+from benchmarks.readme import publish, show
 from benchmarks.report import Report, shown
 
-_SMALL = "a GPT of 182,000 parameters"
 # The steps in a block, and the blocks of each job.
-MODELS = {_SMALL: (4, 200), "LoRA for distilgpt2": (1, 20)}
+MODELS = {"small": (4, 200), "LoRA": (1, 20)}
+_TITLES = {"small": "a GPT of 182,000 parameters", "LoRA": "LoRA for distilgpt2"}
 _BATCH, _CONTEXT = 2, 128
 _NO_DROPOUT: dict[str, Any] = {"attn_pdrop": 0, "embd_pdrop": 0, "resid_pdrop": 0}
 _WRAP = [sys.executable, "-m", "localsgd.cli", "wrap", "--waiting", "0.99"]
@@ -32,7 +32,7 @@ def model_of(kind: str) -> Any:
     from transformers import AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
 
     torch.manual_seed(0)
-    if kind == _SMALL:
+    if kind == "small":
         config = GPT2Config(vocab_size=256, n_layer=2, n_embd=64, n_head=2, **_NO_DROPOUT)
         return GPT2LMHeadModel(config)
     model = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", **_NO_DROPOUT)
@@ -83,20 +83,27 @@ def compare(kind: str) -> list[str]:
         times = [[*map(_block_s, jobs)] for _ in range(blocks)][blocks // 10 :]
     low, ratio, high = quantiles(own_s / ddp_s for ddp_s, own_s in times)
     step_s = median(ddp_s for ddp_s, _ in times) / steps
-    return [kind, shown(step_s), f"{ratio:.2f} [{low:.2f} - {high:.2f}]"]
+    return [_TITLES[kind], shown(step_s), f"{ratio:.2f} [{low:.2f} - {high:.2f}]"]
 
 
-def main() -> None:
+def main(kinds: list[str]) -> None:
+    """With names of models, it measures only these, and leaves the page as it is."""
+    if not MODELS.keys() >= {*kinds}:
+        sys.exit(f"the models are {' and '.join(MODELS)}, got {' '.join(kinds)}")
     method = (
         "A job with DDP and a wrapped one take turns, in blocks of a few steps. "
         "Each has two ranks on loopback."
     )
     columns = ["model", "a step of DDP", "`wrap`, relative to that"]
-    publish([Report("wrap_step", method, columns=columns, rows=[*map(compare, MODELS)])])
+    report = Report("wrap_step", method, columns=columns, rows=[*map(compare, kinds or MODELS)])
+    if kinds:
+        show([report])
+    else:
+        publish([report])
 
 
 if __name__ == "__main__":
     if "RANK" in os.environ:
         train(sys.argv[1])
     else:
-        main()
+        main(sys.argv[1:])

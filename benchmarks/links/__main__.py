@@ -13,7 +13,7 @@ from benchmarks.links.picture import draw
 from benchmarks.links.runs import Job
 from benchmarks.links.sides import Side, Training
 from benchmarks.links.times import Time, best_rate, best_variants, of_peer, of_wrap, reference
-from benchmarks.readme import publish
+from benchmarks.readme import publish, show
 from benchmarks.report import Goal, Report
 
 # For each job and side, the times of the seeds.
@@ -21,6 +21,7 @@ Table: TypeAlias = dict[Job, dict[str, list[Time]]]
 
 HEADLINE = [Job(task.WHOLE, ratio) for ratio in (1, 4, 16, 64)]
 GROUPS = (HEADLINE, [Job(task.CUT, 4), Job(task.CUT, 64)], [Job(task.CUT, 16, hosts=4)])
+_COMMAND = "make bench-links"
 
 
 def measure(jobs: Sequence[Job]) -> Table:
@@ -68,9 +69,9 @@ def _parts_cell(job: Job, times: Sequence[Time]) -> str:
     return f"{_bound(times)}{steps / job.task.steps:.2f} × {pace:.2f}"  # noqa: RUF001
 
 
-def times_report(table: Table, command: str) -> Report:
+def times_report(table: Table) -> Report:
     question = "Relative to DDP without a slow link; the mean and the range of three seeds."
-    report = Report("links", question, command=command)
+    report = Report("links", question, command=_COMMAND)
     report.columns = ["ratio", *map(str, table)]
     report.rows.append(["Mbit/s", *(str(job.link and job.link.rate_mbit) for job in table)])
     for name in table[HEADLINE[0]]:
@@ -79,9 +80,9 @@ def times_report(table: Table, command: str) -> Report:
     return report
 
 
-def parts_report(table: Table, command: str) -> Report:
+def parts_report(table: Table) -> Report:
     question = "The steps to the loss relative to DDP's, times their mean length in bare steps."
-    report = Report("links_parts", question, command=command)
+    report = Report("links_parts", question, command=_COMMAND)
     report.columns = ["ratio", *map(str, table)]
     for name in (sides.WRAP, sides.TORCHFT, sides.POST_LOCAL, sides.POWER_SGD):
         report.rows.append([name, *(_parts_cell(job, table[job][name]) for job in table)])
@@ -93,18 +94,24 @@ def parts_report(table: Table, command: str) -> Report:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--headline", action="store_true", help="only the whole model")
+    parser.add_argument(
+        "--headline", action="store_true", help="only print the columns of the whole model"
+    )
     is_short = parser.parse_args().headline
     task.prepare()
     table: Table = {}
     for jobs in [HEADLINE] if is_short else GROUPS:
         table |= measure(jobs)
-    command = "make bench-links ALSO=--headline" if is_short else "make bench-links"
-    publish([times_report(table, command), parts_report(table, command)])
+    reports = [times_report(table), parts_report(table)]
     curves = {
         job: {name: _relative(job, times) for name, times in table[job].items()} for job in HEADLINE
     }
-    draw(curves, ROOT / "docs/pictures/links.png")
+    if is_short:
+        show(reports)
+        draw(curves, ROOT / "out/links/links.png")
+    else:
+        publish(reports)
+        draw(curves, ROOT / "docs/pictures/links.png")
     for job, of_sides in table.items():
         print(f"{job}, at a rate of {best_rate(job.task):g}")
         for name, times in of_sides.items():

@@ -8,11 +8,14 @@ from statistics import median
 from benchmarks.pace.runs import DISTANT, ROWS, Job, Row, Run, briefly
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
+from localsgd.auto.table import MARGIN
 from localsgd.tuning import Setting, with_momentum
 
 _RUNS = 3
 _SLOW_STEPS = 64
 _FIRST_STEPS = 12
+# Within 5 %, apart from the margin against switching.
+_WELL = 1.05 * MARGIN
 
 
 def _percent(share: float) -> str:
@@ -36,7 +39,7 @@ def _measure(name: str, job: Job, report: Report) -> tuple[Run, list[str]]:
     where = f"{name}, {job.link}"
     report.goals += [
         Goal("computing", where, ours.late, 0.9, True, "of the time"),
-        Goal("it chooses well", where, ratio, 1.05, False, "times the best given setting's time"),
+        Goal("it chooses well", where, ratio, _WELL, False, "times the best given setting's time"),
         Goal("it chooses soon", where, trials_s, max(1.5, 12 * ours.bare_s), False, "s"),
     ]
     least, *_, most = sorted(round(100 * run.late) for run in runs)
