@@ -118,14 +118,15 @@ check: lint docs test ## Run lint, docs and test
 bench: $(TORCH)/torch .venv-bench-mpich/ready ## Measure the speed of rounds (root); NAMES=host_mpi
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks $(NAMES)
 
-# It continues from the results in out/two; delete that folder after a change to the library.
+# It continues from the results in out/two, and takes 45 minutes.
 bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.two
 
 bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits (root)
 	$(TORCH)/bin/python -m benchmarks.gradients
 
-# It continues from the results in out/links, and takes 150 minutes; 80 with ALSO=--headline.
+# It continues from the results in out/links, and takes 150 minutes. ALSO=--headline takes 80, and
+# leaves the page as it is.
 bench-links: $(TORCH)/peers ## Measure the time to DDP's loss on slow links, with peers (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links $(ALSO)
 

@@ -1,4 +1,4 @@
-"""How much of a step of the worked run is computing, with gradients in 4 and 2 bits. Needs root.
+"""How much of a real step is computing, with gradients in 4 and 2 bits. Needs root.
 
 distilgpt2 trains under ``wrap`` on two testbed hosts. Steps without communication take turns with
 ordinary ones, since the speed of a machine drifts. The rate is 0, so that the hosts stay equal.

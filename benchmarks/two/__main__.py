@@ -9,9 +9,9 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import NamedTuple
 
 import numpy as np
@@ -22,13 +22,15 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.jobs import ROOT
 from benchmarks.readme import processor, with_part
-from benchmarks.two_hosts import Link, run_on_hosts
+from benchmarks.two_hosts import Link, run_on_hosts, source_digest
 from testbed.network import address
 
 _FOLDER = ROOT / "out/two"
 _TEXT = _FOLDER / "text.txt"
 _MODEL, _LENGTH = "distilbert/distilgpt2", 128
-_LINK = Link(1000)
+_LINK = Link(500)
+_OPTIONS = ("--batch", "16", "--steps", "20")
+_TURNS = 3
 _ALONE, _DDP, _WRAPPED = "one machine", "DDP on two", "wrap on two"
 _COLORS = {_ALONE: "#66788a", _DDP: "#2a6fb0", _WRAPPED: "#d1341f"}
 
@@ -65,7 +67,7 @@ def prepare() -> None:
 
 def commands(way: str) -> list[list[str]]:
     """Those of the page, for each host."""
-    script = [str(ROOT / "examples/plain_trainer.py"), str(_TEXT)]
+    script = [str(ROOT / "examples/plain_trainer.py"), str(_TEXT), *_OPTIONS]
     if way == _ALONE:
         return [["python", *script]]
     launcher = ["localsgd", "wrap", "torchrun"] if way == _WRAPPED else ["torchrun"]
@@ -73,12 +75,13 @@ def commands(way: str) -> list[list[str]]:
     return [[*launcher, *job, "--node-rank", str(host), *script] for host in range(2)]
 
 
-def run(way: str, programs: Path, suffix: str = "") -> Run:
+def run(way: str, programs: Path, turn: int) -> Run:
     """Each host has its own folder, and finds the commands in ``programs``."""
-    folder = _FOLDER / (way.replace(" ", "-") + suffix)
+    # Only neighbors in time can be compared, so a new source repeats all ways.
+    folder = _FOLDER / source_digest() / f"{way} {turn}".replace(" ", "-")
     log = folder / "log.txt"
     if not log.exists():
-        print(way, flush=True)
+        print(folder.name, flush=True)
         shutil.rmtree(folder, ignore_errors=True)
         in_folders = []
         for host, command in enumerate(commands(way)):
@@ -87,6 +90,9 @@ def run(way: str, programs: Path, suffix: str = "") -> Run:
         variables = [{"PATH": f"{programs}:{os.environ['PATH']}"}] * len(in_folders)
         ended = run_on_hosts(in_folders, None if way == _ALONE else _LINK, variables)
         log.write_text(ended.stderr + ended.stdout)
+        # Each has a gigabyte.
+        for checkpoint in [*folder.glob("*/finetuned/checkpoint-*")]:
+            shutil.rmtree(checkpoint)
     found = re.findall(r"held-out loss ([\d.]+) after (\d+) s", log.read_text())
     return Run(
         seconds=[float(seconds) for _, seconds in found],
@@ -115,24 +121,33 @@ def versions(programs: Path) -> str:
     return ", ".join(f"{name} {version}" for name, version in zip(names, found, strict=True))
 
 
-def table(runs: Mapping[str, Run], programs: Path) -> str:
+def _cell(values: Sequence[float], digits: int) -> str:
+    middle, least, most = (f"{pick(values):.{digits}f}" for pick in (median, min, max))
+    return middle if least == most else f"{middle} [{least} - {most}]"
+
+
+def table(runs: Mapping[str, Sequence[Run]], programs: Path) -> str:
     lines = [
         "| | seconds | loss of the saved model | times as fast as one machine, at equal loss |",
         "|---|---|---|---|",
     ]
-    for way, found in runs.items():
-        gain = times_as_fast(found, runs[_ALONE])
-        lines.append(f"| {way} | {found.seconds[-1]:.0f} | {found.saved_loss:.3f} | {gain:.2f} |")
+    for way, turns in runs.items():
+        seconds = _cell([turn.seconds[-1] for turn in turns], 0)
+        loss = _cell([turn.saved_loss for turn in turns], 3)
+        gain = _cell([*map(times_as_fast, turns, runs[_ALONE])], 2)
+        lines.append(f"| {way} | {seconds} | {loss} | {gain} |")
     method = f"`make bench-two` on {processor()}, with {versions(programs)}."
     return "\n".join(["", *lines, "", method, ""])
 
 
-def draw(runs: Mapping[str, Run], path: Path) -> None:
+def draw(runs: Mapping[str, Sequence[Run]], path: Path) -> None:
     figure = Figure(figsize=(6.4, 3.4), layout="constrained")
     axes = figure.subplots()
-    for way, found in runs.items():
-        # The loss before training would flatten the rest.
-        axes.plot(found.seconds[1:], found.losses[1:], "o-", color=_COLORS[way], label=way)
+    for way, turns in runs.items():
+        for turn in turns:
+            # The loss before training would flatten the rest.
+            (line,) = axes.plot(turn.seconds[1:], turn.losses[1:], ".-", color=_COLORS[way])
+        line.set_label(way)
     axes.set(xlabel="seconds", ylabel="held-out loss", xlim=(0, None))
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(alpha=0.2)
@@ -147,10 +162,11 @@ def main() -> None:
     )
     programs = parser.parse_args().environment.resolve() / "bin"
     prepare()
-    runs = {way: run(way, programs) for way in (_ALONE, _DDP, _WRAPPED)}
-    # The machine's speed drifts, so the baseline runs first and last, and gets its better time.
-    again = run(_ALONE, programs, "-again")
-    runs[_ALONE] = min(runs[_ALONE], again, key=lambda found: found.seconds[-1])
+    runs: dict[str, list[Run]] = {_DDP: [], _ALONE: [], _WRAPPED: []}
+    # The machine's speed drifts, so each run on two is next to the one that it is compared with.
+    for turn in range(_TURNS):
+        for way, turns in runs.items():
+            turns.append(run(way, programs, turn))
     page = ROOT / "docs/two-machines.md"
     page.write_text(with_part(page.read_text(), "two", table(runs, programs)))
     draw(runs, ROOT / "docs/pictures/two-machines.png")

@@ -22,7 +22,7 @@ PAGE = ROOT / "docs/two-machines.md"
 IN_LAN = [line for line in commands(PAGE) if line.startswith("localsgd wrap")]
 OVER_VPN = [line.replace("192.168.1.5", "10.8.0.1") for line in IN_LAN]
 # The page's model would take minutes.
-SMALL = "--model model --length 16 --lr 0.003 --steps 240"
+SMALL = "--model model --batch 4 --length 16 --lr 0.003 --steps 240"
 WORDS = [f"w{number}" for number in range(64)]
 # As on Debian and Ubuntu, a host's name means loopback, where gloo would listen by itself.
 JOIN_LAN = """
@@ -139,7 +139,7 @@ def test_a_run_over_the_vpn_resumes_from_a_copied_checkpoint_after_a_kill(folder
 
 
 def test_a_program_that_broadcasts_its_checkpoint_resumes_from_the_first_disk(folders):
-    lines = [line.replace("plain_trainer.py text.txt", "plain_ddp.py") for line in OVER_VPN]
+    lines = [re.sub(r"plain_trainer\.py.*", "plain_ddp.py", line) for line in OVER_VPN]
     checkpoint = folders[0] / "checkpoint.pt"
     with joined_by_vpn() as hosts:
         kill = killing_second(hosts, folders, checkpoint)
