@@ -54,7 +54,14 @@ def foreign_loss(folder):
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     tokens = AutoTokenizer.from_pretrained(folder)(WORDS[1], return_tensors="pt")["input_ids"]
-    return AutoModelForCausalLM.from_pretrained(folder)(tokens, labels=tokens).loss.item()
+    if Path(folder, "adapter_config.json").exists():
+        # With LLaMA-Factory's version of peft, transformers cannot load an adapter.
+        from peft import AutoPeftModelForCausalLM
+
+        model = AutoPeftModelForCausalLM.from_pretrained(folder)
+    else:
+        model = AutoModelForCausalLM.from_pretrained(folder)
+    return model(tokens, labels=tokens).loss.item()
 
 
 if __name__ == "__main__":
