@@ -1,4 +1,4 @@
-"""Sharded programs on two hosts with two ranks each; the arguments name some."""
+"""Sharded programs on two hosts; the arguments name some."""
 
 import os
 import sys
@@ -79,6 +79,44 @@ def offloaded_unnoticed():
     """With a fault in wrap: its rounds keep writing to the memory that ZeRO has given up."""
     sys.modules["localsgd.wrap.sharded.zero"]._Partitions._point_pieces_at = lambda *_: None
     return offloaded(2, steps=23)
+
+
+def converted():
+    """ZeRO partitions a model that exists already, as it does the adapters of LoRA.
+
+    Returns the weights after a round, for what the program has done before it; and after a write.
+    """
+    import deepspeed
+
+    gathering = deepspeed.zero.GatheredParameters
+    zero = {"stage": 3, "reduce_bucket_size": 5000, "gather_16bit_weights_on_model_save": True}
+    config = {"train_micro_batch_size_per_gpu": 8, "zero_optimization": zero}
+
+    def read(engine):
+        with gathering([engine.module.weight]):
+            return engine.module.weight.detach().clone()
+
+    actions = {
+        "nothing": lambda engine: None,
+        "read": read,
+        "saved": lambda engine: engine.save_16bit_model("saved"),
+    }
+    weights = {}
+    for name, action in actions.items():
+        torch.manual_seed(RANK)
+        net = nn.Linear(32, 32, bias=False)
+        optimizer = torch.optim.AdamW(net.parameters(), 0.01)
+        engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=config)
+        for step, x in enumerate(torch.randn(4, 8, 32)):
+            engine.backward((engine(x) - x).square().mean())
+            engine.step()
+            if step == 1:
+                action(engine)
+        weights[name] = read(engine)
+    with gathering([net.weight], modifier_rank=0):
+        if RANK == 0:
+            net.weight.data.fill_(5)
+    return {**weights, "written": read(engine)}
 
 
 RANK = int(os.environ["RANK"])

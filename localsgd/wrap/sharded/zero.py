@@ -13,6 +13,7 @@ from uuid import uuid4
 
 import torch.distributed as dist
 from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
 
 from localsgd.wrap.job import Job
 from localsgd.wrap.messages import say_once
@@ -37,8 +38,10 @@ _OF_OFFLOADING = "norm_for_param_grads", "grad_position"
 def intercept(job: Job, shards: Shards) -> None:
     deepspeed = import_module("deepspeed")
     engine = deepspeed.DeepSpeedEngine
-    # The numbers of the partitioned parameters that the other hosts have got from the first.
-    equal: set[int] = set()
+    # The parameters that the other hosts have got from the first, also before ZeRO partitions them.
+    equal: Any = WeakIdKeyDictionary()
+    # For each open GatheredParameters with a modifier: the partitions at its start.
+    snapshots: Any = WeakIdKeyDictionary()
 
     def of_host(original: Any = None) -> dist.ProcessGroup:
         return hosts.mesh_of(deepspeed.get_accelerator().device_name()).get_group(1)
@@ -53,30 +56,30 @@ def intercept(job: Job, shards: Shards) -> None:
 
     def make_equal(params: Sequence[Any]) -> None:
         hosts.copy_from_first(getattr(it, "ds_tensor", it) for it in params)
-        equal.update(it.ds_id for it in params if hasattr(it, "ds_id"))
+        equal.update(dict.fromkeys(params, True))
 
     def begin_gathering(original: Any, gathered: Any) -> None:
         """Each host has drawn its own values; those that are about to be loaded need no copy."""
-        is_reading = gathered.enabled and gathered.src_rank is None
-        if is_reading and (new := [it for it in gathered.params if it.ds_id not in equal]):
-            make_equal(new)
+        if gathered.enabled:
+            new = [param for param in gathered.params if param not in equal]
+            if new and gathered.src_rank is None:
+                make_equal(new)
+            elif not new and gathered.src_rank is not None:
+                # Now, since the only rank of a host may write to its partitions directly.
+                snapshots[gathered] = {param: param.ds_tensor.clone() for param in gathered.params}
         original(gathered)
 
     def end_gathering(original: Any, gathered: Any, *error: Any) -> None:
         """Only one rank of the job may have changed them."""
-        if not gathered.enabled or gathered.src_rank is None:
-            original(gathered, *error)
-            return
-        # The only rank of a host may have written to its partitions directly.
-        is_unknown = of_host().size() == 1 or any(it.ds_id not in equal for it in gathered.params)
-        before = {it: it.ds_tensor.clone() for it in gathered.params if not is_unknown}
         original(gathered, *error)
+        if not gathered.enabled or gathered.src_rank is None:
+            return
         # Code that only reads names a modifier, too; save_16bit_model does for the whole model.
-        is_changed = not all(it.ds_tensor.equal(old) for it, old in before.items())
-        if is_unknown or any(
-            hosts.workers().collect_ranks(is_changed, label="gathered parameters")
-        ):
-            make_equal(gathered.params)
+        if (before := snapshots.pop(gathered, None)) is not None:
+            is_changed = not all(param.ds_tensor.equal(old) for param, old in before.items())
+            if not any(hosts.workers().collect_ranks(is_changed, label="gathered parameters")):
+                return
+        make_equal(gathered.params)
 
     def make_secondary_groups(original: Any, size: int) -> None:
         if (ranks := of_host().size()) % size:

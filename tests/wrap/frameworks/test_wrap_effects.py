@@ -12,11 +12,11 @@ OPTIONS = {"shard_per_host": True, "settings": {0: {"period": 4}}}
 BACK = "workers average their gradients in every step"
 
 
-def run(folder, imports, *names):
+def run(folder, imports, *names, ranks=2):
     variables = {"LOCALSGD_WRAP": json.dumps(OPTIONS)}
-    job = Job(["sharded_effects.py", *names], folder, variables, "2+2")
+    job = Job(["sharded_effects.py", *names], folder, variables, f"{ranks}+{ranks}")
     run_forked([job], wrapped=True, imports=imports)
-    return job, job.result("figures-0.pt"), job.result("figures-2.pt")
+    return job, job.result("figures-0.pt"), job.result(f"figures-{ranks}.pt")
 
 
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs a newer torch")
@@ -35,3 +35,15 @@ def test_rounds_follow_zeros_weights_to_other_memory_and_the_check_notices_if_no
     assert job.said.count(BACK) == 1
     assert "the last rounds have not reached parameter 'shard 0'" in job.said
     assert f"from step 17 on, {BACK}" in job.said
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_reading_or_saving_under_zero_3_keeps_each_hosts_local_steps(tmp_path, ranks):
+    _, *of_hosts = run(tmp_path, ["support.cpu_deepspeed"], "converted", ranks=ranks)
+    for of_host in of_hosts:
+        weights = of_host["converted"]
+        assert [
+            name for name in ("read", "saved") if not weights[name].equal(weights["nothing"])
+        ] == []
+        assert (weights["written"] == 5).all()
