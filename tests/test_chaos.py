@@ -33,7 +33,8 @@ def test_others_take_the_place_of_workers_that_are_lost(number: int, averager: s
 @pytest.mark.faults
 @pytest.mark.parametrize("number", [2, 5, 8])
 def test_decoupled_workers_go_on_while_some_are_lost_and_others_come(number: int) -> None:
-    assert chaos.struck(random.Random(number)).violations == []
+    violations = chaos.struck(random.Random(number)).violations
+    assert not violations, "\n".join(violations)
 
 
 @pytest.mark.faults

@@ -72,7 +72,9 @@ def main() -> None:
         notes.code = 1
         _abort_mpi_at_exit(1)
         # The end of the job is no error of a worker that joined it.
-        if not (notes.was_called and _is_of_others(error)):
+        if notes.was_called and _is_of_others(error):
+            atexit.unregister(notes.write_code)
+        else:
             _show_once(notes.write_error(error))
         raise
     notes.write_exit(None)
@@ -208,7 +210,7 @@ class Notes:
         self._write(".rank", host=host, starter=starter, called=self.was_called)
         sys.meta_path.insert(0, self)
         # This runs after the program's own exit functions, and not if other ranks have failed.
-        atexit.register(lambda: self._write(".over", code=self.code))
+        atexit.register(self.write_code)
         earlier = threading.excepthook
 
         def note(args: threading.ExceptHookArgs) -> None:
@@ -244,6 +246,10 @@ class Notes:
                 break
             time.sleep(_NAP_S)
         return True
+
+    def write_code(self) -> None:
+        """Saves the exit code, which then counts for that of a fault-tolerant job."""
+        self._write(".over", code=self.code)
 
     def write_exit(self, code: object) -> None:
         """Notes an exit code, of which the system keeps the last 8 bits: -1 becomes 255."""

@@ -74,6 +74,34 @@ def test_a_fault_tolerant_job_fails_if_a_rank_fails_after_the_last_round(
     assert found == code and "ended with 2\n" in said, said
 
 
+LATE_REPLACEMENT = """
+import os, pathlib, time
+import numpy as np
+from localsgd import Arena, DecoupledDiLoCo, optim, world
+
+comm = world()
+started = pathlib.Path(__file__).with_name("started")
+if comm.called is not None:
+    starter = os.getppid()
+    started.touch()
+    while os.getppid() == starter:
+        time.sleep(0.01)
+training = DecoupledDiLoCo(optim.SGD(Arena({"w": np.zeros(3)}, comm), lr=0.1), 2, 1)
+while not started.exists():
+    training.step()
+    time.sleep(0.01)
+    if (comm.rank, training.steps) == (1, 4):
+        os._exit(4)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("last", "code"), [("training.flush()", 0), ("os._exit(4)", 1)])
+def test_a_replacement_that_comes_too_late_does_not_decide_the_exit_code(tmp_path, last, code):
+    found, said = ended(tmp_path, LATE_REPLACEMENT + last, "--fault-tolerant", "--respawn")
+    assert found == code and "the job cannot be joined" in said, said
+
+
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
 def test_a_job_has_the_exit_code_of_the_rank_that_exited_first(
     tmp_path: Path, library: str
