@@ -117,7 +117,8 @@ def work(plan: dict[str, Any]) -> dict[str, Any]:
         return len(averager.part.roster.lost) >= struck and len(live_that("trains")) >= size
 
     def goes_on() -> bool:
-        if came and averager.part.roster.present:
+        # Once one has ended, the others never see all workers again.
+        if came and (averager.part.roster.present or over.exists()):
             return not over.exists()
         # Those that go on without them know nothing of earlier losses.
         return averager.step < STEPS or not all_are_there_again(0 if came else len(faults))
