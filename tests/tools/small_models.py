@@ -53,7 +53,6 @@ def foreign_loss(folder):
     """The loss of a saved model, or of an adapter, on the word that host 0 never sees."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    tokens = AutoTokenizer.from_pretrained(folder)(WORDS[1], return_tensors="pt")["input_ids"]
     if Path(folder, "adapter_config.json").exists():
         # With LLaMA-Factory's version of peft, transformers cannot load an adapter.
         from peft import AutoPeftModelForCausalLM
@@ -61,6 +60,9 @@ def foreign_loss(folder):
         model = AutoPeftModelForCausalLM.from_pretrained(folder)
     else:
         model = AutoModelForCausalLM.from_pretrained(folder)
+    # An adapter may be saved without the tokenizer of its base model.
+    tokenizer = AutoTokenizer.from_pretrained(model.name_or_path)
+    tokens = tokenizer(WORDS[1], return_tensors="pt")["input_ids"]
     return model(tokens, labels=tokens).loss.item()
 
 
