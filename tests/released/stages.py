@@ -53,9 +53,8 @@ def samples_on(link, start):
 def stage_of(sample):
     averager = sample["state"]["averager"]
     reviews = averager["reviews"]
-    is_doubting = reviews["clock"]["doubt_s"] is not None
-    flags = reviews["chosen"], reviews["provisional"], is_doubting
-    return sample["line"], averager["switch"], *flags
+    is_settled = reviews["clock"]["pace_s"] > 0
+    return sample["line"], averager["switch"], reviews["chosen"], is_settled
 
 
 def write(folder: Path) -> None:

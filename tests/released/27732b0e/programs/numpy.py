@@ -1,0 +1,87 @@
+"""Learn three weights on several workers, which average them every 16 steps."""
+
+import numpy as np
+
+from localsgd import Arena, LocalSGD, optim, world
+
+comm = world()  # all workers of this job
+data = np.random.default_rng(comm.rank)  # each worker draws different data
+params = Arena({"w": np.zeros(3)}, comm)  # add your arrays here
+training = LocalSGD(optim.SGD(params, lr=0.05), period=16)
+for step in range(1, 129):
+    x = data.normal(size=(32, 3))
+    error = x @ params["w"] - x @ [1.0, 2.0, 3.0]  # the weights to learn
+    params.grad["w"] += x.T @ error / len(x)
+    training.step()  # one local step; every 16th step also averages
+    if step % 32 == 0 and comm.rank == 0:
+        loss = (error @ error) / (2 * len(x))
+        print(f"step {step}: loss {loss:.6f}, weights {params['w'].round(2)}")
+
+from localsgd import GradientStage, PeriodicModelAverager, PostLocalSGDOptimizer
+
+
+def build():
+    params = Arena({"w": np.zeros(3)})
+    inner = optim.SGD(params, lr=0.1, momentum=0.5)
+    averager = PeriodicModelAverager(4, warmup_steps=10)
+    return params, PostLocalSGDOptimizer(inner, averager, gradients=GradientStage())
+
+
+params, optimizer = build()
+for _ in range(20):
+    params.grad["w"] += params["w"] - comm.rank
+    optimizer.step()
+
+state = optimizer.state_dict()
+assert state["step"] == 20
+np.savez(f"state-{comm.rank}.npz", **state)
+np.savez(f"params-{comm.rank}.npz", **params)
+
+params, optimizer = build()  # in the next job
+for name, values in np.load(f"params-{comm.rank}.npz").items():
+    params[name] = values
+optimizer.load_state_dict(np.load(f"state-{comm.rank}.npz", allow_pickle=True))
+assert optimizer.steps == 20
+
+averager = PeriodicModelAverager(4)
+for _ in range(20):
+    params.flat -= 0.1 * np.sign(params.flat - comm.rank)
+    averager.average_parameters(params)
+averager.flush(params)
+
+fold = comm.split(comm.rank % 2)
+weights = Arena({"w": np.zeros(3)}, fold)
+averager = PeriodicModelAverager(4, comm=fold)
+
+import numpy as np
+import pytest
+
+from localsgd import Arena, PeriodicModelAverager, world
+
+
+@pytest.mark.mpi
+def test_the_first_step_averages():
+    params = Arena({"w": np.full(1, float(world().rank))}, start="keep")
+    PeriodicModelAverager(4).average_parameters(params)
+    assert params["w"] == (world().size - 1) / 2
+
+import numpy as np
+from matplotlib import pyplot as plt
+
+from localsgd import Arena, LocalSGD, optim, run_threads
+
+
+def work(comm, period):
+    params = Arena({"x": np.zeros(1)}, comm)
+    training = LocalSGD(optim.SGD(params, lr=0.05), period)
+    path = []
+    for _ in range(64):
+        params.grad["x"] += params["x"] - comm.rank
+        training.step()
+        path.append(params["x"].item())
+    return path
+
+
+plt.plot(np.transpose(run_threads(8, work, 16)))
+plt.plot(run_threads(8, work, 1)[0], "k--")  # synchronous SGD
+plt.show()
