@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -31,6 +32,7 @@ def connect(
     deadline_s: float | None = None,
     on_late: OnLate | None = None,
     pace: Pace | None = None,
+    world_ranks: Sequence[int] | None = None,
 ) -> Group:
     """Makes a group of all ranks of a transport; collective.
 
@@ -38,6 +40,7 @@ def connect(
         hosts: which ranks share a host; None detects it.
         deadline_s, on_late: how long a rank waits for others, and what it does then; see ``world``.
         pace: a simulated clock; None for real time.
+        world_ranks: the numbers of these ranks in their job, if it has others or another order.
     """
     identity = _identity()
     setting = Setting(
@@ -50,13 +53,13 @@ def connect(
     unknown = UnknownRanks(transport.rank, "no response yet", transport.check)
     mail = Mail(transport, setting.waiter(unknown))
     placement = _placement(mail, hosts, transport.size, identity)
-    world = range(transport.size)
+    world = world_ranks or range(transport.size)
     try:
         return Group(transport, placement.topology, world, 0, setting, placement)
     except CannotMap as error:
         if transport.rank == 0:
             log.warning(f"each rank is treated as its own host: {error}")
-        alone = Topology.of([[rank] for rank in world])
+        alone = Topology.of([[rank] for rank in range(transport.size)])
         return Group(transport, alone, world, 0, setting, Placement.of(alone))
 
 

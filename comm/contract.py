@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
 from numpy.typing import DTypeLike
 
+from .chain import Chain
 from .changes import Change
 from .codecs import Codec, PlacedCodec
 from .dtypes import Op, address_of, as_bytes
@@ -212,7 +213,7 @@ class Communicator(Protocol):
 
     def allreduce(
         self,
-        buffer: Array,
+        buffer: Array | Chain,
         op: Op,
         *,
         weight: float | None = None,
@@ -225,7 +226,8 @@ class Communicator(Protocol):
         """Combines the buffers of all ranks, and gives every rank the result.
 
         Args:
-            buffer: shape ``(n,)``, this rank's values; replaced by the result.
+            buffer: this rank's values, of any shape; replaced by the result. Its elements count
+                in row-major order.
             op: how elements are combined.
             weight: this rank's weight in the mean, finite and at least 0. The values of a rank with
                 weight 0 are not read. None on every rank: equal weights.
@@ -266,7 +268,7 @@ class Communicator(Protocol):
         """Gives every rank the whole buffer, of which each rank provides its shard."""
 
     def broadcast(self, buffer: Array, root: int) -> None:
-        """Copies the buffer of rank ``root`` to every rank."""
+        """Copies the buffer of rank ``root``, of any shape, to every rank."""
 
     def sendrecv(self, send: Array, receive: Array, dest: int, source: int) -> None:
         """Sends a buffer to ``dest`` while receiving one from ``source``; only these take part.
@@ -345,7 +347,8 @@ class Communicator(Protocol):
     def split(self, color: int | None) -> Communicator:
         """Divides the group: ranks that pass the same color form a new group, in the same order.
 
-        A rank that passes None joins no group and gets ``NON_MEMBER``.
+        A color is an integer or a boolean. A rank that passes None joins no group and gets
+        ``NON_MEMBER``.
         """
 
     def shrink(self, *, silent: Sequence[int] = ()) -> Change:

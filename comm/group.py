@@ -8,6 +8,7 @@ and so the bits, are the same in all cases.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
@@ -16,6 +17,7 @@ from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
+from .chain import Chain, chained
 from .changes import Change
 from .codecs import Codec, PlacedCodec
 from .contract import (
@@ -53,8 +55,13 @@ T = TypeVar("T")
 
 
 class Group(Messages):
-    """A group of workers; made by ``bootstrap.connect`` and by ``split``."""
+    """A group of workers; made by ``bootstrap.connect`` and by ``split``.
 
+    Attributes:
+        is_local_split: whether ``split`` has divided a group into its hosts or its single ranks.
+    """
+
+    is_local_split = False
     _host: Group | None = None
 
     def __repr__(self) -> str:
@@ -154,7 +161,7 @@ class Group(Messages):
 
     def allreduce(
         self,
-        buffer: Array,
+        buffer: Array | Chain,
         op: Op,
         *,
         weight: float | None = None,
@@ -167,8 +174,9 @@ class Group(Messages):
         with self.as_one(), self._collective:
             equal = [1.0] * self.size
             job = Job(op, equal, weight, codec, update, mix, finite, label)
-            job.check(buffer)
-            self._reduce("allreduce", job, buffer)
+            with _flattened(buffer) as flat:
+                job.check(flat)
+                self._reduce("allreduce", job, flat)
 
     def reduce_scatter(
         self,
@@ -192,22 +200,31 @@ class Group(Messages):
             self._reduce("allgather", job, buffer)
 
     def broadcast(self, buffer: Array, root: int) -> None:
-        with self.as_one(), self._collective:
-            require_buffer("buffer", buffer)
+        with self.as_one(), self._collective, _flattened(buffer) as flat:
+            require_buffer("buffer", flat)
             self._require_rank("root", root)
             # A mean in which only the root has a weight.
             job = Job("mean", [float(rank == root) for rank in range(self.size)])
-            self._reduce("broadcast", job, buffer, root)
+            self._reduce("broadcast", job, flat, root)
 
-    def _reduce(self, verb: str, job: Job, buffer: Array, root: int | None = None) -> None:
+    def _reduce(self, verb: str, job: Job, buffer: Array | Chain, root: int | None = None) -> None:
         """Runs a reduction with valid arguments."""
-        region = self._setting.regions.find(buffer, self._everyone)
+        local: Sequence[Array] | None = None
+        place = None
+        if not isinstance(buffer, Chain):
+            region = self._setting.regions.find(buffer, self._everyone)
+            if region is not None:
+                place = region.number, region.offset_of(buffer)
+            if self.topology.most_neighbours == 1 or job.is_divided:
+                local = [buffer]
+            elif region is not None:
+                local = region.views(buffer, self._neighbours)
         words = _words(
             buffer.size,
             buffer.dtype,
             job.op if root is None else None,
             root,
-            None if region is None else (region.number, region.offset_of(buffer)),
+            place,
             job.update is not None,
             job.finite,
             float(job.mix),
@@ -219,9 +236,6 @@ class Group(Messages):
         if is_small and job.op is not None and (self._one_host or all_equal):
             self._reduce_small(call, job, buffer)
             return
-        local: Sequence[Array] | None = [buffer]
-        if self.topology.most_neighbours > 1 and not job.is_divided:
-            local = None if region is None else region.views(buffer, self._neighbours)
         of_buffer = self.topology, self.rank, buffer.size, buffer.dtype, self._scratch
         if self._one_host:
             job = _weighted(job, self._handshake.enter(call))
@@ -236,13 +250,21 @@ class Group(Messages):
                 work.run(local)
             else:
                 staging = self._staging_blocks(buffer.dtype)
-                work.run_staged(buffer, staging, self._handshake.host_barrier)
+                chain = buffer if isinstance(buffer, Chain) else Chain([buffer])
+                work.run_staged(chain, staging, self._handshake.host_barrier)
 
-    def _reduce_small(self, call: Header, job: Job, buffer: Array) -> None:
+    def _reduce_small(self, call: Header, job: Job, buffer: Array | Chain) -> None:
         """Reduces the values that all ranks exchange with their headers.
 
         With several hosts, there must be no codec, and all weights must be equal.
         """
+        if isinstance(buffer, Chain):
+            joined = buffer.joined()
+            try:
+                self._reduce_small(call, job, joined)
+            finally:
+                buffer.write(slice(0, joined.size), joined)
+            return
         op, parts = job.op, self._board.show_data(buffer, self._handshake.sequence + 1)
         assert op is not None
         # Overflow and NaN in the user's data are no reason for a warning.
@@ -262,7 +284,7 @@ class Group(Messages):
                 self._raise_not_finite(job, buffer)
 
     @contextmanager
-    def _running(self, work: Pass, job: Job, buffer: Array) -> Iterator[None]:
+    def _running(self, work: Pass, job: Job, buffer: Array | Chain) -> Iterator[None]:
         """Surrounds a reduction that all ranks have entered; tells the others if it fails here."""
         try:
             with np.errstate(all="ignore"):
@@ -288,11 +310,13 @@ class Group(Messages):
         if job.spread:
             self._host_written += written * len(others)
 
-    def _raise_not_finite(self, job: Job, buffer: Array) -> NoReturn:
+    def _raise_not_finite(self, job: Job, buffer: Array | Chain) -> NoReturn:
         """Raises NotFiniteError on every rank, after a reduction with results that are not finite.
 
         Each rank still has its own values where the result is not finite, and checks them.
         """
+        if isinstance(buffer, Chain):
+            buffer = buffer.joined()
         is_read = job.weights[self.rank] > 0
         raise not_finite_error(self._mail.collect(not_finite(buffer) if is_read else (0, 0)))
 
@@ -301,7 +325,7 @@ class Group(Messages):
         if self._staging is None:
             try:
                 # Larger with several hosts, since each window costs latency.
-                nbytes = (2 << 20) if self._one_host else (32 << 20)
+                nbytes = (4 << 20) if self._one_host else (32 << 20)
                 self._staging = share(self._mail.collect, self.topology, self.rank, nbytes).blocks
             except (CannotMap, MemoryError) as error:
                 self._warn_of_private_memory(error)
@@ -365,19 +389,48 @@ class Group(Messages):
     def _split(self, color: int | None, make: Callable[..., T]) -> T | None:
         """Calls ``make`` with the arguments of a ``Group`` of the ranks with this color."""
         with self._collective:
-            if color is not None:
+            if isinstance(color, bool | np.bool_):
+                color = int(color)
+            elif color is not None:
                 color = whole_number("color", color, at_least=0)
             answers = self._collect(Header("split"), [color, self.transport.next_number])
             if color is None:
                 return None
             members = [rank for rank, (theirs, _) in enumerate(answers) if theirs == color]
-            return make(
+            made = make(
                 self.transport.split(members, max(number for _, number in answers)),
                 self.topology.restrict(members),
                 [self._world_ranks[rank] for rank in members],
                 digest(self._number, self._handshake.sequence, color),
                 self._setting,
             )
+            if isinstance(made, Group) and made.size < self.size:
+                colors = [theirs for theirs, _ in answers]
+                made.is_local_split = _are_hosts_or_ranks(colors, self.topology)
+            return made
+
+
+@contextmanager
+def _flattened(buffer: Any) -> Iterator[Any]:
+    """A writeable array of any shape and strides as a flat one; other values are left to checks."""
+    if not isinstance(buffer, np.ndarray) or (buffer.ndim == 1 and buffer.flags.c_contiguous):
+        yield buffer
+    elif not buffer.flags.writeable:
+        raise ValueError("buffer must be writeable, got a read-only array")
+    else:
+        with chained([np.asarray(buffer)]) as chain:
+            yield chain.arrays[0]
+
+
+def _are_hosts_or_ranks(colors: Sequence[int | None], topology: Topology) -> bool:
+    """Whether each color is that of exactly one host, or of one rank."""
+    sizes = Counter(colors)
+    for ranks in topology.hosts:
+        here = {colors[rank] for rank in ranks}
+        wanted = len(ranks) if len(here) == 1 else 1
+        if any(sizes[color] != wanted for color in here):
+            return False
+    return True
 
 
 def _weighted(job: Job, weights: Sequence[float]) -> Job:

@@ -17,11 +17,11 @@ from typing import Any, Literal, NoReturn, cast
 from .bootstrap import Replacement
 from .changes import Change
 from .contract import Communicator, Json, Transport
+from .conversion import CommLike, is_mpi_comm, workers_of
 from .errors import MismatchError, NotFiniteError, NoWeight, RankFailure, name_ranks, require_equal
 from .group import Group
 from .nonmember import NON_MEMBER
 from .parts import Parts
-from .start import world
 from .traffic import Traffic
 
 # Errors that a call raises on all ranks with the same part, so that these can tell the others.
@@ -68,7 +68,7 @@ class Workers(Group):
 
     def __init__(
         self,
-        ranks: Communicator | None = None,
+        ranks: CommLike | None = None,
         *,
         worker: int,
         part: int,
@@ -101,7 +101,7 @@ class Workers(Group):
     def of(
         cls,
         count: int,
-        ranks: Communicator | None = None,
+        ranks: CommLike | None = None,
         *,
         samples: Literal["each", "same"] = "each",
     ) -> Workers:
@@ -340,9 +340,9 @@ def same_part(comm: Communicator) -> Communicator:
     return comm._alike[0]
 
 
-def _group(ranks: Communicator | None) -> Group:
+def _group(ranks: CommLike | None) -> Group:
     """The group that a user gave for all ranks."""
-    given = world() if ranks is None else ranks
+    given = workers_of(ranks) if ranks is None or is_mpi_comm(ranks) else ranks
     if isinstance(given, Replacement):
         return given.group
     if not isinstance(given, Group) or isinstance(given, Workers):

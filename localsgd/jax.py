@@ -33,6 +33,7 @@ from jax.tree_util import keystr, tree_flatten_with_path, tree_leaves
 from localsgd.arrays import Arena
 from localsgd.checks import workers_of
 from localsgd.comm import Communicator
+from localsgd.comm.conversion import CommLike
 
 
 class Optax:
@@ -53,7 +54,7 @@ class Optax:
         params: Any,
         transformation: optax.GradientTransformation,
         loss: Callable[..., Any] | Communicator | None = None,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         has_aux: bool = False,
     ) -> None:
@@ -210,7 +211,7 @@ class TrainStep(Optax):
     """
 
     def __init__(
-        self, state: Any, train_step: Callable[..., Any], comm: Communicator | None = None
+        self, state: Any, train_step: Callable[..., Any], comm: CommLike | None = None
     ) -> None:
         """Collective, with errors as ``Optax``.
 
@@ -271,7 +272,7 @@ _RECORD = optax.GradientTransformation(
 )
 
 
-def average(tree: Any, comm: Communicator | None = None) -> Any:
+def average(tree: Any, comm: CommLike | None = None) -> Any:
     """A pytree whose floats are the workers' means, as for batch statistics. Collective."""
     leaves, form = jax.tree_util.tree_flatten(tree)
     arrays = [np.array(leaf) if _is_float(leaf) else None for leaf in leaves]

@@ -17,20 +17,32 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from ..chain import Chain
 from ..codecs import Codec, PlacedCodec, check, is_placed
 from ..compiled import LARGE_BYTES
 from ..contract import Array, HasRule, Op, Update
-from ..dtypes import FLOATS, OPS, all_finite, is_power_of_two, require_buffer, work_dtype
+from ..dtypes import (
+    FLOATS,
+    OPS,
+    address_of,
+    all_finite,
+    is_power_of_two,
+    require_buffer,
+    work_dtype,
+)
 from ..errors import NotFiniteError, NoWeight
-from ..topology import Topology, atoms
+from ..topology import Atom, Topology, atoms
 from .mean_loop import compiled_mean
 
 # The most elements and bytes of a block, which fits the cache.
 BLOCK, BLOCK_BYTES = 32_768, 256 << 10
+_MEAN_BYTES = 128 << 10
+_LINE_BYTES = 64
 _FOLDS = {"sum": np.add, "min": np.minimum, "max": np.maximum}
 
 # ``where(atom, chunk)`` is the position of a chunk in the memory of a host's ranks.
@@ -66,9 +78,9 @@ class Job(NamedTuple):
         """Whether a rank's values stand for those of its host; see ``PlacedCodec``."""
         return getattr(self.codec, "is_divided", False)
 
-    def check(self, buffer: Array) -> None:
+    def check(self, buffer: Array | Chain) -> None:
         """Raises TypeError or ValueError if an argument is invalid."""
-        require_buffer("buffer", buffer)
+        require_buffer("buffer", buffer.arrays[0] if isinstance(buffer, Chain) else buffer)
         op, weight, codec = self.op, self.weight, self.codec
         if codec is not None:
             if not (is_placed(codec) or isinstance(codec, Codec)):
@@ -107,7 +119,10 @@ class Scratch:
     """
 
     def __init__(self) -> None:
-        self._memory = np.empty((3, BLOCK_BYTES), np.uint8)
+        memory = np.empty(3 * BLOCK_BYTES + _LINE_BYTES, np.uint8)
+        # numpy takes twice as long to write vectors that straddle cache lines.
+        aligned = memory[-address_of(memory) % _LINE_BYTES :]
+        self._memory = aligned[: 3 * BLOCK_BYTES].reshape(3, BLOCK_BYTES)
         self.messages: list[Array] = []
 
     def result(self, count: int, dtype: np.dtype[Any]) -> Array:
@@ -146,20 +161,49 @@ class Scratch:
             out[...] = total
             return out
         first = parts[0].astype(work, copy=False)
-        for index in range(1, len(parts)):
-            target = total if index == 1 else difference
-            np.subtract(first, parts[index], target)
-            if weights[index] != 1.0:
-                np.multiply(target, weights[index], target)
-            if index > 1:
-                np.add(total, difference, total)
-        divisor = sum(weights)
-        if is_power_of_two(divisor):
-            np.multiply(total, 1.0 / divisor, total)
-        else:
-            np.divide(total, divisor, total)
+        _mean_difference(first, parts, weights, total, difference)
         np.subtract(first, total, out)
         return out
+
+    def average(self, parts: Sequence[Array], weights: Sequence[float], own: int) -> int:
+        """Sets all parts to their mean, with fewer passes than ``combine`` and ``write``.
+
+        They must be at least two, in float32 or float64, with weights above 0.
+
+        Returns:
+            The number of elements that are done; it stops at a block that may not be finite.
+        """
+        memory = self._memory.view(parts[0].dtype)
+        length = _MEAN_BYTES // memory.itemsize
+        for start in range(0, parts[0].size, length):
+            blocks = [part[start : start + length] for part in parts]
+            first = blocks[0]
+            total = memory[1, : first.size]
+            _mean_difference(first, blocks, weights, total, memory[2, : first.size])
+            if not np.isfinite(total).all():
+                return start
+            mean = np.subtract(first, total, blocks.pop(own))
+            for block in blocks:
+                block[...] = mean
+        return parts[0].size
+
+
+def _mean_difference(
+    first: Array, parts: Sequence[Array], weights: Sequence[float], total: Array, scratch: Array
+) -> None:
+    """Sets ``total`` to the weighted mean of ``first - part``; ``first`` equals ``parts[0]``."""
+    for index in range(1, len(parts)):
+        target = total if index == 1 else scratch
+        np.subtract(first, parts[index], target)
+        if weights[index] != 1.0:
+            np.multiply(target, weights[index], target)
+        if index > 1:
+            np.add(total, scratch, total)
+    divisor = sum(weights)
+    if is_power_of_two(divisor):
+        np.multiply(total, 1.0 / divisor, total)
+    else:
+        np.divide(total, divisor, total)
 
 
 class Pass:
@@ -173,8 +217,8 @@ class Pass:
         is_finite: whether all results so far were finite, if the job requires it.
     """
 
-    # The most elements in a chunk, and the most chunks of an atom that are staged at once.
-    _length, _most_staged = BLOCK, 1
+    # The most elements in a chunk.
+    _length = BLOCK
 
     def __init__(
         self,
@@ -189,19 +233,23 @@ class Pass:
         self.chunks, self.is_finite = 0, True
         self._job, self._dtype, self._scratch = job, dtype, scratch
         self._atoms, self._home = atoms(count, topology), topology.host_of[rank]
+        self._is_one_host = len(topology.hosts) == 1
         self._me = 0 if job.is_divided else topology.hosts[self._home].index(rank)
         self._held = [(i, a) for i, a in enumerate(self._atoms) if a.holders[self._home] == rank]
         # Whether results stay apart from the buffer until they are written.
         self._apart = bool(job.mix) or job.finite or job.is_relative
         # The dtype of the mean until the update has changed it.
         self._wide = work_dtype(dtype) if job.op == "mean" and job.update is not None else dtype
-        # A compiled loop that reduces, updates and writes back the whole shard.
+        # A loop that reduces, updates and writes back the whole shard.
         self._loop = None
         is_plain = job.op == "mean" and job.spread and not job.mix
-        if is_plain and count * dtype.itemsize >= LARGE_BYTES and len(topology.hosts) == 1:
+        if is_plain and count * dtype.itemsize >= LARGE_BYTES and self._is_one_host:
             rule = job.update.rule if isinstance(job.update, HasRule) else None
             if rule or job.update is None:
                 self._loop = compiled_mean(dtype, job.weights, rule, finite=job.finite)
+            is_ordinary = dtype.itemsize > 2 and len(job.weights) > 1 and min(job.weights) > 0
+            if self._loop is None and is_ordinary and job.update is None and job.codec is None:
+                self._loop = partial(_mean_in_numpy, job, scratch, self._me)
 
     def run(self, local: Sequence[Array]) -> None:
         """Reduces the whole buffer; ``local`` are the buffers of this host's ranks."""
@@ -209,24 +257,26 @@ class Pass:
         self._work(local, self._place, range(self.chunks))
 
     def run_staged(
-        self, buffer: Array, staging: Sequence[Array], barrier: Callable[[], None]
+        self, buffer: Chain, staging: Sequence[Array], barrier: Callable[[], None]
     ) -> None:
         """Reduces private memory through shared blocks of limited size, one window after another.
 
         A window holds the same chunks of each atom, so that all ranks have work. The order of
-        summation and the blocks that an update gets are the same as in shared memory.
+        summation and the blocks that an update gets are the same as in shared memory. On one
+        host, a rank does not stage the part that it reduces itself.
 
         Args:
-            buffer: this rank's values, shape ``(n,)``; changed in place.
+            buffer: this rank's values; changed in place.
             staging: the blocks of this host's ranks, as arrays of the buffer's dtype.
             barrier: waits for all ranks of the host.
         """
         if not self._atoms:
             return
         own, space = staging[self._me], staging[self._me].size // len(self._atoms)
-        length = max(1, min(self._length, space))
+        length = max(1, min(self._length, space) if self._loop is None else space)
         self._cut(length)
-        most = max(1, min(self._most_staged, space // length))
+        most = max(1, space // length)
+        in_place = dict(self._held) if self._is_one_host else {}
         for first in range(0, self.chunks, most):
             window = range(first, min(first + most, self.chunks))
             parts = [
@@ -241,13 +291,31 @@ class Pass:
                 part, shift = self._place(i, index), i * space - parts[i].start
                 return slice(part.start + shift, part.stop + shift)
 
-            for part, place in zip(parts, places, strict=True):
-                own[place] = buffer[part]
+            staged = [i for i in range(len(parts)) if i not in in_place]
+            for i in staged:
+                buffer.read(parts[i], own[places[i]])
             barrier()
-            self._work(staging, where, window)
+            if self._is_one_host:
+                self._work_in_place(buffer, staging, where, window)
+            else:
+                self._work(staging, where, window)
             barrier()
-            for part, place in zip(parts, places, strict=True):
-                buffer[part] = own[place]
+            for i in staged:
+                buffer.write(parts[i], own[places[i]])
+
+    def _work_in_place(
+        self, buffer: Chain, staging: Sequence[Array], where: Where, chunks: range
+    ) -> None:
+        """As ``_work``, with this rank's values in ``buffer`` and the others' in ``staging``."""
+        for index in chunks:
+            for i, atom in self._held:
+                part = atom.chunk(index, self.chunks)
+                place = where(i, index)
+                for piece, within in buffer.pieces(part):
+                    parts = [block[place][within] for block in staging]
+                    parts[self._me] = piece
+                    here = slice(part.start + within.start, part.start + within.stop)
+                    self._reduce_chunk(atom, here, parts)
 
     def _cut(self, length: int) -> None:
         """Cuts the atoms into chunks of at most ``length`` elements."""
@@ -259,21 +327,24 @@ class Pass:
 
     def _work(self, local: Sequence[Array], where: Where, chunks: range) -> None:
         """Processes some of the chunks; ``local`` is the memory of this host's ranks."""
-        job = self._job
         for index in chunks:
             for i, atom in self._held:
                 place, part = where(i, index), atom.chunk(index, self.chunks)
-                parts = [memory[place] for memory in local]
-                if self._loop is not None:
-                    here = slice(part.start - atom.start, part.stop - atom.start)
-                    self.is_finite = self._loop(here, parts) and self.is_finite
-                    continue
-                result = parts[self._me]
-                if job.op is not None:
-                    result = self._scratch.combine(job.op, parts, job.weights, self._room(result))
-                for update, here, values in self._updates(part, result):
-                    update(here, values)
-                self._write(self._rounded(result, parts[self._me]), parts)
+                self._reduce_chunk(atom, part, [memory[place] for memory in local])
+
+    def _reduce_chunk(self, atom: Atom, part: slice, parts: Sequence[Array]) -> None:
+        """Reduces and updates a part of the buffer, whose values on each rank are ``parts``."""
+        if self._loop is not None:
+            here = slice(part.start - atom.start, part.stop - atom.start)
+            self.is_finite = self._loop(here, parts) and self.is_finite
+            return
+        job = self._job
+        result = parts[self._me]
+        if job.op is not None:
+            result = self._scratch.combine(job.op, parts, job.weights, self._room(result))
+        for update, here, values in self._updates(part, result):
+            update(here, values)
+        self._write(self._rounded(result, parts[self._me]), parts)
 
     def _room(self, own: Array) -> Array:
         """The memory in which a chunk is reduced; ``own`` is this rank's part of the buffer."""
@@ -300,6 +371,15 @@ class Pass:
         """Writes a result to the buffers of this host's ranks, of which one may have it already."""
         if self._job.spread:
             self.is_finite = write(result, owns, self._job) and self.is_finite
+
+
+def _mean_in_numpy(job: Job, scratch: Scratch, own: int, _: slice, parts: Sequence[Array]) -> bool:
+    """Stands in for the compiled loop of a mean without an update."""
+    is_finite = True
+    for start in range(scratch.average(parts, job.weights, own), parts[0].size, BLOCK):
+        blocks = [part[start : start + BLOCK] for part in parts]
+        is_finite &= write(scratch.combine("mean", blocks, job.weights), blocks, job)
+    return is_finite
 
 
 def scaled_weights(weights: Sequence[float]) -> list[float]:

@@ -23,13 +23,13 @@ Where nothing has to be converted, a rank sends from the memory of the buffers a
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any
 
 import numpy as np
 
+from ..chain import Chain
 from ..codecs import Way, is_direct, is_placed
 from ..contract import Array
 from ..cores import in_threads
@@ -60,8 +60,6 @@ _LONG_BYTES = 16 << 20
 
 class PassBetweenHosts(Pass):
     """One rank's part in a reduction between hosts."""
-
-    _most_staged = sys.maxsize
 
     def __init__(
         self,
@@ -111,7 +109,7 @@ class PassBetweenHosts(Pass):
     def enter(
         self,
         call: Header,
-        buffer: Array,
+        buffer: Array | Chain,
         local: Sequence[Array] | None,
         handshake: Handshake,
         board: Board,
@@ -156,8 +154,10 @@ class PassBetweenHosts(Pass):
             raise not_finite_error(everyone)
         return weights
 
-    def _not_finite(self, buffer: Array) -> tuple[int, int]:
+    def _not_finite(self, buffer: Array | Chain) -> tuple[int, int]:
         """``not_finite`` for the values that this rank gives, with idle cores."""
+        if isinstance(buffer, Chain):
+            buffer = buffer.joined()
         held = [slice(atom.start, atom.stop) for _, atom in self._held]
         for part in held if self._job.is_divided else [slice(0, buffer.size)]:
             if not self._is_finite(buffer[part]):

@@ -51,6 +51,7 @@ class MpiTransport(Transport):
         ranks: Sequence[int],
         number: int = 0,
         news: dict[int, list[bytes]] | None = None,
+        announced: list[MPI.Request] = ANNOUNCED,
     ) -> None:
         """Creates this process's side of a group; not collective.
 
@@ -59,10 +60,12 @@ class MpiTransport(Transport):
             number: distinguishes this group's messages from those of other groups.
             news: announcements to this process over ``comm``, by the number of the open group; None
                 for the first group.
+            announced: announcements of this process over ``comm``.
         """
         self.comm, self._ranks, self._number = comm, tuple(ranks), number
         self._news = {} if news is None else news
         self._news[number] = []
+        self.announced = announced
         self._has_joined = False
         self.rank, self.size = self._ranks.index(comm.Get_rank()), len(self._ranks)
         self.growable = RESPAWN and self.size == comm.Get_size() and not self.joins
@@ -96,7 +99,7 @@ class MpiTransport(Transport):
                 trials = _try_networks(comm) if has_other_hosts() and not is_new else []
                 waiter.until(lambda: MPI.Request.Testall(trials), lambda: others)
             _ALL.append(cls(comm, range(comm.Get_size())))
-            end_together(lambda: _ALL[0])
+            end_together(lambda: _ALL[0], is_world=True)
         if is_new and not _ALL[0]._has_joined:
             return NewMpiTransport(_ALL[0].comm, range(1), 0, _ALL[0]._news)
         numbers = Mail(_ALL[0], waiter).collect(cls.next_number)
@@ -150,12 +153,12 @@ class MpiTransport(Transport):
     def split(self, members: Sequence[int], number: int) -> MpiTransport:
         MpiTransport.next_number = number + 1
         ranks = [self._ranks[rank] for rank in members]
-        return MpiTransport(self.comm, ranks, number, self._news)
+        return MpiTransport(self.comm, ranks, number, self._news, self.announced)
 
     def announce(self, record: bytes, dest: int) -> None:
-        if not MPI.Is_finalized():
+        if self.comm and not MPI.Is_finalized():
             message = self._number.to_bytes(8, "little") + record
-            ANNOUNCED.append(self.comm.Issend([message, MPI.BYTE], self._ranks[dest], _NEWS))
+            self.announced.append(self.comm.Issend([message, MPI.BYTE], self._ranks[dest], _NEWS))
 
     def news(self) -> Sequence[bytes]:
         self.sort_news()
@@ -262,7 +265,7 @@ class MpiTransport(Transport):
 
     def close(self) -> None:
         """Closes the group but keeps the communicator, which other groups use."""
-        if not MPI.Is_finalized():
+        if self.comm and not MPI.Is_finalized():
             self.sort_news()
         self._news.pop(self._number, None)
 

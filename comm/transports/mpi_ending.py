@@ -13,13 +13,13 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import wraps
+from functools import cache, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ..errors import RankFailure, RankSilent
 from ..waiting import Late, Monitor, Patience, Waiter, check_all, fail_all, leave_all
-from .mpi_library import ANNOUNCED, FAULT_TOLERANT, MPI, RESPAWN, is_of_lost
+from .mpi_library import FAULT_TOLERANT, MPI, RESPAWN, is_of_lost
 from .output import wait_until_read
 from .replacing import SUMMONS, WAITING
 
@@ -34,14 +34,63 @@ _GRACE_S = 5.0
 _SAVED = 75
 
 
-def end_together(everyone: Callable[[], MpiTransport]) -> None:
-    """Makes this process leave its groups and receive all announcements before MPI ends.
+class Shutdown:
+    """Ends the messages over one of our communicators, without blocking.
 
-    It can wait for the other processes, since MPI does so too when it ends. A message that is never
-    received would be an error then, of which UCX warns.
+    A message that is never received would be an error when MPI ends, of which UCX warns. After
+    ``Free``, it could reach a later communicator.
 
-    Args:
-        everyone: returns the transport between all processes.
+    Attributes:
+        everyone: returns the transport between all its processes.
+        is_world: whether these are all processes of the job.
+        has_begun: whether this process has left all groups that use the communicator.
+    """
+
+    def __init__(self, everyone: Callable[[], MpiTransport], *, is_world: bool) -> None:
+        self.everyone = everyone
+        self.is_world = is_world
+        self.has_begun = False
+        self._barrier: MPI.Request | None = None
+
+    def is_complete(self) -> bool:
+        """Makes progress; returns whether all processes have received their announcements."""
+        if self._barrier is not None and self._barrier.Test():
+            return True
+        transport = self.everyone()
+        transport.sort_news()
+        if FAULT_TOLERANT:
+            check_all()
+        # When all announcements of all processes were received, so were those to this one. If
+        # processes are lost, some are never received, and MPI is not ended.
+        if self._barrier is None and (Ending.has_lost or MPI.Request.Testall(transport.announced)):
+            self._barrier = transport.comm.Ibarrier()
+        return False
+
+
+_SHUTDOWNS: list[Shutdown] = []
+
+
+def end_together(everyone: Callable[[], MpiTransport], *, is_world: bool = False) -> Shutdown:
+    """Makes this process shut a communicator down before MPI ends; arguments as in ``Shutdown``."""
+    wait_at_the_end()
+    shutdown = Shutdown(everyone, is_world=is_world)
+    _SHUTDOWNS.append(shutdown)
+    return shutdown
+
+
+def free_unused() -> None:
+    """Frees the communicators that all their processes have left; MPICH has only 2,048."""
+    for shutdown in list(_SHUTDOWNS):
+        if shutdown.has_begun and not shutdown.is_world and shutdown.is_complete():
+            _SHUTDOWNS.remove(shutdown)
+            shutdown.everyone().comm.Free()
+
+
+@cache
+def wait_at_the_end() -> None:
+    """Makes this process leave its groups and complete each ``Shutdown`` before MPI ends.
+
+    It can wait for the other processes, since MPI does so too when it ends.
     """
     process = os.getpid()
     begun = False
@@ -67,33 +116,33 @@ def end_together(everyone: Callable[[], MpiTransport]) -> None:
             Ending.has_lost = True
 
     def wait_for_all() -> None:
-        all_here: MPI.Request | None = None
-        end_s = math.inf if Ending.code in (0, _SAVED) else time.monotonic() + _GRACE_S
+        has_failed = Ending.code not in (0, _SAVED)
+        end_s = time.monotonic() + _GRACE_S if has_failed else math.inf
+        pending = list(_SHUTDOWNS)
+        for shutdown in pending:
+            shutdown.has_begun = True
+        worlds = [shutdown.everyone().comm for shutdown in pending if shutdown.is_world]
+        job = worlds[0] if worlds else MPI.COMM_WORLD
+        # Processes that do not use localsgd may be waiting for this one.
+        must_abort = has_failed and not worlds and job.Get_size() > 1
 
         def have_ended() -> bool:
-            nonlocal all_here
-            if all_here is not None and all_here.Test():
+            pending[:] = [shutdown for shutdown in pending if not shutdown.is_complete()]
+            if not pending and not must_abort:
                 return True
             if time.monotonic() > end_s:
                 _fail(Ending.code)
-            everyone().sort_news()
-            if FAULT_TOLERANT:
-                check_all()
-            # When all announcements of all processes were received, so were those to this one. If
-            # processes are lost, some are never received, and MPI is not ended.
-            taken = all_here is None and (Ending.has_lost or MPI.Request.Testall(ANNOUNCED))
-            if taken:
-                all_here = everyone().comm.Ibarrier()
             time.sleep(_NAP_S)
             return False
 
-        others = [rank for rank in range(everyone().size) if rank != everyone().rank]
+        rank = job.Get_rank()
+        others = [other for other in range(job.Get_size()) if other != rank]
         # Workers of a fault-tolerant job may leave long before the others.
         patience = Patience(math.inf) if FAULT_TOLERANT else Patience.of_job()
         try:
-            Waiter(patience, _AtTheEnd(everyone().rank)).until(have_ended, lambda: others)
+            Waiter(patience, _AtTheEnd(rank)).until(have_ended, lambda: others)
         except RankSilent as error:
-            _show(f"localsgd: rank {everyone().rank} {error}\n")
+            _show(f"localsgd: rank {rank} {error}\n")
             _fail(1)
 
     def end_mpi() -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
+import warnings
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -19,6 +20,7 @@ from ..contract import Array, Arrival, Call, Json, Transport
 from ..dtypes import require_integer
 from ..errors import MismatchError, RankFailure, name_ranks
 from ..group import Group
+from ..plain import as_plain
 from ..topology import HostsLike
 from ..waiting import OnLate
 from .office import Newcomer, Office, Receipt, Sent
@@ -127,6 +129,7 @@ def run_workers(
         thread.start()
 
     office.start = start
+    generator_before = _global_generator()
     try:
         try:
             for rank in range(size):
@@ -153,7 +156,19 @@ def run_workers(
     for ended in () if results else list(office.ended.values()):
         if ended is not None:
             raise ended
+    if size > 1 and _global_generator() != generator_before:
+        warnings.warn(
+            "the workers have used numpy's global generator, as in np.random.seed() or "
+            "np.random.rand(). Threads share it, so the results can differ from those of an MPI "
+            "job, and from run to run: give each worker a np.random.default_rng(seed)",
+            stacklevel=3,
+        )
     return results
+
+
+def _global_generator() -> object:
+    """The state of numpy's global generator, in a form that can be compared."""
+    return as_plain(np.random.get_state(legacy=False))
 
 
 def current_group() -> Group | None:

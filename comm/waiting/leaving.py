@@ -48,6 +48,11 @@ def leave_at_exit(group: Leaving) -> None:
     _OPEN.add(group)
 
 
+def open_groups() -> list[Leaving]:
+    """The groups of this process that still exist."""
+    return list(_OPEN)
+
+
 @atexit.register
 def leave_all() -> None:
     """Leaves every open group, with the error that ends this process if there is one."""

@@ -3,7 +3,7 @@
 from localsgd.arrays.arena import Arena, Arenas, FlatArrays, Subset, as_arenas, without
 from localsgd.arrays.buffers import Buffers, require_equal, weight_of_finite
 from localsgd.arrays.fragments import Plan, balanced, checked_plan, fragments_of, strided
-from localsgd.arrays.layout import Layout, check_arrays
+from localsgd.arrays.layout import Layout
 from localsgd.arrays.rules import (
     Derived,
     Rule,
@@ -28,7 +28,6 @@ __all__ = [
     "WeightedMean",
     "as_arenas",
     "balanced",
-    "check_arrays",
     "checked_plan",
     "checked_rules",
     "fragments_of",

@@ -6,7 +6,6 @@ valid during the whole training.
 
 from __future__ import annotations
 
-import reprlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
@@ -14,9 +13,10 @@ from typing import Any, Literal, NoReturn, TypeAlias
 from weakref import ref
 
 import numpy as np
-from numpy.typing import ArrayLike, DTypeLike, NDArray
+from numpy.typing import ArrayLike, DTypeLike
 
 from localsgd.arrays.layout import Layout, check_parameters
+from localsgd.arrays.trees import ArrayTree, leaves
 from localsgd.checks import (
     agreed,
     as_plain,
@@ -27,6 +27,7 @@ from localsgd.checks import (
     workers_of,
 )
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.cores import elementwise
 from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import MismatchError
@@ -262,8 +263,8 @@ class Arena(FlatArrays):
 
     def __init__(
         self,
-        params: Mapping[str, NDArray[Any]],
-        comm: Communicator | None = None,
+        params: ArrayTree,
+        comm: CommLike | None = None,
         *,
         start: Literal["broadcast", "check", "keep"] = "broadcast",
         grad: bool = True,
@@ -272,7 +273,9 @@ class Arena(FlatArrays):
 
         Args:
             params: the names and initial values, of dtype float16, bfloat16, float32 or float64.
-                They are copied and not used afterwards.
+                They are copied, so the model must use the arena's arrays afterwards. A single
+                array gets the name "0", those of a list "0", "1" and so on, and nested ones names
+                such as "layer.w".
             comm: the workers that train this model; None means ``localsgd.world()``.
             start: "broadcast" gives all ranks the values of rank 0. "check" raises an error unless
                 the values are equal, bit for bit. "keep" leaves each rank its own values.
@@ -286,11 +289,14 @@ class Arena(FlatArrays):
         """
         self._comm = self.owners = workers_of(comm)
 
+        arrays: dict[str, Array] = {}
+
         def prepare() -> Layout:
-            check_parameters(params)
+            arrays.update(leaves(params))
+            check_parameters(arrays)
             if start not in ("broadcast", "check", "keep"):
                 raise ValueError(f"start must be 'broadcast', 'check' or 'keep', got {start!r}")
-            return Layout.of(params)
+            return Layout.of(arrays)
 
         layout = agreed(
             self._comm, "parameters", prepare, lambda made: [*made.lines(), f"start={start!r}"]
@@ -301,7 +307,7 @@ class Arena(FlatArrays):
         if grad:
             self.add_grad()
         for name, view in self.items():
-            view[...] = params[name]
+            view[...] = arrays[name]
         if start == "broadcast":
             make_equal(self._comm, self.flat)
         elif start == "check":
@@ -314,10 +320,33 @@ class Arena(FlatArrays):
 
     @property
     def grad(self) -> FlatArrays:
-        """The gradients, with the same names and shapes as the parameters, initially zero."""
+        """The gradients, with the same names and shapes as the parameters, initially zero.
+
+        Assigning copies from arrays in the structure of the parameters, or from one flat vector.
+        """
         if self._grad is None:
             raise ValueError("an Arena has gradients only with grad=True or after add_grad()")
         return self._grad
+
+    @grad.setter
+    def grad(self, values: ArrayTree) -> None:
+        grad = self.grad
+        if isinstance(values, np.ndarray) and values.ndim == 1:
+            grad.flat = values
+            return
+        given = leaves(values)
+        if (
+            not isinstance(values, Mapping)
+            and given.keys() != set(grad)
+            and len(given) == len(grad)
+        ):
+            given = dict(zip(grad, given.values(), strict=True))
+        if given.keys() != set(grad):
+            raise ValueError(f"grad must have an array for each of {list(grad)}, got {list(given)}")
+        for name, array in given.items():
+            grad._check_fits(name, np.asarray(array))
+        for name, array in given.items():
+            grad[name] = array
 
     def add_grad(self) -> None:
         """Creates the buffer for gradients if there is none. Collective."""
@@ -383,14 +412,22 @@ class Subset:
     names: tuple[str, ...]
 
 
-def as_arenas(params: Arenas) -> tuple[Arena, ...]:
+def are_arenas(params: object) -> bool:
+    """Whether these are an arena or a sequence of arenas, and not a program's own arrays."""
+    if isinstance(params, Arena):
+        return True
+    return isinstance(params, Sequence) and all(isinstance(entry, Arena) for entry in params)
+
+
+def as_arenas(params: Any) -> tuple[Arena, ...]:
     """The arenas of one model."""
     if isinstance(params, Arena):
         return (params,)
-    if not isinstance(params, Sequence) or not all(isinstance(entry, Arena) for entry in params):
+    if not are_arenas(params):
         raise TypeError(
-            f"params must be an Arena or a sequence of Arenas, got {reprlib.repr(params)}: put the "
-            "arrays into an Arena, or average them by localsgd.average_parameters(arrays)"
+            f"params must be an Arena or a sequence of Arenas, got a {type(params).__name__}: "
+            "make an Arena, which copies the arrays, and train its arrays instead; or use "
+            "PeriodicModelAverager, which takes plain arrays"
         )
     if not params:
         raise ValueError("params must hold at least one Arena, got an empty sequence")

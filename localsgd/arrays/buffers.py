@@ -29,6 +29,7 @@ from localsgd.arrays.rules import (
 )
 from localsgd.checks import agreed, caller_level, difference_of, lines_of_values, workers_of
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.dtypes import FLOATS, all_finite, work_dtype
 from localsgd.comm.errors import MismatchError
 from localsgd.resizing import SavedStates
@@ -87,7 +88,7 @@ class Buffers(NamedViews):
         self,
         values: Mapping[str, NDArray[Any]],
         rules: Mapping[str, Rule] | None = None,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         start: Literal["broadcast", "keep"] = "broadcast",
     ) -> None:

@@ -71,45 +71,47 @@ class Layout:
         ]
 
 
-def check_parameters(params: object) -> None:
-    """Raises unless ``params`` is a mapping of names to arrays of one dtype."""
-    if not isinstance(params, Mapping):
-        raise TypeError(f"params must be a mapping of names to arrays, got {_kind(params)}")
-    check_arrays(params)
+def check_parameters(params: Mapping[str, Any]) -> None:
+    """Raises unless these are float arrays of one dtype that do not overlap."""
+    if not params:
+        raise ValueError("params must hold at least one parameter, got none")
+    for name, array in params.items():
+        check_array(name, array)
+    # Copying would untie them.
+    check_distinct(params.items())
     first, *others = params.items()
     for name, array in others:
         if array.dtype != first[1].dtype:
             raise ValueError(
                 f"parameters of one arena must have one dtype, got {first[0]!r} {first[1].dtype} "
-                f"and {name!r} {array.dtype}: make an arena for each dtype"
+                f"and {name!r} {array.dtype}: make an arena for each dtype, with "
+                "distinct names"
             )
 
 
-def check_arrays(params: Mapping[str, NDArray[Any]]) -> None:
-    """Raises unless these are writeable float arrays that do not overlap."""
-    if not params:
-        raise ValueError("params must hold at least one parameter, got none")
-    for name, array in params.items():
-        if not isinstance(name, str):
-            raise TypeError(f"parameter names must be strings, got {name!r}")
-        if not isinstance(array, np.ndarray) or isinstance(array, np.ma.MaskedArray):
-            raise TypeError(f"parameter {name!r} must be a plain numpy array, got {_kind(array)}")
-        if array.dtype not in DTYPES:
-            choices = ", ".join(dtype.name for dtype in DTYPES)
-            raise TypeError(f"parameter {name!r} must be one of {choices}, got {array.dtype}")
-        if not array.flags.writeable:
-            raise ValueError(f"parameter {name!r} must be writeable, got a read-only array")
-        if array.size > 1 and any(
-            not step and extent > 1 for step, extent in zip(array.strides, array.shape, strict=True)
-        ):
-            raise ValueError(f"parameter {name!r} must not overlap itself, got a stride of 0")
-    _check_distinct(params.items())
+def check_array(name: str, array: object) -> None:
+    """Raises TypeError unless this is a numpy array of floats."""
+    if not isinstance(array, np.ndarray) or isinstance(array, np.ma.MaskedArray):
+        raise TypeError(
+            f"parameter {name!r} must be a plain numpy array, got {_kind(array)}{_remedy(array)}"
+        )
+    if array.dtype not in DTYPES:
+        choices = ", ".join(dtype.name for dtype in DTYPES)
+        raise TypeError(f"parameter {name!r} must be one of {choices}, got {array.dtype}")
 
 
-def _check_distinct(items: Iterable[tuple[str, NDArray[Any]]]) -> None:
+def _remedy(value: object) -> str:
+    if isinstance(value, float | int | np.generic):
+        return ": a number cannot change in place, so keep it in an array such as np.zeros(1)"
+    if type(value).__module__.startswith("torch"):
+        return ": for tensors, use localsgd.torch"
+    return ""
+
+
+def check_distinct(items: Iterable[tuple[str, NDArray[Any]]]) -> None:
     """Compares arrays that are adjacent in memory, which finds equal and overlapping ones."""
     filled = [(name, array) for name, array in items if array.size]
-    filled.sort(key=lambda item: (_lowest_address(item[1]), item[0]))
+    filled.sort(key=lambda item: (byte_range(item[1]).start, item[0]))
     for (one, first), (other, second) in pairwise(filled):
         if np.shares_memory(first, second):
             raise ValueError(
@@ -118,9 +120,14 @@ def _check_distinct(items: Iterable[tuple[str, NDArray[Any]]]) -> None:
             )
 
 
-def _lowest_address(array: NDArray[Any]) -> int:
-    steps = zip(array.strides, array.shape, strict=True)
-    return address_of(array) + sum(min(0, step * (extent - 1)) for step, extent in steps)
+def byte_range(array: NDArray[Any]) -> range:
+    """The addresses from an array's lowest byte to its highest."""
+    start = address_of(array)
+    if array.flags.forc:
+        return range(start, start + array.nbytes)
+    spans = [step * (extent - 1) for step, extent in zip(array.strides, array.shape, strict=True)]
+    start += sum(span for span in spans if span < 0)
+    return range(start, start + sum(map(abs, spans)) + array.itemsize)
 
 
 def _kind(value: object) -> str:

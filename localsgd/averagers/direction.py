@@ -20,6 +20,7 @@ from localsgd.averagers.moves import (
 from localsgd.checks import agreed_among, as_plain
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.engine.guard import RAISING, Guard
 from localsgd.engine.merges import Merged
 from localsgd.outer import OuterOptimizer
@@ -47,7 +48,7 @@ class DirectionalAverager(MovesAverager):
     def __init__(
         self,
         schedule: Schedule,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         plain: Sequence[str] = (),
         outer: OuterOptimizer | None = None,

@@ -13,7 +13,8 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.checks import agreed_among, checked_number
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.contract import Array
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.dtypes import work_dtype
 from localsgd.engine.averager import ModelAverager, Options
 from localsgd.engine.mean import Mean
@@ -44,7 +45,7 @@ class DynamicAverager(ModelAverager):
         self,
         schedule: Schedule,
         threshold: float,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         **options: Unpack[Options],
     ) -> None:
         """Collective, with options and errors as in ``ModelAverager``.

@@ -14,7 +14,8 @@ from typing import TypeAlias
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER, NotFiniteError
-from localsgd.comm.contract import Array, Communicator, Update
+from localsgd.comm.contract import Array, Update
+from localsgd.comm.conversion import CommLike
 from localsgd.engine.averager import ModelAverager
 from localsgd.engine.guard import RAISING, Guard
 from localsgd.engine.mean import Mean
@@ -47,7 +48,7 @@ class ElasticAverager(ModelAverager):
     def __init__(
         self,
         schedule: Schedule,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         beta: float = 0.9,
         alpha: float | None = None,

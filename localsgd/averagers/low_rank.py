@@ -14,6 +14,7 @@ from localsgd.arrays import FlatArrays
 from localsgd.averagers.moves import MovesAverager, room_of
 from localsgd.checks import agreed_among, checked_count
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.dtypes import work_dtype
 from localsgd.engine.guard import RAISING, Guard
 from localsgd.engine.merges import Merged
@@ -40,7 +41,7 @@ class LowRankAverager(MovesAverager):
         self,
         schedule: Schedule,
         rank: int,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         seed: int = 0,
         outer: OuterOptimizer | None = None,

@@ -18,6 +18,7 @@ from localsgd.checks import caller_level, checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.topology import Topology
 from localsgd.engine.averager import ModelAverager, Options, agreed_schedule
 from localsgd.engine.counting import Ledger
@@ -34,6 +35,18 @@ GroupSize: TypeAlias = "int | Literal['host', 'world']"
 class PeriodicModelAverager(ModelAverager):
     """Averages all workers after steps w+1, w+1+p, w+1+2p, … with warm-up w and period p.
 
+    >>> import numpy as np
+    >>> from localsgd import PeriodicModelAverager, world
+    >>> w, b = np.zeros(2), np.zeros(1)
+    >>> averager = PeriodicModelAverager(period=4)
+    >>> for step in range(9):
+    ...     w += 2 * world().rank + 1  # your local step
+    ...     had_round = averager.average_parameters([w, b])
+    >>> averager.step, averager.rounds
+    (9, 3)
+    >>> np.allclose(w, 9 * world().size)
+    True
+
     Attributes:
         period: steps per round.
         warmup_steps: steps before the first round; average the gradients in these steps.
@@ -43,7 +56,7 @@ class PeriodicModelAverager(ModelAverager):
         self,
         period: int,
         warmup_steps: int = 0,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         **options: Unpack[Options],
     ) -> None:
         """Collective, with options as in ``ModelAverager``.
@@ -109,6 +122,15 @@ class HierarchicalModelAverager(ModelAverager):
     There is at most one level per step, and none while k is less than the warm-up. Periods are
     counted from the start of training, so the warm-up does not shift them.
 
+    Here the workers of each host average every 2 steps, and all workers every 8:
+
+    >>> import numpy as np
+    >>> from localsgd import HierarchicalModelAverager
+    >>> params = {"w": np.zeros(2), "b": np.zeros(1)}
+    >>> averager = HierarchicalModelAverager({2: "host", 8: "world"})
+    >>> [step for step in range(1, 10) if averager.average_parameters(params)]
+    [1, 3, 5, 7, 9]
+
     Attributes:
         period_group_size_dict: the levels, the smallest group first.
         warmup_steps: steps before the first round.
@@ -120,7 +142,7 @@ class HierarchicalModelAverager(ModelAverager):
         self,
         period_group_size_dict: Mapping[int, GroupSize] | None = None,
         warmup_steps: int = 0,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         **options: Unpack[Options],
     ) -> None:
         """Collective, with options as in ``ModelAverager``.
@@ -194,6 +216,10 @@ class HierarchicalModelAverager(ModelAverager):
 
 class InLevels(Mean[HierarchicalModelAverager]):
     """The mean of the group that is due."""
+
+    @property
+    def takes_plain_arrays(self) -> bool:
+        return True
 
     def follow_group(self, change: Change) -> None:
         """Creates the groups of all levels again, if their sizes still divide the workers."""

@@ -12,6 +12,7 @@ from localsgd.checks import agreed_among
 from localsgd.comm import Codec, NoWeight
 from localsgd.comm.codecs import check, keyed_at
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.dtypes import work_dtype
 from localsgd.engine.averager import ModelAverager
 from localsgd.engine.guard import RAISING, Guard
@@ -60,7 +61,7 @@ class MovesAverager(ModelAverager):
     def __init__(
         self,
         schedule: Schedule,
-        comm: Communicator | None,
+        comm: CommLike | None,
         key: str,
         *,
         outer: OuterOptimizer | None = None,

@@ -3,29 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
 
-import numpy as np
-from numpy.typing import NDArray
-
-from localsgd.arrays import Arena, FlatArrays, check_arrays
-from localsgd.arrays.groups import common_group
+from localsgd.arrays import Arena, FlatArrays
+from localsgd.arrays.groups import common_group, is_local, warn_once
+from localsgd.arrays.trees import ArrayTree, arrays_to_average, by_dtype
 from localsgd.checks import agreed, workers_of
 from localsgd.comm import NON_MEMBER
-from localsgd.comm.contract import Array, Communicator
-
-ArraysLike: TypeAlias = (
-    "FlatArrays | NDArray[Any] | Mapping[str, NDArray[Any]] | Sequence[FlatArrays | NDArray[Any]]"
-)
+from localsgd.comm.chain import chained
+from localsgd.comm.contract import Array
+from localsgd.comm.conversion import CommLike
 
 
-def average_parameters(params: ArraysLike, comm: Communicator | None = None) -> None:
+def average_parameters(params: ArrayTree, comm: CommLike | None = None) -> None:
     """Sets arrays to their mean over all workers, once, in place. Collective.
 
     Args:
-        params: arenas, their ``grad``, or numpy arrays (one, a mapping or a sequence). They must
-            have float values, be writeable, and have the same shapes on all ranks. A mapping may
-            have another order on each rank.
+        params: arenas, their ``grad``, or numpy arrays: one, or nested lists, tuples and dicts.
+            They must have float values, be writeable, and have the same shapes on all ranks. A
+            dict may have another order on each rank.
         comm: the workers; None means those of the arenas, also for their gradients. For plain
             arrays, and for lists or gradients of arenas on ``solo()``, it means
             ``localsgd.world()``. On a worker outside (``NON_MEMBER``), nothing happens.
@@ -40,35 +35,35 @@ def average_parameters(params: ArraysLike, comm: Communicator | None = None) -> 
         comm = params.comm
     elif comm is None:
         comm = common_group(params)
+        if comm is not None and is_local(comm):
+            warn_once(
+                comm,
+                "average_parameters() stays among the workers of the Arena, which are one host or "
+                "one rank: pass comm=world() to include all, or comm=params.comm if you mean that",
+            )
     comm = workers_of(comm)
     if comm is NON_MEMBER:
         return
-    arrays = agreed(comm, "params", lambda: _arrays_of(params), _lines).values()
-    with comm.as_one():
-        for array in arrays:
-            contiguous = np.ascontiguousarray(array)
-            comm.allreduce(contiguous.reshape(-1), "mean")
-            if contiguous is not array:
-                array[...] = contiguous.reshape(array.shape)
-
-
-def _arrays_of(params: object) -> dict[str, Array]:
-    """The arrays with their names for messages, in an order that is equal on all ranks."""
-    if isinstance(params, FlatArrays | np.ndarray):
+    if isinstance(params, FlatArrays):
         params = [params]
-    if isinstance(params, Mapping):
-        check_arrays(params)
-        return {repr(name): params[name] for name in sorted(params)}
-    if not isinstance(params, Sequence) or isinstance(params, str):
-        raise TypeError(f"params must be arenas or numpy arrays, got {params!r}")
-    arrays = [entry.flat if isinstance(entry, FlatArrays) else entry for entry in params]
-    found = {str(index): array for index, array in enumerate(arrays)}
-    check_arrays(found)
-    return found
+    entries = params if isinstance(params, Sequence) else ()
+    has_arenas = any(isinstance(entry, FlatArrays) for entry in entries)
+    if has_arenas:
+        params = [entry.flat if isinstance(entry, FlatArrays) else entry for entry in entries]
+    arrays = agreed(comm, "params", lambda: arrays_to_average(params), _lines)
+    with comm.as_one():
+        for part in by_dtype(arrays):
+            # An arena is averaged in its shared memory, which a chain would not use.
+            if has_arenas or len(part) == 1:
+                for array in part.values():
+                    comm.allreduce(array, "mean")
+            else:
+                with chained(list(part.values())) as chain:
+                    comm.allreduce(chain, "mean")
 
 
 def _lines(arrays: Mapping[str, Array]) -> list[str]:
     return [
-        f"array {name} {np.dtype(array.dtype).name}{list(array.shape)}"
+        f"array {name if name.isdecimal() else repr(name)} {array.dtype.name}{list(array.shape)}"
         for name, array in arrays.items()
     ]

@@ -17,6 +17,7 @@ from localsgd.arrays import Arena, Arenas
 from localsgd.checks import checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator, Update
+from localsgd.comm.conversion import CommLike
 from localsgd.engine.averager import ModelAverager, Options, agreed_schedule
 from localsgd.engine.hooks import Companion
 from localsgd.engine.mean import Mean
@@ -50,7 +51,7 @@ class ProportionalAverager(ModelAverager):
     def __init__(
         self,
         period: int,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         clock: Callable[[], float] = time.monotonic,
         **options: Unpack[Options],

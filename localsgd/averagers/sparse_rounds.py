@@ -24,6 +24,7 @@ from localsgd.averagers.moves import (
 from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.engine.guard import RAISING, Guard
 from localsgd.engine.merges import Merged
 from localsgd.outer import OuterOptimizer, blocks
@@ -49,7 +50,7 @@ class SparseAverager(MovesAverager):
         self,
         schedule: Schedule,
         codec: Codec,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         lr: float = 1.0,
         decay: float = 0.95,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from localsgd.arrays import Arenas, Plan, fragments_of
 from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number
 from localsgd.comm import Codec
-from localsgd.comm.contract import Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.engine.averager import ModelAverager, Options
 from localsgd.engine.counting import Ledger
 from localsgd.engine.guard import RAISING, Guard
@@ -50,7 +50,7 @@ class StreamingAverager(ModelAverager):
         self,
         period: int,
         fragments: int | Plan,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         outer: OuterOptimizer | None = None,
         compress: Codec | None = None,
@@ -151,7 +151,7 @@ class OverlappedAverager(StreamingAverager):
         self,
         period: int,
         delay: int,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         synchronous_steps: int = 0,
         warmup_steps: int = 0,

@@ -27,10 +27,11 @@ from localsgd.checkpoint.files import Manifest, as_json, in_words
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
 from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
-from localsgd.checkpoint.savable import Part, part_of
+from localsgd.checkpoint.savable import Part, loaders, part_of
 from localsgd.checks import agreed, as_plain, caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.log import log
 from localsgd.schedules import Schedule, is_fixed
@@ -83,7 +84,7 @@ class Checkpoints:
         self,
         folder: str | os.PathLike[str],
         parts: Mapping[str, object],
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         when: Schedule,
         keep: int = 2,
@@ -401,7 +402,7 @@ class Checkpoints:
         for rank, (theirs, _) in enumerate(found):
             neighbour = self._comm.topology.neighbours(rank)[0]
             if theirs != found[neighbour][0]:
-                require_all_workers(self._groups, self._comm, "Checkpoints")
+                require_all_workers(self._groups, self._comm, "Checkpoints", accepts_local=False)
                 raise CheckpointError(
                     f"{self._unusable}: it must be the same on every rank, got "
                     f"{found[neighbour][0]} on rank {neighbour} and {theirs} on rank {rank}"
@@ -453,10 +454,11 @@ class Checkpoints:
                     states[name] = agreed(saved.comm, f"the saved {name}", make, lambda _: [])
             if found.lost and self._asynchronous is not None:
                 states[name] = self._asynchronous.without_fragments(name, states[name])
+        loads = loaders(self._parts)
         try:
             for name, part in parts.items():
                 before.append((part, deepcopy(part.state())))
-                load = partial(part.load, states[name])
+                load = partial(loads[name], states[name])
                 agreed(self._comm, f"the saved {name}", load, lambda _: [])
         except BaseException:
             for part, previous in before:

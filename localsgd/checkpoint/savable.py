@@ -13,6 +13,7 @@ import numpy as np
 from numpy.random import MT19937, Generator, RandomState
 
 from localsgd.arrays import Arena
+from localsgd.checkpoint.in_place import InPlaceLoader
 from localsgd.comm.dtypes import FLOATS
 from localsgd.resizing import Resizing, SavedStates
 from localsgd.store.tree import flattened
@@ -27,11 +28,24 @@ class Part:
         load: restores a state in place; collective if loading the object is.
         resized: makes this rank's state from those of another number of ranks; collective. None:
             this rank gets the state of one of them.
+        mixed: the object if it is a dict with other values than arrays.
     """
 
     state: Callable[[], Any]
     load: Callable[[Any], object]
     resized: Callable[[SavedStates], Any] | None = None
+    mixed: MutableMapping[Any, Any] | None = None
+
+
+def loaders(parts: Mapping[str, Part]) -> dict[str, Callable[[Any], object]]:
+    """The function that loads each part, such that no mixed dict overwrites another part."""
+    functions = {name: part.load for name, part in parts.items()}
+    mixed = {name: part.mixed for name, part in parts.items() if part.mixed is not None}
+    entries = (entry for values in mixed.values() for entry in values.values())
+    if any(isinstance(entry, np.ndarray | list | tuple | Mapping) for entry in entries):
+        loader = InPlaceLoader([part.state() for name, part in parts.items() if name not in mixed])
+        functions.update({name: partial(loader.load, values) for name, values in mixed.items()})
+    return functions
 
 
 def part_of(name: str, value: object) -> Part:
@@ -58,7 +72,9 @@ def part_of(name: str, value: object) -> Part:
     if isinstance(value, MutableMapping):
         # Raises now for what cannot be saved, instead of after the first steps.
         flattened({name: dict(value)})
-        return Part(lambda: dict(value), lambda state: _replace(value, state))
+        return Part(
+            lambda: dict(value), lambda state: InPlaceLoader().load(value, state), mixed=value
+        )
     raise TypeError(
         f"{name} must have state_dict and load_state_dict, or be an arena, a random generator or a "
         f"dict, got {value!r}"
@@ -120,10 +136,3 @@ def _arrays(name: str, arrays: Mapping[str, Any]) -> Part:
 def has_mean(value: object) -> bool:
     """Whether the value is an array of floating-point numbers."""
     return isinstance(value, np.ndarray) and value.dtype in FLOATS
-
-
-def _replace(values: MutableMapping[Any, Any], state: Any) -> None:
-    if not isinstance(state, Mapping):
-        raise ValueError(f"a saved dict must be a dict, got {state!r}")
-    values.clear()
-    values.update(state)

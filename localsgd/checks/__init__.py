@@ -10,7 +10,6 @@ from localsgd.checks.agreement import (
     digest_of,
     lines_of_values,
     make_equal,
-    workers_of,
 )
 from localsgd.checks.files import MOST_LEVELS, parse_json, read_json_lines, read_text
 from localsgd.checks.introspection import (
@@ -33,6 +32,7 @@ from localsgd.checks.values import (
     refuse_options,
     words_of,
 )
+from localsgd.comm.conversion import workers_of
 from localsgd.comm.plain import as_plain
 
 __all__ = [

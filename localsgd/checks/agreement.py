@@ -16,27 +16,12 @@ from typing import TypeVar
 
 import numpy as np
 
-from localsgd.comm import NON_MEMBER, world
-from localsgd.comm.bootstrap import Replacement
+from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator, as_bytes
 from localsgd.comm.errors import MismatchError, RankFailure, name_ranks
 
 T = TypeVar("T")
 _PIECE_BYTES = 1 << 20
-
-
-def workers_of(comm: Communicator | None) -> Communicator:
-    """The group that a user passed; None means ``localsgd.world()``."""
-    if comm is None:
-        comm = world()
-    if isinstance(comm, Replacement):
-        return comm.group
-    if comm is not NON_MEMBER and not hasattr(comm, "collect"):
-        hint = "; for some of the ranks, use world().split(color)" * hasattr(comm, "Split")
-        raise TypeError(
-            f"comm must be a communicator of localsgd, such as world(), got {comm!r}{hint}"
-        )
-    return comm
 
 
 class _Claims:

@@ -27,6 +27,7 @@ from localsgd.checks import (
 )
 from localsgd.comm import solo
 from localsgd.comm.contract import Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.data.asynchronous import catch_up, is_asynchronous
 from localsgd.data.balancer import Balancer, check_speed_options, first_shares
 from localsgd.data.feed import Batches
@@ -120,7 +121,7 @@ class ShardSampler:
         batch_size: int,
         *,
         seed: Seed,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         rank: int | None = None,
         size: int | None = None,
         shuffle: bool = True,

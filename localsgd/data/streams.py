@@ -17,7 +17,7 @@ from numpy import random
 from numpy.random import Generator, SeedSequence
 
 from localsgd.checks import agreed, as_plain, checked_count, from_npz, workers_of
-from localsgd.comm.contract import Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.data.asynchronous import catch_up, is_asynchronous
 from localsgd.dependents import register
 from localsgd.resizing import SavedStates
@@ -45,7 +45,7 @@ class RandomStreams:
         own: draws different numbers on every rank; they do not depend on the number of ranks.
     """
 
-    def __init__(self, seed: Seed, comm: Communicator | None = None) -> None:
+    def __init__(self, seed: Seed, comm: CommLike | None = None) -> None:
         """Collective: the seed must be equal on all ranks.
 
         Args:

@@ -20,6 +20,7 @@ from localsgd.arrays import Arena, Arenas, Plan, checked_plan, fragments_of
 from localsgd.checks import agreed_among, as_plain
 from localsgd.comm import NON_MEMBER, all_ranks
 from localsgd.comm.contract import Array, Communicator, Traffic
+from localsgd.comm.conversion import CommLike
 from localsgd.data import mark_asynchronous
 from localsgd.decoupled.buffers import FlushedBuffers
 from localsgd.decoupled.engine_parts import OwnedFragments, Unweighted
@@ -66,7 +67,7 @@ class DecoupledAverager(ModelAverager):
         self,
         period: int,
         fragments: int | Plan,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         outer: OuterOptimizer | None = None,
         quorum: Quorum | None = None,
@@ -424,7 +425,7 @@ class DecoupledAverager(ModelAverager):
 
     def mean_of(self, params: Arenas) -> dict[str, Array]:
         """As in ``ModelAverager``, without weights. Lost workers are not waited for."""
-        mean_of = partial(super().mean_of, params)
+        mean_of: partial[dict[str, Array]] = partial(super().mean_of, params)
         if self._part is None or self.comes:
             return mean_of()
         self.pauses.pause(self._part, "mean()")

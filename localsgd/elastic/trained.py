@@ -10,6 +10,7 @@ from localsgd.arrays import Arena
 from localsgd.comm.contract import Array
 from localsgd.engine import ModelAverager
 from localsgd.training import Correcting, Holder, Stateful
+from localsgd.training.combined import has_plain_arrays
 
 
 class Trained:
@@ -26,6 +27,11 @@ class Trained:
         if not isinstance(training.averager, ModelAverager):
             raise TypeError(
                 f"training must have an averager of localsgd.averagers, got {training.averager!r}"
+            )
+        if has_plain_arrays(training.optim):
+            raise TypeError(
+                "a Survival needs an Arena and an optimizer of localsgd.optim, got a "
+                f"{type(training.optim).__name__} with plain arrays"
             )
         # The training has its ``Survival``, which has this object.
         self._training: Any = proxy(training)

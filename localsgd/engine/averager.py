@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
-from typing import Any, ClassVar, TypedDict, TypeVar
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property
+from typing import Any, ClassVar, TypeAlias, TypedDict, TypeVar
 
-from localsgd.arrays import Arena, Arenas, FlatArrays, as_arenas
+from localsgd.arrays import Arena, FlatArrays, as_arenas
+from localsgd.arrays.arena import are_arenas
 from localsgd.checks import (
     agreed_among,
     agreed_at_once,
@@ -26,6 +28,7 @@ from localsgd.comm import NON_MEMBER, Codec
 from localsgd.comm.changes import Change
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator, Traffic, Update
+from localsgd.comm.conversion import CommLike
 from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.counting import Counting
 from localsgd.engine.engine import Engine
@@ -35,15 +38,18 @@ from localsgd.engine.kept_arrays import KeptArrays
 from localsgd.engine.mean import Mean
 from localsgd.engine.merges import Merge, Merges, checked_merge
 from localsgd.engine.participation import Participation, checked_participation
+from localsgd.engine.plain_arrays import PlainArrays
 from localsgd.engine.policy import StepPolicy, WarmupPolicy
 from localsgd.engine.rounds import Rounds
 from localsgd.engine.supports import Supports
 from localsgd.engine.warmup import WarmupCheck
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
-from localsgd.schedules import DecidingSchedule, Schedule
+from localsgd.schedules import DecidingSchedule, Schedule, every
 
 S = TypeVar("S", bound=Schedule)
+# Arenas or plain arrays. It is no union, since subclasses may accept only arenas.
+Params: TypeAlias = Any
 
 
 def agreed_schedule(comm: Communicator, prepare: Callable[[], S]) -> S:
@@ -63,6 +69,9 @@ class Options(TypedDict, total=False):
 
 class ModelAverager:
     """Averages the parameters of all workers whenever a schedule says so.
+
+    Its methods take arenas, or plain numpy arrays: one, or nested lists, tuples and dicts. These
+    change in place. They may be new in each step, strided, tied, and of different float dtypes.
 
     An exact average of identical parameters changes nothing, and threads, Open MPI and MPICH agree
     bit for bit. float16 and bfloat16 are averaged and stepped in float32, then rounded. Values of
@@ -85,7 +94,7 @@ class ModelAverager:
     def __init__(
         self,
         schedule: Schedule,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         outer: OuterOptimizer | None = None,
         compress: Codec | None = None,
@@ -98,9 +107,10 @@ class ModelAverager:
 
         Args:
             schedule: when rounds are due, as in ``every(16)``; its ``repr`` is compared.
-            comm: the workers that take part; None means ``localsgd.world()``, and then an arena of
-                a smaller group is refused. A worker outside (``NON_MEMBER``) counts its steps and
-                never communicates.
+            comm: the workers that take part, as a communicator of localsgd or mpi4py. None means
+                ``localsgd.world()``, and then an arena of a smaller group is refused; one of a
+                single host or rank causes a warning. A worker outside (``NON_MEMBER`` or
+                ``COMM_NULL``) counts its steps and never communicates.
             outer: the outer optimizer for rounds of all workers; None takes their mean.
             compress: how hosts compress their changes in a round of all workers; None sends the
                 parameters uncompressed.
@@ -178,21 +188,36 @@ class ModelAverager:
         for watcher in WATCHERS:
             watcher(self)
 
-    def _workers_of(self, comm: Communicator | None) -> Communicator:
+    def _workers_of(self, comm: CommLike | None) -> Communicator:
         """The group for the constructor's argument; notes if the program has not chosen one."""
         self._has_default_comm |= comm is None
         return workers_of(comm)
 
+    @cached_property
+    def _plain_arrays(self) -> PlainArrays:
+        return PlainArrays(self.engine)
+
+    def _are_plain(self, params: Params) -> bool:
+        return not are_arenas(params) and self._rule.takes_plain_arrays
+
+    def _as_arenas(
+        self, params: Params, group: Communicator | None
+    ) -> AbstractContextManager[Sequence[Arena]]:
+        """A block with the arenas for ``params``, before a collective of ``group`` or of none."""
+        if self._are_plain(params):
+            return self._plain_arrays.as_arenas(params, group)
+        return nullcontext(as_arenas(params))
+
     # Steps and rounds
 
-    def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
+    def average_parameters(self, params: Params, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; if a round is due, sets all workers to their mean.
 
             params = Σ weight · params / Σ weight    over the workers of ``group_due``
 
         Collective when a round is due: one comparison of the step, then one reduction per arena. If
-        this raises an error, the step is not counted, and recorded samples are kept. In a warm-up,
-        workers also compare digests after steps 1, 2, 4, … and the last, and warn if they differ.
+        this raises an error, the step is not counted, and recorded samples are kept. The first
+        round after a warm-up warns if the workers have drifted apart in it.
 
         Args:
             params: this worker's parameters; changed in place.
@@ -202,18 +227,41 @@ class ModelAverager:
             Whether there was a round.
 
         Raises:
-            MismatchError: on every rank, if the ranks' steps differ, or only some record samples.
+            TypeError, ValueError: naming an entry that is not a writeable array of floats.
+            MismatchError: on every rank, if steps or shapes differ, or only some record samples.
             NotFiniteError: on every rank, as ``guard`` says.
             RankFailure: if a worker died before the round.
         """
-        engine, counting = self.engine, self.engine.counting
         if self._rule.begins_itself and self.comm is not NON_MEMBER and not self.begun:
             self.begin(params)
-        arenas, step = engine.trained.of(params), counting.step + 1
-        group, held = self.group_due(step), False
-        if self.warmup_check.is_due(step):
-            with counting.waiting():
-                self.warmup_check.compare(arenas, step)
+        step = self.engine.counting.step + 1
+        group = self.group_due(step)
+        if self._are_plain(params):
+            if self.comm is NON_MEMBER:
+                return self._step_with_arenas((), step, None, along)
+            if not self.begun:
+                raise ValueError(
+                    "with outer=, compress= or merge=, the averager needs the initial parameters: "
+                    "call averager.begin(params) before the first local step"
+                )
+            if self.period != 1:
+                self._plain_arrays.watch_turns(params)
+            is_idle = group is None and not self.warmup_check.needs_values(step)
+            if is_idle and self._plain_arrays.are_checked:
+                return self._step_with_arenas((), step, None, along)
+        with self._as_arenas(params, group) as arenas:
+            return self._step_with_arenas(self.engine.trained.of(arenas), step, group, along)
+
+    def _step_with_arenas(
+        self,
+        arenas: Sequence[Arena],
+        step: int,
+        group: Communicator | None,
+        along: Sequence[Companion],
+    ) -> bool:
+        counting = self.engine.counting
+        held = False
+        self.warmup_check.after_step(arenas, step, has_round=group is not None)
         if self.outer is not None and step > counting.initial_steps:
             self.outer.count_step()
         # Ranks that wait for this one print it.
@@ -232,7 +280,7 @@ class ModelAverager:
         """Runs the rounds after a step that is due; returns whether the workers met. Collective."""
         return self._rule.synchronize(arenas, "round", step, group, along)
 
-    def sit_out(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
+    def sit_out(self, params: Params, along: Sequence[Companion] = ()) -> bool:
         """Counts a step of the other workers, which this one does not take since it is out of data.
 
         Otherwise like ``average_parameters``. In an ``uneven`` round, this worker's weight is that
@@ -241,7 +289,7 @@ class ModelAverager:
         self.engine.counting.ledger.sit_out(self.step)
         return self.average_parameters(params, along) if along else self.average_parameters(params)
 
-    def flush(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
+    def flush(self, params: Params, along: Sequence[Companion] = ()) -> bool:
         """Sets all workers to the weighted mean of their parameters. Collective.
 
         Use it at the end of training, and before you validate or save. It takes no outer step:
@@ -256,23 +304,28 @@ class ModelAverager:
         """
         if self.comm is NON_MEMBER:
             return False
-        if not self.begun:
-            self.begin(params)
-        self._rule.synchronize(self.engine.trained.of(params), "flush", self.step, self.comm, along)
+        with self._as_arenas(params, self.comm) as arenas:
+            if not self.begun:
+                self.begin(params if are_arenas(params) else arenas)
+            trained = self.engine.trained.of(arenas)
+            self._rule.synchronize(trained, "flush", self.step, self.comm, along)
         return True
 
-    def mean_of(self, params: Arenas) -> dict[str, Array]:
+    def mean_of(self, params: Params) -> Any:
         """The weighted mean of the workers' parameters, for evaluation between rounds. Collective.
 
         The workers' parameters, step counts and recorded samples do not change. Needs memory for a
         copy of the parameters.
 
         Args:
-            params: the arenas with which this worker trains, or some of them.
+            params: the arenas or arrays with which this worker trains, or some of them.
 
         Returns:
-            A new array for every parameter, equal on every rank.
+            A new array for every parameter, equal on every rank: in a dict for arenas, and
+            otherwise in the structure of ``params``.
         """
+        if self._are_plain(params):
+            return self._plain_arrays.mean_of(params)
         arenas, mean = as_arenas(params), dict[str, Array]()
         parameters, names = self.engine.trained, [name for arena in arenas for name in arena]
         if twice := [name for name, times in Counter(names).items() if times > 1]:
@@ -408,10 +461,13 @@ class ModelAverager:
 
     @period.setter
     def period(self, period: Any) -> None:
-        raise AttributeError(
-            f"the period cannot be set, got {period!r}: set schedule = every({period!r}) "
-            "on all ranks"
-        )
+        remedy = f"on all ranks, set schedule = every({period!r}) in the averager"
+        try:
+            self._check_schedule(every(period))
+            self.supports.require("new_schedule", type(self).__name__)
+        except (TypeError, ValueError):
+            remedy = "call flush(), and continue with a new averager or method"
+        raise AttributeError(f"the period cannot be set, got {period!r}: {remedy}")
 
     # Counting
 
@@ -550,16 +606,18 @@ class ModelAverager:
         """Whether ``begin`` was called, if there is an outer optimizer or a codec."""
         return self.engine.arrays.begun
 
-    def begin(self, params: Arenas) -> None:
+    def begin(self, params: Params) -> None:
         """Starts from these parameters, which must be equal on all workers.
 
         Collective with an outer optimizer or a codec; otherwise it does nothing. The wrappers call
         it before their first step. After ``load_state_dict``, the loaded values are used instead.
         """
-        self.engine.trained.begin(params)
+        if self.comm is not NON_MEMBER:
+            with self._as_arenas(params, self.comm if self.keeps_arrays else None) as arenas:
+                self.engine.trained.begin(arenas)
 
     def continue_with(
-        self, params: Arenas, *, frozen: Collection[str] = (), by_name: bool = True
+        self, params: Params, *, frozen: Collection[str] = (), by_name: bool = True
     ) -> None:
         """Continues with other parameters, for example after a layer was unfrozen. Collective.
 
@@ -567,12 +625,18 @@ class ModelAverager:
         outer state, new ones start without any, and removed ones are set to their mean. If training
         has not begun, this begins it.
 
+        The averager does not keep plain arrays, so call ``flush`` before you remove one. With an
+        outer optimizer or a codec, only ``frozen`` can change for them.
+
         Args:
             frozen: parameters in these arenas that are not trained. They count as removed, so that
                 no codec or outer step moves them. Rounds that only take the mean include them.
             by_name: whether a parameter in other memory is the same if name and shape are.
         """
-        self.engine.trained.continue_with(params, frozen, self.begin, by_name=by_name)
+        if self.comm is NON_MEMBER:
+            return
+        with self._as_arenas(params, self.comm) as arenas:
+            self.engine.trained.continue_with(arenas, frozen, self.begin, by_name=by_name)
 
     def reset(self) -> None:
         """Discards anchor, outer momentum and running rounds; ``begin`` must follow.
@@ -581,9 +645,14 @@ class ModelAverager:
         """
         self.engine.trained.reset()
 
-    def has_begun_with(self, params: Arenas, *, frozen: Collection[str] = ()) -> bool:
+    def has_begun_with(self, params: Params, *, frozen: Collection[str] = ()) -> bool:
         """Whether ``continue_with`` has nothing to do for these arguments."""
-        return self.engine.trained.are(params, frozen)
+        if self.comm is NON_MEMBER:
+            return True
+        arenas = (
+            self._plain_arrays.fitting(params) if self._are_plain(params) else as_arenas(params)
+        )
+        return bool(arenas) and self.engine.trained.are(arenas, frozen)
 
     @property
     def has_started(self) -> bool:

@@ -39,6 +39,11 @@ class Mean(Generic[A]):
         """The averager, with the numbers that a program may change."""
         return self._averager()
 
+    @property
+    def takes_plain_arrays(self) -> bool:
+        """Whether it needs the parameters only during a round, so that they need no arena."""
+        return type(self) is Mean
+
     def is_due(self, step: int) -> bool:
         """Whether the workers must meet after this step, also if the schedule has no round."""
         return False

@@ -34,13 +34,13 @@ if TYPE_CHECKING:
     from localsgd.engine.mean import Mean
 
 
-class OnDevices(Protocol):
+class SelfAveraging(Protocol):
     """Parameters that are averaged where they are, with the options of ``allreduce``."""
 
     def average(self, group: Communicator, **options: Any) -> None: ...
 
 
-def _is_on_devices(buffer: object) -> TypeGuard[OnDevices]:
+def _averages_itself(buffer: object) -> TypeGuard[SelfAveraging]:
     return hasattr(buffer, "average")
 
 
@@ -200,7 +200,7 @@ class Rounds:
                     options["codec"] = codecs[index] if codecs else None
                     options["update"] = updates[index] if updates else None
                     try:
-                        if _is_on_devices(buffer):
+                        if _averages_itself(buffer):
                             buffer.average(group, weight=weight, **options)
                         else:
                             group.allreduce(buffer.flat, "mean", weight=weight, **options)

@@ -42,12 +42,13 @@ class TrainedParameters:
         arenas, known = as_arenas(params), self.known
         if known is not None and known.whole == arenas and known.frozen == self.frozen:
             return known.arenas
-        self._check_workers(arenas)
+        self.check_workers(arenas)
         return without(arenas, self.frozen)
 
-    def _check_workers(self, arenas: Sequence[Arena]) -> None:
+    def check_workers(self, params: object) -> None:
+        """Raises ValueError if the default group would mix the models of smaller groups."""
         if self.made_without_comm is not None:
-            require_all_workers(groups_in(arenas), self._counting.comm, self.made_without_comm)
+            require_all_workers(groups_in(params), self._counting.comm, self.made_without_comm)
 
     def are(self, params: Arenas, frozen: Collection[str] = ()) -> bool:
         """Whether training has begun with exactly these parameters."""
@@ -68,7 +69,7 @@ class TrainedParameters:
         """As ``ModelAverager.begin``."""
         if self._counting.comm is not NON_MEMBER:
             parameters, arrays = Parameters(as_arenas(params), self.frozen), self._arrays
-            self._check_workers(parameters.whole)
+            self.check_workers(parameters.whole)
             if arrays.merges is not None and self.known is None:
                 arrays.merges.check_parameters(parameters.whole)
             if arrays.begun:

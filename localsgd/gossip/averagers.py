@@ -22,7 +22,8 @@ from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
 from localsgd.comm.codecs import Codec, keyed_at
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.contract import Array
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.dtypes import all_finite, work_dtype
 from localsgd.engine import Due, Mean, ModelAverager, Supports
 from localsgd.gossip.graphs import Graph, check_stochastic, random_pairs
@@ -55,7 +56,7 @@ class Gossip(ModelAverager):
         verify=False,
     )
 
-    def __init__(self, schedule: Schedule, graph: Graph, comm: Communicator | None = None) -> None:
+    def __init__(self, schedule: Schedule, graph: Graph, comm: CommLike | None = None) -> None:
         """Collective: schedule and graph must be equal on all ranks.
 
         Args:
@@ -205,7 +206,7 @@ class PushSumAverager(Gossip):
         """The mean of the numerators, including changes by local steps; collective."""
         if not self.begun:
             self.begin(params)
-        return super().mean_of(params)
+        return dict(super().mean_of(params))
 
     def _mix(self, index: int, arena: Arena, neighbours: Neighbours) -> None:
         numerator = self.engine.arrays.own.arrays[index]["numerator"]
@@ -276,7 +277,7 @@ class NoLoCoAverager(Gossip):
     def __init__(
         self,
         schedule: Schedule,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         lr: float = 0.7,
         momentum: float = 0.5,
@@ -355,7 +356,7 @@ class ChocoAverager(Gossip):
         graph: Graph,
         codec: Codec,
         gamma: float,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
     ) -> None:
         """Collective, with errors as in ``Gossip``; everything must be equal on all ranks.
 

@@ -30,6 +30,7 @@ from localsgd.checks import agreed_among, as_plain, checked_number, workers_of
 from localsgd.comm import NON_MEMBER, Codec, NoWeight, Traffic
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.comm.dtypes import all_finite
 from localsgd.comm.log import log
 from localsgd.comm.reduction import fused
@@ -54,7 +55,7 @@ class GradientStage:
     def __init__(
         self,
         after: Literal["host", "none"] = "none",
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         *,
         max_own_norm: float | None = None,
         max_norm: float | None = None,

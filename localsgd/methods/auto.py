@@ -13,6 +13,7 @@ from localsgd.auto.inner import trainee_of, value_bytes_of
 from localsgd.auto.tested import untested_among
 from localsgd.checks import refuse_options
 from localsgd.comm import NON_MEMBER, Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.engine import Guard
 from localsgd.gradients import GradientStage
 from localsgd.lr import Rate
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 class AutoOptions(TypedDict, total=False):
     """The options of ``AutoSGD`` that it shares with ``LocalSGD``."""
 
-    comm: Communicator | None
+    comm: CommLike | None
     buffers: Any
     rate: Rate | None
     guard: Guard | None

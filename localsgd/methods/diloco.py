@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 from localsgd.arrays import Plan
 from localsgd.averagers import StreamingAverager
 from localsgd.checks import as_plain, refuse_options
-from localsgd.comm.contract import Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.decoupled import DecoupledAverager, Merging, Quorum
 from localsgd.lr import Rate
 from localsgd.methods.front_door import (
@@ -41,7 +41,7 @@ class DecoupledOptions(TypedDict, total=False):
     log: str | Path | None
     replay: str | Path | None
     buffers: Any
-    comm: Communicator | None
+    comm: CommLike | None
     rate: Rate | None
     # Only in localsgd.torch.
     model: Any

@@ -11,6 +11,7 @@ from localsgd.arrays.groups import workers_for
 from localsgd.checks import agreed_among, agreed_at_once, refuse_options
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
+from localsgd.comm.conversion import CommLike
 from localsgd.elastic import Survival
 from localsgd.engine import RAISING, Guard, ModelAverager, Participation, agreed_schedule
 from localsgd.gradients import GradientStage
@@ -38,7 +39,7 @@ class Options(TypedDict, total=False):
     compress: Codec | None
     error_feedback: bool
     guard: Guard | None
-    comm: Communicator | None
+    comm: CommLike | None
     gradients: Any
     rate: Rate | None
     outer: Any
@@ -68,7 +69,7 @@ class FrontDoor(PostLocalSGDOptimizer):
         *,
         warmup_steps: int = 0,
         synchronous_steps: int = 0,
-        comm: Communicator | None = None,
+        comm: CommLike | None = None,
         gradients: GradientStage | None = None,
         state: State = "local",
         buffers: Buffers | None = None,
@@ -100,12 +101,30 @@ class FrontDoor(PostLocalSGDOptimizer):
 
     @property
     def period(self) -> Any:
-        """Steps per round; to change it, set ``averager.schedule = every(…)`` on all workers."""
+        """Steps per round; to change it, set ``schedule = every(…)`` on all workers."""
         return self._sync.core_for("period").period
 
     @period.setter
     def period(self, period: Any) -> None:
         self._sync.core_for("period").period = period
+
+    @property
+    def schedule(self) -> Any:
+        """When rounds are due; you can replace it, equally on all ranks, as by ``every(8)``.
+
+        Any other value, and any value in your own subclass, is an ordinary attribute.
+        """
+        if "schedule" in vars(self):
+            return vars(self)["schedule"]
+        return self._sync.core_for("schedule").schedule
+
+    @schedule.setter
+    def schedule(self, schedule: Any) -> None:
+        if isinstance(schedule, Schedule) and type(self).__module__.startswith("localsgd."):
+            self._sync.core_for("schedule").schedule = schedule
+            vars(self).pop("schedule", None)
+        else:
+            vars(self)["schedule"] = schedule
 
     def record_samples(self, count: int) -> None:
         """Adds to the samples seen since the last round (``ModelAverager.record_samples``)."""

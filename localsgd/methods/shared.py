@@ -11,6 +11,7 @@ from localsgd.auto import kind_of
 from localsgd.checks import agreed, checked_count, checked_flag, checked_number, refuse_options
 from localsgd.comm import Codec, Communicator, codecs
 from localsgd.comm.contract import as_bytes
+from localsgd.comm.conversion import CommLike
 from localsgd.lr import Rate, apply_rate
 from localsgd.methods.front_door import FrontDoor, LocalOptimizer, nesterov
 from localsgd.outer import OuterOptimizer
@@ -27,7 +28,7 @@ class SharedOptions(TypedDict, total=False):
     """The options that ``SharedDiLoCo`` has in common with ``LocalSGD``."""
 
     buffers: Any
-    comm: Communicator | None
+    comm: CommLike | None
     rate: Rate | None
     # Only in localsgd.torch.
     model: Any

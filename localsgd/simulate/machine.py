@@ -19,6 +19,7 @@ import numpy as np
 from localsgd.checks import checked_count, parse_json, read_text
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.conversion import CommLike, workers_of
 from localsgd.comm.memory import available_bytes
 from localsgd.simulate.amounts import bits_a_second
 from localsgd.simulate.amounts import seconds as read_seconds
@@ -187,7 +188,7 @@ def _amount(read: dict[str, Any], key: str, with_unit: Callable[[str, str], floa
 
 
 def measure(
-    comm: Communicator,
+    comm: CommLike,
     *,
     largest_bytes: int = 64 << 20,
     report: Callable[[str], None] = lambda _: None,
@@ -206,6 +207,7 @@ def measure(
     Raises:
         ValueError: for a group of one, or if ``largest_bytes`` is too small.
     """
+    comm = workers_of(comm)
     if comm.size < 2:
         raise ValueError(f"there must be at least 2 workers to measure, got {comm.size}")
     if largest_bytes < 16 * _SMALLEST_BYTES:

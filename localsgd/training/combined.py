@@ -121,16 +121,31 @@ def as_one(optim: Any) -> InnerOptimizer:
     return made
 
 
+def has_plain_arrays(optim: object) -> bool:
+    """Whether it is an ``ArrayOptimizer``."""
+    if hasattr(optim, "arenas") or _is_of_torch(optim):
+        return False
+    return callable(getattr(optim, "step", None)) and hasattr(optim, "param_groups")
+
+
+def _is_of_torch(optim: object) -> bool:
+    return any(base.__module__.startswith("torch.optim") for base in type(optim).__mro__)
+
+
 def _why_no_optimizer(given: object) -> str:
     rule = "optim must be an optimizer of localsgd.optim"
     kind = type(given)
-    if any(base.__module__.startswith("torch.optim") for base in kind.__mro__):
+    if _is_of_torch(given):
         return f"{rule}, got torch's {kind.__name__}: import this class from localsgd.torch"
     if not hasattr(given, "step"):
         return f"{rule}, got {given!r}"
     members = [name for name in vars(InnerOptimizer) if not name.startswith("_")]
     missing = ", ".join(name for name in members if getattr(given, name, None) is None)
-    return f"{rule} or have the same members, got a {kind.__name__} without {missing}"
+    return (
+        f"{rule} or have the same members, got a {kind.__name__} without {missing}. For plain "
+        "arrays, PostLocalSGDOptimizer takes one optimizer with step() and "
+        'param_groups = [{"params": [w, b]}]'
+    )
 
 
 def optimizers_in(optim: Any) -> Sequence[Any]:

@@ -49,6 +49,18 @@ class InnerOptimizer(Protocol):
         """Loads groups and state, or raises and changes nothing."""
 
 
+class ArrayOptimizer(Protocol):
+    """An optimizer that the program has written for its own numpy arrays."""
+
+    @property
+    def param_groups(self) -> Sequence[Mapping[str, Any]]:
+        """As in torch: ``[{"params": [w, b], "lr": 0.1}]``."""
+
+    @property
+    def step(self) -> Callable[..., Any]:
+        """Takes one step, with any arguments."""
+
+
 @runtime_checkable
 class Averager(Protocol):
     """Averages after local steps: from ``localsgd.averagers`` or compatible with it."""
@@ -56,7 +68,7 @@ class Averager(Protocol):
     step: int
 
     def average_parameters(self, params: Any) -> object:
-        """Counts one local step; averages ``params``, a sequence of arenas, when due."""
+        """Counts one local step; averages ``params``, a list of arenas or arrays, when due."""
 
 
 @runtime_checkable

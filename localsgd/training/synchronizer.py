@@ -17,7 +17,7 @@ from localsgd.comm import NON_MEMBER, Workers
 from localsgd.dependents import ACTIVITY
 from localsgd.engine import Companion, ModelAverager
 from localsgd.lr import Rate, apply_rate
-from localsgd.training.parts import Correcting, Holder, InnerOptimizer, trained_by
+from localsgd.training.parts import Correcting, Holder, InnerOptimizer, Stateful, trained_by
 from localsgd.training.state import MeanState
 from localsgd.training.uneven import Kind, UnevenEnds
 
@@ -61,22 +61,48 @@ class Synchronizer:
 
     def prepare_step(self, *, skips: bool) -> bool:
         """Prepares for a local step; returns whether a rank of this worker skips it."""
-        arenas, averager, core = self.optim.arenas, self.averager, self.core
+        averager = self.averager
         self.check_open()
-        check_turns(self, {arena: arena for arena in arenas}, takes_means=self._takes_means)
-        if core is not None:
-            for others in later_uses(core, self, arenas):
-                if others != arenas and core.period != 1:
-                    raise ValueError(
-                        "each training must have its own averager, which counts its steps, got one "
-                        f"for two models: {averager!r}"
-                    )
+        self._check_sharing()
         self.begin()
         self.set_rate()
         comm = getattr(averager, "comm", None)
         if not isinstance(comm, Workers):
             return skips
         return any(comm.within(skips, label=f"step {averager.step + 1}"))
+
+    def _check_sharing(self) -> None:
+        """Raises ValueError if another training steps these parameters, or uses this averager."""
+        arenas = self.optim.arenas
+        check_turns(self, {arena: arena for arena in arenas}, takes_means=self._takes_means)
+        self._require_own_averager(arenas)
+
+    def _require_own_averager(self, model: object) -> None:
+        if self.core is None:
+            return
+        for other in later_uses(self.core, self, model):
+            if other != model and self.core.period != 1:
+                raise ValueError(
+                    "each training must have its own averager, which counts its steps, got one "
+                    f"for two models: {self.averager!r}"
+                )
+
+    def inner_state(self) -> dict[str, Any]:
+        """The inner optimizer's entries in the training's state dict."""
+        # A signal handler may call this during a step.
+        with self.unadjusted():
+            return {**self.optim.state_dict()}
+
+    @property
+    def inner_part(self) -> Stateful:
+        """The object that loads these entries."""
+        part: Stateful = self.optim
+        return part
+
+    @property
+    def saves_averager(self) -> bool:
+        """Whether the training's state dict has that of the averager."""
+        return isinstance(self.averager, Stateful)
 
     def check_open(self) -> None:
         if self.is_closed:
@@ -140,7 +166,10 @@ class Synchronizer:
         if steps:
             self.step_inner()
         else:
-            self.optim.zero_grad()
+            self._discard_gradients()
+
+    def _discard_gradients(self) -> None:
+        self.optim.zero_grad()
 
     def count_step(self) -> None:
         """Lets the averager count the step, and average if due."""
@@ -152,7 +181,6 @@ class Synchronizer:
             return
         core = self.core_for("survival")
         due, of_all = core.is_due() or not self.averager.begun, core.next_group() is core.comm
-        due |= core.warmup_check.is_due(core.step + 1)
         average = partial(self.averager.average_parameters, *self._arguments())
         self._after_round(self.hold(average, due=due))
         if of_all:
@@ -172,7 +200,8 @@ class Synchronizer:
     def mean(self) -> dict[Any, Any]:
         self.check_open()
         self.announce("mean")
-        return self.hold(partial(self.averager.mean_of, self.params))
+        mean: dict[Any, Any] = self.hold(partial(self.averager.mean_of, self.params))
+        return mean
 
     def restart(self) -> None:
         core = self.core_for("restart()")

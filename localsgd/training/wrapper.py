@@ -22,13 +22,14 @@ from localsgd.gradients import GradientStage, divide
 from localsgd.lr import Rate, begin_rate
 from localsgd.resizing import SavedStates
 from localsgd.training.attributes import Shared, counter
-from localsgd.training.combined import as_one, optimizers_in
+from localsgd.training.combined import as_one, has_plain_arrays, optimizers_in
 from localsgd.training.metrics import metrics_of
+from localsgd.training.own_optimizer import ArraySynchronizer, passing_arguments
 from localsgd.training.parts import (
+    ArrayOptimizer,
     Averager,
     Holder,
     InnerOptimizer,
-    Stateful,
     load_together,
     resized,
     trained_by,
@@ -42,6 +43,24 @@ if TYPE_CHECKING:
 
 class PostLocalSGDOptimizer:
     """Wraps an optimizer so that workers average their models when due.
+
+    It takes an optimizer of ``localsgd.optim``, or your own with ``step`` and ``param_groups``:
+
+    >>> import numpy as np
+    >>> from localsgd import PeriodicModelAverager, PostLocalSGDOptimizer
+    >>> class SGD:
+    ...     def __init__(self, params):
+    ...         self.param_groups = [{"params": params}]
+    ...
+    ...     def step(self, grads):
+    ...         for param, grad in zip(self.param_groups[0]["params"], grads):
+    ...             param -= 0.5 * grad
+    >>> w = np.zeros(2)
+    >>> optimizer = PostLocalSGDOptimizer(SGD([w]), PeriodicModelAverager(period=4))
+    >>> for _ in range(3):
+    ...     optimizer.step([w - 8.0])
+    >>> w, optimizer.state_dict()
+    (array([7., 7.]), {'step': 3})
 
     Attributes:
         optim: the inner optimizer.
@@ -64,7 +83,7 @@ class PostLocalSGDOptimizer:
 
     def __init__(
         self,
-        optim: InnerOptimizer | Sequence[InnerOptimizer],
+        optim: InnerOptimizer | Sequence[InnerOptimizer] | ArrayOptimizer,
         averager: Averager,
         *,
         gradients: GradientStage | None = None,
@@ -93,26 +112,33 @@ class PostLocalSGDOptimizer:
                 other workers than the averager's.
             MismatchError: on every rank, if options differ or those of another rank are invalid.
         """
-        optim = as_one(optim)
+        is_plain = has_plain_arrays(optim)
+        if is_plain and gradients is not None:
+            raise TypeError(
+                "gradients= needs an optimizer of localsgd.optim, got a "
+                f"{type(optim).__name__}: call localsgd.average_parameters(gradients, "
+                "averager.comm) before each step of the warm-up"
+            )
+        inner: Any = optim if is_plain else as_one(optim)
         if not isinstance(averager, Averager):
             raise TypeError(
                 f"averager must have step and average_parameters(params), got {averager!r}"
             )
-        self._sync = sync = Synchronizer(optim, averager)
+        self._sync = sync = (ArraySynchronizer if is_plain else Synchronizer)(inner, averager)
         self.gradients, self.buffers, self.rate = gradients, buffers, rate
         has_options = any(option is not None for option in (gradients, buffers, rate))
         if has_options or state != "local" or sync.core is not None:
             core = sync.core_for("options")
             if gradients is not None:
                 core.warmup_check.is_needed = False
-            *others, last = optimizers_in(optim)
+            *others, last = optimizers_in(inner)
             along = [
                 it for each in others for it in companions(core, each, state, None, None, None)
             ]
             self.along = along + companions(core, last, state, gradients, buffers, rate)
             core.check_companions(self.along)
             if rate is not None:
-                begin_rate(optim.param_groups)
+                begin_rate(inner.param_groups)
             if core.comes:
                 sync.begin()
 
@@ -156,12 +182,14 @@ class PostLocalSGDOptimizer:
         """The inner optimizer's state, the same object."""
         return self.optim.state
 
+    @passing_arguments
     def step(
         self, closure: Callable[[], float] | None = None, *, micro_batches: int = 1
     ) -> float | None:
         """Takes one local step, and averages gradients before it and parameters after it if due.
 
-        Collective if something is averaged. Afterwards the gradients are zero.
+        Collective if something is averaged. Afterwards the gradients are zero. With your own
+        optimizer of plain arrays, it takes the arguments of that ``step`` and returns its result.
 
         Args:
             closure: computes the loss and the gradients first.
@@ -291,11 +319,12 @@ class PostLocalSGDOptimizer:
     def state_dict(self) -> dict[str, Any]:
         """The inner optimizer's state dict with the entries ``"step"``, ``"averager"`` and
         ``"buffers"``, if there are buffers and the averager has a ``state_dict``.
+
+        With your own optimizer of plain arrays, ``"averager"`` is left out if the step suffices to
+        resume. Its entries with these three names are saved as ``"optimizer.step"`` and so on.
         """
-        # A signal handler may call this during a step.
-        with self._sync.unadjusted():
-            state = {**self.optim.state_dict(), "step": self.averager.step}
-        if isinstance(self.averager, Stateful):
+        state = {**self._sync.inner_state(), "step": self.averager.step}
+        if self._sync.saves_averager:
             state["averager"] = self.averager.state_dict()
         if self.buffers is not None:
             state["buffers"] = self.buffers.state_dict()
@@ -325,7 +354,7 @@ class PostLocalSGDOptimizer:
         comm = NON_MEMBER if core is None else core.comm
         hold = partial(self._sync.hold, due=comm is not NON_MEMBER)
         state = from_npz(state_dict, keeps_arrays=True)
-        load_together(comm, state, self.averager, {"": self.optim, **buffers}, hold)
+        load_together(comm, state, self.averager, {"": self._sync.inner_part, **buffers}, hold)
 
     def __repr__(self) -> str:
         return (

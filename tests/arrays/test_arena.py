@@ -153,24 +153,16 @@ def test_ranks_must_start_in_the_same_way() -> None:
         assert "start='broadcast' on rank 0; start='check' on rank 1" in str(outcome)
 
 
-def read_only() -> np.ndarray:
-    array = np.zeros(3)
-    array.flags.writeable = False
-    return array
-
-
 SHARED = np.zeros(6)
 INVALID: list[tuple[Any, type[Exception], str]] = [
-    ([np.zeros(3)], TypeError, "params must be a mapping of names to arrays, got a list"),
     ({}, ValueError, "params must hold at least one parameter, got none"),
-    ({1: np.zeros(3)}, TypeError, "parameter names must be strings, got 1"),
+    ({1: np.zeros(3), "1": np.zeros(3)}, ValueError, "distinct names, got '1' twice"),
     ({"w": [1.0, 2.0]}, TypeError, "parameter 'w' must be a plain numpy array, got a list"),
     ({"w": np.float64(3)}, TypeError, "parameter 'w' must be a plain numpy array, got a float64"),
     ({"w": np.ma.zeros(3)}, TypeError, "parameter 'w' must be a plain numpy array"),
     ({"w": np.zeros(3, int)}, TypeError, "parameter 'w' must be one of float16, bfloat16, float32"),
     ({"w": np.zeros(3, complex)}, TypeError, "parameter 'w' must be one of"),
     ({"w": np.zeros(3, ">f4")}, TypeError, "parameter 'w' must be one of .* got >f4"),
-    ({"v": np.zeros(3), "w": read_only()}, ValueError, "'w' must be writeable, got a read-only"),
     (
         {"v": np.zeros(3), "w": np.zeros(3, np.float32)},
         ValueError,
@@ -182,11 +174,6 @@ INVALID: list[tuple[Any, type[Exception], str]] = [
         "parameters must not overlap in memory, got 'v' and 'w'",
     ),
     ({"v": SHARED, "w": SHARED}, ValueError, "must not overlap in memory, got 'v' and 'w'"),
-    (
-        {"w": np.lib.stride_tricks.as_strided(SHARED, (3, 6), (0, 8), writeable=True)},
-        ValueError,
-        "'w' must not overlap itself",
-    ),
 ]
 
 

@@ -79,7 +79,8 @@ def test_one_average_by_no_member_changes_nothing() -> None:
     [
         ([np.zeros(2, int)], TypeError, "must be one of float16"),
         ([], ValueError, "at least one"),
-        (3.0, TypeError, "params must be arenas or numpy arrays, got 3.0"),
+        (3.0, TypeError, "got a float: a number cannot change in place"),
+        (np.lib.stride_tricks.as_strided(np.zeros(1), (2,), (0,)), ValueError, "overlap itself"),
         ([[1.0]], TypeError, "must be a plain numpy array, got a list"),
     ],
 )

@@ -46,12 +46,12 @@ WRONG: dict[str, tuple[Call, type[Exception], str]] = {
         "buffer must be a numpy array, got list",
     ),
     "matrix": (
-        lambda comm: comm.allreduce(np.ones((2, 2)), "sum"),
+        lambda comm: comm.reduce_scatter(np.ones((2, 2)), "sum"),
         ValueError,
         r"buffer must be one-dimensional and contiguous, got shape \(2, 2\)",
     ),
     "strided": (
-        lambda comm: comm.allreduce(buffer()[::2], "sum"),
+        lambda comm: comm.reduce_scatter(buffer()[::2], "sum"),
         ValueError,
         "buffer must be one-dimensional and contiguous",
     ),

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import numpy as np
 import pytest
 
@@ -50,32 +48,13 @@ def test_views_of_one_buffer_are_buffers_of_their_own(workers: Workers) -> None:
     workers.run(body)
 
 
-def read_only(buffer: np.ndarray) -> None:
-    buffer.flags.writeable = False
-
-
-def in_two_rows(buffer: np.ndarray) -> None:
-    buffer.shape = (2, 4)
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize(
-    ("change", "message"),
-    [
-        (read_only, "buffer must be writeable"),
-        (in_two_rows, "buffer must be one-dimensional"),
-    ],
-    ids=["read-only", "reshaped"],
-)
-def test_a_buffer_that_has_changed_is_looked_at_again(
-    workers: Workers, change: Callable[[np.ndarray], None], message: str
-) -> None:
+def test_a_buffer_that_has_changed_is_looked_at_again(workers: Workers) -> None:
     def body(comm: Communicator) -> None:
         buffer = np.ones(8, np.float32)
         for _ in range(3):
             comm.allreduce(buffer, "mean")
-        change(buffer)
-        with pytest.raises((ValueError, MismatchError), match=message):
+        buffer.flags.writeable = False
+        with pytest.raises((ValueError, MismatchError), match="buffer must be writeable"):
             comm.allreduce(buffer, "mean")
 
     workers.run(body)

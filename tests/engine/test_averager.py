@@ -173,11 +173,10 @@ def test_a_schedule_must_have_due() -> None:
         ModelAverager(8, solo())  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("params", [np.zeros(3), {"w": np.zeros(3)}, [np.zeros(3)], "w", None])
-def test_parameters_must_be_arenas(params: Any) -> None:
+def test_parameters_must_be_arenas_or_arrays() -> None:
     averager = ModelAverager(every(1), solo())
-    with pytest.raises(TypeError, match="params must be an Arena or a sequence of Arenas"):
-        averager.average_parameters(params)
+    with pytest.raises(TypeError, match="must be a plain numpy array, got a str"):
+        averager.average_parameters("w")
     with pytest.raises(ValueError, match="at least one Arena"):
         averager.average_parameters([])
     assert averager.step == 0

@@ -15,6 +15,7 @@ from localsgd import (
     Checkpoints,
     Communicator,
     Guard,
+    HierarchicalModelAverager,
     LocalSGD,
     ModelAverager,
     Schedule,
@@ -158,3 +159,16 @@ def test_a_schedule_can_be_copied_for_another_thread_before_its_first_step() -> 
     averager = ModelAverager(schedule, solo())
     assert deepcopy(averager).step == 0
     assert run_threads(2, lambda comm: ModelAverager(deepcopy(schedule), comm).step) == [0, 0]
+
+
+@pytest.mark.main
+def test_the_advice_for_another_period_works():
+    training = LocalSGD(optim.SGD(Arena(np.zeros(2)), lr=0.1), period=16)
+    training.schedule = "the program's own attribute"
+    assert training.period == 16
+    training.schedule = every(2)
+    for _ in range(16):
+        training.step()
+    assert training.rounds == 8
+    with pytest.raises(AttributeError, match="continue with a new averager"):
+        HierarchicalModelAverager({4: "world"}).period = 2

@@ -6,6 +6,7 @@ run once today's pages and examples have others.
 
 from __future__ import annotations
 
+import doctest
 import re
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+CORE_CLASSES = ["PeriodicModelAverager", "HierarchicalModelAverager", "PostLocalSGDOptimizer"]
 
 
 def blocks(page: Path, language: str) -> list[str]:
@@ -76,3 +78,10 @@ def needs_torch(page: Path) -> bool:
         re.search(r"^(import|from) (torch|localsgd\.torch)\b", program(page), re.MULTILINE)
         is not None
     )
+
+
+def require_examples_hold(documented: type) -> None:
+    """Runs the examples in the docstring of a class, which must have some."""
+    test = doctest.DocTestParser().get_doctest(documented.__doc__, {}, documented.__name__, None, 0)
+    failed, attempted = doctest.DocTestRunner(verbose=False).run(test)
+    assert attempted and not failed

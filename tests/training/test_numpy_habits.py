@@ -12,6 +12,7 @@ from localsgd import (
     Checkpoints,
     HierarchicalModelAverager,
     MismatchError,
+    OverlappedAverager,
     PeriodicModelAverager,
     PostLocalSGDOptimizer,
     every,
@@ -102,13 +103,13 @@ def test_a_job_resumes_at_its_step_with_other_levels(tmp_path):
 
 
 def test_errors_name_what_is_missing(params):
-    members = "param_groups state step zero_grad add_param_group state_dict load_state_dict"
+    members = "state step zero_grad add_param_group state_dict load_state_dict"
     own = type("Own", (), dict.fromkeys(members.split(), print))()
     averager = PeriodicModelAverager(4, comm=params.comm)
-    with pytest.raises(TypeError, match=r"got a Own without arenas$"):
+    with pytest.raises(TypeError, match=r"got a Own without arenas, param_groups\. "):
         PostLocalSGDOptimizer(own, averager)
-    with pytest.raises(TypeError, match=r"localsgd\.average_parameters") as error:
-        averager.average_parameters([np.ones(900)] * 50)
+    with pytest.raises(TypeError, match="which takes plain arrays") as error:
+        OverlappedAverager(4, 1, comm=params.comm).average_parameters([np.ones(900)] * 50)
     assert len(str(error.value)) < 400
 
 

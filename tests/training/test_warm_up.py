@@ -28,7 +28,7 @@ def train(comm, *, by_hand=0, has_stage=False, is_uneven=False):
     averager = PeriodicModelAverager(4, WARMUP)
     training = PostLocalSGDOptimizer(optim.SGD(params, lr=0.5), averager, gradients=stage)
     with training.uneven() if is_uneven else nullcontext():
-        for step in range(1 if is_uneven and comm.rank else WARMUP):
+        for step in range(1 if is_uneven and comm.rank else WARMUP + 1):
             params.grad["w"] += params["w"] - 2 * comm.rank
             if step < by_hand:
                 average_parameters(params.grad)
@@ -51,13 +51,41 @@ def test_one_warning_gives_the_line_that_averages_gradients(options):
 
 @pytest.mark.parametrize("options", [{"by_hand": WARMUP}, {"has_stage": True}])
 def test_averaged_gradients_give_synchronous_sgd_without_a_warning(options):
-    assert outcome(train, **options) == ([1 - 0.5**WARMUP] * 2, [])
+    assert outcome(train, **options) == ([1 - 0.5 ** (WARMUP + 1)] * 2, [])
 
 
 def test_an_averager_without_an_optimizer_warns_too():
     def work(comm):
-        params = Arena({"w": np.zeros(1)})
-        params.flat += comm.rank
-        HierarchicalModelAverager({2: 2}, WARMUP).average_parameters(params)
+        averager = HierarchicalModelAverager({2: 1, 4: 2}, WARMUP)
+        for _ in range(20):
+            averager.average_parameters(np.full(1, float(comm.rank)))
 
     assert len(outcome(work)[1]) == 1
+
+
+def test_the_first_rank_can_warm_up_alone():
+    def work(comm):
+        params = Arena({"w": np.zeros(1)})
+        averager = PeriodicModelAverager(4, WARMUP)
+        for _ in range(0 if comm.rank else WARMUP):
+            params.flat += 1
+            averager.average_parameters(params)
+        comm.broadcast(params.flat, 0)
+        averager.step = WARMUP
+        params.flat += comm.rank
+        averager.average_parameters(params)
+        return params.flat.item()
+
+    assert outcome(work) == ([7.5, 7.5], [])
+
+
+def test_equal_workers_get_no_warning_within_uneven():
+    def work(comm):
+        params = Arena({"w": np.zeros(1)})
+        training = PostLocalSGDOptimizer(optim.SGD(params, lr=1), PeriodicModelAverager(4, WARMUP))
+        with training.uneven():
+            for _ in range(WARMUP + 1):
+                params.grad.flat += 1
+                training.step()
+
+    assert outcome(work)[1] == []

@@ -24,6 +24,7 @@ from localsgd.torch.arrays.forms import (
     place_of,
     remember,
 )
+from localsgd.torch.arrays.kept_states import warning_of_kept_states
 from localsgd.torch.arrays.sharded import check_tensor
 from localsgd.torch.arrays.shards import (
     find_managed,
@@ -209,7 +210,9 @@ def placed(
     )
     if alike and choice.known is not None:
         return choice.known
-    give_places(choice.tied, comm, move_all=not alike)
+    new = [tensors[0] for tensors in choice.tied.values() if place_of(tensors[0]) is None]
+    with warning_of_kept_states(new):
+        give_places(choice.tied, comm, move_all=not alike)
     return Placed({name: same[0] for name, same in choice.tied.items()})
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch.distributed as dist
 from torch.distributed.algorithms.model_averaging import averagers, hierarchical_model_averager
@@ -22,12 +23,23 @@ from localsgd.torch.averagers.selecting import Params
 from localsgd.torch.comm import ProcessGroup, communicator, either
 from localsgd.torch.comm.communicators import as_torch_world
 
+# This rank's group for each division of the ranks. torch keeps a group's threads and sockets until
+# it is destroyed, so all hierarchies share these.
+_TORCH_GROUPS: WeakValueDictionary[object, dist.ProcessGroup] = WeakValueDictionary()
+
 
 @averagers.PeriodicModelAverager.register
 class PeriodicModelAverager(CoreAverager):
     """Averages the parameters every ``period`` steps after a warm-up.
 
     Rounds follow steps w+1, w+1+p, w+1+2p, …, with w the warm-up steps and p the period.
+
+    >>> import torch
+    >>> from localsgd.torch import PeriodicModelAverager
+    >>> model = torch.nn.Linear(2, 1)
+    >>> averager = PeriodicModelAverager(period=4)
+    >>> [step for step in range(1, 10) if averager.average_parameters(model.parameters())]
+    [1, 5, 9]
 
     Attributes:
         period: steps per round; may be set.
@@ -90,6 +102,15 @@ class HierarchicalModelAverager(CoreAverager):
 
     Among the levels whose period divides the step, the one with the largest group averages. As in
     torch, steps count from 0, and nothing is averaged during the warm-up.
+
+    Here the workers of each host average every 2 steps, and all workers every 8:
+
+    >>> import torch
+    >>> from localsgd.torch import HierarchicalModelAverager
+    >>> model = torch.nn.Linear(2, 1)
+    >>> averager = HierarchicalModelAverager({2: "host", 8: "world"})
+    >>> [step for step in range(1, 10) if averager.average_parameters(model.parameters())]
+    [1, 3, 5, 7, 9]
     """
 
     # The groups that the program sees and may change, and those that rounds have followed so far.
@@ -140,10 +161,7 @@ class HierarchicalModelAverager(CoreAverager):
             blocks: Sequence[Sequence[int]] = self.comm.topology.hosts
             if isinstance(size, int):
                 blocks = [range(first, first + size) for first in range(0, self.comm.size, size)]
-            for ranks in blocks:
-                group = dist.new_group([*ranks])
-                if self.comm.rank in ranks:
-                    self._groups[period] = group
+            self._groups[period] = _torch_group(self.comm, blocks)
         self._followed = dict(self._groups)
 
     @property
@@ -195,3 +213,15 @@ class HierarchicalModelAverager(CoreAverager):
         averager = self.averager
         assert isinstance(averager, core.HierarchicalModelAverager)
         return averager
+
+
+def _torch_group(comm: Communicator, blocks: Sequence[Sequence[int]]) -> dist.ProcessGroup:
+    """The group of torch for the block that has this rank. Collective."""
+    key = tuple(map(tuple, blocks))
+    exists = _TORCH_GROUPS.get(key) in dist.distributed_c10d._world.pg_map
+    if not all(comm.collect(exists, label="the groups of a hierarchy")):
+        for ranks in blocks:
+            group = dist.new_group([*ranks])
+            if comm.rank in ranks:
+                _TORCH_GROUPS[key] = group
+    return _TORCH_GROUPS[key]

@@ -1,6 +1,7 @@
 """Converts the ``process_group`` argument of ``localsgd.torch`` to a communicator.
 
-It can be None for all workers, a communicator of localsgd, or a group of torch.distributed.
+It can be None for all workers, a communicator of localsgd or mpi4py, or a group of
+torch.distributed.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import torch.distributed as dist
 from localsgd import comm as communication
 from localsgd.checks import workers_of
 from localsgd.comm import NON_MEMBER, Communicator
+from localsgd.comm.conversion import CommLike, is_mpi_comm
 from localsgd.comm.cores import share_cores
 from localsgd.comm.group import Group
 from localsgd.comm.nonmember import NonMember
@@ -23,7 +25,7 @@ from localsgd.comm.waiting import Patience, end_copy_early, launcher, mark_copy,
 from localsgd.torch.comm.ending import wait_for_gloo
 from localsgd.torch.comm.own_backend import OwnGroup
 
-ProcessGroup: TypeAlias = "Communicator | dist.ProcessGroup | int | None"
+ProcessGroup: TypeAlias = "CommLike | dist.ProcessGroup | int | None"
 
 # A destroyed group stays here until the next one connects, so that rounds and checkpoints in the
 # background can finish after ``destroy_process_group``.
@@ -78,7 +80,7 @@ def communicator(process_group: ProcessGroup) -> Communicator:
         TypeError: for anything else.
         RuntimeError: for a group of the process from which this one was forked.
     """
-    if not has_this_rank(process_group):
+    if not is_mpi_comm(process_group) and not has_this_rank(process_group):
         return NON_MEMBER
     if isinstance(process_group, dist.ProcessGroup):
         return connect_group(process_group)
@@ -110,6 +112,8 @@ def has_this_rank(process_group: ProcessGroup) -> bool:
     """
     if process_group is None:
         return True
+    if is_mpi_comm(process_group):
+        return bool(process_group)
     if isinstance(process_group, int | NonMember):
         if process_group in (NON_MEMBER, dist.GroupMember.NON_GROUP_MEMBER):
             return False
@@ -118,7 +122,7 @@ def has_this_rank(process_group: ProcessGroup) -> bool:
     ):
         return True
     raise TypeError(
-        "process_group must be None, a communicator of localsgd, or a group of "
+        "process_group must be None, a communicator of localsgd or mpi4py, or a group of "
         f"torch.distributed, got {process_group!r}"
     )
 

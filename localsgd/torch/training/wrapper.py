@@ -41,6 +41,17 @@ _RECORDED_TOO_LATE = (
 class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     """Steps an optimizer, then lets an averager count the step and average when due.
 
+    >>> import torch
+    >>> from localsgd.torch import PeriodicModelAverager, PostLocalSGDOptimizer
+    >>> w = torch.nn.Parameter(torch.zeros(2))
+    >>> optimizer = PostLocalSGDOptimizer(torch.optim.SGD([w], lr=0.25), PeriodicModelAverager(4))
+    >>> for _ in range(3):
+    ...     optimizer.zero_grad()
+    ...     (w - 8).square().sum().backward()
+    ...     optimizer.step()
+    >>> w.tolist(), optimizer.state_dict()["step"]
+    ([7.0, 7.0], 3)
+
     Attributes:
         optim: the inner optimizer.
         averager: the averager, which also counts the steps.

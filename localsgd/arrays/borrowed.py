@@ -1,0 +1,87 @@
+"""``BorrowedArena``: a program's own arrays, which look like an arena during one call."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from localsgd.arrays.arena import Arena, FlatArrays
+from localsgd.arrays.layout import Layout
+from localsgd.checks import digest_of
+from localsgd.comm.chain import chained
+from localsgd.comm.contract import Array, Communicator
+
+
+class BorrowedArena(Arena):
+    """An arena whose values are in separate arrays, which may be new in each call.
+
+    On one host, they are averaged where they are. Whatever needs the flat buffer gets a copy, which
+    is written back after the call. That buffer takes no memory until it is first used.
+    """
+
+    def __init__(self, layout: Layout, comm: Communicator) -> None:
+        """Not collective."""
+        FlatArrays.__init__(self, layout, np.zeros(layout.count, layout.dtype))
+        self._comm = self.owners = comm
+        self._grad = None
+        self.trainers = {}
+        self._arrays: dict[str, Array] = {}
+        self._is_copied = False
+        self._has_sections = False
+
+    @contextmanager
+    def borrowing(self, arrays: Mapping[str, Array]) -> Iterator[None]:
+        """A block in which this arena stands for the arrays with its names."""
+        self._arrays = {name: arrays[name] for name in self.names}
+        self._is_copied = False
+        try:
+            if self._has_sections:
+                self._copy_in()
+            yield
+        finally:
+            if self._is_copied:
+                for name, array in self._arrays.items():
+                    array[...] = self._views[name]
+            self._arrays = {}
+
+    def _copy_in(self) -> None:
+        if not self._is_copied:
+            for name, array in self._arrays.items():
+                self._views[name][...] = array
+            self._is_copied = True
+
+    def __getitem__(self, name: str) -> Array:
+        self._copy_in()
+        return self._views[name]
+
+    @property
+    def flat(self) -> Array:
+        self._copy_in()
+        return self._flat
+
+    @flat.setter
+    def flat(self, values: ArrayLike) -> None:
+        self.flat[...] = values
+
+    def digest(self) -> str:
+        arrays = self._views if self._is_copied else self._arrays
+        return sha256("".join(map(digest_of, arrays.values())).encode()).hexdigest()
+
+    def section(self, names: Sequence[str]) -> Arena:
+        # A section uses the flat buffer without asking for it.
+        self._has_sections = True
+        return super().section(names)
+
+    def average(self, group: Communicator, **options: Any) -> None:
+        """Sets the values to their mean, with the options of ``allreduce``. Collective."""
+        # Between hosts, a chain costs a latency for each window. An update would get other blocks.
+        if self._is_copied or len(group.topology.hosts) > 1 or options["update"] is not None:
+            group.allreduce(self.flat, "mean", **options)
+            return
+        with chained(list(self._arrays.values())) as chain:
+            group.allreduce(chain, "mean", **options)

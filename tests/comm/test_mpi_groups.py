@@ -1,0 +1,90 @@
+"""Jobs that pass their own communicators of mpi4py start and end properly under plain mpirun."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from integration.on_hosts import interpreter
+from localsgd.cli.launcher import AS_ROOT, PLACEMENT
+from support.watchdog import run_program
+
+LIBRARIES = ["openmpi", "mpich"]
+
+
+def mpirun(tmp_path, library, ranks, program, **variables):
+    python = Path(interpreter(library))
+    (tmp_path / "job.py").write_text(program)
+    command = [python.with_name("mpiexec"), "-n", ranks, python, "job.py"]
+    return run_program(command, cwd=tmp_path, env=os.environ | AS_ROOT | PLACEMENT | variables)
+
+
+WITH_MASTER = """
+import sys
+import numpy as np
+from mpi4py import MPI
+
+rank = MPI.COMM_WORLD.rank
+workers = MPI.COMM_WORLD.Split(0 if rank else MPI.UNDEFINED)
+w = np.full(1, float(rank))
+if rank:
+    from localsgd import PeriodicModelAverager
+
+    averager = PeriodicModelAverager(4, comm=workers)
+    averager.average_parameters(w)
+    {after_training}
+results = MPI.COMM_WORLD.gather(w.item())
+if rank == 0:
+    print(results, "localsgd" in sys.modules)
+{at_the_end}
+"""
+
+
+@pytest.mark.parametrize(
+    ("library", "after_training", "at_the_end"),
+    [
+        pytest.param("openmpi", "", "", marks=pytest.mark.main),
+        ("mpich", "", "MPI.Finalize()"),
+        ("openmpi", "workers.Free()", "MPI.Finalize()"),
+        ("mpich", "rank == 1 and workers.Free()", ""),
+    ],
+)
+def test_a_master_need_not_import_localsgd(tmp_path, library, after_training, at_the_end):
+    program = WITH_MASTER.format(after_training=after_training, at_the_end=at_the_end)
+    ended = mpirun(tmp_path, library, 3, program, LOCALSGD_HOSTS="2+1")
+    assert ended.returncode == 0 and "Traceback" not in ended.stderr, ended.stderr
+    assert "[0.0, 1.5, 1.5] False" in ended.stdout
+
+
+@pytest.mark.faults
+@pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.parametrize("failure", ["assert rank == 1", "sys.exit(3)"])
+def test_failed_workers_end_the_master_that_waits_for_them(tmp_path, library, failure):
+    program = WITH_MASTER.format(after_training=failure, at_the_end="")
+    ended = mpirun(tmp_path, library, 3, program)
+    assert ended.returncode != 0 and "False" not in ended.stdout
+
+
+SHORT_LIVED = """
+import os
+import numpy as np
+from mpi4py import MPI
+from localsgd import HierarchicalModelAverager
+
+for _ in range(3000):
+    comm = MPI.COMM_WORLD.Dup()
+    w = np.full(1, 2.0 * comm.rank)
+    HierarchicalModelAverager({2: 1, 4: 2}, comm=comm).average_parameters(w)
+    assert w == 1
+    comm.Free()
+assert len(os.listdir("/proc/self/fd")) < 200
+assert open("/proc/self/maps").read().count("memfd:") < 1000
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.parametrize("hosts", ["2", "1+1"])
+def test_3000_communicators_leave_nothing_behind(tmp_path, library, hosts):
+    ended = mpirun(tmp_path, library, 2, SHORT_LIVED, LOCALSGD_HOSTS=hosts)
+    assert ended.returncode == 0, ended.stderr
