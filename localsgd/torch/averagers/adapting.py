@@ -10,10 +10,11 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from copy import deepcopy
+from copy import copy, deepcopy
 from functools import partial
 from typing import Any, Protocol
 
+import torch.distributed as dist
 from torch import Tensor
 from torch.autograd import profiler
 from torch.distributed.algorithms.model_averaging import averagers as of_torch
@@ -48,6 +49,7 @@ from localsgd.torch.averagers.selecting import Params, params_in, tensors_in, tr
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
 from localsgd.torch.comm.communicators import as_torch_world
 from localsgd.torch.device import host_access, may_link, to_device
+from localsgd.training import counter
 
 # Averagers whose rounds only replace the parameters by their mean.
 _MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
@@ -72,6 +74,20 @@ class ModelAverager(ABC):
             process_group = as_torch_world(comm) or comm
         self.process_group = process_group
         self.step = 0
+
+    @counter
+    def comm(self) -> Communicator:
+        """The workers as a communicator; the first use of a group is collective."""
+        is_default = self.process_group is dist.group.WORLD
+        return communicator(None if is_default else self.process_group)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> ModelAverager:
+        """A copy for the same workers; a group of torch cannot be copied."""
+        group = getattr(self, "process_group", None)
+        memo[id(group)] = group
+        copied = memo[id(self)] = copy(self)
+        vars(copied).update(deepcopy(vars(copied), memo))
+        return copied
 
     @abstractmethod
     def average_parameters(self, params: Params) -> object:

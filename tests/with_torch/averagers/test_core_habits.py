@@ -1,0 +1,105 @@
+"""What programs bring to the averagers: kept state dicts, subclasses, communicators of mpi4py."""
+
+import sys
+import warnings
+from copy import deepcopy
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import localsgd.torch as lt
+from support.pages import CORE_CLASSES, require_examples_hold
+from support.torch_ranks import run_ranks
+from support.watchdog import run_program
+
+pytestmark = pytest.mark.main
+
+
+@pytest.mark.parametrize("name", CORE_CLASSES)
+def test_the_example_in_the_docstring_holds(name):
+    require_examples_hold(getattr(lt, name))
+
+
+def test_only_a_state_dict_that_followed_the_model_causes_a_warning():
+    def body(rank):
+        counts = {}
+        for use in ("kept", "copied", "assigned", "output"):
+            model = nn.Linear(2, 2)
+            kept = model.state_dict() if use == "kept" else deepcopy(model.state_dict())
+            if use == "assigned":
+                model.load_state_dict(kept, assign=True)
+            if use == "output":
+                kept = model(torch.ones(1, 2, requires_grad=True))
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                lt.AutoSGD(torch.optim.SGD(model.parameters(), 0.1), model=model, settings={})
+            counts[use] = sum("no longer follows training" in str(w.message) for w in caught)
+        return counts
+
+    assert run_ranks(2, body) == [{"kept": 1, "copied": 0, "assigned": 0, "output": 0}] * 2
+
+
+def test_a_subclass_of_the_base_class_has_a_communicator_and_can_be_copied():
+    class Own(lt.ModelAverager):
+        def average_parameters(self, params):
+            pass
+
+    def body(rank):
+        averager = Own()
+        averager.history = []
+        copied = deepcopy(averager)
+        assert copied.history is not averager.history
+        averager.comm = "the program's own attribute"
+        return copied.comm.collect(rank), copied.process_group is dist.group.WORLD
+
+    assert run_ranks(2, body) == [([0, 1], True)] * 2
+
+
+def test_hierarchies_share_their_groups_until_one_is_destroyed():
+    def body(rank):
+        def small_group():
+            return lt.HierarchicalModelAverager({2: 1, 4: 2}).period_process_group_dict[2]
+
+        first = small_group()
+        assert small_group() is first
+        dist.destroy_process_group(first)
+        return dist.get_process_group_ranks(small_group())
+
+    assert run_ranks(2, body) == [[0], [1]]
+
+
+WITH_MASTER = """
+from mpi4py import MPI
+
+rank = MPI.COMM_WORLD.rank
+workers = MPI.COMM_WORLD.Split(0 if rank else MPI.UNDEFINED)
+ends = []
+if rank:
+    import torch
+    import localsgd.torch as lt
+
+    for wrap in (
+        lambda sgd: lt.PostLocalSGDOptimizer(sgd, lt.PeriodicModelAverager(4, 0, workers)),
+        lambda sgd: lt.PostLocalSGDOptimizer(sgd, lt.HierarchicalModelAverager({4: 2}, 0, workers)),
+        lambda sgd: lt.LocalSGD(sgd, 1, model=model, comm=workers),
+        lambda sgd: lt.AutoSGD(sgd, model=model, comm=workers),
+        lambda sgd: lt.PostLocalSGDOptimizer(sgd, lt.PeriodicModelAverager(4, comm=MPI.COMM_NULL)),
+    ):
+        model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        optimizer = wrap(torch.optim.SGD(model.parameters(), 1.0))
+        model(torch.tensor([-1.0 * rank])).backward()
+        optimizer.step()
+        ends.append(model.weight.item())
+    workers.Free()
+assert MPI.COMM_WORLD.allgather(ends) == [[], [1.5] * 4 + [1], [1.5] * 4 + [2]]
+"""
+
+
+@pytest.mark.long
+def test_workers_train_on_a_communicator_of_mpi4py(tmp_path):
+    (tmp_path / "job.py").write_text(WITH_MASTER)
+    ended = run_program([sys.executable, "-m", "localsgd.cli", "run", "-n", 3, tmp_path / "job.py"])
+    assert ended.returncode == 0, ended.stderr
