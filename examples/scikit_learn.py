@@ -1,4 +1,4 @@
-"""Average a model of scikit-learn, which replaces its arrays, by copying in both directions.
+"""Average a model of scikit-learn, which replaces its arrays in every step.
 
 Run it with ``localsgd run -n 4 examples/scikit_learn.py``.
 """
@@ -6,7 +6,7 @@ Run it with ``localsgd run -n 4 examples/scikit_learn.py``.
 import numpy as np
 from sklearn.linear_model import SGDRegressor
 
-from localsgd import Arena, ModelAverager, every, world
+from localsgd import ModelAverager, every, world
 
 everyone = world()
 data = np.random.default_rng(everyone.rank)
@@ -18,23 +18,9 @@ def batch():
 
 
 model = SGDRegressor(penalty=None, learning_rate="constant", eta0=0.05, shuffle=False)
-model.partial_fit(*batch())  # creates the arrays
-params = Arena({"coef_": model.coef_, "intercept_": model.intercept_}, grad=False)
 averager = ModelAverager(every(4))
-averager.begin(params)
-
-
-def copy_to_model():
-    for name, values in params.items():
-        setattr(model, name, values.copy())
-
-
-for _ in range(42):
-    copy_to_model()
+for _ in range(43):
     model.partial_fit(*batch())
-    for name in params:
-        params[name] = getattr(model, name)  # copies into the arena
-    averager.average_parameters(params)
-averager.flush(params)
-copy_to_model()
+    averager.average_parameters([model.coef_, model.intercept_])
+averager.flush([model.coef_, model.intercept_])
 assert np.allclose(model.predict([[1.0, 1.0, 1.0]]), 10.0, atol=0.01)

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 import localsgd
+from localsgd.cli.launcher import AS_ROOT, PLACEMENT
 from localsgd.cli.new_program import PROGRAM, TORCH_PROGRAM
 from support.pages import ROOT, blocks, commands
 from support.watchdog import run_program
@@ -47,14 +48,24 @@ def saved_in(folder: Path) -> list[str]:
 
 
 def test_pages_and_example_show_the_programs_that_localsgd_new_writes() -> None:
-    assert blocks(PAGE, "python")[0] == PROGRAM
+    assert PROGRAM in blocks(PAGE, "python")
     assert (ROOT / "examples/minimal_torch.py").read_text() == TORCH_PROGRAM
+
+
+def test_the_ported_program_learns_one_model_under_mpirun(tmp_path: Path) -> None:
+    check = "assert comm.allgather(w1.tobytes()) == [w1.tobytes()] * 2 and averager.rounds == 64\n"
+    (tmp_path / "digits.py").write_text(blocks(PAGE, "python")[0] + check)
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    variables = {**os.environ, **AS_ROOT, **PLACEMENT, "PATH": path}
+    ended = run_program(shlex.split(commands(PAGE)[0]), cwd=tmp_path, env=variables)
+    assert ended.returncode == 0, ended.stderr
+    assert float(re.search(r"accuracy: (\d\.\d\d)", ended.stdout)[1]) > 0.85
 
 
 @pytest.mark.long
 def test_the_commands_do_what_the_page_says(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PROGRAM)
-    on_four = commands(PAGE)[0]
+    on_four = commands(PAGE)[1]
     (printed,) = blocks(PAGE, "text")
     assert run(on_four, tmp_path) == printed
     for line in commands(ROOT / "docs/planning.md"):
