@@ -29,8 +29,15 @@ PUBLIC = {
     "localsgd.sites": ["Bucket", "Folder", "Store", "open_store"],
     "localsgd.tuning": ["Setting", "Costs", "Trainee", "choose", "still_suits", "with_momentum"],
 }
-# What most programs need; the reference begins with it.
-COMMON = {
+# The reference begins with these two tables.
+CORE = {
+    "localsgd.PeriodicModelAverager": "averages the workers' parameters every N steps",
+    "localsgd.HierarchicalModelAverager": "averages often in small groups, rarely in large ones",
+    "localsgd.PostLocalSGDOptimizer": "steps an optimizer and an averager, and saves both",
+    "localsgd.world": "the workers: rank, size and collectives",
+    "localsgd.Arena": "numpy parameters in shared memory",
+}
+LAYERS = {
     "localsgd.torch.AutoSGD": "wraps an optimizer, and chooses how to synchronize",
     "localsgd.tuning.Setting": "the keys of `AutoSGD`'s `settings`",
     "localsgd.torch.DiLoCo": "fixed settings, for periods of hundreds of steps",
@@ -41,8 +48,6 @@ COMMON = {
     "localsgd.torch.Checkpoints": "saves and resumes a job",
     "localsgd.every": "a schedule, as for checkpoints",
     "localsgd.torch.local_device": "this worker's GPU",
-    "localsgd.torch.world": "the workers: rank, size and collectives",
-    "localsgd.Arena": "the parameters of a numpy program",
 }
 FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 
@@ -130,14 +135,12 @@ def reference_page(module: str, described: Collection[str]) -> str:
     """
     page = [f"# {titled(module)}", documentation(module)]
     if module == FIRST:
-        rows = (
-            f"| [`{name.rpartition('.')[2]}`]({name.rpartition('.')[0]}.md#{name}) | {purpose} |"
-            for name, purpose in COMMON.items()
-        )
         page += [
-            "## What most programs need",
+            "## The core",
             "A PyTorch program imports from `localsgd.torch`, a numpy program from `localsgd`.",
-            "\n".join(["| name | purpose |", "|---|---|", *rows]),
+            table_of(CORE),
+            "## Layers on the core",
+            table_of(LAYERS),
         ]
     if module in CUT:
         for package, names in taken(module).items():
@@ -159,6 +162,15 @@ def reference_page(module: str, described: Collection[str]) -> str:
     rest = [name for name in listed if name not in places]
     page += shown(module, rest, level=2) if listed else [f"::: {module}"]
     return "\n\n".join(page) + "\n"
+
+
+def table_of(purposes: dict[str, str]) -> str:
+    """Links to these names, each with its purpose."""
+    rows = (
+        f"| [`{name.rpartition('.')[2]}`]({name.rpartition('.')[0]}.md#{name}) | {purpose} |"
+        for name, purpose in purposes.items()
+    )
+    return "\n".join(["| name | purpose |", "|---|---|", *rows])
 
 
 def titled(module: str) -> str:

@@ -5,6 +5,7 @@ it takes any ``Sequence`` or ``Mapping``, such as those of OmegaConf and Hydra, 
 lists of numbers or names. Convert other objects first, as with ``vars(arguments)``.
 """
 
+from os import environ as _environ
 from typing import TYPE_CHECKING, Any
 
 from localsgd import lr, optim, outer
@@ -42,10 +43,9 @@ from localsgd.gradients import GradientStage
 from localsgd.moved import add_former_names as _add_former_names
 from localsgd.on_demand import find as _find
 from localsgd.schedules import AdaComm, Schedule, Timed, aligned, every, post_local, quadratic, when
-from localsgd.telemetry import Telemetry
 from localsgd.training import PostLocalSGDOptimizer
 
-# A job under ``localsgd wrap`` needs none of these.
+# The layers on the core are imported at their first use.
 if TYPE_CHECKING:
     from localsgd import gossip, simulate
     from localsgd.checkpoint import CheckpointError, Checkpoints, Preempted
@@ -63,8 +63,13 @@ if TYPE_CHECKING:
         SlowMo,
         StreamingDiLoCo,
     )
+    from localsgd.telemetry import Telemetry
 
 _add_former_names()
+if _environ.get("LOCALSGD_TELEMETRY"):
+    from localsgd.telemetry.telemetry import observe_all as _observe_all
+
+    _observe_all()
 
 __all__ = [
     "EASGD",
@@ -144,9 +149,11 @@ def __getattr__(name: str) -> Any:
         from importlib.metadata import version
 
         return version("localsgd")
+    if name == "Telemetry":
+        return _find(__name__, name, ["telemetry"])
     parts = "decoupled", "checkpoint", "elastic", "methods", "gossip", "simulate", "sites", "tuning"
     return _find(__name__, name, parts)
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    return sorted({*globals(), *__all__, "auto", "telemetry"})

@@ -8,11 +8,13 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from localsgd import auto, averagers, lr, schedules
+from localsgd import averagers, lr, schedules
 
 # Modules that no longer exist: the module that has their names today, and these names.
 _MOVED = {
     "averagers.auto": ("auto", "AutoAverager"),
+    "averagers.chooser": ("auto.chooser", "Chooser"),
+    "averagers.stopwatch": ("auto.stopwatch", "Stopwatch"),
     "buffers": ("arrays", "Variance"),
     "checkpoint.writer": ("checkpoint", "CheckpointError"),
     "comm.base": ("comm", "Traffic"),
@@ -30,24 +32,21 @@ _MOVED = {
     "torch.hook": ("torch", "PostLocalSGDState post_localSGD_hook"),
     "torch.optimizer": ("torch", "PostLocalSGDOptimizer"),
 }
-# Modules of ``localsgd.averagers`` that have moved as a whole, by their package today.
-_OF_AVERAGERS = {
-    "auto": "chooser stopwatch",
-    "engine": "averager compressed_rounds counting engine fragment guard hooks hyperparameters "
-    "kept_arrays mean merges outer_steps participation rounds state stream streams supports "
-    "trained",
-}
+# Modules of ``localsgd.averagers`` that have moved to ``localsgd.engine`` as a whole.
+_IN_ENGINE = (
+    "averager compressed_rounds counting engine fragment guard hooks hyperparameters kept_arrays "
+    "mean merges outer_steps participation rounds state stream streams supports trained"
+)
 
 
-def _forwarding(old: str, new: str, names: str) -> ModuleType:
-    """A module whose names are those of another one, which is imported only when one is used."""
+def _forward(module: ModuleType, new: str, names: str) -> ModuleType:
+    """Gives a module names of another one, which is imported only when one of them is used."""
 
     def find(name: str) -> Any:
         if name not in names.split():
-            raise AttributeError(f"module {old!r} has no attribute {name!r}")
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
         return getattr(import_module(new), name)
 
-    module = ModuleType(old)
     vars(module)["__getattr__"] = find
     return module
 
@@ -67,10 +66,11 @@ def _made_by(function: Callable[..., object]) -> type:
 def add_former_names() -> None:
     """Makes the names in old pickles known; call it once, when the package is imported."""
     for old, (new, names) in _MOVED.items():
-        sys.modules[f"localsgd.{old}"] = _forwarding(f"localsgd.{old}", f"localsgd.{new}", names)
-    for package, names in _OF_AVERAGERS.items():
-        for name in names.split():
-            sys.modules[f"localsgd.averagers.{name}"] = import_module(f"localsgd.{package}.{name}")
+        sys.modules[f"localsgd.{old}"] = _forward(
+            ModuleType(f"localsgd.{old}"), f"localsgd.{new}", names
+        )
+    for name in _IN_ENGINE.split():
+        sys.modules[f"localsgd.averagers.{name}"] = import_module(f"localsgd.engine.{name}")
     for module in (schedules, schedules.fixed):
         vars(module).update(
             _Every=_made_by(schedules.every),
@@ -78,5 +78,5 @@ def add_former_names() -> None:
             _Aligned=_made_by(schedules.aligned),
             _When=schedules.fixed._When,
         )
-    vars(averagers).update(AutoAverager=auto.AutoAverager)
+    _forward(averagers, "localsgd.auto", "AutoAverager")
     vars(lr).update(_Cosine=_made_by(lr.cosine), _Chain=_made_by(lr.chain))

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
+from support.core_imports import require_only_the_core
 from support.watchdog import run_program
 
 PROGRAM = """
 import sys
 sys.modules["jax"] = None
 import localsgd
+assert "Telemetry" in dir(localsgd) and localsgd.averagers.AutoAverager and localsgd.Telemetry
 assert "localsgd.checkpoint" not in sys.modules
 assert localsgd.checkpoint.Part and localsgd.folder_lock.FolderLock and localsgd.sites.__all__
 assert not any(hasattr(localsgd, name) for name in ("jax", "nothing", "a.b", "", "__main__"))
@@ -19,3 +23,8 @@ assert not any(hasattr(localsgd, name) for name in ("jax", "nothing", "a.b", "",
 def test_a_program_reaches_modules_that_it_has_not_imported() -> None:
     ended = run_program([sys.executable, "-c", PROGRAM])
     assert ended.returncode == 0, ended.stderr
+
+
+@pytest.mark.main
+def test_training_with_the_core_loads_no_layer():
+    require_only_the_core("localsgd", "optim.SGD(Arena(np.zeros(2)), lr=0.1)")

@@ -306,6 +306,6 @@ def _new_folder(folder: Path, comm: Communicator) -> Path:
     return folder / str(comm.collect(agreed(comm, FOLDER, made, lambda _: ()))[0])
 
 
-# Observes all averagers that are created after this package was imported.
-if os.environ.get(FOLDER):
+def observe_all() -> None:
+    """Records every averager that is created from now on."""
     WATCHERS.append(lambda averager: averager.observers.append(AutomaticStart(averager)))

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 from localsgd import (
     Guard,
     Participation,
-    Telemetry,
     Workers,
     every,
     lr,
@@ -39,9 +38,9 @@ from localsgd.torch.device import local_device
 from localsgd.torch.gradients import GradientStage, PostLocalSGDState, post_localSGD_hook
 from localsgd.torch.training import PostLocalSGDOptimizer
 
-# A job under ``localsgd wrap`` needs none of these.
+# The layers on the core are imported at their first use.
 if TYPE_CHECKING:
-    from localsgd import Merging, Preempted, Quorum
+    from localsgd import Merging, Preempted, Quorum, Telemetry
     from localsgd.torch.checkpoint import Checkpoints
     from localsgd.torch.elastic import Survival
     from localsgd.torch.methods import (

@@ -26,7 +26,6 @@ from torch.optim import (
 )
 
 from localsgd.arrays import weight_of_finite
-from localsgd.auto import AutoAverager
 from localsgd.checks import agreed_among
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
@@ -326,7 +325,8 @@ def companions(
         check_policy(state, averaged)
         may_reset(state, averager.guard)
         # The direct rounds of AutoSGD have an outer step that only takes the mean.
-        is_plain = isinstance(averager, AutoAverager) and not averager.plan.setting.outer_momentum
+        setting = getattr(getattr(averager, "plan", None), "setting", None)
+        is_plain = setting is not None and not setting.outer_momentum
         if is_free and averager.outer is not None and not is_plain:
             raise ValueError(
                 "a schedule-free optimizer must have rounds that take the mean, as LocalSGD's, got "

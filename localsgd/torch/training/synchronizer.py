@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
 from localsgd.checks import caller_level, later_uses
@@ -16,13 +16,15 @@ from localsgd.engine import ModelAverager
 from localsgd.gradients import warmup_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.device import host_access, wait_for_devices
-from localsgd.torch.training.guarded_rounds import GuardedRounds
 from localsgd.torch.training.replicas import Replicas
 from localsgd.torch.training.scales import begin_with_equal_scales
 from localsgd.torch.training.state import reset_state
 from localsgd.training import Synchronizer, optimizers_in
 
 T = TypeVar("T")
+
+if TYPE_CHECKING:
+    from localsgd.torch.training.guarded_rounds import GuardedRounds
 
 
 class TensorSynchronizer(Synchronizer):

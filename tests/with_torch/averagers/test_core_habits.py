@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 import localsgd.torch as lt
+from support.core_imports import require_only_the_core
 from support.pages import CORE_CLASSES, require_examples_hold
 from support.torch_ranks import run_ranks
 from support.watchdog import run_program
@@ -20,6 +21,11 @@ pytestmark = pytest.mark.main
 @pytest.mark.parametrize("name", CORE_CLASSES)
 def test_the_example_in_the_docstring_holds(name):
     require_examples_hold(getattr(lt, name))
+
+
+def test_training_with_the_core_loads_no_layer():
+    setup = "import torch\nfrom torch.nn import Linear"
+    require_only_the_core("localsgd.torch", "torch.optim.SGD(Linear(2, 2).parameters())", setup)
 
 
 def test_only_a_state_dict_that_followed_the_model_causes_a_warning():
