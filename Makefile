@@ -60,6 +60,16 @@ $(SIZES:%=test-%): test-%: .venv/ready
 $(SIZES:%=test-%-mpich): test-%-mpich: .venv-mpich/ready
 	$(LIMIT) .venv-mpich/bin/localsgd run -n $* -- .venv-mpich/bin/pytest -q --with-mpi $(ALSO) tests/conformance
 
+# The lines and branches that CI's required tests miss (root); RUN='make test' measures other tests.
+RUN := $(PYTHON) tests/run_all.py --ci --minutes 0
+coverage: export LOCALSGD_CHECKOUT := $(CURDIR)
+coverage: export COVERAGE_RCFILE := $(CURDIR)/tests/coverage.ini
+coverage: .venv/ready .venv-mpich/ready $(TORCH)/torch
+	for env in $(^D); do $$env/bin/python -m pip install --quiet 'coverage>=7.13' || exit; done
+	rm -rf out/coverage
+	COVERAGE_PROCESS_START=$$COVERAGE_RCFILE $(RUN); code=$$?; \
+	.venv/bin/coverage combine --quiet && .venv/bin/coverage report && exit $$code
+
 # The adapter on a simulated accelerator (needs g++).
 test-devices: $(TORCH)/torch
 	LOCALSGD_TEST_DEVICE=sim $(TORCH)/bin/pytest -q -m "not faults" $(ALSO) tests/devices tests/*/devices

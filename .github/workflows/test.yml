@@ -15,10 +15,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, lint]
+        include:
+          - {target: test, python: "3.10"}
+          - {target: test, python: "3.14"}
+          - {target: lint, python: "3.11"}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - run: make ${{ matrix.target }}

@@ -54,6 +54,20 @@ def passes(launch: list[str], ranks: int, files: list[str], folder: Path, **vari
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
+@pytest.mark.ci
+def test_each_trainer_saves_and_resumes(tmp_path: Path) -> None:
+    tests = {
+        "transformers": "test_ranks_without_a_shared_folder_resume_and_load_the_best_model",
+        "lightning": "test_checkpoints_named_after_each_workers_own_loss_rotate_and_resume",
+        "accelerate": "test_states_with_automatic_names_rotate_and_resume",
+        "ecosystem": "test_fabric_resumes_exactly_between_rounds",
+        "libraries": "test_sft_with_lora_resumes_within_a_period",
+    }
+    files = [f"attached_{name}_on_ranks.py::{test}" for name, test in tests.items()]
+    launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", "2", "--", sys.executable]
+    passes(launch, 2, files, tmp_path, LOCALSGD_HOSTS="1+1")
+
+
 def test_a_single_process(tmp_path: Path) -> None:
     passes([sys.executable], 1, CLASSES, tmp_path)
 
