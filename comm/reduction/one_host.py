@@ -242,13 +242,16 @@ class Pass:
         self._wide = work_dtype(dtype) if job.op == "mean" and job.update is not None else dtype
         # A loop that reduces, updates and writes back the whole shard.
         self._loop = None
+        # Whether every rank has such a loop; they finish compiling at different times.
+        self._takes_any_length = False
         is_plain = job.op == "mean" and job.spread and not job.mix
         if is_plain and count * dtype.itemsize >= LARGE_BYTES and self._is_one_host:
             rule = job.update.rule if isinstance(job.update, HasRule) else None
             if rule or job.update is None:
                 self._loop = compiled_mean(dtype, job.weights, rule, finite=job.finite)
             is_ordinary = dtype.itemsize > 2 and len(job.weights) > 1 and min(job.weights) > 0
-            if self._loop is None and is_ordinary and job.update is None and job.codec is None:
+            self._takes_any_length = is_ordinary and job.update is None and job.codec is None
+            if self._loop is None and self._takes_any_length:
                 self._loop = partial(_mean_in_numpy, job, scratch, self._me)
 
     def run(self, local: Sequence[Array]) -> None:
@@ -273,7 +276,7 @@ class Pass:
         if not self._atoms:
             return
         own, space = staging[self._me], staging[self._me].size // len(self._atoms)
-        length = max(1, min(self._length, space) if self._loop is None else space)
+        length = max(1, space if self._takes_any_length else min(self._length, space))
         self._cut(length)
         most = max(1, space // length)
         in_place = dict(self._held) if self._is_one_host else {}

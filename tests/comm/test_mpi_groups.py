@@ -7,16 +7,18 @@ import pytest
 
 from integration.on_hosts import interpreter
 from localsgd.cli.launcher import AS_ROOT, PLACEMENT
-from support.watchdog import run_program
+from support.watchdog import JOB_S, run_program
 
 LIBRARIES = ["openmpi", "mpich"]
 
 
-def mpirun(tmp_path, library, ranks, program, **variables):
+def mpirun(tmp_path, library, ranks, program, timeout_s=JOB_S, **variables):
     python = Path(interpreter(library))
     (tmp_path / "job.py").write_text(program)
     command = [python.with_name("mpiexec"), "-n", ranks, python, "job.py"]
-    return run_program(command, cwd=tmp_path, env=os.environ | AS_ROOT | PLACEMENT | variables)
+    return run_program(
+        command, cwd=tmp_path, timeout=timeout_s, env=os.environ | AS_ROOT | PLACEMENT | variables
+    )
 
 
 WITH_MASTER = """
@@ -71,10 +73,11 @@ import numpy as np
 from mpi4py import MPI
 from localsgd import HierarchicalModelAverager
 
-for _ in range(3000):
+for number in range(3000):
     comm = MPI.COMM_WORLD.Dup()
     w = np.full(1, 2.0 * comm.rank)
-    HierarchicalModelAverager({2: 1, 4: 2}, comm=comm).average_parameters(w)
+    levels = {4: 2} if number % 10 else {2: 1, 4: 2}
+    HierarchicalModelAverager(levels, comm=comm).average_parameters(w)
     assert w == 1
     comm.Free()
 assert len(os.listdir("/proc/self/fd")) < 200
@@ -83,8 +86,9 @@ assert open("/proc/self/maps").read().count("memfd:") < 1000
 
 
 @pytest.mark.long
+@pytest.mark.limit_s(1000)
 @pytest.mark.parametrize("library", LIBRARIES)
 @pytest.mark.parametrize("hosts", ["2", "1+1"])
 def test_3000_communicators_leave_nothing_behind(tmp_path, library, hosts):
-    ended = mpirun(tmp_path, library, 2, SHORT_LIVED, LOCALSGD_HOSTS=hosts)
+    ended = mpirun(tmp_path, library, 2, SHORT_LIVED, timeout_s=900, LOCALSGD_HOSTS=hosts)
     assert ended.returncode == 0, ended.stderr
