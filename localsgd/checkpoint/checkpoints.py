@@ -13,7 +13,6 @@ import warnings
 import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +26,7 @@ from localsgd.checkpoint.files import Manifest, as_json, in_words
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
 from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
-from localsgd.checkpoint.savable import Part, loaders, part_of
+from localsgd.checkpoint.savable import Part, part_of, prepare_loading
 from localsgd.checks import agreed, as_plain, caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
@@ -454,12 +453,12 @@ class Checkpoints:
                     states[name] = agreed(saved.comm, f"the saved {name}", make, lambda _: [])
             if found.lost and self._asynchronous is not None:
                 states[name] = self._asynchronous.without_fragments(name, states[name])
-        loads = loaders(self._parts)
+        prepared = prepare_loading(self._parts, names)
         try:
             for name, part in parts.items():
-                before.append((part, deepcopy(part.state())))
-                load = partial(loads[name], states[name])
-                agreed(self._comm, f"the saved {name}", load, lambda _: [])
+                load, previous = prepared[name]
+                before.append((part, previous))
+                agreed(self._comm, f"the saved {name}", partial(load, states[name]), lambda _: [])
         except BaseException:
             for part, previous in before:
                 part.load(previous)

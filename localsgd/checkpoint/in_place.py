@@ -18,15 +18,17 @@ class InPlaceLoader:
     were saved. So only the first is loaded in place, and the others get new objects.
     """
 
-    def __init__(self, reserved: object = ()) -> None:
-        """``reserved`` has the arrays and lists that other parts load, at any depth."""
-        self._arrays: list[tuple[range, Array]] = []
-        self._containers: dict[int, object] = {}
-        for node in _nodes(reserved):
-            if isinstance(node, np.ndarray):
-                self._arrays.append((byte_range(node), node))
-            elif isinstance(node, list | Mapping):
-                self._containers[id(node)] = node
+    def __init__(self) -> None:
+        self._claimed = _Objects()
+
+    def protect(self, state: object, *, among: object) -> None:
+        """Never fills those arrays and lists of ``among`` that are part of another state."""
+        foreign = _Objects()
+        for node in _nodes(state):
+            foreign.add(node)
+        for node in _nodes(among):
+            if node in foreign:
+                self._claimed.add(node)
 
     def load(self, current: MutableMapping[Any, Any], saved: object) -> None:
         """Gives a dict the saved keys and values."""
@@ -42,7 +44,7 @@ class InPlaceLoader:
     def _loaded(self, current: Any, saved: Any) -> Any:
         """``current`` with the saved values if they fit, and otherwise a new object."""
         if isinstance(saved, np.ndarray):
-            if not (_fits(current, saved) and self._claim_array(current)):
+            if not (_fits(current, saved) and self._claim(current)):
                 return saved
             current[...] = saved
             return current
@@ -67,19 +69,35 @@ class InPlaceLoader:
         is_same = all(current.get(key) is entries.get(key) for key in {*current, *entries})
         return current if is_same else entries
 
-    def _claim(self, container: object) -> bool:
-        is_free = id(container) not in self._containers
-        self._containers[id(container)] = container
+    def _claim(self, node: object) -> bool:
+        is_free = node not in self._claimed
+        if is_free:
+            self._claimed.add(node)
         return is_free
 
-    def _claim_array(self, array: Array) -> bool:
-        extent = byte_range(array)
-        for taken, other in self._arrays:
-            is_near = taken.start < extent.stop and extent.start < taken.stop
-            if is_near and np.shares_memory(array, other):
-                return False
-        self._arrays.append((extent, array))
-        return True
+
+class _Objects:
+    """A set of containers by identity, and of arrays by their memory."""
+
+    def __init__(self) -> None:
+        self._arrays: list[tuple[range, Array]] = []
+        self._containers: dict[int, object] = {}
+
+    def add(self, node: object) -> None:
+        if isinstance(node, np.ndarray):
+            self._arrays.append((byte_range(node), node))
+        elif isinstance(node, list | Mapping):
+            self._containers[id(node)] = node
+
+    def __contains__(self, node: object) -> bool:
+        if not isinstance(node, np.ndarray):
+            return id(node) in self._containers
+        extent = byte_range(node)
+        return any(
+            np.shares_memory(node, array)
+            for other, array in self._arrays
+            if other.start < extent.stop and extent.start < other.stop
+        )
 
 
 def _fits(current: object, saved: Array) -> bool:

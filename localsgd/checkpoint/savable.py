@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -28,24 +29,34 @@ class Part:
         load: restores a state in place; collective if loading the object is.
         resized: makes this rank's state from those of another number of ranks; collective. None:
             this rank gets the state of one of them.
-        mixed: the object if it is a dict with other values than arrays.
+        values, is_mixed: the object if it is a mapping, and whether that has more than arrays.
     """
 
     state: Callable[[], Any]
     load: Callable[[Any], object]
     resized: Callable[[SavedStates], Any] | None = None
-    mixed: MutableMapping[Any, Any] | None = None
+    values: Any = None
+    is_mixed: bool = False
 
 
-def loaders(parts: Mapping[str, Part]) -> dict[str, Callable[[Any], object]]:
-    """The function that loads each part, such that no mixed dict overwrites another part."""
-    functions = {name: part.load for name, part in parts.items()}
-    mixed = {name: part.mixed for name, part in parts.items() if part.mixed is not None}
-    entries = (entry for values in mixed.values() for entry in values.values())
-    if any(isinstance(entry, np.ndarray | list | tuple | Mapping) for entry in entries):
-        loader = InPlaceLoader([part.state() for name, part in parts.items() if name not in mixed])
-        functions.update({name: partial(loader.load, values) for name, values in mixed.items()})
-    return functions
+def prepare_loading(
+    parts: Mapping[str, Part], names: Collection[str]
+) -> dict[str, tuple[Callable[[Any], object], Any]]:
+    """For each of these parts: the function that loads it, and a copy of its present state.
+
+    With these functions, no mixed dict overwrites an array or list of another part.
+    """
+    dicts = {name: part.values for name, part in parts.items() if part.is_mixed and name in names}
+    loader = InPlaceLoader()
+    prepared = {}
+    for name, part in parts.items():
+        state = part.state() if name in names else part.values
+        if name not in dicts:
+            loader.protect(state, among=dicts)
+        if name in names:
+            load = partial(loader.load, dicts[name]) if name in dicts else part.load
+            prepared[name] = load, deepcopy(state)
+    return prepared
 
 
 def part_of(name: str, value: object) -> Part:
@@ -73,7 +84,10 @@ def part_of(name: str, value: object) -> Part:
         # Raises now for what cannot be saved, instead of after the first steps.
         flattened({name: dict(value)})
         return Part(
-            lambda: dict(value), lambda state: InPlaceLoader().load(value, state), mixed=value
+            lambda: dict(value),
+            lambda state: InPlaceLoader().load(value, state),
+            values=value,
+            is_mixed=True,
         )
     raise TypeError(
         f"{name} must have state_dict and load_state_dict, or be an arena, a random generator or a "
@@ -130,7 +144,7 @@ def _arrays(name: str, arrays: Mapping[str, Any]) -> Part:
         own, finite = saved.own, saved.finite()
         return {key: finite.at(key).mean() if has_mean(own[key]) else own[key] for key in own}
 
-    return Part(lambda: dict(arrays), load, resized)
+    return Part(lambda: dict(arrays), load, resized, values=arrays)
 
 
 def has_mean(value: object) -> bool:
