@@ -11,6 +11,7 @@ optimizer, start and samples. The loss is in bits per character, on held-out tex
 from __future__ import annotations
 
 import argparse
+import logging
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -110,6 +111,8 @@ def main() -> None:
     given = parser.parse_args()
     if given.steps < MOMENTS or given.steps % MOMENTS:
         parser.error(f"--steps must be a multiple of {MOMENTS}, got {given.steps}")
+    # A trial logs the same long line of settings as the final choice.
+    logging.getLogger("localsgd").addFilter(lambda line: not line.getMessage().startswith("trying"))
     console, curves = Console(), {}
     title = f"{WORKERS} workers on a simulated link of {given.link.replace(',', ' and ')}"
     for method in METHODS:

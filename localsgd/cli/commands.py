@@ -24,6 +24,7 @@ from localsgd.cli.options import (
     FirstWord,
     OneLine,
     ScriptLast,
+    ranks_option,
 )
 from localsgd.cli.wrapping import OPTIONS, wrapped
 from localsgd.comm.topology import MOST_RANKS
@@ -88,7 +89,11 @@ def wrap(
     )
 
 
-@localsgd.command(cls=OneLine, params=[*PLACEMENT, *JOB, *OPTIONS], context_settings=_COMMAND_LAST)
+@localsgd.command(
+    cls=OneLine,
+    params=[ranks_option("those of --hosts"), *PLACEMENT, *JOB, *OPTIONS],
+    context_settings=_COMMAND_LAST,
+)
 @click.option(
     "--wrap",
     is_flag=True,
@@ -137,6 +142,8 @@ def run(**given: Any) -> None:
     COMMAND is a Python script with its arguments, a module after -m, or any program. Usual
     settings of MPI are made for you unless you have set them: more workers than cores, running as
     root, one BLAS thread per worker. The exit code is that of the job.
+
+    The options from --settings to --debug apply only with --wrap.
     """
     sys.exit(launched(JobOptions(**given)))
 
@@ -161,11 +168,16 @@ def join(door: Path, module: bool, command: tuple[str, ...]) -> None:
 
 @localsgd.command(
     cls=FirstWord,
-    params=[click.Option(["--run"], type=FOLDER, required=True, hidden=True), *PLACEMENT, *JOB],
+    params=[
+        click.Option(["--run"], type=FOLDER, required=True, hidden=True),
+        ranks_option("that of RUN"),
+        *PLACEMENT,
+        *JOB,
+    ],
     context_settings=_COMMAND_LAST,
 )
 def replay(run: Path, **given: Any) -> None:
-    """Replay a recorded run of DecoupledDiLoCo or SharedDiLoCo bit for bit.
+    """Replay a run of DecoupledDiLoCo or SharedDiLoCo bit for bit.
 
     \b
     localsgd replay runs/a train.py
@@ -226,10 +238,10 @@ def new(name: str, torch: bool) -> None:
 
 @localsgd.command(cls=OneLine, params=[*HOSTS])
 def info(hosts: str | None, hostfile: Path | None, ports: str | None) -> None:
-    """Show MPI library, shared memory, cores and versions, or the links between hosts.
+    """Describe this installation, or the links between hosts.
 
     \b
-    localsgd info                       this environment
+    localsgd info                       MPI, shared memory, cores, versions
     localsgd run -n 4 localsgd info     workers on each host
     localsgd info --hosts a,b           route, ping, rate, MTU, and what differs
     """
@@ -344,7 +356,7 @@ def plan(
 @click.argument("runs", nargs=-1, required=True, type=FOLDER)
 @click.option("--out", type=FILE, default=Path("report.html"), help="HTML file.")
 def report(runs: tuple[Path, ...], out: Path) -> None:
-    """Compare runs in an HTML page, from the folders that --telemetry has written.
+    """Compare the --telemetry folders of runs in an HTML page.
 
     \b
     localsgd report runs/a runs/b
@@ -389,7 +401,7 @@ def simulate(
     script: Path,
     arguments: tuple[str, ...],
 ) -> None:
-    """Run SCRIPT on simulated workers, and print how long it would take.
+    """Run SCRIPT on simulated workers, and estimate its time.
 
     \b
     localsgd simulate --workers 256 --hosts 32x8 --step-time 0.35 \\

@@ -104,6 +104,14 @@ FILE = _HomePath(dir_okay=False, path_type=Path)
 FOLDER = _HomePath(file_okay=False, path_type=Path)
 
 
+def ranks_option(default: str) -> click.Option:
+    return click.Option(
+        ["-n", "-np", "--ranks"],
+        type=click.IntRange(1, MOST_RANKS),
+        help=f"Number of workers. Default: {default}.",
+    )
+
+
 HOSTS = [
     click.Option(["--hosts"], help="Hosts and workers on each, e.g. a:2,b:2. Default: this host."),
     click.Option(["--hostfile"], type=FILE, help="File with a line for each host: node1 slots=4."),
@@ -111,11 +119,6 @@ HOSTS = [
 ]
 # Where a job runs.
 PLACEMENT = [
-    click.Option(
-        ["-n", "-np", "--ranks"],
-        type=click.IntRange(1, MOST_RANKS),
-        help="Number of workers. Default: those of --hosts.",
-    ),
     *HOSTS,
     click.Option(["--no-check"], is_flag=True, help="Do not test and choose the hosts' network."),
     click.Option(["--layout"], help="Pretend that workers are on several hosts, e.g. 2+1."),

@@ -111,7 +111,7 @@ OPTIONS = [
     click.Option(
         ["--synchronous"],
         is_flag=True,
-        help="Only compress gradients: no local steps, so the training stays the program's own.",
+        help="Never use local SGD; only quantize gradients.",
     ),
     click.Option(
         ["--shard-per-host"],
