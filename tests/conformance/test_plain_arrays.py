@@ -2,6 +2,7 @@
 
 import tracemalloc
 from collections import namedtuple
+from contextlib import contextmanager
 from copy import deepcopy
 
 import ml_dtypes
@@ -86,6 +87,15 @@ def test_strided_and_tied_arrays_are_averaged_once_and_their_gaps_stay(workers, 
     workers.run(body)
 
 
+@contextmanager
+def recorded_messages(comm):
+    messages = []
+    send = comm.transport.send
+    comm.transport.send = lambda *message: messages.append(message) or send(*message)
+    yield messages
+    del comm.transport.send
+
+
 OPTIONS = {
     "mean": dict,
     "guard": lambda: {"guard": Guard("leave out", verify=every(1))},
@@ -124,9 +134,10 @@ def test_bits_and_traffic_equal_those_of_arenas_also_after_resuming_their_state(
             for each, params in ((reference, arenas), (averager, plain)):
                 before = comm.traffic
                 each.record_samples(1 + comm.rank)
-                each.average_parameters(params)
+                with recorded_messages(comm) as messages:
+                    each.average_parameters(params)
                 cost = comm.traffic - before
-                costs.append((cost.calls, cost.sent))
+                costs.append((cost.calls, cost.sent, len(messages)))
             assert all(plain[key].tobytes() == view.tobytes() for key, view in views.items())
         assert costs[0] == costs[1]
 

@@ -20,9 +20,10 @@ from localsgd.checks import caller_level
 def warning_of_kept_states(moved: Iterable[Tensor]) -> Iterator[None]:
     """After a block that moves these tensors, warns if a state dict has their former memory."""
     storages = WeakSet(tensor.untyped_storage() for tensor in moved if _is_plain(tensor))
+    count = len(storages)
     yield
-    # Usually that memory has been freed, and there is no need for the slow search.
-    if not storages or _kept_entry(storages) is None:
+    # Usually some of that memory has been freed, and there is no need for the slow search.
+    if not count or len(storages) < count or _kept_entry(storages) is None:
         return
     gc.collect()
     if (name := _kept_entry(storages)) is not None:

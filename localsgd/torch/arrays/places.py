@@ -161,6 +161,7 @@ def placed(
     known: Placed | None = None,
     *,
     in_round: bool = False,
+    is_resumed: bool = False,
 ) -> Placed:
     """Moves tensors to arenas, unless they are there already; their values do not change.
 
@@ -173,6 +174,7 @@ def placed(
         known: the last result, which is returned again if nothing has changed.
         in_round: whether a round follows at once, which compares the ranks' calls. Then a rank on
             which nothing has changed does not ask the others, which would take a latency.
+        is_resumed: whether training has been loaded, probably into a state dict of the model.
 
     Raises:
         TypeError, ValueError: if a tensor cannot be moved (``check_tensor``).
@@ -211,7 +213,7 @@ def placed(
     if alike and choice.known is not None:
         return choice.known
     new = [tensors[0] for tensors in choice.tied.values() if place_of(tensors[0]) is None]
-    with warning_of_kept_states(new):
+    with warning_of_kept_states(() if is_resumed else new):
         give_places(choice.tied, comm, move_all=not alike)
     return Placed({name: same[0] for name, same in choice.tied.items()})
 

@@ -576,7 +576,7 @@ class CoreAverager(ModelAverager):
                 compared.update((n, t) for n, t in given if compare_trained or n not in trained)
             return trained
 
-        self._home = placed(select, comm, self._home, in_round=in_round)
+        self._home = placed(select, comm, self._home, in_round=in_round, is_resumed=self.step > 0)
         if first:
             may_link(comm)  # now, so that no round has this collective
             warn_of_other_rates(comm, params)
