@@ -6,11 +6,21 @@ It gets the same numbers on all ranks, and neither measures nor communicates.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from localsgd.auto.rule import WORTH_A_CHANGE
 from localsgd.auto.setting import Setting
-from localsgd.auto.table import CHANGE, EXACT, MARGIN
+from localsgd.auto.table import CHANGE, EXACT, MARGIN, Forecast, excess
 from localsgd.auto.timing import LASTING_S, WINDOWS, Timing, kept_steps
+
+# A ratio of costs or times that is no noise.
+MUCH = 1.2
+# A change must last for so many steps, too.
+_LASTING_STEPS = 4
+# However many restarts were in vain, a link that fails must be noticed within minutes.
+_MOST_PATIENCE = 64
+# A choice that is out of date after fewer steps was not worth its trials.
+_WORTHWHILE_STEPS = 100
 
 
 @dataclass
@@ -21,6 +31,11 @@ class Choice:
         table: the settings that were timed since it began.
         pace_s, wait_share: those of a step when it settled; 0 if they are unknown.
         changed_s: for how long steps have differed from these; None if they do not.
+        winner, is_new: the last setting on which it settled, and whether that replaced another.
+        age_s, first_excess: the time since then, and the winner's ``excess`` at its first review.
+        patience: multiplies the time for which a change must last.
+        retries: how often losers have got another trial.
+        reopens_gradients: whether their forecast is enough to end local steps.
     """
 
     table: dict[Setting, Timing] = field(default_factory=dict)
@@ -28,36 +43,97 @@ class Choice:
     pace_s: float = 0.0
     wait_share: float = 0.0
     changed_s: float | None = None
+    winner: Setting | None = None
+    is_new: bool = True
+    age_s: float = 0.0
+    first_excess: float = 0.0
+    patience: int = 1
+    retries: int = 0
+    reopens_gradients: bool = False
 
-    def settle(self, timing: Timing) -> None:
+    def settle(self, timing: Timing, setting: Setting = EXACT) -> None:
         self.is_settled = True
         self.pace_s = timing.pace_s
         self.wait_share = timing.wait_share
+        self.age_s = 0.0
+        self.first_excess = 0.0
+        self.is_new = setting != self.winner
+        self.winner = setting
+        if not self.is_new:
+            self.patience = min(2 * self.patience, _MOST_PATIENCE)
+
+    def begin_trial(self) -> None:
+        self.is_settled = False
+        self.pace_s = 0.0
         self.changed_s = None
 
-    def has_changed(self, setting: Setting, timing: Timing, seconds: float, waiting: float) -> bool:
+    def restart(self) -> None:
+        """Forgets the trials, but not whether they were worthwhile."""
+        if self.age_s - (self.changed_s or 0.0) < _WORTHWHILE_STEPS * self.pace_s:
+            self.patience = min(2 * self.patience, _MOST_PATIENCE)
+        elif self.is_new:
+            self.patience = 1
+        self.table = {}
+        self.begin_trial()
+
+    def as_seen(self, timing: Timing) -> Timing:
+        """Counts a device's idle time as computing, unless another setting was seen to hide it.
+
+        A host that reads its loss in every step never runs ahead of its device.
+        """
+        seen = [other.bare_s for setting, other in self.table.items() if not setting.gradient_codec]
+        idle_s = min(timing.idle_s, max(0.0, min(seen, default=math.inf) - timing.bare_s))
+        of_ranks = [bare_s + idle_s for bare_s in timing.of_ranks]
+        return replace(timing, of_ranks=of_ranks, idle_s=0.0 if seen else idle_s)
+
+    def is_beaten(self, setting: Setting, timing: Timing, forecast: Forecast) -> bool:
+        """Whether another setting would win with the current steps."""
+        ratio = excess({**self.table, setting: timing}, setting, forecast, WORTH_A_CHANGE)
+        # A better setting may have been out of reach from the start, for want of memory.
+        self.first_excess = self.first_excess or max(1.0, ratio)
+        return ratio > MARGIN * self.first_excess
+
+    def is_retry_due(self, setting: Setting, timing: Timing, forecast: Forecast) -> bool:
+        """Whether a loser's forecast is so good that its trial may have been disturbed."""
+        # Leaving local steps sends the model and the optimizer's state.
+        unit_s = timing.pace_s + (2 * forecast.costs.exact_s if setting.period else 0.0)
+        if self.age_s < 4**self.retries * max(3 * LASTING_S, _WORTHWHILE_STEPS * unit_s):
+            return False
+        return excess({setting: timing}, setting, replace(forecast, is_link_faster=True)) > MUCH
+
+    def has_changed(
+        self,
+        setting: Setting,
+        timing: Timing,
+        seconds: float,
+        waiting: float,
+        *,
+        is_beaten: bool = False,
+    ) -> bool:
         """Whether the settled job has changed for good, so many seconds after the last call."""
+        self.age_s += seconds
         is_slower = min(timing.pace_s, timing.median_s) > CHANGE * self.pace_s
         is_faster = CHANGE * timing.slowest_s < self.pace_s
         has_limit = setting == EXACT or timing.has_rounds
         # The wait may have been above its limit from the start, for want of a better setting.
         limit = max(MARGIN * waiting, CHANGE * self.wait_share)
         is_late = has_limit and timing.wait_share > limit
-        if not (timing.is_complete and (is_slower or is_faster or is_late)):
+        if not (timing.is_complete and (is_slower or is_faster or is_late or is_beaten)):
             self.changed_s = None
             return False
         if self.changed_s is None:
             # Time that was already lost by waiting counts, too.
-            excess = timing.wait_share - self.wait_share if is_late else 0.0
-            self.changed_s = timing.steps * timing.pace_s * excess
+            lost_share = timing.wait_share - self.wait_share if is_late else 0.0
+            self.changed_s = timing.steps * timing.pace_s * lost_share
         else:
             self.changed_s += seconds
-        return self.changed_s >= LASTING_S
+        return self.changed_s >= self.patience * max(LASTING_S, _LASTING_STEPS * self.pace_s)
 
     def steps_to_review(self, setting: Setting, timing: Timing, meeting_s: float) -> int:
         """Soon in a trial; later every few seconds, so that meetings take 2 % of the time."""
         if self.is_settled:
-            return math.ceil(max(LASTING_S / WINDOWS, 50 * meeting_s) / timing.pace_s)
+            interval_s = max(LASTING_S / WINDOWS, 50 * meeting_s)
+            return math.ceil(interval_s / (timing.pace_s + timing.rare_s))
         if setting.period is None:
             return min(timing.steps, 4)
         wanted = kept_steps(setting) if timing.has_rounds else 2 * setting.period + setting.delay

@@ -13,7 +13,7 @@ from dataclasses import astuple, replace
 from typing import Any
 
 from localsgd.arrays import Arena
-from localsgd.auto.choice import Choice
+from localsgd.auto.choice import MUCH, Choice
 from localsgd.auto.local_numbers import SHORTEST_PERIOD
 from localsgd.auto.meetings import LABEL, Message
 from localsgd.auto.probes import Prober, Size
@@ -23,8 +23,8 @@ from localsgd.auto.rule import Costs, Trainee, best_local, slow_link
 from localsgd.auto.setting import Setting, can_continue
 from localsgd.auto.siblings import Registration, Siblings
 from localsgd.auto.stopwatch import Stopwatch
-from localsgd.auto.table import EXACT, Forecast, keeps_exact, next_setting
-from localsgd.auto.timing import Timing, summary
+from localsgd.auto.table import CHANGE, EXACT, Forecast, hinges_on_host, keeps_exact, next_setting
+from localsgd.auto.timing import Timing
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator
 from localsgd.data.feed import own_feed
@@ -103,7 +103,7 @@ class Chooser:
 
     def follow(self, step: int, setting: Setting) -> None:
         """Begins the trial of the setting that holds after this step."""
-        self.choice = Choice(self.choice.table)
+        self.choice.begin_trial()
         self._time_from(step, setting)
 
     def _time_from(self, step: int, setting: Setting) -> None:
@@ -160,7 +160,8 @@ class Chooser:
             if exact_s < max(_HOPELESS_S, _HOPELESS_STEPS * computed_s):
                 return None
             self.choice = Choice()
-            forecast = self._forecast(computed_s * min(factors), self.guesses_gradients)
+            costs = self._costs(computed_s * min(factors))
+            forecast = self._forecast(costs, self.guesses_gradients)
             guess = self._fitting(None, forecast, self._arenas)
         self._costs_at_choice = forecast.costs
         return None if guess == EXACT else guess
@@ -212,8 +213,7 @@ class Chooser:
         message = self._message
         self._message = None
         if message is None:
-            self._stopwatch.timeline.read()
-            laps = summary([*self._stopwatch.laps], setting)
+            laps = self._stopwatch.summary()
             is_by_speed = bool(own_feed().clock())
             message = Message(step, [laps, self._job(Size.of(arenas)), is_by_speed])
             # In the background, it postpones the review to the start of another round.
@@ -231,8 +231,9 @@ class Chooser:
         if (timing := Timing.of(summaries, setting)) is None:
             self.next_review = step + 2
             return None
+        timing = self.choice.as_seen(timing)
         self.reasons.debug(f"review after step {step}, of {setting.in_words}: {timing}")
-        seconds = (step - (self._last_review or step)) * timing.pace_s
+        seconds = (step - (self._last_review or step)) * (timing.pace_s + timing.rare_s)
         self._last_review = step
         if not any(by_speed):
             self.reasons.slow_worker(timing, seconds)
@@ -240,7 +241,9 @@ class Chooser:
         is_first = setting == EXACT and not (self.has_chosen or self.choice.table)
         wanted = None
         with self._stopwatch.preparing():
-            if not self.choice.is_settled or self._starts_again(setting, timing, seconds):
+            if self.choice.is_settled and self._is_stale(setting, timing, seconds, has_fallen_back):
+                self.choice.restart()
+            if not self.choice.is_settled:
                 wanted = self._judge(setting, timing, arenas, adapt, has_fallen_back)
         meeting_s = self._meeting_s(setting, timing)
         steps = self.choice.steps_to_review(setting, timing, meeting_s)
@@ -272,21 +275,30 @@ class Chooser:
             self._last_review = 0
             self._until_probe_s = _PROBE_INTERVAL_S
 
-    def _starts_again(self, setting: Setting, timing: Timing, seconds: float) -> bool:
+    def _is_stale(
+        self, setting: Setting, timing: Timing, seconds: float, synchronous: bool
+    ) -> bool:
         """Whether the settled choice is out of date. Collective."""
+        choice = self.choice
+        before = self._costs_at_choice
+        is_beaten = is_retry = False
+        if before is not None and timing.is_complete:
+            costs = replace(before, step_s=timing.bare_s)
+            forecast = self._forecast(costs, synchronous, timing.rare_s)
+            is_beaten = choice.is_beaten(setting, timing, forecast)
+            is_retry = choice.is_retry_due(setting, timing, forecast)
+        is_other = choice.has_changed(setting, timing, seconds, self._waiting, is_beaten=is_beaten)
         is_harmful = self._siblings.is_game and setting.outer_momentum > 0
-        self._until_probe_s -= seconds
-        if is_harmful or self.choice.has_changed(setting, timing, seconds, self._waiting):
+        if is_other or is_retry or is_harmful:
+            choice.retries += is_retry
+            choice.reopens_gradients |= is_beaten or is_retry
             self._link = None
-        elif setting == EXACT or self._until_probe_s > 0:
+            return True
+        self._until_probe_s -= seconds
+        if setting == EXACT or self._until_probe_s > 0:
             return False
-        else:
-            self._link = self._probe()
-            before = self._costs_at_choice
-            if before is None or 2 * self._load * self._link.exact_s > before.exact_s:
-                return False
-        self.choice = Choice()
-        return True
+        self._link = self._probe()
+        return before is not None and CHANGE * self._load * self._link.exact_s <= before.exact_s
 
     def _judge(
         self,
@@ -300,14 +312,17 @@ class Chooser:
         self.choice.table[setting] = timing
         wanted = setting
         if setting != EXACT or not keeps_exact(timing, self._waiting):
-            forecast = self._forecast(timing.bare_s, synchronous)
+            forecast = self._forecast(self._costs(timing.bare_s), synchronous, timing.rare_s)
             wanted = _plain(adapt(self._fitting(setting, forecast, arenas)))
+            if wanted == setting and hinges_on_host(self.choice.table, setting, forecast):
+                wanted = EXACT
             if timing.is_complete or not setting.period:
+                self.choice.reopens_gradients = bool(setting.period) and forecast.is_link_faster
                 self._costs_at_choice = forecast.costs
         if wanted == setting:
             if not timing.is_complete:
                 return None
-            self.choice.settle(timing)
+            self.choice.settle(timing, setting)
         return wanted
 
     def gradients_instead(self) -> Setting:
@@ -317,14 +332,15 @@ class Chooser:
             is_exact = len(self._comm.topology.hosts) == 1 or self._trainee.needs_exact_gradients
             return Setting(bits=None if is_exact else 2)
         with self._stopwatch.preparing():
-            return next_setting(self.choice.table, None, self._forecast(costs.step_s, True))
+            forecast = self._forecast(self._costs(costs.step_s), synchronous=True)
+            return next_setting(self.choice.table, None, forecast)
 
     def _meeting_s(self, setting: Setting, timing: Timing) -> float:
         """A review takes a latency, and may wait for a round of another optimizer."""
         latency_s = self._link.latency_s if self._link else 0.0
         return latency_s + (setting.delay * timing.pace_s if self._siblings.nbytes else 0.0)
 
-    # The forecast; all of this is collective
+    # The forecast; probes and checks of memory are collective
 
     def _probe(self) -> Costs:
         begin_s = self._comm.now()
@@ -334,14 +350,18 @@ class Chooser:
         self._until_probe_s = max(_PROBE_INTERVAL_S, 100 * probe_s)
         return link
 
-    def _forecast(self, bare_s: float, synchronous: bool) -> Forecast:
+    def _costs(self, bare_s: float) -> Costs:
         self._link = self.prober.completed(self._link or self._probe(), self._size)
-        costs = replace(self._link.times(self._load), step_s=bare_s)
+        return replace(self._link.times(self._load), step_s=bare_s)
+
+    def _forecast(self, costs: Costs, synchronous: bool, rare_s: float = 0.0) -> Forecast:
         before = self._costs_at_choice
-        is_faster = before is None or 2 * costs.exact_s / bare_s <= before.exact_s / before.step_s
+        link_steps = costs.exact_s / (costs.step_s + rare_s)
+        is_faster = before is None or MUCH * link_steps * before.step_s <= before.exact_s
+        is_faster |= self.choice.reopens_gradients
         trainee = self._current_trainee
         trainee = replace(trainee, synchronous=trainee.synchronous or synchronous)
-        return Forecast(costs, trainee, self._waiting, is_faster)
+        return Forecast(costs, trainee, self._waiting, is_faster, rare_s=rare_s)
 
     def _fitting(
         self, current: Setting | None, forecast: Forecast, arenas: Sequence[Arena]

@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 import numpy as np
 
 from localsgd.auto.setting import Setting
 from localsgd.auto.timeline import Activity, Timeline, Totals, timeline_of
-from localsgd.auto.timing import Lap, kept_steps
+from localsgd.auto.timing import HISTORY_STEPS, Lap, kept_steps, summary
 from localsgd.comm.compiled import Compiler
 from localsgd.comm.contract import Array, Communicator
 
@@ -51,6 +52,7 @@ class Stopwatch:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self.is_idle = False
+        self._history: deque[float] = deque(maxlen=HISTORY_STEPS)
         self.clear(Setting())
 
     @property
@@ -58,8 +60,9 @@ class Stopwatch:
         return timeline_of(self._comm)
 
     def clear(self, setting: Setting) -> None:
-        """Forgets all steps, also the current one; the next ones have this setting."""
+        """Forgets the laps, also the current one; the next ones have this setting."""
         self.laps: deque[Lap] = deque(maxlen=kept_steps(setting))
+        self._waits: deque[list[float]] = deque(maxlen=kept_steps(setting))
         self.setting = setting
         self._lap = None
 
@@ -78,10 +81,30 @@ class Stopwatch:
         if lap is not None and not self.timeline.has_compiled_since(lap.compiled):
             displaced_s = max(0.0, float((self._contention() - lap.contention_s).min()))
             lost_s = np.inf if self.is_idle else displaced_s
-            add = partial(_add_lap, self.laps, lap.before, lost_s, self._stalled_s(lap))
+            add = partial(self._add_lap, self.laps, lap.before, lost_s, self._stalled_s(lap))
             self.timeline.read_later(add)
         self._lap = None
         self.is_idle = False
+
+    def summary(self) -> list[Any]:
+        """What this rank contributes to a ``Timing``; waits for the device."""
+        self.timeline.read()
+        return summary([*self.laps], self.setting, [*self._waits], self._history)
+
+    def _add_lap(
+        self, laps: deque[Lap], before: Totals, lost_s: float, stalled_s: float, after: Totals
+    ) -> None:
+        """``lost_s`` is time without any wait in which the worker has not computed either."""
+        whole_s = after.usual_s - before.usual_s
+        busy_s = max(0.0, after.busy_s - before.busy_s - lost_s)
+        # At best, host and device could work at the same time.
+        bare_s = min(busy_s, max(stalled_s, busy_s - stalled_s))
+        collectives_s = after[Activity.IN_COLLECTIVES] - before[Activity.IN_COLLECTIVES]
+        self._history.append(bare_s)
+        # The setting may have changed before the device has finished this step.
+        if laps is self.laps:
+            laps.append(Lap(whole_s, bare_s, whole_s - busy_s, collectives_s))
+            self._waits.append(self.timeline.waits_since(before) if busy_s else [whole_s])
 
     def waiting(self) -> AbstractContextManager[None]:
         """A block with the communication of an ordinary step."""
@@ -131,15 +154,3 @@ def _queued_s() -> float:
     with suppress(OSError, IndexError), open("/proc/thread-self/schedstat", "rb", 0) as file:
         return 1e-9 * int(file.read().split()[1])
     return 0.0
-
-
-def _add_lap(
-    laps: deque[Lap], before: Totals, lost_s: float, stalled_s: float, after: Totals
-) -> None:
-    """``lost_s`` is time without any wait in which the worker has not computed either."""
-    whole_s = after.usual_s - before.usual_s
-    busy_s = max(0.0, after.busy_s - before.busy_s - lost_s)
-    # Host and device could work at the same time.
-    bare_s = min(busy_s, max(stalled_s, busy_s - stalled_s))
-    collectives_s = after[Activity.IN_COLLECTIVES] - before[Activity.IN_COLLECTIVES]
-    laps.append(Lap(whole_s, bare_s, whole_s - busy_s, collectives_s))

@@ -37,8 +37,9 @@ class Forecast:
     Attributes:
         costs: by the probes, with the current step.
         waiting: the share of the time that exact gradients, and rounds, may make workers wait.
-        is_link_faster: whether the model now takes far fewer steps to send than at the last choice.
+        is_link_faster: whether the model takes fewer steps to send than when gradients have lost.
         unfit: the settings for which memory is lacking.
+        rare_s: as in ``Timing``; no setting makes it shorter.
     """
 
     costs: Costs
@@ -46,6 +47,7 @@ class Forecast:
     waiting: float
     is_link_faster: bool = False
     unfit: Set[Setting] = frozenset()
+    rare_s: float = 0.0
 
 
 def keeps_exact(timing: Timing, waiting: float) -> bool:
@@ -65,8 +67,8 @@ def next_setting(table: Table, current: Setting | None, forecast: Forecast) -> S
         if is_doubtful or keeps_exact(timing, forecast.waiting):
             return EXACT
     paces = _paces_of_gradients(table, forecast)
-    bare_s = forecast.costs.step_s
-    if EXACT not in table and paces[EXACT] * (1 - forecast.waiting) <= bare_s:
+    wait_s = paces[EXACT] - forecast.costs.step_s
+    if EXACT not in table and wait_s <= forecast.waiting * (paces[EXACT] + forecast.rare_s):
         return EXACT
 
     costs = {setting: _cost(setting, pace_s, forecast) for setting, pace_s in paces.items()}
@@ -77,22 +79,75 @@ def next_setting(table: Table, current: Setting | None, forecast: Forecast) -> S
         costs[current] = _cost(current, pace_s, forecast) / MARGIN
     best = min(costs, key=costs.__getitem__)
 
+    # Local steps have their own, larger margin, and both once they have lost a trial.
+    local, local_s = _local_rival(table, paces[best], forecast)
+    gradients_s = costs[best] * (MARGIN if best == current and local not in table else 1)
+    return local if local and local_s <= rule.WORTH_A_CHANGE * gradients_s else best
+
+
+def hinges_on_host(table: Table, current: Setting, forecast: Forecast) -> bool:
+    """Whether local steps would win if the host ran ahead of its device.
+
+    Exact gradients on the devices' own link show whether it does, and leave the training as it is.
+    """
+    costs = forecast.costs
+    if not table[current].idle_s or costs.direct_s is None:
+        return False
+    at_best = replace(costs, step_s=max(1e-6, costs.step_s - table[current].idle_s))
+    return next_setting(table, current, replace(forecast, costs=at_best)).period is not None
+
+
+def excess(table: Table, current: Setting, forecast: Forecast, worth: float = 1.0) -> float:
+    """The cost of the current setting, relative to the best gradients or new local steps.
+
+    Args:
+        worth: local steps count as equal to gradients at this share of their cost.
+    """
+    timing = table[current]
+    if current == EXACT and keeps_exact(timing, forecast.waiting):
+        return 1.0
+    own_s = _cost(current, timing.pace_s, forecast)
+    gradients_s = _gradient_rival(table, forecast, untimed=forecast.is_link_faster)
+    if current.period:
+        return own_s / worth / gradients_s
+    _, local_s = _local_rival(table, timing.pace_s, forecast)
+    return own_s / min(gradients_s, local_s / worth)
+
+
+def _gradient_rival(
+    table: Table, forecast: Forecast, *, untimed: bool, timed: bool = True
+) -> float:
+    """The least cost among the untimed gradients, the timed ones, or both."""
+    costs = (
+        _cost(setting, pace_s, forecast)
+        for setting, pace_s in _paces_of_gradients(table, forecast).items()
+        if (timed if setting in table else untimed)
+    )
+    return min(costs, default=math.inf)
+
+
+def _local_rival(table: Table, pace_s: float, forecast: Forecast) -> tuple[Setting | None, float]:
+    """The local steps that may replace gradients with this pace, and their cost."""
+    costs = forecast.costs
     trainee = forecast.trainee
-    is_too_risky = trainee.untested and paces[best] <= 2 * bare_s
+    is_too_risky = trainee.untested and pace_s <= 2 * costs.step_s + forecast.rare_s
     if trainee.synchronous or is_too_risky or not (local := _local_steps(forecast)):
-        return best
-    local_s = rule.time_to_loss(local, forecast.costs, trainee)
+        return None, math.inf
+    local_s = costs.step_s + rule.wait_s(local, costs, trainee)
     for setting, timing in table.items():
         if timing.has_rounds and setting not in forecast.unfit:
             local = setting
-            local_s = _cost(setting, timing.pace_s, forecast)
-    # Local steps have their own, larger margin.
-    gradients_s = costs[best] * (MARGIN if best == current else 1)
-    return local if local_s <= rule.WORTH_A_CHANGE * gradients_s else best
+            local_s = _pace_now(timing, forecast)
+    return local, _cost(local, local_s, forecast)
 
 
 def _cost(setting: Setting, pace_s: float, forecast: Forecast) -> float:
-    return pace_s / efficiency(setting, forecast.trainee.workers)
+    return (pace_s + forecast.rare_s) / efficiency(setting, forecast.trainee.workers)
+
+
+def _pace_now(timing: Timing, forecast: Forecast) -> float:
+    """Steps may have become longer since a trial, but that does not shorten its wait."""
+    return max(timing.pace_s, forecast.costs.step_s + timing.wait_s)
 
 
 def _averages(exact: Timing, forecast: Forecast) -> float:
@@ -104,9 +159,8 @@ def _paces_of_gradients(table: Table, forecast: Forecast) -> dict[Setting, float
     """The seconds per step of those that are timed, or worth a trial."""
     costs = forecast.costs
     trainee = forecast.trainee
-    # Steps may have become longer since a trial, but that does not shorten its wait.
     timed = {
-        setting: max(timing.pace_s, costs.step_s + timing.wait_s)
+        setting: _pace_now(timing, forecast)
         for setting, timing in table.items()
         if setting.period is None
     }
@@ -128,20 +182,18 @@ def _paces_of_gradients(table: Table, forecast: Forecast) -> dict[Setting, float
 
 
 def _after_local_steps(table: Table, current: Setting, forecast: Forecast) -> Setting:
-    """Leaving them sends the model and the optimizer's state, so it needs more evidence."""
+    """They stay only while they are clearly better than gradients."""
     timing = table[current]
     local = _better_rounds(table, current, forecast)
     is_judged = timing.is_complete and local == current
-    without_overlap = replace(forecast, costs=replace(forecast.costs, overlap=0.0))
-    costs = {
-        setting: _cost(setting, pace_s, forecast)
-        for setting, pace_s in _paces_of_gradients(table, without_overlap).items()
-        if (is_judged if setting in table else forecast.is_link_faster)
-    }
+    if not is_judged:
+        # Leaving sends the model and the optimizer's state, so an early end needs more evidence.
+        forecast = replace(forecast, costs=replace(forecast.costs, overlap=0.0))
+    gradients_s = _gradient_rival(table, forecast, untimed=forecast.is_link_faster, timed=is_judged)
     local_s = _cost(local, timing.pace_s if is_judged else timing.bare_s, forecast)
-    if MARGIN * min(costs.values(), default=math.inf) >= local_s:
+    if local_s <= (rule.WORTH_A_CHANGE if is_judged else MARGIN) * gradients_s:
         return local
-    gradients = replace(without_overlap, trainee=replace(forecast.trainee, synchronous=True))
+    gradients = replace(forecast, trainee=replace(forecast.trainee, synchronous=True))
     return next_setting(table, None, gradients)
 
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import IntEnum
+from itertools import pairwise, takewhile
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, ref
 
@@ -19,6 +20,8 @@ from localsgd.comm.contract import Communicator
 
 # Asking a device how far it is takes time, so this many moments gather first.
 _MOST_PENDING = 64
+# If a step waits more often than this, its first waits count as one.
+_MOST_WAITS = 256
 
 
 class Activity(IntEnum):
@@ -101,6 +104,8 @@ class Timeline:
         self._totals = Totals()
         self._counted = Moment(comm.now())
         self._pending: deque[_Span] = deque()
+        # The total wait at the end of each of the last ones.
+        self._waited: deque[float] = deque(maxlen=_MOST_WAITS)
 
     @property
     def has_device(self) -> bool:
@@ -151,6 +156,12 @@ class Timeline:
             self._add(self._activity, begin)
         self._add(max(self._activity, Activity.WAITING), self.now())
 
+    def waits_since(self, before: Totals) -> list[float]:
+        """The seconds of each wait that was counted after these totals, from the latest on."""
+        begin_s = before[Activity.WAITING]
+        ends = takewhile(lambda end_s: end_s > begin_s, reversed(self._waited))
+        return [later - earlier for later, earlier in pairwise([*ends, begin_s])]
+
     def has_compiled_since(self, ended: int) -> bool:
         """Whether the compiler has taken time since ``Compiler.ended`` had this value."""
         comm = self._comm()
@@ -191,6 +202,8 @@ class Timeline:
             self._pending.popleft()
             self._totals[activity] += self._counted.seconds_until(end)
             self._counted = end
+            if activity == Activity.WAITING:
+                self._waited.append(self._totals[activity])
             if then is not None:
                 then(Totals(self._totals))
 
