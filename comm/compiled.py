@@ -13,9 +13,11 @@ import logging
 import os
 import threading
 import time
+import warnings
 from collections import Counter
-from collections.abc import Callable, Hashable
-from functools import cache
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache, wraps
 from importlib.util import find_spec
 from typing import Any, Generic, TypeVar
 
@@ -33,6 +35,12 @@ _LONG = 4096
 _WORTH_COMPILING = 1_500_000_000
 # The name of the threads that compile.
 _THREAD = "localsgd-compile"
+_FILTERING = (
+    (warnings.catch_warnings, "__enter__"),
+    (warnings.catch_warnings, "__exit__"),
+    (warnings, "simplefilter"),
+    (warnings, "filterwarnings"),
+)
 
 Loop = TypeVar("Loop", bound=Callable[..., object])
 
@@ -80,8 +88,34 @@ def _allow_wide_vectors(context: Any, builder: Any, *_: object) -> Any:
 
 def _numba() -> Any:
     """The module; None if it is not installed or does not load."""
-    with _COMPILING:
+    with _compiling():
         return _load_numba() if _has_numba() else None
+
+
+@contextmanager
+def _compiling() -> Iterator[None]:
+    """A block in which only this thread uses numba, and cannot change the filters of warnings.
+
+    numba and the modules that it imports save and restore these filters, which all threads share.
+    That would undo the program's own changes, or make its temporary ones permanent.
+    """
+    threads = {threading.get_ident()}
+
+    def only_for_others(function: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(function)
+        def call(*arguments: Any, **named: Any) -> Any:
+            # ``catch_warnings`` may return a list of the warnings that it has recorded.
+            return [] if threading.get_ident() in threads else function(*arguments, **named)
+
+        return call
+
+    with _COMPILING, ExitStack() as stack:
+        # A module may have imported one of these functions by name meanwhile.
+        stack.callback(threads.clear)
+        for owner, name in _FILTERING:
+            stack.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, only_for_others(getattr(owner, name)))
+        yield
 
 
 @cache
@@ -224,7 +258,7 @@ class Later(Generic[Loop]):
         """Compiles the loop in this thread, or waits for the thread that does."""
         if self._loop is not None:
             return
-        with _COMPILING:
+        with _compiling():
             try:
                 if self._loop is None and (loop := self._make()) is not None:
                     loop(*self._example)

@@ -136,6 +136,31 @@ def test_a_process_that_forks_while_a_round_compiles_can_use_numba(monkeypatch, 
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 
 
+def test_compiling_neither_changes_the_filters_of_warnings_nor_takes_the_programs(monkeypatch):
+    """The compiler's block begins within one of the program, and ends after it."""
+    monkeypatch.delenv("LOCALSGD_COMPILE", raising=False)
+    has_begun = threading.Event()
+    may_end = threading.Event()
+
+    def as_numba_does():
+        warnings.filterwarnings("ignore", "at an import")
+        with warnings.catch_warnings(record=True):
+            warnings.simplefilter("always")
+            has_begun.set()
+            assert may_end.wait(WAIT_S)
+
+    settle()
+    before = [*warnings.filters], warnings.simplefilter
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        Later(as_numba_does).begin()
+        assert has_begun.wait(WAIT_S)
+        warnings.warn("at an import", stacklevel=1)
+    may_end.set()
+    settle()
+    assert len(caught) == 1 and (warnings.filters, warnings.simplefilter) == before
+
+
 def test_numpy_continues_with_one_message_if_numba_does_not_load(tmp_path):
     (tmp_path / "numba.py").write_text("raise ImportError('Numba needs NumPy 2.5 or less')")
     program = (
