@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import wraps
+from functools import partial, wraps
 from types import FrameType
 from typing import Any, ParamSpec, Protocol, TypeVar
 
@@ -123,8 +123,7 @@ class Handlers:
             self._take_free_signal()
         if number not in _NUMBERS or not _is_main_thread():
             return _unwrapped(_set_handler(number, handler))
-        if self.held.get(number, handler) != handler:
-            self.deliver()
+        self._replace_held(number, handler)
         if _can_hold(handler):
             if self._pipe is None and self.policy is not None:
                 self._pipe = self._start_thread()
@@ -133,9 +132,18 @@ class Handlers:
             self.mask &= ~(1 << number)
         former = _set_handler(number, _StandIn(handler) if _can_hold(handler) else handler)
         # The signal may have arrived just now.
-        if self.held.get(number, handler) != handler:
-            self.deliver()
+        self._replace_held(number, handler)
         return _unwrapped(former)
+
+    def _replace_held(self, number: int, handler: Any) -> None:
+        """A renewed handler takes over a held signal; any other one might ignore it."""
+        held = self.held
+        if number not in held:
+            return
+        if _definition_of(held[number]) == _definition_of(handler):
+            held[number] = handler
+        else:
+            self.deliver()
 
     def _take_free_signal(self) -> None:
         number = next(number for number in _WAKING if _get_handler(number) == signal.SIG_DFL)
@@ -231,6 +239,13 @@ def _can_hold(handler: object) -> bool:
     # asyncio's does nothing: its loop reads the wakeup descriptor.
     is_of_asyncio = getattr(handler, "__module__", "") == "asyncio.unix_events"
     return callable(handler) and handler is not signal.default_int_handler and not is_of_asyncio
+
+
+def _definition_of(handler: object) -> object:
+    """The same for all handlers that differ only in the values that they carry."""
+    if isinstance(handler, partial):
+        return _definition_of(handler.func)
+    return getattr(handler, "__code__", type(handler))
 
 
 def _unwrapped(handler: object) -> object:

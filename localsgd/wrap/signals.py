@@ -10,7 +10,8 @@ The program's handler runs:
 - after 14 seconds, if a host cannot catch up in time. No launcher kills after ``SIGUSR1`` or
   ``SIGUSR2``, so these wait until no rank has taken a step for 60 seconds;
 - before the program gets an error from the backward pass, the step, a collective or a
-  ``DataLoader``, and before it exits, replaces the handler, or destroys its process group;
+  ``DataLoader``, and before it exits, destroys its process group, or sets a handler with other
+  code. A new closure or object with the same code takes over the signal instead;
 - at once for a second signal, more than half a second after the first;
 - at once if steps are synchronous, a rank has no handler, or one has ended.
 

@@ -143,6 +143,18 @@ def chains():
     return [steps for steps, _ in loop.seen]
 
 
+def renews():
+    """Each step sets a new handler, which knows that step."""
+    loop = Loop()
+    stops = []
+    while not stops and loop.steps < 200:
+        signal.signal(signal.SIGTERM, lambda *_, step=loop.steps + 1: stops.append(step))
+        fall_behind(loop.steps + 1)
+        loop.step()
+    dist.barrier()
+    return [*stops, loop.steps]
+
+
 def catches_up(name):
     """The slow host needs longer than the limit after which launchers kill, which is lowered."""
     loop = Loop(number := signal.Signals[name])

@@ -54,6 +54,12 @@ def test_only_an_early_warning_waits_for_a_host_beyond_the_limit(tmp_path, name,
 
 
 @pytest.mark.long
+def test_a_handler_that_is_renewed_in_each_step_stops_all_ranks_at_one(tmp_path):
+    slow, fast = run_signaled(tmp_path, "renews")[0]
+    assert slow == fast == [fast[-1]] * 2 and fast[-1] >= 7
+
+
+@pytest.mark.long
 def test_a_held_handler_runs_before_it_is_replaced(tmp_path):
     assert run_signaled(tmp_path, "postpones")[0] == [1, 1]
 
