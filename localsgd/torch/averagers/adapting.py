@@ -42,7 +42,11 @@ from localsgd.torch.arrays import (
     with_tensors,
 )
 from localsgd.torch.arrays.arrangement import restore_layout, saved_layout
-from localsgd.torch.averagers.distributed_states import follow_saved_keys, mixes_ranks
+from localsgd.torch.averagers.distributed_states import (
+    follow_saved_keys,
+    is_of_one_rank,
+    mixes_ranks,
+)
 from localsgd.torch.averagers.earlier_states import leave_out_frozen, may_include_frozen
 from localsgd.torch.averagers.selecting import Params, params_in, tensors_in, trained_params
 from localsgd.torch.comm import ProcessGroup, communicator, outside_modes
@@ -112,6 +116,8 @@ class CoreAverager(ModelAverager):
     ``PostLocalSGDOptimizer`` makes one if you pass it an averager of ``localsgd``.
     """
 
+    # Set by a state from torch.distributed.checkpoint, until the ranks have compared it.
+    _has_own_state: bool | None = None
     # None after unpickling, until it is made with the saved arguments and state.
     _averager: core.ModelAverager | None = None
     _arguments: Mapping[str, Any] = {}
@@ -292,6 +298,7 @@ class CoreAverager(ModelAverager):
         If they have changed since the last step, for example because a layer was unfrozen, training
         continues with the new ones as described in ``localsgd.ModelAverager.continue_with``.
         """
+        self._agree_on_loaded_states()
         # Placing parameters is collective, but workers may be lost or at other steps.
         self.averager.meet_for_change()
         self.place(params)
@@ -311,6 +318,7 @@ class CoreAverager(ModelAverager):
 
     def resume(self, params: Params) -> None:
         """As ``begin``, but leaves a change since a loaded state to the next step. Collective."""
+        self._agree_on_loaded_states()
         if self._wanted is not None and self.averager.comm is not NON_MEMBER:
             self.averager.meet_for_change()
             self.place(params)
@@ -444,7 +452,12 @@ class CoreAverager(ModelAverager):
         Raises:
             TypeError, ValueError: if it does not fit; nothing has changed.
         """
-        if mixes_ranks(state_dict) and self.averager.engine.state.arrange_for is None:
+        of_engine = self.averager.engine.state
+        needs_own_state = of_engine.arrange_for is None
+        may_be_shared = needs_own_state and is_of_one_rank(state_dict)
+        is_foreign = may_be_shared and of_engine.of_another_rank(state_dict)
+        self._has_own_state = not is_foreign if may_be_shared else None
+        if is_foreign or (needs_own_state and mixes_ranks(state_dict)):
             self._load_step(state_dict["step"])
             return
         state = with_arrays(state_dict)
@@ -458,7 +471,7 @@ class CoreAverager(ModelAverager):
         fits = wanted is None or are_same(wanted, self.arrangement or ())
         if wanted is None and self._known is not None and self._optim is not None:
             fits = not may_include_frozen(state, self._optim.param_groups)
-        if fits:
+        if fits and not may_be_shared:
             self.averager.load_state_dict(state)
             return
         before, arrangement = self.averager.state_dict(), self.arrangement
@@ -471,6 +484,15 @@ class CoreAverager(ModelAverager):
             self.averager.load_state_dict(before)
             self._wanted = arrangement
             raise
+
+    def _agree_on_loaded_states(self) -> None:
+        """If all ranks have loaded the state of one, that one drops its arrays, too. Collective."""
+        is_own = self._has_own_state
+        self._has_own_state = None
+        if is_own is None or self.comm is NON_MEMBER:
+            return
+        if not all(self.comm.collect_ranks(is_own, label="the loaded state")) and is_own:
+            self._load_step(self.step)
 
     def _load_step(self, step: int) -> None:
         warnings.warn(
@@ -508,6 +530,7 @@ class CoreAverager(ModelAverager):
 
     def _count_step(self, params: Params, along: Sequence[Companion], *, sits_out: bool) -> bool:
         """Lets the averager count a step, with the arenas of the parameters."""
+        self._agree_on_loaded_states()
         averager, home = self.averager, self._home
         if averager.comm is NON_MEMBER:
             averager.step += 1

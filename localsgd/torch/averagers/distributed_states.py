@@ -4,13 +4,15 @@ torch fills the state dict of the object that loads, and demands each of its key
 But the keys depend on the release and on how far training has come. So before torch plans what to
 read, our state dicts get the keys that the folder has.
 
-Of values that differ between ranks, torch saves any one. Such a state therefore names no rank.
+Of values that differ between ranks, torch saves any one. A state that several ranks have written
+therefore names no rank. One with a single writer is whole, but other ranks may load it, too.
 """
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from functools import cache, wraps
 from typing import Any
 
@@ -22,6 +24,7 @@ Path = tuple[str | int, ...]
 
 # Keys by which the states of an averager and of a ``ShardSampler`` are recognized.
 _SIGNATURES = ({"schedule", "step", "settled"}, {"position", "order of epoch 0"})
+_WHOLE = "whole"
 
 
 def follow_saved_keys() -> None:
@@ -65,12 +68,15 @@ def _take_saved_keys(planner: Any, state: dict[str, Any], prefix: Path) -> None:
     saved = _below(prefix, planner.metadata.planner_data)
     if not saved:
         return
+    is_whole = _has_one_writer(planner.metadata, saved)
     state.clear()
     for name in _below(prefix, planner.mappings):
         del planner.state_dict[name], planner.mappings[name]
     for name, path in saved.items():
         if path == (SAVED_BY, "rank"):
-            continue
+            if not is_whole:
+                continue
+            set_element(state, (SAVED_BY, _WHOLE), True)
         stored = planner.metadata.state_dict_metadata[name]
         room = None
         if hasattr(stored, "size"):
@@ -84,10 +90,28 @@ def _take_saved_keys(planner: Any, state: dict[str, Any], prefix: Path) -> None:
             step_and_setting.append({})
 
 
+def _has_one_writer(metadata: Any, names: Container[str]) -> bool:
+    """By torch's files, such as ``__1_0.distcp`` of rank 1; False for another kind of storage."""
+    places = metadata.storage_data if isinstance(metadata.storage_data, Mapping) else {}
+    writers = set()
+    for index, place in places.items():
+        if getattr(index, "fqn", None) in names:
+            if not (writer := re.match(r"__\d+_", str(getattr(place, "relative_path", "")))):
+                return False
+            writers.add(writer[0])
+    return len(writers) == 1
+
+
 def _below(prefix: Path, paths: Mapping[str, Path]) -> dict[str, Path]:
     """The rest of each path that continues the prefix."""
     depth = len(prefix)
     return {name: path[depth:] for name, path in paths.items() if path[:depth] == prefix != path}
+
+
+def is_of_one_rank(state: object) -> bool:
+    """Whether torch has loaded this state, with all arrays from one of several ranks."""
+    saved_by = state.get(SAVED_BY) if isinstance(state, Mapping) else None
+    return saved_by is not None and _WHOLE in saved_by and saved_by["size"] > 1
 
 
 def mixes_ranks(state: object) -> bool:

@@ -1,0 +1,56 @@
+"""``torch.distributed.checkpoint`` keeps outer momentum if each rank gets its own state back."""
+
+import tempfile
+import warnings
+
+import pytest
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+
+from released.distributed import begin, train
+from support.torch_ranks import run_ranks
+
+
+def resume(rank, folder, name, way):
+    """The weights without a break and with one, and whether the rank was warned."""
+    key = f"optimizer {rank}" if way == "own key" else "optimizer"
+    place = {"checkpoint_id": folder}
+    if way == "own folder":
+        place = {"checkpoint_id": f"{folder}/{rank}", "no_dist": True}
+    planner = dcp.DefaultSavePlanner(dedup_save_to_lowest_rank=way == "first rank's")
+
+    def named(model, optimizer, sampler):
+        return {f"model {rank}": model, key: optimizer, "sampler": sampler}
+
+    first = begin(name)
+    second = begin(name)
+    train(**first)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        dcp.save(named(**first), planner=planner, **place)
+        dcp.load(named(**second), **place)
+        train(**first)
+        train(**second)
+    was_warned = any("these restart" in str(each.message) for each in caught)
+    return first["model"].weight.tolist(), second["model"].weight.tolist(), was_warned
+
+
+def on_rank(rank, name, way):
+    with tempfile.TemporaryDirectory() as own:
+        folders = [own]
+        dist.broadcast_object_list(folders)
+        return resume(rank, *folders, name, way)
+
+
+@pytest.mark.parametrize(
+    ("name", "way"), [("DiLoCo", "own key"), ("DiLoCo", "own folder"), ("rounds", "own key")]
+)
+def test_a_state_that_was_saved_for_each_rank_continues_bit_for_bit(name, way):
+    for unbroken, resumed, was_warned in run_ranks(2, on_rank, name, way):
+        assert resumed == unbroken and not was_warned
+
+
+def test_if_all_get_the_state_of_the_first_rank_all_restart_their_momentum():
+    mixed = run_ranks(2, on_rank, "DiLoCo", "shared key")
+    assert run_ranks(2, on_rank, "DiLoCo", "first rank's") == mixed
+    assert all(was_warned for *_, was_warned in mixed)
