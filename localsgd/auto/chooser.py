@@ -60,6 +60,7 @@ class Chooser:
         has_chosen: whether timed steps have ever led to a setting.
         guesses_gradients: whether a first guess must not be local, since the safeguards need to see
             a step of the optimizer first.
+        accumulates: whether a step has averaged its gradients more than once.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Chooser:
         self.next_review = 2
         self.has_chosen = False
         self.guesses_gradients = False
+        self.accumulates = False
         # All ranks have the same.
         self.choice = Choice()
         self._workers = comm.size
@@ -367,7 +369,8 @@ class Chooser:
         self, current: Setting | None, forecast: Forecast, arenas: Sequence[Arena]
     ) -> Setting:
         """The next setting for which all hosts have the memory; its loops start to compile."""
-        memory = Memory(self._comm, self._size, Room.of(arenas), current or EXACT)
+        room = Room.of(arenas, accumulates=self.accumulates)
+        memory = Memory(self._comm, self._size, room, current or EXACT)
         lacks: dict[Setting, str] = {}
         while True:
             wanted = next_setting(self.choice.table, current, replace(forecast, unfit={*lacks}))

@@ -36,6 +36,7 @@ class AutoPolicy:
         self._switch_now, self._damping = switch_now, Damping()
         self.leaves_out_gradients = engine.rounds.watch.guard.not_finite == "leave out"
         self.bias_correction = BiasCorrection()
+        self._last_averaged: int | None = None
         engine.state.declare("peak rates", Value(self._damping, "peaks", missing=[]))
         engine.state.declare("last betas", Value(self.bias_correction, "last", missing=None))
 
@@ -43,9 +44,11 @@ class AutoPolicy:
         """In the first steps of a process, avoids exact gradients that would take far too long."""
         self._stopwatch.begin_pass()
         chooser, counting = self._plan.chooser, self._counting
-        if chooser is None or not chooser.looks_ahead:
+        if chooser is None:
             return
-        if self._plan.was_local or self._plan.setting.bits:
+        chooser.accumulates |= self._last_averaged == counting.step
+        self._last_averaged = counting.step
+        if not chooser.looks_ahead or self._plan.was_local or self._plan.setting.bits:
             return
         counting.comm.progress[0] = counting.step + 1 - counting.jumped
         setting = hold(chooser.look_ahead)

@@ -39,19 +39,23 @@ class Room(NamedTuple):
         is_divided: whether the ranks of a host divide the buffers of compressed rounds.
         local_device_bytes: what local steps need on the accelerator besides their rounds, relative
             to synchronous steps. It is negative if they need less.
+        accumulates: whether a step averages several times. In 4 or 2 bits, that needs a copy of the
+            gradients, which the host keeps if the accelerator has no room.
     """
 
     device_bytes: float | None = None
     is_in_place: bool = True
     is_divided: bool = False
     local_device_bytes: int = 0
+    accumulates: bool = False
 
     @classmethod
-    def of(cls, arenas: Sequence[Arena]) -> Room:
+    def of(cls, arenas: Sequence[Arena], *, accumulates: bool = False) -> Room:
         on_devices = [free for arena in arenas if (free := arena.free_device_bytes()) is not None]
         is_in_place = all(arena.has_memory for arena in arenas)
         local_bytes = max((arena.local_device_bytes() for arena in arenas), default=0)
-        return cls(min(on_devices, default=None), is_in_place, can_divide(arenas), local_bytes)
+        device_bytes = min(on_devices, default=None)
+        return cls(device_bytes, is_in_place, can_divide(arenas), local_bytes, accumulates)
 
 
 def host_bytes(setting: Setting, size: Size, hosts: int, ranks: int = 1) -> int:
@@ -108,7 +112,8 @@ class Memory:
         if parts == 1 and more(self._on_host, topology.most_neighbours) < _SMALL_BYTES:
             return None
         ranks = len(topology.neighbours(comm.rank))
-        own = [["host", parts * more(self._on_host, ranks), available_bytes()]]
+        on_host = more(self._on_host, ranks) + max(0, more(self._kept_means, ranks))
+        own = [["host", parts * on_host, available_bytes()]]
         if self._room.device_bytes is not None:
             own.append(["device", more(self._on_device, ranks), self._room.device_bytes])
         has_rounds = any(setting.period for setting in settings)
@@ -138,6 +143,13 @@ class Memory:
         kept = host_bytes(setting, size, len(self._comm.topology.hosts), copies)
         is_copied = not (room.is_in_place or _buffer_bytes(setting, size))
         return kept + (copies * size.nbytes if is_copied else 0)
+
+    def _kept_means(self, setting: Setting, ranks: int) -> int:
+        """The copies of accumulated gradients on this host."""
+        if not (self._room.accumulates and isinstance(setting.gradient_codec, Levels)):
+            return 0
+        left = (self._room.device_bytes or 0) - self._on_device(setting, ranks)
+        return 0 if self._size.nbytes <= left else ranks * self._size.nbytes
 
     def _on_device(self, setting: Setting, ranks: int) -> int:
         """Relative to synchronous steps."""

@@ -155,8 +155,10 @@ def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
         for passes, own in trained.items():
             passes.end(own)
         for wrapper in wrappers:
-            if wrapper.passes is None and wrapper.expects_pass and wrapper.last_gradient:
-                wrapper.end_pass()
+            if wrapper.passes is None and wrapper.expects_pass:
+                if wrapper.last_gradient:
+                    wrapper.end_pass()
+                _JOB.unite(wrapper)
     finally:
         for wrapper in wrappers:
             wrapper.after_backward()
@@ -201,6 +203,7 @@ def _step(original: Original, optimizer: Optimizer, /, *arguments: Any, **named:
         return None
     finally:
         _JOB.is_stepping = False
+        _JOB.release_gradients(optimizer)
     _JOB.after_step()
     _Calls.deliveries = HANDLERS.deliveries
     return loss
@@ -243,6 +246,7 @@ def _zero_grad(original: Original, owner: Any, /, *arguments: Any, **named: Any)
             if not training.params.isdisjoint(params):
                 training.discard()
                 _JOB.after_step()
+    _JOB.release_gradients(owner)
     return original(owner, *arguments, **named)
 
 
@@ -258,6 +262,7 @@ def _enter_join(original: Original, join: Join) -> Any:
             _JOINS[join] = wrapper, Joining(join, wrapper.passes.replica, wrapper.passes.training)
         elif not wrapper.is_left_to_torch:
             _JOB.leave_to_torch(wrapper, "it has no optimizer in join(): make that first")
+        _JOB.unite(wrapper)
     return original(join)
 
 

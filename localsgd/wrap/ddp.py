@@ -27,7 +27,7 @@ from torch.utils.hooks import RemovableHandle
 from localsgd.auto.timeline import Moment, Timeline
 from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.arrays import is_sharded
-from localsgd.torch.gradients.accumulation import Accumulation, advice
+from localsgd.torch.gradients.accumulation import Accumulation
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.ranks import equal_tensors
@@ -62,6 +62,7 @@ class Wrapper:
 
     Attributes:
         params: the parameters whose gradients it averages; DDP never changes that choice.
+        accumulation: must learn when their gradients are used or cleared.
         passes: those of its training; None without one.
         expects_pass: whether DDP would average the gradients of the next backward pass.
         first_forward_s: when its first forward pass with gradients began; 0 before that.
@@ -84,8 +85,6 @@ class Wrapper:
     _route: Route | None = None
     # Set once a pass sends gradients in few bits: whether all ranks have subtracted the same.
     _were_means_equal: Callable[[], bool] | None = None
-    # Whether no pass has added to the gradients since they were averaged.
-    _has_mean = False
     # The state and the function of a hook that the program has given to one of our reducers.
     _late_hook: tuple[object, Callable[..., Any]] | None = None
     _overlaps = _is_first_static_pass = False
@@ -97,7 +96,7 @@ class Wrapper:
         named = ddp.module.named_parameters()
         self.params = {name: it for name, it in named if it.requires_grad and name not in ignored}
         self.nbytes = sum(param.nbytes for param in self.params.values())
-        self._accumulation = Accumulation()
+        self.accumulation = Accumulation(say_once, "no_sync()")
         self._reduced, self._are_sparse = ddp._build_params_for_reducer()
         self._names = ddp._build_debug_param_to_name_mapping(self._reduced)
 
@@ -173,21 +172,14 @@ class Wrapper:
         if not self.expects_pass:
             self._make_reducer()
 
-    def forget_mean(self) -> None:
-        """Call it if the averaged gradients have been used or discarded."""
-        self._has_mean = False
-        self._accumulation.forget()
-
     def begin_pass(self, *, is_averaged: bool) -> None:
         """Call it before a backward pass that may add to the gradients."""
         if self._route is None or not self._route.has_few_bits:
-            self.forget_mean()
+            self.accumulation.forget()
             return
-        if self._has_mean:
-            self._has_mean = False
-            self._accumulation.keep(self.params.values())
+        self.accumulation.begin_pass()
         if is_averaged:
-            self._accumulation.subtract()
+            self.accumulation.subtract()
 
     def begin_inner_pass(self) -> None:
         """A loss that caches its gradients runs many passes within the program's. Collective."""
@@ -197,7 +189,7 @@ class Wrapper:
 
     def after_backward(self) -> None:
         """Call it last after any backward pass, even one that has failed."""
-        self._accumulation.restore()
+        self.accumulation.restore()
         if self._is_first_static_pass and self.last_gradient and not self.expects_pass:
             # The reducer has counted these gradients, and would wait for as many in every pass.
             self.last_gradient = None
@@ -209,7 +201,6 @@ class Wrapper:
         ddp, self.expects_pass, self._last = self.ddp, False, self._latest
         self.last_gradient = None
         self.forward_passes = 0
-        self._has_mean = not self.is_local
         # Every pass has the same parameters, so the hook of the last one is enough.
         if len(self._hooks) > 1 and not ddp.find_unused_parameters:
             _remove_hooks(self._hooks, self._last)
@@ -234,17 +225,14 @@ class Wrapper:
             if torch._C._current_graph_task_id() != -1:
                 self._were_means_equal = lambda: True
         else:
-            self._were_means_equal = self._route.compare(self._accumulation.checksum)
+            self._were_means_equal = self._route.compare(self.accumulation.checksum)
 
     def _end_sending(self) -> None:
         assert self._route is not None
         were_means_equal = self._were_means_equal
         self._were_means_equal = None
         self._route.finish()
-        if self._accumulation.checksum:
-            say_once(advice("no_sync()"))
-        self._accumulation.forget()
-        self._has_mean = not self.is_local
+        self.accumulation.end_average(self.params.values() if self._route.has_few_bits else ())
         if were_means_equal is not None and not were_means_equal():
             self.average_now(self._route.exact())
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import gc
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -26,7 +26,7 @@ from localsgd.wrap.passes import Passes
 from localsgd.wrap.preemption import follow_trainers
 from localsgd.wrap.replica import Wrappers
 from localsgd.wrap.report import Report
-from localsgd.wrap.resuming import compare_checkpoints
+from localsgd.wrap.resuming import compare_checkpoints, unite_ranks
 from localsgd.wrap.sharded.shards import Shards
 from localsgd.wrap.signals import Signals
 from localsgd.wrap.trainers import following_trainer
@@ -59,6 +59,8 @@ class Job:
         self._compared: WeakSet[Optimizer] = WeakSet()
         # Those whose wrappers have a training without them.
         self._ignored: WeakSet[Optimizer] = WeakSet()
+        # Wrappers that are left to torch, and whose ranks may have different states.
+        self._to_unite: WeakSet[Wrapper] = WeakSet()
         self._passes_without_optimizer: WeakKeyDictionary[Wrapper, int] = WeakKeyDictionary()
         # Each engine of DeepSpeed has its own.
         self._all_shards: WeakSet[Shards] = WeakSet()
@@ -103,6 +105,29 @@ class Job:
             if other is wrapper or (passes is not None and other.passes is passes):
                 other.passes, other.is_left_to_torch = None, True
                 _say_not_replaced(other.ddp, reason)
+                self._to_unite.add(other)
+                # In join() a rank may have no next pass.
+                if passes is not None and passes.replica.is_joined:
+                    self.unite(other)
+
+    def unite(self, wrapper: Wrapper) -> None:
+        """Call it after a pass that torch has averaged. Collective after ``leave_to_torch``."""
+        if wrapper not in self._to_unite:
+            return
+        self._to_unite.remove(wrapper)
+        params = {*wrapper.params.values()}
+        common = filter(self._common.__contains__, self.optimizers)
+        optimizers = [each for each in common if not params.isdisjoint(params_of(each))]
+        # A ZeroRedundancyOptimizer has another part of the state on each rank.
+        if optimizers and not obstacle_among(optimizers):
+            unite_ranks(optimizers, wrapper.params, ranks.world())
+
+    def release_gradients(self, owner: Optimizer | nn.Module) -> None:
+        """Call it when an optimizer has used its gradients, or an owner clears them."""
+        for wrapper in [*WRAPPERS.values()]:
+            wrapper.accumulation.release(_each_param(owner))
+        if self.shards is not None:
+            self.shards.accumulation.release(_each_param(owner))
 
     def start(self, wrapper: Wrapper) -> None:
         """Starts the training of a wrapper that all ranks use now, if it has an optimizer."""
@@ -303,6 +328,11 @@ class Job:
         """The last training, unless it has ended; ranks free older ones at different times."""
         found = *self.trainings(), *(it.training for it in self._all_shards)
         return next((it for it in found if it and it.figures is self.report.trainings[-1]), None)
+
+
+def _each_param(owner: Optimizer | nn.Module) -> Iterator[Tensor]:
+    """Lazy, since only gradients in 4 or 2 bits need them."""
+    yield from owner.parameters() if isinstance(owner, nn.Module) else params_of(owner)
 
 
 def _say_not_replaced(given: DistributedDataParallel, reason: str) -> None:

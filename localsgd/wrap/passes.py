@@ -32,8 +32,8 @@ class Passes:
         for wrapper in wrappers:
             wrapper.last_gradient = None
             wrapper.timeline = None if training.setting.period else self._timeline
-            if self._is_captured or (training.optimizers and not training.has_unused_gradients):
-                wrapper.forget_mean()
+            if self._is_captured:
+                wrapper.accumulation.forget()
             elif wrapper.expects_pass or wrapper.forward_passes:
                 wrapper.begin_pass(is_averaged=wrapper.expects_pass)
         for wrapper in expecting if self._is_captured else ():

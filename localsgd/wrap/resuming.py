@@ -17,12 +17,17 @@ from torch.optim import Optimizer
 from localsgd.checks import digest_of
 from localsgd.comm import Communicator, MismatchError, same_part
 from localsgd.torch.arrays import local_of
-from localsgd.torch.training.copies import copy_differing
+from localsgd.torch.training.copies import copy_differing, digests_of
 from localsgd.torch.training.skips import has_scaler
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.weights import weights_of
 
 _SAMPLES = 16
+_FROM_FIRST_RANK = (
+    "the ranks start with different weights or optimizer states, so all continue from those of "
+    "rank 0. If they have loaded checkpoints of different steps, stop the job, and copy the newest "
+    "one to every host"
+)
 
 
 def compare_checkpoints(
@@ -65,11 +70,24 @@ def compare_checkpoints(
     if (last and copy_training(optimizers, params, comm)) or differs:
         if other := next((rank for rank, it in enumerate(rates) if it != rates[0]), 0):
             _refuse(_error(f"with another state and rate on rank {other} than on rank 0", 0), comm)
-        say_once(
-            "the ranks start with different weights or optimizer states, so all continue from "
-            "those of rank 0. If they have loaded checkpoints of different steps, stop the job, "
-            "and copy the newest one to every host"
-        )
+        say_once(_FROM_FIRST_RANK)
+
+
+def unite_ranks(
+    optimizers: Sequence[Optimizer], params: Mapping[str, Tensor], comm: Communicator
+) -> None:
+    """Gives a job that is left to torch the weights and the state of rank 0. Collective.
+
+    If the program's hook has left each rank other gradients, the ranks are meant to differ.
+    """
+    gradients = digests_of(_local({name: param.grad for name, param in params.items()}))
+    if len({*comm.collect(repr(gradients), label="digests of gradients")}) > 1:
+        return
+    has_state = comm.collect(bool(states_of(optimizers, params)), label="optimizers with a state")
+    if any(has_state) and not all(has_state):
+        say_once(str(_error("without a state on some ranks", has_state.index(True))))
+    elif copy_training(optimizers, params, comm):
+        say_once(_FROM_FIRST_RANK)
 
 
 def copy_training(

@@ -165,7 +165,10 @@ class Training:
             forward_passes: those of this step, if the last backward pass is still to come.
         """
         self.averager.stopwatch.begin_pass()
-        if (chooser := self._plan.chooser) is not None and chooser.looks_ahead:
+        if (chooser := self._plan.chooser) is None:
+            return
+        chooser.accumulates |= self.has_unused_gradients
+        if chooser.looks_ahead:
             # A backward pass takes about as long as two forward passes.
             factor = 3 * forward_passes / (3 * forward_passes - 2) if forward_passes else 1.0
             chooser.describe_step(computed_s, factor=factor)

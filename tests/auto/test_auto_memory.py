@@ -131,6 +131,24 @@ def test_gradients_in_8_bits_need_a_copy_of_the_model_for_each_rank_under_wrap(m
     assert "need 9.6 kB more memory on the host of rank 0" in run_threads(3, work, hosts="2+1")[2]
 
 
+@pytest.mark.usefixtures("small_hosts")
+@pytest.mark.parametrize(
+    ("room", "fits"),
+    [
+        (Room(), True),
+        (Room(accumulates=True), False),
+        (Room((200 << 20) + 4800, accumulates=True), True),
+        (Room((200 << 20) + 4799, accumulates=True), False),
+    ],
+)
+def test_accumulated_gradients_need_a_copy_on_the_device_or_else_on_the_host(room, fits):
+    def work(comm):
+        memory = resources.Memory(comm, Size(4800, 1200, 300), room, Setting())
+        return memory.lack([Setting(bits=2)]) is None
+
+    assert run_threads(2, work, hosts="1+1") == [fits] * 2
+
+
 def test_the_devices_of_a_host_divide_the_memory_and_the_time_of_copies(monkeypatch):
     def work(comm):
         room = Room(device_bytes=500, is_in_place=False, is_divided=True)

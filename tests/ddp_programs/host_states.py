@@ -2,9 +2,11 @@
 
 import sys
 import time
+from copy import deepcopy
 
 import torch
 import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks, default_hooks
 from torch.distributed.nn import all_gather
 from torch.nn.parallel import DistributedDataParallel
 
@@ -35,10 +37,28 @@ def resumes(model):
     """Each host has the moments of its own checkpoint of step 5."""
     for param in layer.parameters():
         moments = {name: torch.rand_like(param) for name in ("exp_avg", "exp_avg_sq")}
-        optimizer.state[param] = {"step": torch.tensor(5.0), **moments}
+        optimizer.state[param] = {"step": torch.tensor(5.0), "rank": torch.tensor(RANK), **moments}
     for _ in range(20):
         step(model)
     return [layer.state_dict(), optimizer.state_dict()["state"]]
+
+
+def resumes_with_own_hooks(model):
+    """The state after a hook that comes late, one that comes early, and one that sends nothing."""
+    states = []
+    step(model)
+    for hook in (*[default_hooks.allreduce_hook] * 2, debugging_hooks.noop_hook):
+        model.register_comm_hook(hook, lambda hook, bucket: hook(None, bucket))
+        states.append(deepcopy(resumes(model)))
+        renew()
+        model = DistributedDataParallel(layer)
+    return states
+
+
+def renew():
+    global layer, optimizer
+    layer = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.AdamW(layer.parameters())
 
 
 def ends_early(model):

@@ -153,6 +153,57 @@ def many_averaged_passes():
                 param.grad.data.zero_()
 
 
+def slow_optimizer():
+    """Another optimizer steps after each batch; the table has its own, or is updated by hand."""
+    for has_optimizer in (True, False):
+        model = DistributedDataParallel(net := Table(), find_unused_parameters=True)
+        frequent = torch.optim.SGD([net.rare], 0.01)
+        slow = torch.optim.SGD([net.weight], 0.01) if has_optimizer else None
+        for number in range(16):
+            frequent.zero_grad()
+            model(number).backward()
+            frequent.step()
+        if slow is not None:
+            slow.step()
+        RESULTS.append(net.weight.grad.cpu())
+        assert_counted_alike(RESULTS[-1].numpy(), means_of(range(16)))
+
+
+def cleared_mean():
+    """A mean that was copied before ``zero_grad`` has no effect after it."""
+    model, optimizer = start()
+    model(100.0).backward()
+    with model.no_sync():
+        model().backward()
+    optimizer.zero_grad(set_to_none=False)
+    model().backward()
+    step(model, optimizer)
+
+
+def accumulation_on_a_full_device():
+    """Only rank 0 has no room for a copy of the mean."""
+    module = torch.get_device_module(DEVICE)
+    module.mem_get_info = lambda device: (RANK << 30, 0)
+    module.memory_reserved = module.max_memory_allocated = lambda device: 0
+    model = DistributedDataParallel(net := Table(), find_unused_parameters=True)
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+    used = []
+
+    def record_memory(_=None):
+        torch.accelerator.synchronize()
+        used.append(SIM.counters()["memory"])
+
+    for number in range(2, 18):
+        loss = model(number)
+        loss.register_hook(record_memory)
+        record_memory()
+        loss.backward()
+    optimizer.step()
+    assert (used[-1] - used[-2] >= net.weight.nbytes) == (RANK > 0), used
+    RESULTS.append(net.weight.grad.cpu())
+    assert_counted_alike(RESULTS[-1].numpy(), means_of(range(2, 18)))
+
+
 def changes_between_passes():
     """All ranks or only one scale the mean, and a pass fails before it reaches the model."""
     model = DistributedDataParallel(net := Table(), find_unused_parameters=True)

@@ -122,6 +122,25 @@ def slow_loader():
     return training_of(model).setting.period
 
 
+def reads_its_loss():
+    """The periods of all steps, if host and device take turns in every setting."""
+    SIM.configure(link_bytes_per_s=2 * 64 * 64)
+    model = DistributedDataParallel(nn.Linear(64, 64, bias=False).to(DEVICE))
+    optimizer = torch.optim.AdamW(model.parameters())
+    x = torch.randn(8, 64).to(DEVICE)
+    periods = set()
+    for _ in range(18):
+        time.sleep(0.6)
+        optimizer.zero_grad()
+        loss = model(x).square().mean()
+        native_kernel(0.6)
+        loss.backward()
+        optimizer.step()
+        loss.item()
+        periods.add(training_of(model).setting.period)
+    return periods
+
+
 def full_device():
     """The peak of local steps relative to that of DDP, on a device that is 5 % larger than that."""
     nbytes = 8 * 4 * 800 * 800

@@ -60,5 +60,18 @@ for way in ("averaged", "some stay on the host", "one host changes its mean"):
     assert_counted_alike(table.weight.grad.full_tensor().numpy(), batches)
     results.append(table.weight.grad.to_local().flatten())
     optimizer.step()
+
+# Only the second layer's optimizer steps after each batch.
+layers = fully_shard(nn.Sequential(nn.Embedding(64, 64), nn.PReLU(64, init=1.0)))
+optimizer = torch.optim.SGD(layers[1].parameters(), 0.0)
+slow = torch.optim.SGD(layers[0].parameters(), 0.1)
+for each in 2 * [slow, optimizer]:
+    each.step()
+for number in range(16):
+    optimizer.zero_grad()
+    layers(torch.arange(64)).backward(torch.tensor(batch_of(dist.get_rank(), number)))
+    optimizer.step()
+batches = [sum(batch_of(rank, number) for rank in range(4)) / 4 for number in range(16)]
+assert_counted_alike(layers[0].weight.grad.full_tensor().numpy(), batches)
 torch.save(torch.cat(results), f"result-{dist.get_rank()}.pt")
 dist.barrier()

@@ -12,6 +12,7 @@ from support.wrapped_jobs import SLOW_LINK, Job, assert_known_gradients, fixed, 
 SITUATIONS = [
     *("options_of_ddp", "accumulation", "skipped_last_bucket", "join", "overflow_on_one_rank"),
     *("sparse_embedding", "many_averaged_passes", "changes_between_passes"),
+    *("slow_optimizer", "cleared_mean"),
 ]
 
 

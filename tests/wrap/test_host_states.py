@@ -27,6 +27,12 @@ def test_hosts_that_resume_with_synchronous_steps_get_one_optimizer_state(tmp_pa
     torch.testing.assert_close(*run(tmp_path, "resumes", SYNCHRONOUS).results(), rtol=0, atol=0)
 
 
+def test_so_do_those_with_their_own_hook_unless_it_keeps_their_gradients_apart(tmp_path):
+    first, second = run(tmp_path, "resumes_with_own_hooks", {}).results()
+    torch.testing.assert_close(first[:2], second[:2], rtol=0, atol=0)
+    assert [int(state[0]["rank"]) for _, state in second] == [0, 0, 1]
+
+
 def test_the_advice_for_unmerged_steps_merges_them_without_another_kind_of_round(tmp_path):
     said = run(tmp_path, "ends_early", fixed(period=16)).said
     (step,) = re.findall(r"never merged.* add the entry (\d+): \{\} to this run's --settings", said)

@@ -50,7 +50,7 @@ from localsgd.torch.device import (
     pin,
     upload,
 )
-from localsgd.torch.gradients.accumulation import Accumulation, advice
+from localsgd.torch.gradients.accumulation import Accumulation
 from localsgd.torch.gradients.blocks import Block, blocks_of
 from localsgd.torch.gradients.compressed import CompressedPass
 from localsgd.torch.gradients.host_pass import HostPass
@@ -98,8 +98,6 @@ class GradientStage:
     belongs_to_step: Callable[[], bool] | None = None
     skipped_is_zero = has_passed = is_averaged = was_captured = False
     is_scaled: bool | None = None
-    # Whether gradients were averaged in 4 or 2 bits, and no pass has begun since.
-    _has_mean = False
     # If the last pass did not belong to the step: one of its gradients, and that one's version.
     _postponed: tuple[Tensor, int] | None = None
 
@@ -157,9 +155,9 @@ class GradientStage:
             may_link(comm)  # now, so that no backward pass has this collective
         self._model, self._block_bytes = ref(model), block_bytes
         self._hooks: list[RemovableHandle] = []
-        self._accumulation = Accumulation()
+        warn = log.warning if comm is not NON_MEMBER and comm.rank == 0 else lambda advice: None
+        self._accumulation = Accumulation(warn, "optimizer.no_sync()")
         self._were_means_equal = True
-        self._has_advised = False
         self._codec: Codec | Levels | None = None
         self._follow(model)
         self._synchronizing, self._averaged = True, False
@@ -204,7 +202,6 @@ class GradientStage:
 
     def _watch_for_next_pass(self, params: Sequence[Tensor]) -> None:
         """Copies the mean before another pass of its step adds to it."""
-        self._has_mean = True
         if len(self._hooks) > len(params):
             return
         myself = ref(self)
@@ -213,11 +210,8 @@ class GradientStage:
         def before_adding(gradient: Tensor) -> None:
             with in_turn:
                 stage = myself()
-                if stage is not None and stage._has_mean and not stage._is_capturing():
-                    stage._has_mean = False
-                    stage._accumulation.keep(
-                        param for block in stage._blocks for param in block.params
-                    )
+                if stage and stage._accumulation.awaits_pass and not stage._is_capturing():
+                    stage._accumulation.begin_pass()
 
         # type: torch does not annotate these
         hook = unserializable_hook(before_adding)  # type: ignore[no-untyped-call]
@@ -257,11 +251,14 @@ class GradientStage:
         finally:
             self._synchronizing = before
 
-    def forget_passes(self) -> None:
-        """Call it when gradients were used or discarded."""
+    def forget_passes(self, params: Iterable[Tensor] | None = None) -> None:
+        """Call it when gradients were used or discarded: those of these parameters, or all."""
         self.has_passed, self.is_averaged, self._postponed = False, False, None
-        self._has_mean = False
-        self._accumulation.forget()
+        if params is None:
+            self._accumulation.forget()
+        else:
+            self._accumulation.restore()
+            self._accumulation.release(params)
 
     @property
     def changes_after_pass(self) -> int | None:
@@ -325,13 +322,10 @@ class GradientStage:
 
     def _finish_pass(self, params: Sequence[Tensor], group: Communicator) -> None:
         has_few_bits = isinstance(self._codec, Levels)
-        if self._accumulation.checksum and not self._has_advised and group.rank == 0:
-            self._has_advised = True
-            log.warning(advice("optimizer.no_sync()"))
         try:
             self._average_remaining(params)
         finally:
-            self._accumulation.forget()
+            self._accumulation.end_average(params if has_few_bits else ())
         if not self._were_means_equal:
             self._begin_blocks(group, None)
             self._average_remaining(params)
@@ -544,6 +538,7 @@ class GradientStage:
             if not is_used and all(param.is_cpu for param in block.params):
                 free_pages(block.memory)
         self._has_memory = False
+        self._accumulation.forget()
 
     def _gather(self, blocks: Sequence[Block]) -> None:
         """Moves the gradients of blocks to their memory."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, cast
@@ -146,14 +146,17 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         """Removes the gradients. If other workers take a step with theirs, it counts as skipped."""
         if (stage := self._stage) is not None:
             has_gradients = stage.has_passed
-            stage.forget_passes()
+            stage.forget_passes(self._own_params())
             self._eval_passes.record_zero_grad()
             if has_gradients:
                 self._advise_of_discard()
-            params = (param for group in self.param_groups for param in group["params"])
+            params = self._own_params()
             if has_gradients and self._discards.record_discard(params) and self.comm.size > 1:
                 self._count_if_skipped()
         super().zero_grad(set_to_none)
+
+    def _own_params(self) -> Iterator[Tensor]:
+        return (param for group in self.param_groups for param in group["params"])
 
     def _count_if_skipped(self) -> None:
         # In uneven(), workers need not take the same number of steps.
@@ -163,7 +166,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         if self._auto.averages_gradients:
             return
         # NaN is the usual reason to skip a step, so there is no need to ask the others.
-        if has_finite_gradients(it for group in self.param_groups for it in group["params"]):
+        if has_finite_gradients(self._own_params()):
             with self._auto.communicating():
                 if self._discards.is_common(self.steps, self.setting.period or 1):
                     return
@@ -212,7 +215,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         self._record_step()
         super().skip_step()
         if self._stage is not None:
-            self._stage.forget_passes()
+            self._stage.forget_passes(self._own_params())
 
     def _record_step(self) -> None:
         if (stage := self._stage) is not None:
@@ -245,7 +248,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
                 found_inf.fill_(any(self._sync.hold(lambda: group.collect(bool(found_inf)))))
                 self._sync.hold(lambda: self._scales.make_equal(group, in_step=True))
         if stage is self._stage:
-            stage.forget_passes()
+            stage.forget_passes(self._own_params())
         if isinstance(self.optim, LBFGS) and loss is not None and stage.group is not None:
             # The loss decides how often it calls the closure.
             own = loss.item() if isinstance(loss, Tensor) else float(loss)

@@ -56,7 +56,7 @@ def intercept(shards: Shards) -> None:
 
     def reduce(original: Any, *arguments: Any, **named: Any) -> Any:
         given = of_reduce.bind(*arguments, **named).arguments
-        shards.before_reduction()
+        shards.accumulation.begin_pass()
         for param in given["fsdp_params"] if given.get("all_reduce_grads", True) else ():
             shards.reduced[id(param)] = partial(_gradient_of, param)
         if given.get("gradient_divide_factor"):

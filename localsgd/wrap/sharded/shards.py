@@ -17,7 +17,7 @@ from localsgd.auto import Setting
 from localsgd.comm import Communicator
 from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.arrays import is_sharded, local_of
-from localsgd.torch.gradients.accumulation import Accumulation, advice
+from localsgd.torch.gradients.accumulation import Accumulation
 from localsgd.torch.gradients.device_codec import prepare_kernels
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
@@ -53,9 +53,7 @@ class Shards:
         self._setting = Setting()
         self._optimizers: Sequence[Optimizer] = ()
         self._param_count = 0
-        self._accumulation = Accumulation()
-        # Whether no pass has added to the gradients since they were averaged.
-        self._has_mean = False
+        self.accumulation = Accumulation(say_once, "set_requires_all_reduce(False)")
         self._known: WeakSet[Optimizer] = WeakSet()
 
     @property
@@ -90,6 +88,8 @@ class Shards:
 
     def follow(self, setting: Setting) -> None:
         self._setting = setting
+        if self.is_local:
+            self.accumulation.forget()
         if setting.gradient_codec is not None and self.has_rows:
             prepare_kernels(setting.gradient_codec, self.params.values())
 
@@ -105,14 +105,6 @@ class Shards:
 
     def all_have_data(self, step: int) -> bool:
         return True
-
-    def before_reduction(self) -> None:
-        """Call it before FSDP2 adds to the gradients of shards."""
-        if self.training is None or not self.training.has_unused_gradients:
-            self._accumulation.forget()
-        elif self._has_mean and isinstance(self._setting.gradient_codec, Levels):
-            self._accumulation.keep(self.params.values())
-        self._has_mean = False
 
     def end_pass(self) -> None:
         """Call it after each backward pass. Collective if that has reduced gradients."""
@@ -143,9 +135,8 @@ class Shards:
                 "gradients of flat shards have no rows, so they take 8 bits; FSDP2's have rows"
             )
             codec = Setting(bits=8).gradient_codec
-        self._accumulation.subtract()
-        if checksum := self._accumulation.checksum:
-            say_once(advice("set_requires_all_reduce(False)"))
+        self.accumulation.subtract()
+        checksum = self.accumulation.checksum
         repeats = []
         for device_type in sorted({gradient.device.type for gradient in gradients}):
             route = Route(partial(hosts.across, device_type), self.comm, codec)
@@ -157,8 +148,7 @@ class Shards:
             route.average(own)
             if not were_means_equal():
                 repeats.append(partial(route.exact().average, own))
-        self._accumulation.forget()
-        self._has_mean = True
+        self.accumulation.end_average(self.params.values() if isinstance(codec, Levels) else ())
         for repeat in repeats:
             repeat()
 

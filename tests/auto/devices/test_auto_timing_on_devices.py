@@ -77,6 +77,11 @@ def test_a_device_that_waits_for_its_host_does_not_count_as_computing(tmp_path):
 
 
 @simulated
+def test_it_does_if_the_host_never_runs_ahead(tmp_path):
+    assert run(tmp_path, "reads_its_loss", options()).result("result-0.pt") == {None}
+
+
+@simulated
 def test_groups_are_made_after_the_last_mean_and_in_no_timed_step(tmp_path):
     job = run(tmp_path, "slow_connection", options(waiting=0.001), "2+1")
     longest_s, had_ended = job.result("result-0.pt")

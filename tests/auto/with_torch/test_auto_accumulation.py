@@ -72,3 +72,20 @@ def test_a_worker_that_skips_the_last_pass_gets_the_sum_of_the_other():
 
     batches = [(batch_of(0, 0) + batch_of(1, 0)) / 2, batch_of(0, 1)]
     assert_counted_alike(gradient_after(take_step), batches)
+
+
+def test_a_layer_outside_of_the_optimizer_accumulates_across_its_steps(caplog):
+    def work(comm):
+        model = nn.Sequential(nn.Embedding(64, 64), nn.PReLU(64, init=1.0))
+        nn.init.ones_(model[0].weight)
+        inner = torch.optim.SGD(model[1].parameters(), 0.0)
+        optimizer = AutoSGD(inner, model=model, comm=comm, settings={0: {"bits": 2}})
+        for number in range(24):
+            optimizer.zero_grad()
+            model(torch.arange(64)).backward(torch.tensor(batch_of(comm.rank, number)))
+            optimizer.step()
+        return model[0].weight.grad.numpy().copy()
+
+    batches = [(batch_of(0, number) + batch_of(1, number)) / 2 for number in range(24)]
+    assert_counted_alike(run_threads(2, work, hosts="1+1", deadline_s=WAIT_S)[0], batches)
+    assert "no_sync" not in caplog.text

@@ -92,7 +92,9 @@ def test_compressed_gradients_are_those_of_the_formula(tmp_path, bits, hosts):
         pytest.skip("needs a device for each rank")
     situations = ["options_of_ddp", "skipped_last_bucket", "join", "overflow_on_one_rank"]
     situations += ["many_averaged_passes", "changes_between_passes"]
-    assert_known_gradients(tmp_path, bits, hosts, "devices", situations + ["costs"] * bool(SIM))
+    if SIM:
+        situations += ["costs", "accumulation_on_a_full_device"]
+    assert_known_gradients(tmp_path, bits, hosts, "devices", situations)
 
 
 @pytest.mark.skipif(torch.accelerator.device_count() < 2, reason="needs 2 devices")
