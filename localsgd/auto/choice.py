@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 
 from localsgd.auto.rule import WORTH_A_CHANGE
 from localsgd.auto.setting import Setting
-from localsgd.auto.table import CHANGE, EXACT, MARGIN, Forecast, excess
-from localsgd.auto.timing import LASTING_S, WINDOWS, Timing, kept_steps
+from localsgd.auto.table import CHANGE, EXACT, MARGIN, Forecast, excess, has_milder_rounds
+from localsgd.auto.timing import LASTING_S, TRIAL_STEPS, WINDOWS, Timing, kept_steps
 
 # A ratio of costs or times that is no noise.
 MUCH = 1.2
@@ -21,6 +21,8 @@ _LASTING_STEPS = 4
 _MOST_PATIENCE = 64
 # A choice that is out of date after fewer steps was not worth its trials.
 _WORTHWHILE_STEPS = 100
+# Leaving local steps takes about three exact means, so a retry waits for the time of this many.
+_MEANS = 200
 
 
 @dataclass
@@ -34,7 +36,7 @@ class Choice:
         winner, is_new: the last setting on which it settled, and whether that replaced another.
         age_s, first_excess: the time since then, and the winner's ``excess`` at its first review.
         patience: multiplies the time for which a change must last.
-        retries: how often losers have got another trial.
+        retries, checked_s: how often losers have got another trial, and the age at the last check.
         reopens_gradients: whether their forecast is enough to end local steps.
     """
 
@@ -49,6 +51,7 @@ class Choice:
     first_excess: float = 0.0
     patience: int = 1
     retries: int = 0
+    checked_s: float = 0.0
     reopens_gradients: bool = False
 
     def settle(self, timing: Timing, setting: Setting = EXACT) -> None:
@@ -56,6 +59,7 @@ class Choice:
         self.pace_s = timing.pace_s
         self.wait_share = timing.wait_share
         self.age_s = 0.0
+        self.checked_s = 0.0
         self.first_excess = 0.0
         self.is_new = setting != self.winner
         self.winner = setting
@@ -89,17 +93,28 @@ class Choice:
     def is_beaten(self, setting: Setting, timing: Timing, forecast: Forecast) -> bool:
         """Whether another setting would win with the current steps."""
         ratio = excess({**self.table, setting: timing}, setting, forecast, WORTH_A_CHANGE)
-        # A better setting may have been out of reach from the start, for want of memory.
+        # For want of memory, gradients may have stayed although they were beaten from the start.
         self.first_excess = self.first_excess or max(1.0, ratio)
-        return ratio > MARGIN * self.first_excess
+        return ratio > MARGIN * (1.0 if setting.period else self.first_excess)
 
-    def is_retry_due(self, setting: Setting, timing: Timing, forecast: Forecast) -> bool:
+    def grants_retry(self, setting: Setting, timing: Timing, forecast: Forecast) -> bool:
         """Whether a loser's forecast is so good that its trial may have been disturbed."""
-        # Leaving local steps sends the model and the optimizer's state.
-        unit_s = timing.pace_s + (2 * forecast.costs.exact_s if setting.period else 0.0)
-        if self.age_s < 4**self.retries * max(3 * LASTING_S, _WORTHWHILE_STEPS * unit_s):
+        steps = max(_WORTHWHILE_STEPS, 10 * (setting.period or 1))
+        growth = 4**self.retries
+        if self.age_s - self.checked_s < growth * max(3 * LASTING_S, steps * timing.pace_s):
             return False
-        return excess({setting: timing}, setting, replace(forecast, is_link_faster=True)) > MUCH
+        self.checked_s = self.age_s
+        table = {setting: timing}
+        forecast = replace(forecast, is_link_faster=True)
+        if setting.period is None:
+            is_due = excess(table, setting, forecast, WORTH_A_CHANGE) > MARGIN**2
+        else:
+            may_leave = self.age_s >= growth * _MEANS * forecast.costs.exact_s
+            prefers_gradients = may_leave and excess(table, setting, forecast) > MUCH
+            self.reopens_gradients |= prefers_gradients
+            is_due = prefers_gradients or has_milder_rounds(setting, forecast)
+        self.retries += is_due
+        return is_due
 
     def has_changed(
         self,
@@ -118,7 +133,8 @@ class Choice:
         # The wait may have been above its limit from the start, for want of a better setting.
         limit = max(MARGIN * waiting, CHANGE * self.wait_share)
         is_late = has_limit and timing.wait_share > limit
-        if not (timing.is_complete and (is_slower or is_faster or is_late or is_beaten)):
+        is_large = is_slower or is_faster or is_late
+        if not (timing.is_complete and (is_large or is_beaten)):
             self.changed_s = None
             return False
         if self.changed_s is None:
@@ -127,12 +143,16 @@ class Choice:
             self.changed_s = timing.steps * timing.pace_s * lost_share
         else:
             self.changed_s += seconds
-        return self.changed_s >= self.patience * max(LASTING_S, _LASTING_STEPS * self.pace_s)
+        # A small change could be noise, until all windows have new steps.
+        steps = max(self.patience * _LASTING_STEPS, 0 if is_large else timing.steps)
+        return self.changed_s >= max(self.patience * LASTING_S, steps * self.pace_s)
 
     def steps_to_review(self, setting: Setting, timing: Timing, meeting_s: float) -> int:
         """Soon in a trial; later every few seconds, so that meetings take 2 % of the time."""
         if self.is_settled:
             interval_s = max(LASTING_S / WINDOWS, 50 * meeting_s)
+            # Short steps may be followed by a long one that no review has seen yet.
+            interval_s = min(interval_s, TRIAL_STEPS * timing.pace_s + self.age_s / 2)
             return math.ceil(interval_s / (timing.pace_s + timing.rare_s))
         if setting.period is None:
             return min(timing.steps, 4)

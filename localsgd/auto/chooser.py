@@ -288,12 +288,11 @@ class Chooser:
             costs = replace(before, step_s=timing.bare_s)
             forecast = self._forecast(costs, synchronous, timing.rare_s)
             is_beaten = choice.is_beaten(setting, timing, forecast)
-            is_retry = choice.is_retry_due(setting, timing, forecast)
+            is_retry = choice.grants_retry(setting, timing, forecast)
         is_other = choice.has_changed(setting, timing, seconds, self._waiting, is_beaten=is_beaten)
         is_harmful = self._siblings.is_game and setting.outer_momentum > 0
         if is_other or is_retry or is_harmful:
-            choice.retries += is_retry
-            choice.reopens_gradients |= is_beaten or is_retry
+            choice.reopens_gradients |= is_beaten
             self._link = None
             return True
         self._until_probe_s -= seconds

@@ -15,6 +15,7 @@ from typing import TypeAlias
 
 from localsgd.auto import rule
 from localsgd.auto.efficiency import efficiency
+from localsgd.auto.local_numbers import SHORTEST_PERIOD
 from localsgd.auto.rule import Costs, Trainee
 from localsgd.auto.setting import Setting
 from localsgd.auto.timing import Timing
@@ -110,8 +111,17 @@ def excess(table: Table, current: Setting, forecast: Forecast, worth: float = 1.
     gradients_s = _gradient_rival(table, forecast, untimed=forecast.is_link_faster)
     if current.period:
         return own_s / worth / gradients_s
-    _, local_s = _local_rival(table, timing.pace_s, forecast)
+    # The search for local steps takes milliseconds, so it is left out if none could win.
+    local_s = _cost(Setting(SHORTEST_PERIOD), forecast.costs.step_s, forecast)
+    if local_s < worth * own_s:
+        _, local_s = _local_rival(table, timing.pace_s, forecast)
     return own_s / min(gradients_s, local_s / worth)
+
+
+def has_milder_rounds(current: Setting, forecast: Forecast) -> bool:
+    """Whether the forecast allows a much shorter period than these local steps have."""
+    expected = _local_steps(forecast, current) or current
+    return CHANGE * expected.severity < current.severity
 
 
 def _gradient_rival(

@@ -13,6 +13,7 @@ import pytest
 from localsgd import Arena, AutoSGD, Buffers, optim, run_threads
 from localsgd.auto import Costs, Setting, Trainee, choose, stopwatch
 from localsgd.auto.rule import best_local, wait_s
+from localsgd.auto.timing import Timing
 from localsgd.comm import Traffic
 from localsgd.simulate import simulate
 
@@ -283,6 +284,25 @@ def test_time_that_collectives_take_from_the_core_counts_as_waiting(monkeypatch)
         comm.traffic = Traffic(seconds=6.0)
     watch.stop()
     assert [*watch.laps] == [(12.0, 7.0, 5.0, 0.0)]
+
+
+def test_ranks_that_come_last_in_different_passes_of_a_step_wait_only_for_the_link():
+    """Each has a batch of 1 s and one of 3 s, and an average takes 0.125 s."""
+
+    def summary(batches):
+        spans = []
+        comm = Mock(now=float, computed=lambda: sum(spans))
+        watch = stopwatch.Stopwatch(comm)
+        for _ in range(3):
+            watch.start()
+            for batch_s in batches:
+                spans.append(batch_s)
+                with watch.waiting():
+                    spans.append(3.125 - batch_s)
+            watch.stop()
+        return watch.summary()
+
+    assert Timing.of([summary([1, 3]), summary([3, 1])], Setting()).wait_s == 0.25
 
 
 def test_one_long_step_that_waits_for_half_as_long_is_enough_for_a_choice():

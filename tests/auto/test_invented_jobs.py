@@ -1,132 +1,128 @@
-"""The choice in seeded jobs with costs that its forecast does not know."""
+"""The real tuner in jobs with pauses, ramps, cycles and uneven ranks, against fixed settings."""
 
-import math
 from dataclasses import replace
-from random import Random
 
 import numpy as np
 import pytest
 
-from localsgd.auto import Costs, Setting, Trainee
-from localsgd.auto.choice import Choice
-from localsgd.auto.efficiency import efficiency
-from localsgd.auto.table import EXACT, Forecast, next_setting
-from localsgd.auto.timing import Lap, Timing, kept_steps, summary
+from support.invented_jobs import Job, alike, sorted_by_length
 
-GRADIENTS = [Setting(bits=bits) for bits in (None, 4, 2)]
-ROUNDS = [Setting(period, 2, 4, period // 4) for period in (8, 12, 16, 24, 32, 48, 64)]
-
-
-class Job:
-    """Its costs are in bare steps."""
-
-    def __init__(self, seed):
-        self.random = random = Random(seed)
-
-        def sometimes(most):
-            return random.uniform(0, most) * (random.random() < 0.4)
-
-        self.step_s = 10 ** random.uniform(-1.3, 0.5)
-        self.hosts = random.choice([2, 2, 2, 4])
-        self.link = 10 ** random.uniform(-1.5, 2.2)
-        self.probed_link = self.link * random.uniform(0.7, 1.3)
-        self.overlap = random.uniform(0, 2 / 3)
-        self.codec = sometimes(1.5)
-        self.idle_gpu = sometimes(1)
-        # Only synchronous steps have gathers, but all have the program's collectives.
-        self.gathers = sometimes(0.7)
-        self.collectives = sometimes(0.5)
-        self.handling = sometimes(0.8)
-        self.noise = random.uniform(0, 0.1)
-        self.drift = sometimes(0.15)
-        self.pause_steps = random.randint(50, 500)
-
-    def lap(self, setting):
-        bare = 1 + self.collectives
-        copies = self.hosts / 2 if setting.direct or not setting.period else 1
-        sending = self.link * (copies * (setting.bits + 0.1) / 32 if setting.bits else 1)
-        if setting.period:
-            late = max(0, sending - setting.fragments * setting.delay * bare)
-            wait = (late + self.handling) / setting.period
-            return Lap(bare + wait, bare, wait)
-        wait = max(0.05 * sending, sending - self.overlap) + self.gathers
-        if not setting.bits:
-            return Lap(bare + wait, bare, wait)
-        return Lap(bare + wait + self.codec + self.idle_gpu, bare, wait + self.codec)
-
-    def cost(self, setting):
-        return self.lap(setting).whole_s / efficiency(setting, self.hosts)
-
-    def timed_lap(self, usual, step):
-        speed = self.step_s * (1 + self.drift * math.sin(step / 100))
-        more = self.random.gauss(0, self.noise) + 100 * (step % self.pause_steps == 9)
-        wait = usual.wait_s * self.random.gauss(1, self.noise)
-        whole = usual.whole_s + more + wait - usual.wait_s
-        return Lap(speed * whole, speed * (usual.bare_s + more), speed * wait)
-
-    def forecast(self, bare_s):
-        costs = Costs(bare_s, self.probed_link * self.step_s, 1e-4, reserve=0.3, overlap=2 / 3)
-        return Forecast(costs, Trainee(workers=self.hosts, hosts=self.hosts), 0.1)
+# The margin of 5 % against switching, and as much for probes and trials.
+WELL = 1.1
+MAIN = [pytest.mark.main]
+CI = [pytest.mark.long, pytest.mark.ci]
+LONG = [pytest.mark.long, pytest.mark.limit_s(1200)]
 
 
-def train(job, steps):
-    """The settings of all steps, and the step after which the choice first settled."""
-    cold_step_s = job.step_s * (1 + job.collectives) * job.random.uniform(1, 2)
-    setting = next_setting({}, None, job.forecast(cold_step_s)) if job.link > 2 else EXACT
-    choice, settings, laps, settled = Choice(), [setting] * 2, [], None
-    count = 2
-    while len(settings) < steps or settled is None:
-        usual = job.lap(setting)
-        settings += [setting] * count
-        last_steps = range(len(settings) - min(count, kept_steps(setting)), len(settings))
-        laps = [*laps, *(job.timed_lap(usual, step) for step in last_steps)][-kept_steps(setting) :]
-        timing = Timing.of([summary(laps, setting)], setting)
-        if choice.is_settled and choice.has_changed(setting, timing, count * timing.pace_s, 0.1):
-            choice = Choice()
-        if not choice.is_settled:
-            choice.table[setting] = timing
-            wanted = next_setting(choice.table, setting, job.forecast(timing.bare_s))
-            if wanted != setting:
-                setting, laps = wanted, []
-                settings += [setting] * 2
-                count = 6 if setting.period else 2
-                continue
-            if timing.is_complete:
-                choice.settle(timing)
-                settled = settled or len(settings)
-        count = choice.steps_to_review(setting, timing, 0)
-        assert len(settings) < 10_000
-    return settings, settled
-
-
-def outcome(job):
-    """The cost beyond the best setting's, the bare steps that trials lose, and the switches."""
-    settings, _ = train(job, 0)
-    chosen = settings[-1]
-    # Local steps must be a tenth better, and exact gradients may wait for a tenth.
-    rounds = (replace(each, direct=job.hosts == 2) for each in ROUNDS)
-    best = min(*map(job.cost, GRADIENTS), min(map(job.cost, rounds)) / 0.9)
-    lost = sum(job.cost(each) / job.cost(chosen) - 1 for each in settings)
-    return job.cost(chosen) / best, lost, sum(map(Setting.__ne__, settings, settings[1:]))
+def last_setting(run):
+    return replace(run.settings[-1], continues=False, equalizes=False)
 
 
 @pytest.mark.parametrize(
-    "count",
+    ("hosts", "exact_s", "steps"),
     [
-        pytest.param(200, marks=pytest.mark.main),
-        pytest.param(3000, marks=pytest.mark.long),
+        pytest.param(2, 12, [25], marks=MAIN),
+        pytest.param(2, 12, range(40), marks=LONG),
+        pytest.param(2, 1, range(12), marks=LONG),
+        pytest.param(2, 0.05, range(6), marks=LONG),
+        pytest.param(3, 30, range(36), marks=LONG),
     ],
 )
-def test_it_soon_settles_near_the_best_setting(count):
-    costs, lost, switches = np.array([outcome(Job(seed)) for seed in range(count)]).T
-    # The margin, and 5 % more.
-    assert np.quantile(costs, 0.99) <= 1.10 and costs.max() <= 1.15
-    assert np.quantile(lost, 0.95) <= 12 and lost.max() <= 30
-    assert switches.mean() <= 2 and switches.max() <= 6
+def test_a_pause_in_any_step_of_the_trials_changes_nothing(hosts, exact_s, steps):
+    calm = Job(np.ones((hosts, 60)), exact_s).run()
+    for step in steps:
+        seconds = np.ones((hosts, 60))
+        seconds[(step + 1) % hosts, step] += 30
+        paused = Job(seconds, exact_s).run()
+        assert last_setting(paused) == last_setting(calm), step
+        # After a long first step, exact gradients look affordable.
+        first_s = exact_s if step == 0 else 0
+        assert paused.ends_s[-1] <= WELL * (calm.ends_s[-1] + 30 + first_s), step
 
 
 @pytest.mark.long
-def test_it_stays_for_2000_steps_with_evaluations_and_drift():
-    for seed in range(200):
-        settings, settled = train(Job(seed), 2000)
-        assert len({*settings[settled - 1 :]}) == 1, seed
+def test_slow_steps_at_the_start_do_not_count_as_recurring():
+    """As with a compiler that meets new shapes."""
+    job = Job(alike(0.3 + 30 * np.isin(range(100), [0, 1, 2, 6, 11, 25])), 6)
+    assert job.run().kind == "local"
+
+
+def slow_in_2_bits(until):
+    """The probe of exact gradients does not see this."""
+    return lambda step, setting: 8 if setting.bits == 2 and step < until else 1
+
+
+@pytest.mark.long
+@pytest.mark.ci
+def test_a_loser_whose_trial_met_a_stalled_link_gets_another_one():
+    run = Job(np.ones((2, 170)), 3.8, slow_in_2_bits(until=10)).run(synchronous=True)
+    assert run.settings[30].bits == 4 and run.kind == 2
+
+
+@pytest.mark.long
+def test_a_true_loser_is_tried_at_growing_intervals():
+    run = Job(np.ones((2, 700)), 3.8, slow_in_2_bits(until=700)).run(synchronous=True)
+    first, second, third = (step for step in run.switches if run.settings[step].bits == 2)
+    assert third - second > 3 * (second - first) and run.kind == 4
+
+
+@pytest.mark.long
+def test_a_period_that_a_stalled_link_has_doubled_becomes_short_again():
+    run = Job(np.ones((2, 400)), 12, lambda step, _: 10 if 8 < step < 45 else 1).run()
+    assert [run.settings[step].period for step in (20, 60, -1)] == [8, 16, 8]
+
+
+@pytest.mark.parametrize(
+    ("first_s", "last_s"), [pytest.param(1, 16, marks=CI), pytest.param(16, 1, marks=LONG)]
+)
+def test_after_a_ramp_a_job_has_the_kind_of_steps_that_a_new_one_takes(first_s, last_s):
+    job = Job(alike([*np.geomspace(first_s, last_s, 320), *[last_s] * 80]), 12)
+    run = job.run()
+    is_local = Job(alike([last_s] * 20), 12).run().kind == "local"
+    assert bool(run.settings[20].period) != is_local == (run.kind == "local")
+    assert run.cost <= WELL * job.best_fixed_cost()
+
+
+@pytest.mark.parametrize(
+    ("updates", "rollout_s"), [pytest.param(16, 40, marks=MAIN), pytest.param(64, 90, marks=CI)]
+)
+def test_rollouts_that_take_most_of_the_time_end_local_steps(updates, rollout_s):
+    seconds = 0.02 + rollout_s * (np.arange(7 * updates) % updates == 0)
+    run = Job(alike(seconds), 0.4).run()
+    assert run.settings[12].period and run.kind != "local"
+
+
+@pytest.mark.parametrize(
+    ("group", "exact_s"),
+    [
+        pytest.param(25, 1, marks=CI),
+        pytest.param(25, 20, marks=LONG),
+        pytest.param(50, 120, marks=LONG),
+    ],
+)
+def test_it_settles_if_batches_are_sorted_by_length(group, exact_s):
+    job = Job(10 * sorted_by_length(400, group), exact_s)
+    run = job.run()
+    assert sum(step > 100 for step in run.switches) <= 2
+    assert run.cost <= WELL * job.best_fixed_cost()
+
+
+@pytest.mark.long
+def test_ranks_that_wait_for_each_other_on_a_fast_link_keep_exact_gradients():
+    assert not Job(np.random.default_rng(0).lognormal(0, 0.6, (3, 100)), 0.05).run().switches
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(12))
+def test_a_job_with_noise_drift_saves_and_unequal_ranks_settles_near_the_best_setting(seed):
+    random = np.random.default_rng(seed)
+    hosts = random.choice([2, 2, 3])
+    steps = np.arange(300)
+    seconds = random.lognormal(0, random.uniform(0, 0.15), (hosts, len(steps)))
+    seconds *= random.uniform(1, 1.3, (hosts, 1))
+    seconds *= 1 + random.uniform(0, 0.15) * np.sin(steps / 100)
+    seconds[0, 9 :: random.integers(50, 300)] += 20
+    step_s = 10 ** random.uniform(-1.3, 0.5)
+    job = Job(step_s * seconds, step_s * 10 ** random.uniform(-1.5, 1.8))
+    run = job.run()
+    assert run.cost <= WELL * job.best_fixed_cost(periods=(8, 16)) and len(run.switches) <= 6

@@ -6,7 +6,8 @@ import pytest
 
 from localsgd.auto import Costs, Setting, Trainee
 from localsgd.auto.choice import Choice
-from localsgd.auto.table import EXACT, Forecast, next_setting
+from localsgd.auto.efficiency import efficiency
+from localsgd.auto.table import EXACT, Forecast, hinges_on_host, next_setting
 from localsgd.auto.timing import Lap, Timing, kept_steps, summary
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
@@ -67,6 +68,26 @@ def test_local_steps_end_if_the_clock_prefers_the_gradients_of_a_trial():
     table = {gradients: timed(gradients, 0.0), local: timed(local, 0.05)}
     assert next_setting(table, local, forecast(40, TWO)) == gradients
     assert next_setting(table, gradients, forecast(40, TWO)) == gradients
+
+
+@pytest.mark.parametrize(("share", "stays"), [(0.88, True), (0.92, False)])
+def test_after_their_trial_they_must_still_cost_a_tenth_less_than_gradients(share, stays):
+    gradients = Setting(bits=2)
+    local = next_setting({}, None, forecast(40, TWO))
+    pace_s = efficiency(gradients, 2) / efficiency(local, 2) / share
+    table = {gradients: timed(gradients, pace_s - 1), local: timed(local)}
+    assert next_setting(table, local, forecast(40, TWO)) == (local if stays else gradients)
+
+
+def test_the_idle_time_of_a_device_is_hidden_only_as_far_as_exact_gradients_have_shown():
+    gradients = Setting(bits=4)
+    timing = Timing.of([summary([Lap(1.0, 0.5, 0.0)] * 4, gradients)], gradients)
+    expected = replace(forecast(1, TWO), costs=replace(forecast(1).costs, direct_s=1))
+    unseen = Choice().as_seen(timing)
+    assert unseen.bare_s == 1 and hinges_on_host({gradients: unseen}, gradients, expected)
+    for bare_s in (0.5, 0.75, 1.0):
+        seen = Choice({EXACT: timed(EXACT, 1.0, bare_s)}).as_seen(timing)
+        assert seen.bare_s == bare_s and not hinges_on_host({gradients: seen}, gradients, expected)
 
 
 def test_a_forecast_ends_them_only_on_a_much_faster_link():
@@ -149,3 +170,17 @@ def test_a_settled_choice_starts_again_only_if_a_large_change_lasts():
     steps_s = [1.4, 1.4, 1.4, 2, 2, 1, 0.5, 0.5, 0.5]
     changes = [choice.has_changed(SLOW, timed(SLOW, bare_s=it), 6, 0.1) for it in steps_s]
     assert changes == [False] * 8 + [True]
+
+
+def test_each_restart_that_ends_with_the_same_setting_doubles_the_time_that_a_change_must_last():
+    choice = Choice()
+    slower = timed(EXACT, bare_s=2)
+    lasted = []
+    for _ in range(8):
+        choice.settle(timed(EXACT), EXACT)
+        assert not choice.has_changed(EXACT, timed(EXACT), 1000, 0.1)
+        while not choice.has_changed(EXACT, slower, 10, 0.1):
+            pass
+        lasted.append(choice.changed_s)
+        choice.restart()
+    assert lasted == [10, 20, 40, 80, 160, 320, 640, 640]

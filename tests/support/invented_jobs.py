@@ -66,7 +66,7 @@ class Job:
             settings = []
             ends_s = []
             for step in range(steps):
-                settings.append(replace(optimizer.setting, continues=False, equalizes=False))
+                settings.append(optimizer.setting)
                 if comm.rank == 0:
                     vars(link)["bandwidth_bit_s"] = bandwidth / self.slowdown(step, settings[-1])
                 params.grad.flat[:] = gradient
@@ -79,13 +79,21 @@ class Job:
         settings, ends_s = zip(*job.results, strict=True)
         return Run(settings[0], np.max(ends_s, axis=0), hosts)
 
-    def best_fixed_cost(self):
+    def best_fixed_cost(self, periods=(8,)):
         """That of the best fixed setting; local steps must be a tenth better than gradients."""
-        costs = [self.run(settings={0: {"bits": bits}}).cost for bits in (None, 4, 2)]
-        for period in (8, 32):
+        costs = [self._cost_of_gradients(Setting(bits=bits)) for bits in (None, 4, 2)]
+        for period in periods:
             rounds = Setting(period, 2, delay=period // 4, direct=len(self.seconds) <= 3)
             costs.append(self.run(settings={0: rounds.options()}).cost / 0.9)
         return min(costs)
+
+    def _cost_of_gradients(self, setting):
+        """Each step waits for the slowest rank, and then for the link."""
+        hosts, steps = self.seconds.shape
+        idle = replace(self, seconds=np.zeros((hosts, 4)), slowdown=Job.slowdown)
+        wait_s = np.diff(idle.run(settings={0: setting.options()}).ends_s).min()
+        wait_s *= np.mean([self.slowdown(step, setting) for step in range(steps)])
+        return (self.seconds.max(0).mean() + wait_s) / efficiency(setting, hosts)
 
 
 def alike(seconds, hosts=2):
