@@ -87,14 +87,16 @@ def next_setting(table: Table, current: Setting | None, forecast: Forecast) -> S
 
 
 def hinges_on_host(table: Table, current: Setting, forecast: Forecast) -> bool:
-    """Whether local steps would win if the host ran ahead of its device.
+    """Whether local steps would win only if the host ran ahead of its device.
 
     Exact gradients on the devices' own link show whether it does, and leave the training as it is.
     """
     costs = forecast.costs
-    if not table[current].idle_s or costs.direct_s is None:
-        return False
     at_best = replace(costs, step_s=max(1e-6, costs.step_s - table[current].idle_s))
+    if costs.step_s <= MARGIN * at_best.step_s or costs.direct_s is None:
+        return False
+    if next_setting(table, current, forecast) != current:
+        return False
     return next_setting(table, current, replace(forecast, costs=at_best)).period is not None
 
 
@@ -108,7 +110,8 @@ def excess(table: Table, current: Setting, forecast: Forecast, worth: float = 1.
     if current == EXACT and keeps_exact(timing, forecast.waiting):
         return 1.0
     own_s = _cost(current, timing.pace_s, forecast)
-    gradients_s = _gradient_rival(table, forecast, untimed=forecast.is_link_faster)
+    trusts_forecast = forecast.is_link_faster or not current.period
+    gradients_s = _gradient_rival(table, forecast, untimed=trusts_forecast)
     if current.period:
         return own_s / worth / gradients_s
     # The search for local steps takes milliseconds, so it is left out if none could win.

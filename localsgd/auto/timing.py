@@ -89,8 +89,8 @@ def _long_mean(history: Sequence[float]) -> float:
 def _wait_for_link(of_ranks: Sequence[Sequence[float]]) -> float:
     """That of one step. In each pass, another rank may come last and wait only for the link."""
     if len({*map(len, of_ranks)}) > 1:
-        return min(map(sum, of_ranks))
-    return sum(map(min, zip(*of_ranks, strict=True)))
+        return min(sum(waits) for waits in of_ranks)
+    return sum(min(waits) for waits in zip(*of_ranks, strict=True))
 
 
 def _queued_behind_rounds(laps: Sequence[Lap], period: int) -> list[float]:

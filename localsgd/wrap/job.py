@@ -120,7 +120,9 @@ class Job:
         optimizers = [each for each in common if not params.isdisjoint(params_of(each))]
         # A ZeroRedundancyOptimizer has another part of the state on each rank.
         if optimizers and not obstacle_among(optimizers):
-            unite_ranks(optimizers, wrapper.params, ranks.world())
+            tables = tables_with_max_norm(wrapper.params, [wrapper.ddp])
+            shared = {name: param for name, param in wrapper.params.items() if name not in tables}
+            unite_ranks(optimizers, shared, ranks.world())
 
     def release_gradients(self, owner: Optimizer | nn.Module) -> None:
         """Call it when an optimizer has used its gradients, or an owner clears them."""

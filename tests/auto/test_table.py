@@ -85,6 +85,10 @@ def test_the_idle_time_of_a_device_is_hidden_only_as_far_as_exact_gradients_have
     expected = replace(forecast(1, TWO), costs=replace(forecast(1).costs, direct_s=1))
     unseen = Choice().as_seen(timing)
     assert unseen.bare_s == 1 and hinges_on_host({gradients: unseen}, gradients, expected)
+    # Here local steps win anyway, if there is memory for them.
+    assert not hinges_on_host(
+        {gradients: replace(unseen, pace_s=9, fastest_s=9)}, gradients, expected
+    )
     for bare_s in (0.5, 0.75, 1.0):
         seen = Choice({EXACT: timed(EXACT, 1.0, bare_s)}).as_seen(timing)
         assert seen.bare_s == bare_s and not hinges_on_host({gradients: seen}, gradients, expected)
