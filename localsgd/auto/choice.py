@@ -145,7 +145,8 @@ class Choice:
             self.changed_s += seconds
         # A small change could be noise, until all windows have new steps.
         steps = max(self.patience * _LASTING_STEPS, 0 if is_large else timing.steps)
-        return self.changed_s >= max(self.patience * LASTING_S, steps * self.pace_s)
+        step_s = min(self.pace_s, timing.pace_s)
+        return self.changed_s >= max(self.patience * LASTING_S, steps * step_s)
 
     def steps_to_review(self, setting: Setting, timing: Timing, meeting_s: float) -> int:
         """Soon in a trial; later every few seconds, so that meetings take 2 % of the time."""
