@@ -290,7 +290,7 @@ class CoreAverager(ModelAverager):
 
     def has_begun_with(self, params: Params) -> bool:
         """Whether training has begun with the current trained parameters."""
-        return self.begun and self._trained == _identities(params)
+        return self.begun and self._has_own_state is None and self._trained == _identities(params)
 
     def begin(self, params: Params) -> None:
         """Prepares the parameters before a step changes them. Collective.
@@ -471,7 +471,7 @@ class CoreAverager(ModelAverager):
         fits = wanted is None or are_same(wanted, self.arrangement or ())
         if wanted is None and self._known is not None and self._optim is not None:
             fits = not may_include_frozen(state, self._optim.param_groups)
-        if fits and not may_be_shared:
+        if fits:
             self.averager.load_state_dict(state)
             return
         before, arrangement = self.averager.state_dict(), self.arrangement

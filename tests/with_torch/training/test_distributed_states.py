@@ -25,6 +25,9 @@ def resume(rank, folder, name, way):
     first = begin(name)
     second = begin(name)
     train(**first)
+    if way != "own folder":
+        train(**second)
+        train(**second)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         dcp.save(named(**first), planner=planner, **place)
