@@ -151,10 +151,9 @@ class Choice:
     def steps_to_review(self, setting: Setting, timing: Timing, meeting_s: float) -> int:
         """Soon in a trial; later every few seconds, so that meetings take 2 % of the time."""
         if self.is_settled:
-            interval_s = max(LASTING_S / WINDOWS, 50 * meeting_s)
             # Short steps may be followed by a long one that no review has seen yet.
-            interval_s = min(interval_s, TRIAL_STEPS * timing.pace_s + self.age_s / 2)
-            return math.ceil(interval_s / (timing.pace_s + timing.rare_s))
+            interval_s = min(LASTING_S / WINDOWS, TRIAL_STEPS * timing.pace_s + self.age_s / 2)
+            return math.ceil(max(interval_s, 50 * meeting_s) / (timing.pace_s + timing.rare_s))
         if setting.period is None:
             return min(timing.steps, 4)
         wanted = kept_steps(setting) if timing.has_rounds else 2 * setting.period + setting.delay
