@@ -213,16 +213,18 @@ def _at_lower_speed(setting: Setting, workers: int) -> Setting:
     return replace(setting, lr_factor=round(lr_factor, 3), lr_recovery=0.0)
 
 
+def has_lower_speed(setting: Setting) -> bool:
+    """Whether a setting of the rule has the rate for Adam on two workers with short periods."""
+    return setting.beta1 is not None and setting.lr_factor < 1 and not setting.lr_recovery
+
+
 def is_successor(setting: Setting, saved: Setting) -> bool:
     """Whether the setting is ``saved`` at the lower speed, which releases up to 0.7.0 lacked."""
+    if not (has_lower_speed(setting) and saved.lr_recovery):
+        return False
     # The limits for stability follow from the rate.
-    limited = replace(
-        saved,
-        beta_power=setting.beta_power,
-        mixing=setting.mixing,
-        outer_momentum=setting.outer_momentum,
-    )
-    return bool(saved.lr_recovery) and setting == _at_lower_speed(limited, workers=2)
+    keys = "lr_factor", "lr_recovery", "beta_power", "mixing", "outer_momentum"
+    return saved == replace(setting, **{key: getattr(saved, key) for key in keys})
 
 
 def _at_full_rate(setting: Setting) -> Setting:
