@@ -1,4 +1,7 @@
-"""The rule does not harm programs that are stable with DDP."""
+"""The rule does not harm programs that are stable with DDP.
+
+Two hosts keep the program's optimizer, and three get a lower rate and momentum.
+"""
 
 from __future__ import annotations
 
