@@ -28,7 +28,9 @@ exclude_docs: |
   *.py
   *.txt
   __pycache__
-not_in_nav: "*.py.md" # code that pages link to
+not_in_nav: | # files that pages link to
+  *.py.md
+  *.cff.md
 validation:
   omitted_files: warn
   absolute_links: warn
