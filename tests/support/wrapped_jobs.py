@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.forked import TORCH, fork_ranks, free_port, torchrun_variables
+from support.watchdog import JOB_S
 
 PROGRAMS = Path(__file__).parents[1] / "ddp_programs"
 WRAP = [sys.executable, "-m", "localsgd.cli", "wrap"]
@@ -66,11 +67,16 @@ class Job:
         return results_in(self.folder, self.said)
 
 
-def run_forked(jobs, *, wrapped, imports=()):
+def run_forked(jobs, *, wrapped, imports=(), limit_s=JOB_S):
     """Runs jobs one after the other; ``imports`` are further modules that they all need."""
     modules = [*TORCH, *imports, *["localsgd.wrap.job"] * wrapped]
     # torch's reducer deadlocks if it frees a gloo group whose threads still hold tensors.
-    options = {"imports": modules, "prefix": WRAP * wrapped, "finalize": wrapped}
+    options = {
+        "imports": modules,
+        "prefix": WRAP * wrapped,
+        "finalize": wrapped,
+        "limit_s": limit_s,
+    }
     for job in jobs:
         job.folder.mkdir(exist_ok=True)
         layout = {"LOCALSGD_HOSTS": "1+1"} if job.hosts == "2" else {}

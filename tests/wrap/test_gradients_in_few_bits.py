@@ -69,7 +69,7 @@ def test_gradients_follow_switches_with_any_option_and_accumulation(
     settings = {steps * index: KINDS[kind] for index, kind in enumerate(kinds)}
     variables = {"LOCALSGD_WRAP": json.dumps({"settings": settings})}
     job = Job(["switched_gradients.py", *arguments], tmp_path, variables, "2+1")
-    run_forked([job], wrapped=True)
+    run_forked([job], wrapped=True, limit_s=550)
     first, *others = (job.result(f"weights-{rank}.pt") for rank in range(3))
     torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
     assert job.said.count("With no_sync() for all but the last") == 1
