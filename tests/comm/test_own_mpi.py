@@ -87,11 +87,8 @@ pending = everyone.irecv(source=MPI.ANY_SOURCE, tag=MPI.ANY_TAG)
 found = train(10.0 * everyone.rank, comm)
 everyone.send("mine", (everyone.rank + 1) % 3)
 assert pending.wait() == "mine" and own.allgather(found) == [found] * own.size
-try:
-    train(0.0, own)
-except TypeError as error:
-    assert "world().split(color)" in str(error)
-    found = everyone.gather(found)
+assert train(10.0 * everyone.rank, own) == found
+found = everyone.gather(found)
 if everyone.rank == 0:
     print(found)
 """

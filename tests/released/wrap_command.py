@@ -15,7 +15,7 @@ from support.watchdog import run_program
 FILE = "wrap.json"
 MEASURING = "--waiting 0.05"
 # Lines that depend on what a run happens to choose.
-BY_CHANCE = "DDP's progress|never merged"
+BY_CHANCE = "DDP's progress|never merged|^localsgd: trying"
 
 
 def run(flags: str) -> dict[str, Any]:
