@@ -119,7 +119,10 @@ class Job:
         common = filter(self._common.__contains__, self.optimizers)
         optimizers = [each for each in common if not params.isdisjoint(params_of(each))]
         # A ZeroRedundancyOptimizer has another part of the state on each rank.
-        if optimizers and not obstacle_among(optimizers):
+        count = 0 if obstacle_among(optimizers) else len(optimizers)
+        # In join(), only some ranks may have replaced their optimizer.
+        counts = ranks.world().collect(count, label="the optimizers that remain")
+        if count and len(set(counts)) == 1:
             tables = tables_with_max_norm(wrapper.params, [wrapper.ddp])
             shared = {name: param for name, param in wrapper.params.items() if name not in tables}
             unite_ranks(optimizers, shared, ranks.world())
