@@ -19,6 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from localsgd.comm.patches import Feature
+
 Gather: TypeAlias = Literal["auto", "all", "own"]
 
 # It counts the tokens by which the loss is divided, which in a local step are the worker's own.
@@ -31,6 +33,14 @@ SEEN = {
 METRICS = {
     ("trl.trainer.sft_trainer", "compute_loss"),
     ("trl.trainer.dpo_trainer", "_compute_loss"),
+}
+_COMBINING = {
+    module: Feature(
+        f"combining the metrics of {module}",
+        lost="TRL's metrics cross the link also in local steps",
+        attributes={module: ["_metrics", "_total_train_tokens"]},
+    )
+    for module, _ in METRICS
 }
 # Means over tokens, of which workers have different numbers.
 _RATIOS = {"entropy", "mean_token_accuracy", "logits/chosen", "logits/rejected"}
@@ -56,7 +66,7 @@ class Statistics:
         caller = gatherer()[0]
         if caller == COUNTING and not counts_locally:
             return False
-        stays = self.gather == "own" or (self.gather == "auto" and caller in SEEN | METRICS)
+        stays = self.gather == "own" or (self.gather == "auto" and _can_combine(caller))
         self.is_own |= stays
         return stays or caller == COUNTING
 
@@ -108,6 +118,11 @@ def gatherer() -> tuple[tuple[str, str], int]:
     frames = traceback.walk_stack(sys._getframe())
     found = (((it.f_globals.get("__name__", ""), it.f_code.co_name), line) for it, line in frames)
     return next(it for it in found if not it[0][0].startswith(("localsgd.", "accelerate.")))
+
+
+def _can_combine(caller: tuple[str, str]) -> bool:
+    module, _ = caller
+    return caller in SEEN or (caller in METRICS and _COMBINING[module].use())
 
 
 def _weight_by_tokens(values: Sequence[list[float]], sums: NDArray[np.float64]) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+import transformers
 from accelerate import PartialState
 from accelerate.optimizer import AcceleratedOptimizer
 from torch.utils.data import DistributedSampler, RandomSampler, SequentialSampler
@@ -43,7 +44,7 @@ from localsgd.frameworks.trainer_folders import finish_folder, prepare_folder, r
 from localsgd.frameworks.trainer_shares import MAY_DIFFER, Shares, shares_of
 from localsgd.frameworks.trainings import Averaging, check_whole
 from localsgd.torch import PostLocalSGDOptimizer, SharedDiLoCo, world
-from localsgd.torch.versions import keeping_epoch, require_version
+from localsgd.torch.versions import is_older, keeping_epoch, require_version
 
 # Ranks that differ in these would wait for each other in different places.
 _SCHEDULE = (
@@ -59,6 +60,8 @@ _TRAINING = (
 
 
 _TRAINER = "transformers:Trainer"
+# Not all earlier versions ask for the rank when they save a model.
+_RANK_CHECK = [] if is_older(transformers.__version__, "5.24") else ["should_save_on_this_rank"]
 _HOOKS = Feature(
     "attach: transformers",
     lost="this version of transformers is not supported",
@@ -70,6 +73,7 @@ _HOOKS = Feature(
             *("_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
             *("_maybe_log_save_evaluate", "_report_to_hp_search"),
         ],
+        "transformers:PreTrainedModel": _RANK_CHECK,
         "transformers.trainer": [
             "skip_first_batches",
             # Version 4 has a method instead.

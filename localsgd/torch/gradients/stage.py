@@ -33,6 +33,7 @@ from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.log import log
 from localsgd.comm.memory import free_pages
+from localsgd.comm.patches import Feature
 from localsgd.comm.waiting import ADVICE
 from localsgd.gradients import is_left_out, measured
 from localsgd.gradients.exchange import Exchange, codec_among
@@ -64,6 +65,16 @@ _REMEDY = ADVICE["gradients of step"] = (
     "if only some workers run a backward pass, put it into `with optimizer.no_sync():`, and if "
     "they skip a step, call optimizer.skip_step(); after a restart, every rank must load the "
     "optimizer's state"
+)
+
+_END_OF_PASS = Feature(
+    "averaging gradients without DDP",
+    lost="gradients cannot be averaged at the end of a backward pass",
+    is_required=True,
+    needs={
+        "torch.autograd:Variable": ["_execution_engine"],
+        "torch._C": ["_current_graph_task_id"],
+    },
 )
 
 _STAGES: WeakKeyDictionary[nn.Module, GradientStage] = WeakKeyDictionary()
@@ -130,6 +141,7 @@ class GradientStage:
         comm = averager.comm
 
         def prepare() -> list[str]:
+            _END_OF_PASS.use()
             if after not in get_args(After):
                 raise ValueError(f"after must be one of {get_args(After)}, got {after!r}")
             if after == "host" and not averager.meets:

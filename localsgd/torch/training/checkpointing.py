@@ -7,6 +7,7 @@ and gradients 0, which must not count as a training step.
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -14,9 +15,16 @@ from typing import Any
 from torch import Tensor
 
 from localsgd.checks import caller_level, is_called_by
+from localsgd.comm.patches import Feature
 
 _STEP = "averager_step"
 _CHECKPOINT = "torch.distributed.checkpoint.state_dict"
+
+_CALLERS = Feature(
+    "optimizer states in torch.distributed.checkpoint",
+    lost="torch.distributed.checkpoint may drop the averager's step, or count a step too many",
+    needs={_CHECKPOINT: ["_get_optim_state_dict", "_init_optim_state"]},
+)
 
 
 def with_mark(state_dict: dict[str, Any], step: int, *, complete: bool) -> dict[str, Any]:
@@ -30,7 +38,7 @@ def with_mark(state_dict: dict[str, Any], step: int, *, complete: bool) -> dict[
     Warns:
         UserWarning: if it is not, since the rest is not saved.
     """
-    if not is_called_by(_CHECKPOINT):
+    if not _is_checkpointing():
         return state_dict
     if not complete:
         warnings.warn(
@@ -60,4 +68,10 @@ def makes_state(param_groups: Sequence[Mapping[str, Any]]) -> bool:
     # Reading a rate on a device would make every step wait for it.
     if any(getattr(rate, "is_cpu", True) and rate != 0 for rate in rates):
         return False
+    return _is_checkpointing()
+
+
+def _is_checkpointing() -> bool:
+    if _CHECKPOINT in sys.modules:
+        _CALLERS.use()
     return is_called_by(_CHECKPOINT)
