@@ -45,4 +45,6 @@ def test_a_job_runs_if_no_folder_can_be_made_in_shared_memory(options):
     job = [*COMMAND, "run", "-n", "2", "--", sys.executable, "-c", program]
     with hosts_up([2]) as hosts:
         ended = run_program(hosts.command_on(0, ["unshare", "-m", "sh", "-c", mount, "sh", *job]))
-    assert (ended.returncode, ended.stdout.split()) == (0, ["2", "2"]), ended.stderr
+    # Early releases of Open MPI 5 print a null byte with their warning.
+    sums = ended.stdout.replace("\0", "").split()
+    assert (ended.returncode, sums) == (0, ["2", "2"]), ended.stderr

@@ -165,6 +165,7 @@ def test_a_folder_of_torch_distributed_checkpoint_continues(release: str) -> Non
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
+@pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")
 @pytest.mark.parametrize("name", ["DiLoCo", "AutoSGD, continued", "AutoSGD, synchronous again"])
 def test_one_worker_gets_all_of_its_averager_back_from_such_a_folder(name, tmp_path):
     def work(comm):

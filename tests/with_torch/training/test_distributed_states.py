@@ -1,5 +1,6 @@
 """``torch.distributed.checkpoint`` keeps outer momentum if each rank gets its own state back."""
 
+import inspect
 import tempfile
 import warnings
 
@@ -49,6 +50,8 @@ def on_rank(rank, name, way):
     ("name", "way"), [("DiLoCo", "own key"), ("DiLoCo", "own folder"), ("rounds", "own key")]
 )
 def test_a_state_that_was_saved_for_each_rank_continues_bit_for_bit(name, way):
+    if way == "own folder" and "no_dist" not in inspect.signature(dcp.save).parameters:
+        pytest.skip("in torch 2.6, a rank cannot save by itself")
     for unbroken, resumed, was_warned in run_ranks(2, on_rank, name, way):
         assert resumed == unbroken and not was_warned
 
