@@ -9,6 +9,7 @@ ends the others, and says where.
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import gc
 import importlib.util
@@ -145,6 +146,15 @@ def _end_all() -> None:
         process.kill()
         process.join()
         pipe.close()
+
+
+@atexit.register
+def _close_all() -> None:
+    """Lets the ranks exit before multiprocessing terminates them, which loses their coverage."""
+    for _, pipe in _POOL:
+        pipe.close()
+    for process, _ in _POOL:
+        process.join(10)
 
 
 def _serve(pipe: Connection) -> None:
