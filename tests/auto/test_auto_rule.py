@@ -16,7 +16,7 @@ from localsgd import Arena, AutoSGD, Checkpoints, Guard, MismatchError, every, o
 from localsgd.auto import kind_of
 from localsgd.auto.local_numbers import caution, with_full_rate, with_numbers
 from localsgd.simulate import simulate
-from localsgd.tuning import Costs, Setting, Trainee, choose, with_momentum
+from localsgd.tuning import Costs, Setting, Trainee, choose, still_suits, with_momentum
 from support.chosen import chosen
 from support.losing import Lost, die_before
 
@@ -512,3 +512,10 @@ def test_a_worker_learns_how_large_the_gradients_are_that_only_others_have():
 def test_a_delay_lowers_only_the_rate_of_adam(inner, factor):
     """4^(-1/3) = 0.63, and a delay of a quarter of the period divides it by 1.5."""
     assert with_momentum(Setting(32, delay=8), inner, workers=4).lr_factor == factor
+
+
+def test_a_setting_suits_only_links_like_the_one_that_it_was_chosen_for():
+    links = [Costs(1.0, exact_s, exact_s / 32) for exact_s in (0.001, 100.0, 10_000.0)]
+    setting = choose(links[1], IN_TORCH, 0.1)
+    suits = [still_suits(setting, costs, IN_TORCH, 0.1, 1.5) for costs in links]
+    assert suits == [False, True, False]

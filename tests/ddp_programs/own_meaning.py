@@ -5,7 +5,7 @@ Saves for each the last gradient of a matrix.
 
 import gc
 import sys
-from functools import partial
+from functools import partial, update_wrapper
 from pathlib import Path
 
 import torch
@@ -21,6 +21,11 @@ from support.rounded_gradients import gradient_of
 def summing(state, bucket):
     future = dist.all_reduce(bucket.buffer(), async_op=True).get_future()
     return future.then(lambda done: done.value()[0])
+
+
+def partial_of(hook):
+    """DDP needs the name of a hook."""
+    return update_wrapper(partial(hook), hook)
 
 
 def train(hook=None, hook_step=0, kind=torch.optim.SGD):
@@ -58,6 +63,8 @@ PROGRAMS = {
         train, default_hooks.fp16_compress_wrapper(default_hooks.allreduce_hook)
     ),
     "own hook": partial(train, summing),
+    "partial hook of torch": partial(train, partial_of(default_hooks.allreduce_hook)),
+    "partial own hook": partial(train, partial_of(summing)),
     "late own hook": partial(train, summing, 2),
     "own hook in torch's": partial(train, default_hooks.fp16_compress_wrapper(summing)),
 }

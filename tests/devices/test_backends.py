@@ -199,6 +199,7 @@ def test_state_is_averaged_on_the_devices_while_outer_steps_use_the_host(kind):
     assert_as_on_cpu(2, work)
 
 
+@pytest.mark.ci
 def test_state_that_is_missing_or_not_finite_comes_from_the_others():
     def work(comm, device):
         param = nn.Parameter(torch.zeros(4, device=device))

@@ -47,6 +47,7 @@ def test_a_rate_changes_a_tensor_in_place_without_a_wait():
     assert on_devices(1, body) == [(True, [0.75, 0.5, 0.25], 0)]
 
 
+@pytest.mark.ci
 def test_the_state_of_a_capturable_optimizer_is_reset_in_place():
     def body(comm, device):
         param = nn.Parameter(torch.zeros(2, device=device))

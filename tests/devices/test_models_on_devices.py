@@ -169,6 +169,7 @@ def test_changes_on_the_host_are_kept_when_parameters_get_other_arenas():
     assert on_devices(1, body) == [[2, 3]]
 
 
+@pytest.mark.ci
 def test_a_worker_without_state_starts_its_schedule_free_optimizer_from_the_mean():
     """Worker 1 skips all steps of the first round."""
 
@@ -186,6 +187,7 @@ def test_a_worker_without_state_starts_its_schedule_free_optimizer_from_the_mean
 
 @pytest.mark.parametrize("hosts", ["2", "1+1"])
 @pytest.mark.parametrize("state", ["local", "mean"])
+@pytest.mark.ci
 def test_warm_up_buffers_and_state_have_the_values_of_the_cpu(hosts, state, mode):
     """With a layer that only one worker uses, and a spectral norm, which reads its weight."""
     torch.manual_seed(0)
@@ -215,6 +217,7 @@ def test_warm_up_buffers_and_state_have_the_values_of_the_cpu(hosts, state, mode
 
 @pytest.mark.parametrize("kind", [partial(AdamW, lr=0.1), partial(SGD, lr=0.1, momentum=0.5)])
 @pytest.mark.parametrize("name", ["DiLoCo", "mixing", "asynchronous"])
+@pytest.mark.ci
 def test_steps_that_a_grad_scaler_skips_do_not_count_their_samples(kind, name):
     """A fused optimizer skips them on the device, so the host learns of it later."""
 

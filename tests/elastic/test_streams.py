@@ -278,6 +278,7 @@ def test_who_holds_a_round_does_not_wait_for_what_it_sets_off(hosts: str) -> Non
 
 
 @pytest.mark.parametrize("hosts", ["3", "2+1"])
+@pytest.mark.ci
 def test_samples_of_what_was_given_up_weigh_in_the_next_round(hosts: str) -> None:
     """Rank 0 sees 1 sample in every step, rank 2, which holds the only 1, 30 and then 3.
 

@@ -17,6 +17,7 @@ from flax.training import train_state
 from jax.tree_util import tree_leaves, tree_map
 
 from localsgd import AutoSGD, run_threads, solo
+from localsgd.auto import kind_of
 from localsgd.jax import Optax, TrainStep, average
 
 STEPS = 3
@@ -149,7 +150,20 @@ def test_a_jitted_step_with_a_train_state_runs_unchanged_and_resumes():
         assert_close(found, reference(params, statistics, loss))
 
 
+@pytest.mark.ci
 def test_a_setting_scales_the_updates_of_optax_only_in_the_step():
     model = Optax({"w": jnp.ones(1)}, optax.sgd(0.5), lambda params: params["w"].sum(), solo())
     AutoSGD(model, settings={0: {"period": 2, "lr_factor": 0.25}}).step(model.add_gradient)
     assert (model.params["w"], model.update_scale) == (1 - 0.5 * 0.25, 1)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("second", "kind"),
+    [(optax.sgd(0.1, momentum=0.5), "sgd"), (ADAM, "optax"), (optax.lion(0.1), "other")],
+)
+def test_the_kind_of_a_partitioned_transformation_depends_on_all_its_parts(second, kind):
+    parts = {"first": optax.sgd(0.1, momentum=0.9), "second": second}
+    transformation = optax.multi_transform(parts, {name: name for name in parts})
+    params = {name: jnp.ones(1) for name in parts}
+    assert kind_of([Optax(params, transformation, comm=solo())]) == kind

@@ -82,9 +82,9 @@ def test_a_synchronous_job_gets_2_bits_unless_that_changes_its_meaning(tmp_path)
     given = [gradient_of(0), gradient_of(1)]
     for rank in range(2):
         found = {name: grad.numpy() for name, grad in job.result(f"result-{rank}.pt").items()}
-        for name in ("plain", "hook of torch"):
+        for name in ("plain", "hook of torch", "partial hook of torch"):
             assert_formula(found[name], mean_by_hand(given, [[0], [1]], 2))
-        for name in ("own hook", "late own hook"):
+        for name in ("own hook", "partial own hook", "late own hook"):
             assert_formula(found[name], sum(given))
         assert_formula(found["own hook in torch's"], sum(grad.astype("f2") for grad in given))
         assert_formula(found["lbfgs"], sum(given) / 2)
@@ -92,6 +92,7 @@ def test_a_synchronous_job_gets_2_bits_unless_that_changes_its_meaning(tmp_path)
 
 
 @pytest.mark.long
+@pytest.mark.ci
 def test_a_given_setting_holds_for_own_hooks_and_lbfgs(tmp_path):
     run_forked([job := Job(["own_meaning.py"], tmp_path, fixed(bits=4))], wrapped=True)
     wanted = mean_by_hand([gradient_of(0), gradient_of(1)], [[0], [1]], 4)
@@ -114,6 +115,7 @@ def test_the_shards_of_fsdp2_have_the_formula(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.ci
 def test_flat_shards_take_8_bits_and_say_so(tmp_path):
     asked, wanted = (
         sharded_jobs.run(tmp_path / str(bits), "exact", "fsdp1", STEPS="3", **sharded(bits))

@@ -185,6 +185,7 @@ def test_ranks_that_have_loaded_different_checkpoints_are_refused(jobs, name, fo
         ("resumes_with_other_scales", "they skip a step and take the least scale"),
     ],
 )
+@pytest.mark.ci
 def test_states_that_may_be_of_the_same_local_step_are_made_equal(tmp_path, name, message):
     run_forked([job := Job(["troubles.py", name], tmp_path, SYNCHRONOUS)], wrapped=True)
     first, second = (job.result(f"state-{rank}.pt") for rank in "01")

@@ -23,6 +23,7 @@ def run(folder, names, variables=None, *, wrapped=True):
 
 
 @pytest.mark.long
+@pytest.mark.ci
 def test_synchronous_steps_give_the_bits_of_ddp(tmp_path):
     names = [*LOCAL, TOO_LATE]
     ddp = run(tmp_path / "ddp", names, wrapped=False)

@@ -10,8 +10,10 @@ from torch import nn, optim
 
 from localsgd import run_threads, solo
 from localsgd.auto import kind_of
+from localsgd.auto.inner import BiasCorrection
 from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD
+from localsgd.tuning import Setting
 from support.chosen import chosen
 from with_torch.schedule_free import ScheduleFreeSGD
 
@@ -185,3 +187,15 @@ def test_workers_share_second_moments_also_if_one_has_none():
     first, second = run_threads(2, work, hosts="1+1")
     assert first == pytest.approx([8, 4, 0], rel=0.12)
     assert second == pytest.approx([4, 8, 0], rel=0.12)
+
+
+def test_a_group_that_rounds_do_not_share_keeps_its_moments_when_betas_change():
+    """After one step, a moment is 1 - beta2 times the squared gradient."""
+    shared, private = (nn.Parameter(torch.zeros(())) for _ in range(2))
+    inner = optim.Adam([{"params": [shared]}, {"params": [private]}], betas=(0.9, 0.81))
+    (shared + private).backward()
+    inner.step()
+    inner.shares = lambda param: param is shared
+    BiasCorrection().follow(inner, Setting(4, beta2_root=2, compensated=True))
+    moments = [inner.state[param]["exp_avg_sq"].item() for param in (shared, private)]
+    assert moments == pytest.approx([1 - 0.9, 1 - 0.81])

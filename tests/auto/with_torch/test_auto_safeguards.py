@@ -183,3 +183,19 @@ def test_a_warning_names_workers_that_the_program_keeps_apart_after_a_fall_back(
 
     run_threads(2, work, hosts="1+1")
     assert BACK in caplog.text and "the workers' parameters differ after step" in caplog.text
+
+
+@pytest.mark.parametrize("call", ["flush", "restart"])
+def test_a_call_right_after_a_write_starts_the_outer_momentum_again(call):
+    def work(comm):
+        model, optimizer = start(comm, sgd, {"period": 4, "outer_momentum": 0.5})
+        train(model, optimizer, comm.rank, 4)
+        model.weight.data.fill_(100)
+        getattr(optimizer, call)()
+        for _ in range(4):
+            model.weight.grad.fill_(-1 - comm.rank)
+            optimizer.step()
+        return model.weight.unique().tolist()
+
+    # The mean moves by 6, and the momentum adds half of that.
+    assert run_threads(2, work, hosts="1+1") == [[109]] * 2

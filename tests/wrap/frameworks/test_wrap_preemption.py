@@ -23,7 +23,7 @@ def test_a_trainer_saves_one_whole_checkpoint_after_sigterm(tmp_path):
     assert not (folder / "checkpoint-is-incomplete.txt").exists()
 
 
-@pytest.mark.parametrize("ranks", [("0", "1"), ("1",)])
+@pytest.mark.parametrize("ranks", [("0", "1"), pytest.param(("1",), marks=pytest.mark.ci)])
 def test_lightning_lets_hosts_drift_apart_and_saves_after_sigterm(tmp_path, ranks):
     (slow, fast), _ = run_signaled(tmp_path, "lightning", *ranks, imports=IMPORTS)
     (path,) = (tmp_path / "out").iterdir()
