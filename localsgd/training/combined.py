@@ -106,6 +106,13 @@ class CombinedArrays(Combined):
     def checked_groups(self) -> object:
         return [getattr(each, "checked_groups", list)() for each in self.optimizers]
 
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        loss = None if closure is None else closure()
+        # An invalid option of a later optimizer must not leave the step half taken.
+        self.checked_groups()
+        super().step()
+        return loss
+
     def reset_state(self) -> None:
         for optimizer in self.optimizers:
             optimizer.reset_state()

@@ -38,12 +38,13 @@ def test_reset_state_clears_the_momentum_of_all():
     assert train(params, training, 1) == [1 + 1.5 + 1] * 2
 
 
-def test_with_micro_batches_an_invalid_rate_of_the_second_stops_the_step_of_the_first():
+@pytest.mark.parametrize("options", [{}, {"micro_batches": 2}])
+def test_an_invalid_rate_of_the_second_stops_the_step_of_the_first(options):
     params, training = start()
     training.param_groups[1]["lr"] = -1.0
     params.grad.flat[:] = 1
     with pytest.raises(ValueError, match="lr"):
-        training.step(micro_batches=2)
+        training.step(**options)
     assert not params.flat.any()
 
 
