@@ -6,6 +6,7 @@ Each rank sees half of the inputs, so only the other can teach it the rest.
 import signal
 import sys
 
+import fsdp_on_cpu  # noqa: F401
 import torch
 import torch.distributed as dist
 from torch import nn

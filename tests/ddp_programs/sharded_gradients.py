@@ -3,6 +3,7 @@
 import sys
 from pathlib import Path
 
+import fsdp_on_cpu  # noqa: F401
 import torch
 import torch.distributed as dist
 from torch import nn
