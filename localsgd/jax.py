@@ -187,9 +187,13 @@ class Optax:
         own = self.arenas[0].comm.rank
         if rank in (None, own):
             return state
-        return jax.tree_util.tree_map(
-            lambda leaf: jax.random.fold_in(leaf, own) if _is_key(leaf) else leaf, state
-        )
+
+        def for_this_rank(leaf: Any) -> Any:
+            if _is_noise_state(leaf):
+                return leaf._replace(rng_key=jax.random.fold_in(leaf.rng_key, own))
+            return jax.random.fold_in(leaf, own) if _is_key(leaf) else leaf
+
+        return jax.tree_util.tree_map(for_this_rank, state, is_leaf=_is_noise_state)
 
     def _cut(self, flat: jax.Array) -> Any:
         layout = self.arenas[0].layout
@@ -326,6 +330,12 @@ def _like(leaf: Any, values: np.ndarray[Any, Any]) -> jax.Array:
 
 def _is_key(leaf: Any) -> bool:
     return isinstance(leaf, jax.Array) and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def _is_noise_state(node: Any) -> bool:
+    """In optax 0.2.4, the random key of such a state looks like any other array of integers."""
+    is_of_optax = type(node).__module__.startswith("optax.")
+    return is_of_optax and isinstance(node, tuple) and hasattr(node, "rng_key")
 
 
 def _seen(flat: np.ndarray[Any, Any]) -> jax.Array:
