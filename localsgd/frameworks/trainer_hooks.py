@@ -565,7 +565,10 @@ class TrainerHooks(Trainer):
             if found is not None and found.layout == "folders":
                 # Again, since all workers have got the model of rank 0 in the meantime.
                 self._load_from_checkpoint(checkpoint)
-            super()._load_optimizer_and_scheduler(checkpoint)
+            # transformers 4 would load to "cpu:0", which torch refuses.
+            device = torch.device("cpu") if self.args.device.type == "cpu" else self.args.device
+            with patched(self.args, _setup_devices=device):
+                super()._load_optimizer_and_scheduler(checkpoint)
             return
         state = found.take(self.comm.rank)
         self._warn_of_other_batch(state.get("global_batch"))
