@@ -489,6 +489,7 @@ def test_a_shared_run_names_the_version_that_it_needs(comm, monkeypatch):
         ({"max_steps": 2, "warmup_steps": 1}, "the warm-up would take"),
     ],
 )
+@pytest.mark.skipif(not hasattr(Trainer, "_run_epoch"), reason="it needs transformers 5")
 def test_a_length_that_a_shared_run_cannot_follow_is_refused(comm, options, words):
     folder = shared_folder(comm)
     made = trainer(folder, data=sentences(24), **options)

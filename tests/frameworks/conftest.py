@@ -31,7 +31,8 @@ def comm():
 
 
 @pytest.fixture(autouse=True)
-def _without_compiling():
-    """transformers 4 leaves this variable behind, with which later tests would compile."""
+def _without_earlier_options():
+    """transformers 4 leaves these variables behind, so later tests would compile or autocast."""
     yield
     os.environ.pop("ACCELERATE_DYNAMO_BACKEND", None)
+    os.environ.pop("ACCELERATE_MIXED_PRECISION", None)

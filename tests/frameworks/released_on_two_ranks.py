@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from frameworks.small import shared_folder
@@ -17,6 +18,19 @@ RELEASED = Path(__file__).parents[1] / "released"
 SAMPLES = [path for path in sorted(RELEASED.glob("*/frameworks/*")) if path.is_dir()]
 
 pytestmark = pytest.mark.filterwarnings("ignore")
+
+
+@pytest.fixture(autouse=True)
+def _stored_masks(monkeypatch):
+    """Dropout draws as in the stored runs; from the same seed, torch 2.6 would get other masks."""
+
+    def forward(layer, inputs):
+        if not (layer.training and layer.p):
+            return inputs
+        kept = 1 - layer.p
+        return inputs * (torch.rand(inputs.shape, dtype=torch.float64) < kept) / kept
+
+    monkeypatch.setattr(torch.nn.Dropout, "forward", forward)
 
 
 class SaveEach(TrainerCallback):
