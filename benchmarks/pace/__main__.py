@@ -50,7 +50,7 @@ def _measure(name: str, job: Job, report: Report) -> tuple[Run, list[str]]:
 def _streaming(row: Row, period: int) -> float:
     """torchft with the longest delay that it allows, and the better number of fragments."""
     fewest = next(it for it in range(2, period + 1) if period % it == 0)
-    outer = {"outer_lr": 0.7, "outer_momentum": 0.9}
+    outer = {"outer_lr": 0.7, "outer_momentum": 0.9, "alpha": 0.5}
     return max(
         row.of_peer("torchft", period, fragments=it, delay=period // it - 1, **outer)
         for it in (1, fewest)
@@ -66,6 +66,7 @@ def computing() -> Report:
     report.columns = ["parameters, step", "link", "it chose", "probes and trials"]
     report.columns += ["time ÷ best given", "localsgd wrap"]
     report.columns += ["torchft's DiLoCo", "torch's post-local SGD"]
+    report.columns += ["period with equal bytes", "torchft there", "post-local SGD there"]
     report.columns += ["limit without compression", "limit for DDP"]
     for row in ROWS:
         # It leaves the compiled loops on disk.
@@ -75,8 +76,11 @@ def computing() -> Report:
         peers = _streaming(row, period), row.of_peer("post-local", period)
         # DDP can send during the backward pass.
         ddp = row.step_s / max(row.step_s, row.step_s / 3 + row.sending_s)
-        shares = map(_percent, [*peers, min(1, period * row.step_s / row.sending_s), ddp])
-        report.rows.append([*cells, *shares])
+        limits = min(1, period * row.step_s / row.sending_s), ddp
+        long_period = row.period_with_bytes_of(ours.setting)
+        with_equal_bytes = _streaming(row, long_period), row.of_peer("post-local", long_period)
+        cells += [*map(_percent, peers), str(long_period), *map(_percent, with_equal_bytes)]
+        report.rows.append([*cells, *map(_percent, limits)])
         if row.link.rate_mbit <= 1000:
             report.goals.append(Goal("peer", str(row), ours.late / max(peers), 1.5, True, "times"))
     with_collectives = ROWS[-1]._replace(steps=_SLOW_STEPS).job("--collectives", 3)
@@ -85,7 +89,7 @@ def computing() -> Report:
         others[f"TRL's {kind.upper()}, 0.5 s"] = Job("trl_defaults", DISTANT, _SLOW_STEPS, (kind,))
     for name, job in others.items():
         _, cells = _measure(name, job, report)
-        report.rows.append([*cells, *[""] * 4])
+        report.rows.append([*cells, *[""] * (len(report.columns) - len(cells))])
     return report
 
 

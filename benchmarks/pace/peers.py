@@ -20,7 +20,7 @@ from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.optim import Optimizer
 from torchft.coordination import LighthouseServer
 
-from localsgd.torch import world
+_TIMEOUT = timedelta(minutes=5)
 
 
 @contextmanager
@@ -40,25 +40,31 @@ def torchft_diloco(
     outer_momentum: float,
     fragments: int = 1,
     delay: int = 0,
+    alpha: float = 0.0,
 ) -> Iterator[Optimizer]:
     """Each worker is a replica group. Its servers listen within the host's network namespace."""
     # It warns of NCCL's flight recorder, also without NCCL.
     logging.getLogger("torchft").setLevel(logging.ERROR)
-    comm, own = world(), socket.gethostbyname(socket.gethostname())
-    lighthouse = LighthouseServer(f"{own}:0", comm.size) if comm.rank == 0 else None
+    size = dist.get_world_size()
+    own = socket.gethostbyname(socket.gethostname())
+    lighthouse = LighthouseServer(f"{own}:0", size) if dist.get_rank() == 0 else None
+    addresses = [lighthouse and lighthouse.address()]
+    dist.broadcast_object_list(addresses)
     store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
     manager = torchft.Manager(
-        torchft.ProcessGroupGloo(timedelta(seconds=60)),
+        torchft.ProcessGroupGloo(_TIMEOUT),
+        timeout=_TIMEOUT,
+        quorum_timeout=_TIMEOUT,
         load_state_dict=None,
         state_dict=None,
-        min_replica_size=comm.size,
+        min_replica_size=size,
         use_async_quorum=False,
         rank=0,
         world_size=1,
         store_addr=own,
         store_port=store.port,
-        lighthouse_addr=comm.collect(lighthouse and lighthouse.address())[0],
-        replica_id=str(comm.rank),
+        lighthouse_addr=addresses[0],
+        replica_id=str(dist.get_rank()),
         hostname=own,
         heartbeat_interval=timedelta(seconds=1),
         init_sync=False,
@@ -67,13 +73,16 @@ def torchft_diloco(
     parts = [nn.ParameterList() for _ in range(fragments)]
     for param in sorted(model.parameters(), key=torch.numel, reverse=True):
         min(parts, key=lambda part: sum(map(torch.numel, part))).append(param)
-    outer = [torch.optim.SGD(part, outer_lr, outer_momentum, nesterov=True) for part in parts]
+    outer = [
+        torch.optim.SGD(part, outer_lr, outer_momentum, nesterov=outer_momentum > 0)
+        for part in parts
+    ]
     options = {"pin_memory": False, "use_bucketization": True}
-    streaming = {"fragment_sync_delay": delay}
+    streaming = {"fragment_sync_delay": delay, "fragment_update_alpha": alpha}
     with torchft.local_sgd.DiLoCo(manager, parts, inner, outer, period, **options, **streaming):
         yield inner
-    assert manager.errored() is None and manager.num_participants() == comm.size
-    comm.barrier()
+    assert manager.errored() is None and manager.num_participants() == size
+    dist.barrier()
     manager.shutdown(wait=False)
     if lighthouse is not None:
         lighthouse.shutdown()

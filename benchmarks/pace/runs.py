@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import sys
 from ast import literal_eval
 from collections.abc import Sequence
+from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -17,6 +19,9 @@ from localsgd.tuning import Setting
 
 FOLDER = ROOT / "out/pace"
 DISTANT = Link(50, 40)
+_BARE_STEPS = 24
+# Every 256 quantized values have scales of up to 8 bytes.
+_SCALE_BITS = 0.25
 
 
 class Run(NamedTuple):
@@ -64,12 +69,20 @@ class Job(NamedTuple):
     def run(self, prefix: Sequence[str] = (), label: str = "") -> Run:
         name = re.sub(r"\W+", "-", f"{self.program} {self.link} {self.steps} {self.words} {label}")
         path = FOLDER / (source_digest() if prefix else "peers") / f"{name}.json"
-        module = f"benchmarks.pace.{self.program}"
-        command = [*prefix, sys.executable, "-m", module, path, self.steps, *self.words]
-        result, said = launch([*map(str, command)], self.link, path)
+        result, said = launch([*prefix, *self._command(path)], self.link, path)
+        bare_s = result.get("bare_s") or self._bare_s(path.with_stem(f"{name} bare"))
         last = ["", *re.findall(r"dict\((.*?)\)", said)][-1]
         options = {key: literal_eval(value) for key, value in re.findall(r"(\w+)=([^,]+)", last)}
-        return Run(result["bare_s"], result["seconds"], Setting(**options))
+        return Run(bare_s, result["seconds"], Setting(**options))
+
+    def _bare_s(self, path: Path) -> float:
+        """For a program that cannot time such a step itself: on one host, and without ``wrap``."""
+        result, _ = launch(self._replace(steps=_BARE_STEPS)._command(path), None, path, hosts=1)
+        return fmean(result["seconds"][_BARE_STEPS // 4 :])
+
+    def _command(self, path: Path) -> list[str]:
+        words = [f"benchmarks.pace.{self.program}", path, self.steps, *self.words]
+        return [sys.executable, "-m", *map(str, words)]
 
 
 def briefly(setting: Setting) -> str:
@@ -94,9 +107,18 @@ class Row(NamedTuple):
         return f"{self.millions} M {self.dtype}, {self.step_s:g} s"
 
     @property
+    def bits(self) -> int:
+        return 32 if self.dtype == "float32" else 16
+
+    @property
     def sending_s(self) -> float:
         """The least time in which the link carries the model."""
-        return self.millions * (32 if self.dtype == "float32" else 16) / self.link.rate_mbit
+        return self.millions * self.bits / self.link.rate_mbit
+
+    def period_with_bytes_of(self, setting: Setting) -> int:
+        """The even period at which uncompressed rounds send as much per step as a setting."""
+        compression = self.bits / (setting.bits + _SCALE_BITS) if setting.bits else 1
+        return 2 * math.ceil((setting.period or 1) * compression / 2)
 
     def job(self, *words: object) -> Job:
         return Job("train", self.link, self.steps, (self.millions, self.dtype, self.step_s, *words))

@@ -2,9 +2,8 @@
 
     python -m benchmarks.pace.trl_defaults RESULT.json STEPS sft|dpo
 
-It needs the variables of torchrun, and knows nothing of localsgd. Each step sleeps until its sleep
-and its thread's CPU time add up to ``BARE_S``; set ``OMP_NUM_THREADS=1``. Rounds and gathers are
-extra.
+It needs the variables of torchrun, and knows nothing of localsgd. Each step computes a tiny model,
+and sleeps. A run on a single host shows how long that takes without communication.
 """
 
 from __future__ import annotations
@@ -28,34 +27,22 @@ import trl
 from datasets import Dataset
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-BARE_S = 0.5
+_PAUSE_S = 0.4
 WORDS = [f"w{number}" for number in range(64)]
 
 
 # type: mypy does not read transformers
 class Pace(transformers.TrainerCallback):  # type: ignore[misc]
-    """Pads the steps, and records when they end.
-
-    ``optimizer.step()`` may hold rounds, so only its shortest time counts as computing.
-    """
+    """Lengthens the steps, and records when they end."""
 
     def __init__(self) -> None:
         self.ends: list[float] = []
-        self._optimizer_s: list[float] = []
-        self._cpu_s = 0.0
 
     def on_train_begin(self, *_: Any, **__: Any) -> None:
-        self._cpu_s = time.thread_time()
         self.on_step_end()
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
-        computed_s = time.thread_time() - self._cpu_s + min(self._optimizer_s, default=0.0)
-        time.sleep(max(0.0, BARE_S - computed_s))
-        self._cpu_s = time.thread_time()
-
-    def on_optimizer_step(self, *_: Any, **__: Any) -> None:
-        self._optimizer_s.append(time.thread_time() - self._cpu_s)
-        self._cpu_s = time.thread_time()
+        time.sleep(_PAUSE_S)
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         self.ends.append(time.perf_counter())
@@ -87,8 +74,9 @@ def main(result: str, steps: str, method: str) -> None:
         kind(folder, args=args, train_dataset=Dataset.from_list(data), callbacks=[pace]).train()
     if args.process_index == 0:
         seconds = [end - begin for begin, end in pairwise(pace.ends)]
-        Path(result).write_text(json.dumps({"bare_s": BARE_S, "seconds": seconds}))
-    torch.distributed.barrier()
+        Path(result).write_text(json.dumps({"seconds": seconds}))
+    if args.world_size > 1:
+        torch.distributed.barrier()
 
 
 if __name__ == "__main__":
