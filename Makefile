@@ -135,9 +135,8 @@ bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (roo
 bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits (root)
 	$(TORCH)/bin/python -m benchmarks.gradients
 
-# It continues from the results in out/links, and takes 150 minutes. ALSO=--headline takes 80, and
-# leaves the page as it is.
-bench-links: $(TORCH)/peers ## Measure the time to DDP's loss on slow links, with peers (root)
+# It continues from the results in out/links, and takes hours; ALSO=--help names its parts.
+bench-links: $(TORCH)/peers ## Measure the speedup over one machine on slow links, with peers (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links $(ALSO)
 
 # It continues from the results in out/pace.

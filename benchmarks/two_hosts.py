@@ -26,7 +26,7 @@ _QUIET = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1", "RUST_LOG"
 class Link(NamedTuple):
     """With ``burst_bytes``, only so much passes at once after a pause, instead of 512 KiB."""
 
-    rate_mbit: int
+    rate_mbit: float
     ping_ms: int = 0
     burst_bytes: int | None = None
 

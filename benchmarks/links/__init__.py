@@ -1,1 +1,1 @@
-"""The time to DDP's held-out loss, with real passes on real links: ``make bench-links``."""
+"""The speedup of two hosts over one machine, on real links: ``make bench-links``."""

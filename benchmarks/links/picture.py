@@ -1,50 +1,54 @@
-"""Draws the time to the loss against the link."""
+"""Draws the speedup over one machine against the link."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from statistics import fmean
 
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from benchmarks.links import sides
-from benchmarks.links.runs import Job
+from benchmarks.links.race import Outcomes
+from benchmarks.links.task import Task
 
 _COLORS = {
-    sides.DDP: "#2a6fb0",
-    sides.BFLOAT16: "#7fb2e0",
-    sides.POWER_SGD: "#2e8b57",
-    sides.POST_LOCAL: "#b8860b",
-    sides.TORCHFT: "#8a5fb0",
-    sides.ALONE: "#66788a",
     sides.WRAP: "#d1341f",
+    sides.TORCHFT: "#8a5fb0",
+    sides.POST_LOCAL: "#b8860b",
+    sides.POWER_SGD: "#2e8b57",
+    sides.DDP: "#2a6fb0",
 }
-_TICKS = (0.7, 1, 1.5, 2, 3, 4)
 
 
-def draw(times: Mapping[Job, Mapping[str, Sequence[float]]], path: Path) -> None:
-    """``times`` has those of the seeds; a line shows their mean, and a band their range."""
-    ratios = [job.ratio for job in times]
-    figure = Figure(figsize=(7.2, 3.6), layout="constrained")
-    axes = figure.subplots()
-    for name, color in _COLORS.items():
-        is_ours = name == sides.WRAP
-        style = "--" if name == sides.ALONE else "o-"
-        label = "localsgd wrap" if is_ours else name
-        cells = [of_job[name] for of_job in times.values()]
+def draw(races: Mapping[Task, Outcomes], path: Path) -> None:
+    """One panel per task; a line shows the mean of the seeds, and a band their range."""
+    figure = Figure(figsize=(8.4, 3.6), layout="constrained")
+    (panels,) = figure.subplots(1, len(races), sharey=True, squeeze=False)
+    for axes, (task, table) in zip(panels, races.items(), strict=True):
+        _draw_task(axes, task, table)
+    panels[0].set_ylabel("speedup over one machine")
+    panels[0].set_ylim(bottom=0)
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside right center", frameon=False)
+    figure.savefig(path, dpi=130)
+
+
+def _draw_task(axes: Axes, task: Task, table: Outcomes) -> None:
+    ratios = task.ratios
+    for method, color in _COLORS.items():
+        is_ours = method == sides.WRAP
+        label = "localsgd wrap" if is_ours else method
         width = 3 if is_ours else 1.5
-        axes.plot(ratios, [*map(fmean, cells)], style, color=color, label=label, lw=width)
+        cells = [[outcome.speedup for outcome in table[ratio, method]] for ratio in ratios]
+        axes.plot(ratios, [*map(fmean, cells)], "o-", color=color, label=label, lw=width)
         axes.fill_between(
             ratios, [*map(min, cells)], [*map(max, cells)], color=color, alpha=0.15, lw=0
         )
-    axes.set(xscale="log", yscale="log", ylim=(0.6, _TICKS[-1]))
-    axes.set_xlabel("slower links →  time to send the model, in steps")
-    axes.set_ylabel("time to DDP's loss\n(1 = DDP without a slow link)")
+    axes.axhline(1, color="#66788a", linestyle="--", label=sides.ONE_MACHINE)
+    axes.set(xscale="log", title=task.name)
+    axes.set_xlabel("time to send the model, in steps\nslower links →")
     axes.set_xticks(ratios, [*map(str, ratios)])
-    axes.set_yticks(_TICKS, [*map(str, _TICKS)])
     axes.minorticks_off()
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(alpha=0.2)
-    figure.legend(loc="outside right center", frameon=False)
-    figure.savefig(path, dpi=130)

@@ -1,139 +1,125 @@
-"""Jobs and their runs. Asking for a run starts it, unless its result was saved before."""
+"""The file of raw results. Asking for a run that it lacks starts that training."""
 
 from __future__ import annotations
 
 import json
-import math
 import re
 import sys
 from collections.abc import Sequence
-from functools import cache
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.links import sides
 from benchmarks.links.sides import Side, Training
-from benchmarks.links.task import FOLDER, WHOLE, Task, new_model
-from benchmarks.two_hosts import WRAP, Link, launch, source_digest
+from benchmarks.links.task import FOLDER, TASKS, Task, prepare, shapes
+from benchmarks.readme import processor
+from benchmarks.two_hosts import WRAP, Link, launch
 
-_BARE_STEPS = 64
 # All sides keep freed memory, as torch does on a GPU. Page faults would take a third of a step.
 _MALLOC = ":".join(
     f"glibc.malloc.{option}" for option in ("mmap_max=0", f"trim_threshold={1 << 34}", "hugetlb=1")
 )
-
-
-class Job(NamedTuple):
-    """A task on its hosts.
-
-    Attributes:
-        ratio: the bare steps in which the link carries the parameters; 0 does not slow it.
-    """
-
-    task: Task
-    ratio: int = 0
-    hosts: int = 2
-
-    def __str__(self) -> str:
-        words = [str(self.ratio)]
-        if self.task != WHOLE:
-            words.append(self.task.name)
-        if self.hosts != 2:
-            words.append(f"{self.hosts} hosts")
-        return ", ".join(words)
-
-    @property
-    def unslowed(self) -> Job:
-        return self._replace(ratio=0)
-
-    @property
-    def link(self) -> Link | None:
-        if not self.ratio:
-            return None
-        bytes_per_s = _model_bytes(self.task) / (self.ratio * self.bare_s())
-        # A larger burst would carry a compressed message at once after each pause.
-        burst_bytes = max(4096, round(bytes_per_s / 1000))
-        return Link(round(8e-6 * bytes_per_s), burst_bytes=burst_bytes)
-
-    def bare_s(self, during: Run | None = None) -> float:
-        """A step without communication; at the speed that the machine had during a run."""
-        training = Training(Side(sides.ALONE), _BARE_STEPS + 8, self.task.first_rate)
-        (bare,) = self.unslowed.runs([training])
-        if during is None:
-            return bare.pace_s(_BARE_STEPS)
-        # These are the steps whose forward passes were timed.
-        return fmean(bare.seconds[1:]) * during.forward_s / bare.forward_s
-
-    def runs(self, trainings: Sequence[Training]) -> list[Run]:
-        """Peers take turns in one launch; ``wrap`` needs one for each training."""
-        missing = [each for each in dict.fromkeys(trainings) if not self._path(each).exists()]
-        ours = [each for each in missing if each.side.method == sides.WRAP]
-        if peers := [each for each in missing if each not in ours]:
-            self._launch((), peers)
-        for training in ours:
-            self._launch(WRAP, [training])
-        return [Run(**json.loads(self._path(each).read_text())) for each in trainings]
-
-    def _launch(self, prefix: Sequence[str], trainings: Sequence[Training]) -> None:
-        result = self._path(trainings[0]).with_suffix(".running")
-        result.unlink(missing_ok=True)
-        command = ["env", f"GLIBC_TUNABLES={_MALLOC}", *prefix, sys.executable]
-        command += [
-            "-m",
-            "benchmarks.links.train",
-            str(result),
-            self.task.name,
-            json.dumps(trainings),
-        ]
-        runs, log = launch(command, self.link, result, hosts=self.hosts)
-        for training, run in zip(trainings, runs, strict=True):
-            self._path(training).write_text(json.dumps({**run, "log": log}))
-        result.unlink()
-
-    def _path(self, training: Training) -> Path:
-        side, *numbers = training
-        name = re.sub(r"\W+", "-", f"{self} {side.method} {side} {numbers}").strip("-")
-        return FOLDER / (source_digest() if side.method == sides.WRAP else "peers") / f"{name}.json"
+_TURNS = 6
 
 
 class Run(NamedTuple):
-    """What a training has measured.
+    """What a training has measured. One that serves for tuning has only its loss.
 
     Attributes:
-        forward_s: the processor time of a forward pass, which shows how fast the machine was.
-        seconds, losses: those of each step, and pairs of a step and its held-out loss.
+        loss: that of the model that the first host would save, on held-out samples.
+        seconds, step_s: the wall-clock time of the whole training, and of its median step.
+        choice: the last setting of ``wrap``, in words.
     """
 
-    forward_s: float
-    seconds: Sequence[float]
-    losses: Sequence[tuple[int, float]]
-    log: str
-
-    def steps_to(self, target: float) -> tuple[float, bool]:
-        """Interpolates between the last loss above the target and the next; False without one."""
-        above = [pair for pair in self.losses if pair[1] > target]
-        later = [pair for pair in self.losses if not above or pair[0] > above[-1][0]]
-        if not above or not later:
-            return (later[0][0], True) if later else (above[-1][0], False)
-        (step, loss), (next_step, next_loss) = above[-1], later[0]
-        return step + (next_step - step) * (loss - target) / (loss - next_loss), True
-
-    def time_s(self, steps: float, usual_steps: int = 1) -> float:
-        """That of so many steps; those that it has not taken last as its last ones do."""
-        whole = min(math.floor(steps), len(self.seconds))
-        return sum(self.seconds[:whole]) + (steps - whole) * self.pace_s(usual_steps)
-
-    def pace_s(self, usual_steps: int) -> float:
-        return fmean(self.seconds[-usual_steps:])
-
-    @property
-    def choice(self) -> str:
-        """The last setting of ``wrap``, in words."""
-        match = re.search(r"in the end with (.*?)\. ", self.log)
-        return match[1] if match else ""
+    loss: float = 0
+    seconds: float = 0
+    step_s: float = 0
+    rate_mbit: float = 0
+    choice: str = ""
+    processor: str = ""
 
 
-@cache
-def _model_bytes(task: Task) -> int:
-    return sum(param.nbytes for param in new_model(task).parameters())
+class Results:
+    """Each line of the file has a training and its run."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        lines = path.read_text().splitlines() if path.exists() else []
+        self.stored = {
+            Training.from_json(training): Run(**run) for training, run in map(json.loads, lines)
+        }
+
+    def runs(self, trainings: Sequence[Training]) -> list[Run]:
+        """The trainings must have the same task, method and link."""
+        if missing := [each for each in dict.fromkeys(trainings) if each not in self.stored]:
+            for training, run in zip(missing, self.measure(missing), strict=True):
+                self._store(training, run)
+        return [self.stored[training] for training in trainings]
+
+    def measure(self, trainings: Sequence[Training]) -> list[Run]:
+        """As ``runs``, without reading or storing them."""
+        first = trainings[0]
+        is_timed = first.seed != sides.TUNING_SEED or first.ratio > 0
+        if is_timed:
+            self._require_same_processor(first.task)
+        prepare()
+        link = self._link(TASKS[first.task], first.ratio) if first.ratio else None
+        name = re.sub(r"\W+", "-", " ".join(map(str, [first.side.method, *first])))
+        result = FOLDER / f"runs/{name}.json"
+        result.unlink(missing_ok=True)
+        command = ["env", f"GLIBC_TUNABLES={_MALLOC}"]
+        if first.side.method == sides.WRAP:
+            command += WRAP
+        command += [sys.executable, "-m", "benchmarks.links.train", str(result)]
+        command.append(json.dumps([training.to_json() for training in trainings]))
+        runs, log = launch(command, link, result)
+        if not is_timed:
+            return [Run(run["loss"]) for run in runs]
+        choice = "".join(re.findall(r"in the end with (.*?)\. ", log))
+        rate_mbit = link.rate_mbit if link else 0
+        return [
+            Run(**run, rate_mbit=rate_mbit, choice=choice, processor=processor()) for run in runs
+        ]
+
+    def step_times(self, task: Task) -> dict[int, float]:
+        """The seconds of a step of one machine, for batches that take turns."""
+        trainings = [
+            Training(
+                task.name, Side(sides.ONE_MACHINE, task.first_lr, batch), sides.TIMED_STEPS, seed
+            )
+            for seed in range(1, _TURNS + 1)
+            for batch in task.single_batches
+        ]
+        runs = self.runs(trainings)
+        count = len(task.single_batches)
+        return {
+            batch: fmean(run.step_s for run in runs[index::count])
+            for index, batch in enumerate(task.single_batches)
+        }
+
+    def bare_s(self, task: Task) -> float:
+        """A step of one of the two hosts, without communication."""
+        return self.step_times(task)[task.batch // 2]
+
+    def _link(self, task: Task, ratio: int) -> Link:
+        model_bytes = 4 * sum(shape.numel() for shape in shapes(task))
+        bytes_per_s = model_bytes / (ratio * self.bare_s(task))
+        # A larger burst would carry a compressed message at once after each pause.
+        burst_bytes = max(4096, round(bytes_per_s / 1000))
+        return Link(round(8e-6 * bytes_per_s, 1), burst_bytes=burst_bytes)
+
+    def _require_same_processor(self, task: str) -> None:
+        used = {run.processor for training, run in self.stored.items() if training.task == task}
+        if others := used - {"", processor()}:
+            sys.exit(
+                f"{self._path} has times from {others.pop()}, and this machine has {processor()}: "
+                "delete the lines that name a processor, or pass another file as --results"
+            )
+
+    def _store(self, training: Training, run: Run) -> None:
+        self.stored[training] = run
+        fields = {name: value for name, value in run._asdict().items() if value}
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        with self._path.open("a") as file:
+            print(json.dumps([training.to_json(), fields], separators=(",", ":")), file=file)

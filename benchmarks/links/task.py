@@ -1,101 +1,148 @@
-"""The fine-tunings that every side of the benchmark runs."""
+"""The trainings that every method of the benchmark runs."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from copy import deepcopy
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import NamedTuple
 
 import torch
+from gpt_model import GPT, Shape
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from benchmarks.jobs import ROOT
-from benchmarks.loss import data, models
 
 FOLDER = ROOT / "out/links"
-WARMUP_STEPS = 16
-# Of the held-out samples, in one pass.
-_EVALUATED_ROWS = 4
+_PYTHIA = FOLDER / "pythia.pt"
+_GPT = Shape(letters=128, context=32, width=128, layers=4)
+_EVALUATED_ROWS = 16
 
 
-class Task(NamedTuple):
-    """A model and its training.
-
-    Attributes:
-        steps: those of DDP, whose last loss is the target.
-        batch, held_out: rows of 32 tokens, in a step of all hosts together and in an evaluation.
-        first_rate: where the search for DDP's best rate begins.
-    """
-
-    name: str
-    steps: int
-    batch: int
-    held_out: int
-    first_rate: float
+def linear_decay(step: int, steps: int) -> float:
+    """Rises for a tenth of the steps, and then falls toward 0."""
+    warmup = math.ceil(steps / 10)
+    return min((step + 1) / warmup, (steps - step) / max(1, steps - warmup))
 
 
-WHOLE = Task("whole", steps=192, batch=8, held_out=128, first_rate=1e-4)
-CUT = Task("cut", steps=384, batch=16, held_out=256, first_rate=2e-4)
-TASKS = {task.name: task for task in (WHOLE, CUT)}
-
-
-def prepare() -> None:
-    """Saves models and samples, since the hosts reach only each other, and start many times."""
-    FOLDER.mkdir(parents=True, exist_ok=True)
-    torch.save((models.whole_pythia(), data.whole_text("code")), FOLDER / f"{WHOLE.name}.pt")
-    torch.save((models.pythia("14m", "code"), data.text("code")[0]), FOLDER / f"{CUT.name}.pt")
-
-
-@cache
-def _prepared(task: Task) -> tuple[nn.Module, data.Samples]:
-    model, samples = torch.load(FOLDER / f"{task.name}.pt", weights_only=False)
-    return model, samples
-
-
-def new_model(task: Task) -> nn.Module:
-    return deepcopy(_prepared(task)[0])
-
-
-def rate_factor(step: int) -> float:
-    """Falls with the square root of the step, so a side can continue until it has the loss."""
-    progress = (step + 1) / WARMUP_STEPS
+def inverse_root(step: int, steps: int) -> float:
+    """Rises for 16 steps, and then falls with the square root of the step."""
+    progress = (step + 1) / 16
     return min(progress, 1 / math.sqrt(progress))
 
 
-def batches(task: Task, seed: int, rank: int, ranks: int, rows: int) -> Iterator[data.Samples]:
-    """This rank's part of each batch of ``rows``; a seed gives all sides the same order."""
-    _, samples = _prepared(task)
+class Task(NamedTuple):
+    """A model and its training on two hosts.
+
+    Attributes:
+        batch, held_out: rows of 32 tokens, in a step of both hosts together and in the evaluation.
+        single_batches: those from which one machine gets the best.
+        first_lr: where the search for the best learning rate begins.
+        ratios: its links, by the number of bare steps in which they carry the parameters.
+    """
+
+    name: str
+    model: str
+    steps: int
+    batch: int
+    held_out: int
+    single_batches: tuple[int, ...]
+    first_lr: float
+    schedule: Callable[[int, int], float] = linear_decay
+    ratios: tuple[int, ...] = (4, 16, 64)
+
+
+SCRATCH = Task(
+    "from scratch",
+    "gpt",
+    steps=512,
+    batch=32,
+    held_out=1024,
+    single_batches=(8, 16, 32),
+    first_lr=3e-3,
+)
+FINE_TUNING = Task(
+    "fine-tuning",
+    "pythia",
+    steps=128,
+    batch=24,
+    held_out=256,
+    single_batches=(12, 24, 48),
+    first_lr=2e-4,
+)
+SMALL_BATCH = Task(
+    "small batch",
+    "pythia",
+    steps=192,
+    batch=8,
+    held_out=128,
+    single_batches=(4, 8, 16, 32),
+    first_lr=1e-4,
+    schedule=inverse_root,
+    ratios=(16,),
+)
+TASKS = {task.name: task for task in (SCRATCH, FINE_TUNING, SMALL_BATCH)}
+
+
+def prepare() -> None:
+    """Saves the samples and the pretrained model, since the hosts reach only each other."""
+    if _PYTHIA.exists():
+        return
+    # They import transformers, which takes seconds.
+    from benchmarks.loss import data, models
+
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    torch.save(tuple(data.characters()), FOLDER / "gpt-samples.pt")
+    torch.save(tuple(data.whole_text("code")), FOLDER / "pythia-samples.pt")
+    torch.save(models.whole_pythia(), _PYTHIA)
+
+
+def new_model(task: Task, seed: int) -> nn.Module:
+    torch.manual_seed(seed)
+    if task.model == "gpt":
+        model: nn.Module = GPT(_GPT)
+    else:
+        model = torch.load(_PYTHIA, weights_only=False)
+    return model
+
+
+@cache
+def shapes(task: Task) -> list[torch.Size]:
+    """Those of the model's parameters."""
+    prepare()
+    return [param.shape for param in new_model(task, 0).parameters()]
+
+
+@cache
+def _samples(task: Task) -> Tensor:
+    """Shape ``(rows, 2, tokens)``: inputs and targets. The held-out rows come first."""
+    return torch.stack(torch.load(FOLDER / f"{task.model}-samples.pt"), dim=1)
+
+
+def batches(task: Task, seed: int, rows: int) -> Iterator[Tensor]:
+    """A seed gives all methods the samples in the same order."""
+    samples = _samples(task)[task.held_out :]
     generator = torch.Generator().manual_seed(seed)
-    count = len(samples.inputs) - task.held_out
     while True:
-        order = task.held_out + torch.randperm(count, generator=generator)
-        for batch in order[: count - count % task.batch].view(-1, rows):
-            yield samples.take(batch.chunk(ranks)[rank])
+        order = torch.randperm(len(samples), generator=generator)
+        for numbers in order.unfold(0, rows, rows):
+            yield samples[numbers]
 
 
-def take_step(module: nn.Module, optimizer: Optimizer, batch: data.Samples) -> None:
+def take_step(module: nn.Module, optimizer: Optimizer, batch: Tensor) -> None:
     optimizer.zero_grad()
-    # With a fixed divisor, the mean over the hosts is that of the whole batch.
-    torch.autograd.backward(_total_loss(module, *batch) / batch.targets.numel())
+    torch.autograd.backward(_loss(module, batch))
     nn.utils.clip_grad_norm_(module.parameters(), 1.0)
     optimizer.step()
 
 
 @torch.no_grad()
-def held_out_loss(task: Task, weights: Mapping[str, Tensor]) -> float:
-    model = new_model(task)
-    model.load_state_dict(weights)
-    samples = _prepared(task)[1].take(slice(task.held_out))
-    parts = zip(*(torch.split(tokens, _EVALUATED_ROWS) for tokens in samples), strict=True)
-    total = sum(float(_total_loss(model, *part)) for part in parts)
-    return total / int((samples.targets != data.UNKNOWN).sum())
+def held_out_loss(task: Task, model: nn.Module) -> float:
+    parts = torch.split(_samples(task)[: task.held_out], _EVALUATED_ROWS)
+    return float(torch.stack([_loss(model, part) for part in parts]).mean().nan_to_num(math.inf))
 
 
-def _total_loss(module: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-    logits = module(inputs).flatten(0, 1)
-    return nn.functional.cross_entropy(
-        logits, targets.flatten(), ignore_index=data.UNKNOWN, reduction="sum"
-    )
+def _loss(module: nn.Module, batch: Tensor) -> Tensor:
+    inputs, targets = batch.unbind(1)
+    return nn.functional.cross_entropy(module(inputs).flatten(0, 1), targets.flatten())

@@ -1,6 +1,6 @@
-"""The program of each host: trains with some sides in turn.
+"""The program of each host.
 
-It calls only torch and the peers, so ``localsgd wrap`` gets an ordinary program with DDP.
+It calls only torch and the baselines, so ``localsgd wrap`` gets an ordinary program with DDP.
 """
 
 from __future__ import annotations
@@ -8,52 +8,48 @@ from __future__ import annotations
 import argparse
 import json
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice
+from importlib import import_module
+from itertools import islice, pairwise
 from pathlib import Path
-from statistics import fmean
+from statistics import median
 from typing import Any
 
 import torch
 import torch.distributed as dist
-import transformers
-from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.links import sides
-from benchmarks.links import task as tasks
 from benchmarks.links.sides import Side, Training
-from benchmarks.links.task import Task
-
-_SNAPSHOT_STEPS = 16
-_CHECK_STEPS = 32
+from benchmarks.links.task import TASKS, batches, held_out_loss, new_model, take_step
+from benchmarks.pace.peers import post_local, torchft_diloco
 
 
 @contextmanager
-def distributed(side: Side, model: nn.Module, optimizer: Optimizer) -> Iterator[tuple[Any, Any]]:
+def distributed(
+    side: Side, model: nn.Module, optimizer: Optimizer
+) -> Iterator[tuple[nn.Module, Optimizer]]:
     """The module and the optimizer for the loop. All hosts start from the same weights."""
-    if side.method == sides.ALONE:
+    if side.method == sides.ONE_MACHINE:
         yield model, optimizer
-    elif side.method in (sides.POST_LOCAL, sides.TORCHFT):
-        from benchmarks.pace.peers import post_local, torchft_diloco
-
-        rate, momentum = side.outer
-        # Each fragment's round may take half of the time until the next one.
-        streaming = {"fragments": 2, "delay": side.period // 4}
-        with (
-            post_local(model, optimizer, period=side.period)
-            if side.method == sides.POST_LOCAL
-            else torchft_diloco(
-                model,
-                optimizer,
-                period=side.period,
-                outer_lr=rate,
-                outer_momentum=momentum,
-                **streaming,
-            )
+    elif side.method == sides.POST_LOCAL:
+        with post_local(model, optimizer, period=side.period) as stepping:
+            yield model, stepping
+    elif side.method == sides.TORCHFT:
+        with torchft_diloco(
+            model,
+            optimizer,
+            period=side.period,
+            outer_lr=side.outer_lr,
+            outer_momentum=side.outer_momentum,
+            fragments=side.fragments,
+            delay=side.delay,
+            alpha=side.alpha,
         ) as stepping:
             yield model, stepping
     else:
@@ -66,93 +62,73 @@ def _with_ddp(side: Side, model: nn.Module) -> DistributedDataParallel:
     ddp = DistributedDataParallel(
         model, bucket_cap_mb=bucket_mb, forward_sync_buffers=False, init_sync=False
     )
-    if side.method == sides.BFLOAT16:
-        # Under its own name, DDP accepts it only with NCCL.
-        ddp.register_comm_hook(
-            None, lambda group, bucket: default_hooks.bf16_compress_hook(group, bucket)
-        )
     if side.method == sides.POWER_SGD:
         state = powerSGD_hook.PowerSGDState(
-            None, side.size, side.start, batch_tensors_with_same_shape=True
+            None, side.rank, side.start, batch_tensors_with_same_shape=True
         )
         ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return ddp
 
 
-class ForwardClock:
-    """Shows the speed of the machine, by the processor time of a model's forward passes."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._seconds: list[float] = []
-        model.register_forward_pre_hook(lambda *_: self._seconds.append(-time.thread_time()))
-        model.register_forward_hook(lambda *_: self._end())
-
-    def _end(self) -> None:
-        self._seconds[-1] += time.thread_time()
-
-    def mean_s(self) -> float:
-        """Over all hosts, without the first pass. Collective."""
-        total = torch.tensor(fmean(self._seconds[1:]))
-        dist.all_reduce(total)
-        return float(total) / dist.get_world_size()
-
-
-def train(task: Task, training: Training) -> dict[str, Any]:
-    """Returns the fields of a ``Run``. Evaluations are not timed."""
+def train(training: Training) -> dict[str, float]:
+    """Returns fields of a ``Run``. The clock starts before the optimizer is created."""
+    task = TASKS[training.task]
     side = training.side
-    model = tasks.new_model(task)
-    clock = ForwardClock(model)
-    optimizer = torch.optim.AdamW(model.parameters(), training.rate, fused=True)
-    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, tasks.rate_factor)
-    rows = side.rows or task.batch
-    batches = tasks.batches(task, training.seed, dist.get_rank(), dist.get_world_size(), rows)
-    seconds = []
-    snapshots: dict[int, Mapping[str, Tensor]] = {}
-    losses: dict[int, float] = {}
-    with distributed(side, model, optimizer) as (module, stepping):
+    is_single = side.method == sides.ONE_MACHINE
+    model = new_model(task, training.seed)
+    data = [*islice(batches(task, training.seed, side.batch or task.batch), training.steps)]
+    if not is_single:
+        data = [batch.chunk(dist.get_world_size())[dist.get_rank()] for batch in data]
         dist.barrier()
-        for step, batch in enumerate(islice(batches, training.steps), 1):
-            begin_s = time.perf_counter()
-            tasks.take_step(module, stepping, batch)
+
+    times = [time.perf_counter()]
+    optimizer = torch.optim.AdamW(model.parameters(), side.lr, fused=True)
+    schedule = LambdaLR(optimizer, lambda step: task.schedule(step, training.steps))
+    with distributed(side, model, optimizer) as (module, stepping):
+        for batch in data:
+            take_step(module, stepping, batch)
             schedule.step()
-            seconds.append(round(time.perf_counter() - begin_s, 5))
-            if training.target is None or step % max(_SNAPSHOT_STEPS, side.period):
-                continue
-            snapshots[step] = {name: param.data.clone() for name, param in model.named_parameters()}
-            if step >= task.steps and step % _CHECK_STEPS == 0:
-                losses[step] = _loss_of_first(task, snapshots[step])
-                if losses[step] <= training.target:
-                    break
-    # Back to the last snapshot that lacks the loss.
-    for step in sorted(snapshots, reverse=True):
-        if step not in losses:
-            losses[step] = _loss_of_first(task, snapshots[step])
-        if losses[step] > (training.target or 0):
-            break
-    return {"forward_s": clock.mean_s(), "seconds": seconds, "losses": sorted(losses.items())}
+            times.append(time.perf_counter())
+        saved = {name: values.clone() for name, values in model.state_dict().items()}
+        seconds = time.perf_counter() - times[0]
+
+    step_s = median(end - begin for begin, end in pairwise(times))
+    run = {"seconds": round(seconds, 2), "step_s": round(step_s, 4)}
+    if training.steps != sides.TIMED_STEPS and (is_single or dist.get_rank() == 0):
+        loaded = new_model(task, training.seed)
+        loaded.load_state_dict(saved)
+        run["loss"] = round(held_out_loss(task, loaded), 5)
+    return run
 
 
-def _loss_of_first(task: Task, weights: Mapping[str, Tensor]) -> float:
-    """That of the first host's model, which a program would save. Collective."""
-    loss = torch.tensor(tasks.held_out_loss(task, weights) if dist.get_rank() == 0 else 0.0)
-    dist.all_reduce(loss)
-    return float(loss.nan_to_num(torch.inf))
+def share_of(host: int, trainings: Sequence[Training]) -> list[Training]:
+    """Divides trainings of one machine so that both hosts stay busy, as with the other methods."""
+    if trainings[0].side.method != sides.ONE_MACHINE:
+        return list(trainings)
+    loads = [0, 0]
+    hosts = {}
+    for training in sorted(trainings, key=lambda each: -each.steps * each.side.batch):
+        hosts[training] = loads.index(min(loads))
+        loads[hosts[training]] += training.steps * training.side.batch
+    return [training for training in trainings if hosts[training] == host]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("result", type=Path)
-    parser.add_argument("task", choices=tasks.TASKS)
     parser.add_argument("trainings", type=json.loads)
     given = parser.parse_args()
-    transformers.logging.set_verbosity_error()
-    transformers.logging.disable_progress_bar()
+    # The first optimizer would import it, while the clock runs.
+    import_module("torch._dynamo")
     torch.set_flush_denormal(True)
     dist.init_process_group("gloo")
-    trainings = [Training(Side(*side), *rest) for side, *rest in given.trainings]
-    results = [train(tasks.TASKS[given.task], training) for training in trainings]
+    trainings = [*map(Training.from_json, given.trainings)]
+    runs = {training: train(training) for training in share_of(dist.get_rank(), trainings)}
+    of_hosts: list[Any] = [None, None]
+    dist.all_gather_object(of_hosts, runs)
     if dist.get_rank() == 0:
-        given.result.write_text(json.dumps(results))
+        runs = of_hosts[1] | runs
+        given.result.write_text(json.dumps([runs[training] for training in trainings]))
     dist.barrier()
 
 

@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 import torch
 
+from benchmarks.links.task import inverse_root
 from benchmarks.loss import data, models
-from benchmarks.loss.training import Task, inverse_root
+from benchmarks.loss.training import Task
 
 
 def _pythia(name: str, size: str, text: str, lr: float, lora_rank: int = 0) -> Task:

@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.optim.lr_scheduler import LambdaLR
 
-from benchmarks.links.task import rate_factor
 from benchmarks.loss.data import UNKNOWN, Samples
 from localsgd.comm import Communicator, NotFiniteError
 from localsgd.simulate import simulate
@@ -27,11 +26,6 @@ def cosine(step: int, steps: int) -> float:
     if step < rise:
         return (step + 1) / rise
     return 0.525 + 0.475 * math.cos(math.pi * (step - rise) / (steps - rise))
-
-
-def inverse_root(step: int, steps: int) -> float:
-    """The schedule of ``make bench-links``, which does not depend on the number of steps."""
-    return rate_factor(step)
 
 
 @dataclass(frozen=True)

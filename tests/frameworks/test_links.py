@@ -1,50 +1,91 @@
-"""The benchmark of links: how it gets the time to a loss from a run."""
+"""The benchmark of links: how it tunes the baselines, and turns runs into speedups."""
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
-from benchmarks.links import times
-from benchmarks.links.runs import Job, Run
-from benchmarks.links.sides import POST_LOCAL, Side
-from benchmarks.links.task import WHOLE
+from benchmarks.links import runs, sides
+from benchmarks.links.curve import Curve
+from benchmarks.links.race import outcomes
+from benchmarks.links.runs import Results, Run
+from benchmarks.links.sides import Side, Training
+from benchmarks.links.task import SCRATCH
+from benchmarks.links.tuning import Tuning
+
+TASK = SCRATCH._replace(steps=512, batch=32, first_lr=3e-3)
+
+
+class Invented(Results):
+    """The best learning rate is 0.001, and each doubling of the period loses 5 % of the samples."""
+
+    def measure(self, trainings):
+        assert all(training.seed not in sides.SEEDS for training in trainings)
+        return [Run(self.loss_of(training.side, training.steps)) for training in trainings]
+
+    def loss_of(self, side, steps):
+        samples = steps * (side.batch or TASK.batch) * 0.95 ** math.log2(side.period or 1)
+        return 20 - math.log(samples) + math.log(side.lr / 1e-3) ** 2
 
 
 @pytest.mark.parametrize(
-    ("losses", "expected"),
-    [
-        ([(16, 3.5), (32, 2.75), (48, 2.5)], (16 + 16 * 2 / 3, True)),
-        ([(16, 2.75), (32, 3.25), (48, 2.75)], (40, True)),
-        ([(16, 3.5), (32, 3.0)], (32, True)),
-        ([(16, 3.5), (32, 3.25)], (32, False)),
-    ],
+    ("loss", "seconds", "is_covered"),
+    [(3.5, 20, True), (2.75, 60, True), (4.5, 5, False), (2.25, 135, False), (math.inf, 0, False)],
 )
-def test_a_loss_is_reached_after_the_last_one_above_it(losses, expected):
-    assert Run(1.0, [], losses, "").steps_to(3.0) == pytest.approx(expected)
+def test_one_machine_is_interpolated_between_schedules_that_pay(loss, seconds, is_covered):
+    curve = Curve([(40, 3.0), (10, 4.0), (50, 3.1), (90, 2.5)])
+    assert curve.cost_of(loss) == pytest.approx(seconds)
+    assert curve.covers(loss) == is_covered
 
 
-def test_a_slow_start_counts_once_and_further_steps_have_the_usual_pace():
-    run = Run(0.5, [5.0, 1.0, 2.0], [], "")
-    assert run.time_s(2) == 6
-    assert run.time_s(7, usual_steps=2) == 8 + 4 * 1.5
+def test_each_link_gets_its_best_period_up_to_one_final_average(tmp_path):
+    # Doubling a period p pays if 0.95 * (1 + c / p) > 1 + c / (2 * p), or p < 9 * c. A round costs
+    # c = 4.5, 16.5 and 64.5 steps.
+    winners = Tuning(TASK, Invented(tmp_path / "results")).baseline(sides.POST_LOCAL)
+    assert winners == {
+        ratio: Side(sides.POST_LOCAL, 1e-3, period=period)
+        for ratio, period in {4: 64, 16: 256, 64: 512}.items()
+    }
 
 
-def test_each_link_gets_the_variant_that_is_best_with_a_seed_of_no_cell(monkeypatch):
-    """A round takes as many steps as the job's ratio, and longer periods need more steps."""
-    needed = {32: 240, 96: 380, 8: 200, 1: 192}
-    trained = {}
+def test_torchft_has_a_delay_only_if_it_keeps_a_part_of_those_steps(tmp_path):
+    results = Invented(tmp_path / "results")
+    Tuning(TASK, results).baseline(sides.TORCHFT)
+    delayed = [training.side for training in results.stored if training.side.delay]
+    assert delayed
+    assert all(side.alpha and side.delay < side.period / side.fragments for side in delayed)
 
-    def to_target(job, side, seeds, most_steps):
-        assert not {*seeds} & {*times.SEEDS}
-        trained[side.size] = most_steps
-        last = (needed[side.size], 1.0) if needed[side.size] <= most_steps else (most_steps, 2.0)
-        return [(Run(1.0, [], [last], ""), 1.0)]
 
-    monkeypatch.setattr(times, "_to_target", to_target)
-    monkeypatch.setattr(
-        times, "_bare_steps", lambda job, side, steps: steps * (1 + job.ratio / side.size)
-    )
-    jobs = [Job(WHOLE, ratio) for ratio in (1, 16, 64)]
-    best = times.best_variants(jobs, [Side(POST_LOCAL, period) for period in needed])
-    assert [best[job].size for job in jobs] == [8, 32, 96]
-    assert trained == {32: 384, 96: 384, 8: 224}
+def test_tuning_continues_from_its_file_without_training_again(tmp_path, monkeypatch):
+    first = Tuning(TASK, Invented(tmp_path / "results")).baseline(sides.TORCHFT)
+    monkeypatch.delattr(Results, "measure")
+    assert Tuning(TASK, Results(tmp_path / "results")).baseline(sides.TORCHFT) == first
+
+
+def test_times_from_two_kinds_of_processor_are_not_mixed(tmp_path, monkeypatch):
+    monkeypatch.delattr(runs, "prepare")
+    results = Results(tmp_path / "results")
+    training = Training(TASK.name, Side(sides.DDP, 1e-3), 512, seed=1)
+    results.stored[training] = Run(3.0, 10, processor="an abacus")
+    with pytest.raises(SystemExit, match="has times from an abacus"):
+        results.runs([training._replace(seed=2)])
+
+
+def test_a_run_is_compared_with_one_machine_that_had_the_same_seed():
+    stored = {}
+
+    def add(method, steps, seed, ratio, run):
+        stored[Training(TASK.name, Side(method, 1e-3), steps, seed, ratio)] = run
+
+    for seed in sides.SEEDS:
+        add(sides.ONE_MACHINE, 256, seed, 0, Run(4.0, 10 * seed))
+        add(sides.ONE_MACHINE, 1024, seed, 0, Run(3.0, 40 * seed))
+        add(sides.WRAP, 512, seed, 16, Run(3.5, 10))
+        add(sides.DDP, 512, seed, 0, Run(3.0, 25))
+    # Its other 492 steps bring it to 1,000 s.
+    add(sides.DDP, sides.TIMED_STEPS, 1, 16, Run(seconds=16, step_s=2))
+    table = outcomes(TASK, stored)
+    assert [each.speedup for each in table[16, sides.WRAP]] == pytest.approx([2, 4, 6])
+    assert [each.speedup for each in table[16, sides.DDP]] == pytest.approx([0.04, 0.08, 0.12])
+    assert table[16, sides.DDP][0].is_estimate and not table[16, sides.WRAP][0].is_estimate

@@ -1,0 +1,96 @@
+"""The benchmark's tables, and its goals."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+
+from benchmarks.links import sides
+from benchmarks.links.race import Outcome, Outcomes
+from benchmarks.links.runs import Results
+from benchmarks.links.task import FINE_TUNING, SCRATCH, Task
+from benchmarks.links.tuning import Tuning
+from benchmarks.report import Goal, Report
+
+_COMMAND = "make bench-links"
+_OVER_ONE_MACHINE = {SCRATCH: 1.6, FINE_TUNING: 1.5}
+_OVER_BASELINES = {SCRATCH: {4: 1.15, 16: 1.15, 64: 1.3}, FINE_TUNING: {4: 1.0, 16: 1.0, 64: 1.15}}
+
+
+def speedups(races: Mapping[Task, Outcomes], results: Results) -> Report:
+    question = "The mean and the range of three seeds; `~` marks an extrapolated time."
+    report = Report("links", question, command=_COMMAND)
+    links = [(task, ratio) for task in races for ratio in task.ratios]
+    report.columns = ["task, ratio", *(f"{task.name}, {ratio}" for task, ratio in links)]
+    rates = {(each.task, each.ratio): run.rate_mbit for each, run in results.stored.items()}
+    report.rows.append(["Mbit/s", *(f"{rates[task.name, ratio]:.3g}" for task, ratio in links)])
+    for method in (sides.WRAP, *sides.BASELINES):
+        report.rows.append([method, *(_cell(races[task][ratio, method]) for task, ratio in links)])
+    for task, ratio in links:
+        if task in _OVER_ONE_MACHINE:
+            report.goals += _goals(task, ratio, races[task])
+    return report
+
+
+def sizes(races: Mapping[Task, Outcomes], results: Results) -> Report:
+    question = "Half of the batch is compared with the whole one, on one machine."
+    report = Report("links_sizes", question, command=_COMMAND)
+    report.columns = ["task", "bare step", "half batch: step time", "half batch: steps to the loss"]
+    report.columns += ["DDP", "its speedup, unthrottled", "one machine"]
+    for task, table in races.items():
+        tuning = Tuning(task, results)
+        half = next(side for side in tuning.single_machines() if 2 * side.batch == task.batch)
+        bare_s = results.bare_s(task)
+        report.rows.append(
+            [
+                task.name,
+                f"{1000 * bare_s:.0f} ms",
+                f"{100 * bare_s / results.step_times(task)[task.batch]:.0f} %",
+                f"{200 / tuning.efficiency(half):.0f} %",
+                _variants(table[0, sides.DDP]),
+                _cell(table[0, sides.DDP]),
+                _variants(table[0, sides.ONE_MACHINE]),
+            ]
+        )
+    return report
+
+
+def variants(races: Mapping[Task, Outcomes]) -> Report:
+    question = "What `wrap` chose and the best variant of each baseline, with a run's mean time."
+    report = Report("links_variants", question, command=_COMMAND)
+    methods = (sides.WRAP, *sides.TUNED)
+    report.columns = ["task, ratio", *methods]
+    for task, table in races.items():
+        for ratio in task.ratios:
+            row = [f"{task.name}, {ratio}"]
+            for method in methods:
+                seconds = fmean(outcome.seconds for outcome in table[ratio, method])
+                row.append(f"{_variants(table[ratio, method])}: {seconds:.0f} s")
+            report.rows.append(row)
+    return report
+
+
+def _goals(task: Task, ratio: int, table: Outcomes) -> list[Goal]:
+    ours = _mean(table[ratio, sides.WRAP])
+    best = max(_mean(table[ratio, method]) for method in sides.BASELINES)
+    where = f"{task.name}, {ratio}"
+    return [
+        Goal("over one machine", where, ours, _OVER_ONE_MACHINE[task], True, "times"),
+        Goal("over baselines", where, ours / best, _OVER_BASELINES[task][ratio], True, "times"),
+    ]
+
+
+def _mean(of_seeds: Sequence[Outcome]) -> float:
+    return fmean(outcome.speedup for outcome in of_seeds)
+
+
+def _cell(of_seeds: Sequence[Outcome]) -> str:
+    mark = "~" if any(outcome.is_estimate for outcome in of_seeds) else ""
+    least, *_, most = sorted(outcome.speedup for outcome in of_seeds)
+    return f"{mark}{_mean(of_seeds):.2f} [{least:.2f} - {most:.2f}]"
+
+
+def _variants(of_seeds: Sequence[Outcome]) -> str:
+    counts = Counter(outcome.variant for outcome in of_seeds)
+    return ", or ".join(variant for variant, _ in counts.most_common())
