@@ -154,6 +154,8 @@ def test_only_the_device_waits_for_a_collective_and_its_events_show_how_long():
         if rank == 0:
             dist.barrier()
         end.synchronize()
+        # Later tests run in the same processes.
+        SIM.configure()
         return values.item(), begin.elapsed_time(end) >= 200
 
     assert run_ranks(2, body) == [(3, True)] * 2
