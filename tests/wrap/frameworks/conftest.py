@@ -1,1 +1,1 @@
-from frameworks.conftest import _without_compiling, pytest_configure  # noqa: F401
+from frameworks.conftest import _without_earlier_options, pytest_configure  # noqa: F401
