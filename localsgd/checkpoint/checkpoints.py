@@ -24,9 +24,10 @@ from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.checkpoint.disks import disks_of, why_unwritable
 from localsgd.checkpoint.files import Manifest, as_json, in_words
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
+from localsgd.checkpoint.in_place import FilledArrays
 from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
-from localsgd.checkpoint.savable import Part, part_of, prepare_loading
+from localsgd.checkpoint.savable import Part, loading_steps, part_of
 from localsgd.checks import agreed, as_plain, caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
@@ -146,6 +147,8 @@ class Checkpoints:
         self._keep, self._is_claimed = int(keep), self._comm.joining
         # The step that this training has last saved or loaded.
         self._reached: int | None = None
+        mixed = {name: part.values for name, part in self._parts.items() if part.is_mixed}
+        self._filled = FilledArrays(mixed if self._comm.rank == 0 else {})
         self._has_joined = self._comm.joining
         self._is_free = self._prepare_folder()
         # No error yet, since the program may only load.
@@ -220,7 +223,7 @@ class Checkpoints:
             if found.saved is not None and not found.saved.same_size:
                 # All ranks would get the mean of all saved ones.
                 require_all_workers(self._groups, self._comm, "Checkpoints")
-            self._take_over(found, names)
+            self._filled.watch(partial(self._take_over, found, names), names)
             self._reached = found.manifest.step
             self._folder.continue_from(found.manifest, is_whole=len(both) == len(saved))
         if self._comm.rank == 0:
@@ -297,6 +300,7 @@ class Checkpoints:
         """
         self._claim()
         self.wait()
+        self._filled.warn_if_replaced()
         if self._members != tuple(self._comm.started_as):
             self.regroup()
 
@@ -453,12 +457,11 @@ class Checkpoints:
                     states[name] = agreed(saved.comm, f"the saved {name}", make, lambda _: [])
             if found.lost and self._asynchronous is not None:
                 states[name] = self._asynchronous.without_fragments(name, states[name])
-        prepared = prepare_loading(self._parts, names)
+        steps = loading_steps(self._parts, {name: states[name] for name in parts})
         try:
-            for name, part in parts.items():
-                load, previous = prepared[name]
-                before.append((part, previous))
-                agreed(self._comm, f"the saved {name}", partial(load, states[name]), lambda _: [])
+            for name, load, previous in steps:
+                before.append((parts[name], previous))
+                agreed(self._comm, f"the saved {name}", load, lambda _: [])
         except BaseException:
             for part, previous in before:
                 part.load(previous)

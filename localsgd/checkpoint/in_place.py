@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, MutableMapping
-from typing import Any
+import sys
+import warnings
+from bisect import bisect_left, insort
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from typing import Any, NamedTuple
+from weakref import ref
 
 import numpy as np
 
 from localsgd.arrays.layout import byte_range
+from localsgd.checks import caller_level
 from localsgd.comm.contract import Array
 
 
@@ -29,6 +34,11 @@ class InPlaceLoader:
         for node in _nodes(among):
             if node in foreign:
                 self._claimed.add(node)
+
+    def protect_changed(self, current: object, expected: object) -> None:
+        """Never fills those arrays of ``current`` whose values are not the expected ones."""
+        for array in _changed(current, expected):
+            self._claimed.add(array)
 
     def load(self, current: MutableMapping[Any, Any], saved: object) -> None:
         """Gives a dict the saved keys and values."""
@@ -76,16 +86,98 @@ class InPlaceLoader:
         return is_free
 
 
+def replace_changed(current: MutableMapping[Any, Any], saved: object) -> None:
+    """Gives a loaded dict new arrays for those that a later part has overwritten."""
+    if changed := list(_changed(current, saved)):
+        loader = InPlaceLoader()
+        loader.protect(changed, among=current)
+        loader.load(current, saved)
+
+
+class _Filled(NamedTuple):
+    array: ref[Array]
+    checksum: int
+    references: int
+
+
+class FilledArrays:
+    """Warns if the program seems to keep an array for values that a load overwrites."""
+
+    def __init__(self, dicts: Mapping[str, object]) -> None:
+        self._dicts = dicts
+        self._filled: dict[str, list[_Filled]] = {}
+
+    def watch(self, load: Callable[[], None], names: Collection[str]) -> None:
+        """Runs a load of these parts; warns if the program keeps results of the last one."""
+        before = {name: self._arrays_in(name) for name in names if name in self._dicts}
+        for name in before:
+            filled = self._filled.pop(name, [])
+            kept = [entry for entry in filled if sys.getrefcount(entry.array()) > entry.references]
+            self._warn_if_unchanged(name, kept)
+        load()
+        for name, arrays in before.items():
+            self._filled[name] = [
+                _Filled(array, _checksum(array()), sys.getrefcount(array()))
+                for key, array in self._arrays_in(name).items()
+                if arrays.get(key) is array
+            ]
+
+    def warn_if_replaced(self) -> None:
+        """Warns if the program keeps a filled array, but has put another one into the dict."""
+        while self._filled:
+            name, filled = self._filled.popitem()
+            current = self._arrays_in(name)
+            replaced = [entry for entry in filled if id(entry.array()) not in current]
+            self._warn_if_unchanged(name, replaced)
+
+    def _arrays_in(self, name: str) -> dict[int, ref[Array]]:
+        nodes = _nodes(self._dicts[name])
+        return {id(node): ref(node) for node in nodes if isinstance(node, np.ndarray)}
+
+    def _warn_if_unchanged(self, name: str, filled: list[_Filled]) -> None:
+        for entry in filled:
+            array = entry.array()
+            if array is not None and _checksum(array) == entry.checksum:
+                warnings.warn(
+                    f"load() overwrites the arrays of {name!r} in place, and the program keeps "
+                    f"another reference to one of shape {array.shape}: if you need its earlier "
+                    "values, keep a copy instead",
+                    stacklevel=caller_level(),
+                )
+                return
+
+
+def _checksum(array: Any) -> int:
+    return hash(array.tobytes())
+
+
+def _changed(current: Any, expected: Any) -> Iterator[Array]:
+    """The arrays of a tree that differ from those at the same place in another one."""
+    if isinstance(current, np.ndarray) and isinstance(expected, np.ndarray):
+        if np.asarray(current, expected.dtype).tobytes() != expected.tobytes():
+            yield current
+    elif isinstance(current, Mapping) and isinstance(expected, Mapping):
+        for key, entry in current.items():
+            yield from _changed(entry, expected.get(key))
+    elif isinstance(current, list | tuple) and isinstance(expected, list | tuple):
+        for pair in zip(current, expected, strict=False):
+            yield from _changed(*pair)
+
+
 class _Objects:
     """A set of containers by identity, and of arrays by their memory."""
 
     def __init__(self) -> None:
+        # Sorted by address, since a replay buffer can have very many.
         self._arrays: list[tuple[range, Array]] = []
+        self._longest_bytes = 0
         self._containers: dict[int, object] = {}
 
     def add(self, node: object) -> None:
         if isinstance(node, np.ndarray):
-            self._arrays.append((byte_range(node), node))
+            extent = byte_range(node)
+            insort(self._arrays, (extent, node), key=_start)
+            self._longest_bytes = max(self._longest_bytes, len(extent))
         elif isinstance(node, list | Mapping):
             self._containers[id(node)] = node
 
@@ -93,11 +185,17 @@ class _Objects:
         if not isinstance(node, np.ndarray):
             return id(node) in self._containers
         extent = byte_range(node)
+        first = bisect_left(self._arrays, extent.start - self._longest_bytes, key=_start)
+        last = bisect_left(self._arrays, extent.stop, key=_start)
         return any(
             np.shares_memory(node, array)
-            for other, array in self._arrays
-            if other.start < extent.stop and extent.start < other.stop
+            for other, array in self._arrays[first:last]
+            if extent.start < other.stop
         )
+
+
+def _start(entry: tuple[range, Array]) -> int:
+    return entry[0].start
 
 
 def _fits(current: object, saved: Array) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -14,7 +15,7 @@ import numpy as np
 from numpy.random import MT19937, Generator, RandomState
 
 from localsgd.arrays import Arena
-from localsgd.checkpoint.in_place import InPlaceLoader
+from localsgd.checkpoint.in_place import InPlaceLoader, replace_changed
 from localsgd.comm.dtypes import FLOATS
 from localsgd.resizing import Resizing, SavedStates
 from localsgd.store.tree import flattened
@@ -39,24 +40,36 @@ class Part:
     is_mixed: bool = False
 
 
-def prepare_loading(
-    parts: Mapping[str, Part], names: Collection[str]
-) -> dict[str, tuple[Callable[[Any], object], Any]]:
-    """For each of these parts: the function that loads it, and a copy of its present state.
+def loading_steps(
+    parts: Mapping[str, Part], states: Mapping[str, Any]
+) -> Iterator[tuple[str, Callable[[], object], Any]]:
+    """For each saved part: its name, a function to call now to load it, and its previous state.
 
     With these functions, no mixed dict overwrites an array or list of another part.
     """
-    dicts = {name: part.values for name, part in parts.items() if part.is_mixed and name in names}
+    dicts = {name: part.values for name, part in parts.items() if part.is_mixed and name in states}
     loader = InPlaceLoader()
-    prepared = {}
+    previous = {}
     for name, part in parts.items():
-        state = part.state() if name in names else part.values
-        if name not in dicts:
+        state = part.values
+        if name in states:
+            # It may have no state until earlier parts are loaded, and is then asked again.
+            with suppress(Exception):
+                state = part.state()
+                previous[name] = deepcopy(state)
+        if dicts and name not in dicts:
             loader.protect(state, among=dicts)
-        if name in names:
-            load = partial(loader.load, dicts[name]) if name in dicts else part.load
-            prepared[name] = load, deepcopy(state)
-    return prepared
+    for name in filter(states.__contains__, parts):
+        if name not in previous:
+            previous[name] = deepcopy(parts[name].state())
+        load = parts[name].load
+        if name in dicts:
+            # A part whose state is a copy shows which arrays it owns only by loading them.
+            loader.protect_changed(dicts[name], previous[name])
+            load = partial(loader.load, dicts[name])
+        yield name, partial(load, states[name]), previous[name]
+    for name, values in dicts.items():
+        replace_changed(values, states[name])
 
 
 def part_of(name: str, value: object) -> Part:
