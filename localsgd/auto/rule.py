@@ -189,6 +189,8 @@ def choose(
 ) -> Setting:
     """The setting with the least expected time to the loss.
 
+    Adam on two workers gets the auto-tuner's lower rate only with ``Trainee.has_safeguards``.
+
     Args:
         waiting: the share of the time that exact gradients, and rounds, may make workers wait.
         fragments, in_background: the numbers of fragments to try, and whether to try a delay.
@@ -213,6 +215,8 @@ def choose(
         fragments=fragments,
         in_background=in_background,
         may_block=may_block,
+        # As in ``with_momentum``: programs pass the result as their settings.
+        may_lower_speed=trainee.has_safeguards,
     )
     limit_s = WORTH_A_CHANGE * time_to_loss(gradients, costs, trainee)
     return local if time_to_loss(local, costs, trainee) <= limit_s else gradients
@@ -285,10 +289,11 @@ def best_local(
     in_background: bool = True,
     may_block: bool = True,
     shortest: int = 1,
+    may_lower_speed: bool = True,
 ) -> Setting:
     """The mildest local steps that wait little enough, with at least the ``shortest`` period.
 
-    The other arguments are those of ``choose``.
+    The other arguments are those of ``choose`` and ``with_numbers``.
     """
     allowed_s = _allowed_s(costs, waiting)
     compresses = costs.compressed_s is not None
@@ -307,7 +312,7 @@ def best_local(
     # Buffers may take half of the time that workers may wait.
     buffer_period = max(best.buffer_period, math.ceil(2 * costs.buffers_s / allowed_s))
     best = replace(best, short_flush=compresses, buffer_period=buffer_period)
-    return with_numbers(best, trainee)
+    return with_numbers(best, trainee, may_lower_speed=may_lower_speed)
 
 
 def slow_link(trainee: Trainee) -> Costs:

@@ -196,8 +196,10 @@ class AutoSchedule:
         if self.is_rehearsal and self.given:
             # Like a measured choice, it continues with the numbers that it was saved with.
             for step, setting in self.given.items():
-                if is_successor(setting, self.setting):
-                    self.given[step] = self.setting
+                # The current setting may be an earlier one at the program's full rate.
+                for earlier in self.past.values():
+                    if is_successor(setting, earlier):
+                        self.given[step] = earlier
 
     def __repr__(self) -> str:
         return "automatic"

@@ -15,6 +15,7 @@ import localsgd
 from localsgd import Arena, AutoSGD, Checkpoints, Guard, MismatchError, every, optim, run_threads
 from localsgd.auto import kind_of
 from localsgd.auto.local_numbers import caution, with_full_rate, with_numbers
+from localsgd.auto.schedule import AutoSchedule
 from localsgd.simulate import simulate
 from localsgd.tuning import Costs, Setting, Trainee, choose, still_suits, with_momentum
 from support.chosen import chosen
@@ -144,6 +145,20 @@ def test_a_checkpoint_of_a_rehearsal_keeps_the_numbers_of_its_release(monkeypatc
         np.testing.assert_array_equal(train(params, training, 24), expected)
 
     run_threads(2, work, hosts="1+1")
+
+
+def test_a_rehearsal_that_has_its_full_rate_back_also_keeps_the_numbers_of_its_release():
+    released = with_momentum(Setting(8, delay=2), "adam", workers=2)
+    plan = AutoSchedule({0: with_numbers(Setting(8, delay=2), IN_TORCH)}, None, has_gradients=True)
+    plan.is_rehearsal = True
+    past = [[0, released.options()], [8, with_full_rate(released, IN_TORCH).options()]]
+    plan.saved = {"past": past, "since": 8}
+    assert plan.given == {0: released}
+
+
+def test_choose_keeps_the_numbers_with_which_programs_have_saved_checkpoints():
+    setting = choose(Costs(1, 100, 0.1, 0.1), Trainee(workers=2, hosts=2), 0.1)
+    assert (setting.lr_factor, setting.lr_recovery) == (0.529, 0.3)
 
 
 def test_a_setting_to_pass_keeps_the_numbers_with_which_programs_have_saved_checkpoints():
