@@ -6,11 +6,13 @@ counts steps and averages. So each of its averagers also works in PyTorch.
 
 from __future__ import annotations
 
+import copy
+import inspect
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from copy import copy, deepcopy
+from contextlib import AbstractContextManager, nullcontext, suppress
+from copy import deepcopy
 from functools import partial
 from typing import Any, Protocol
 
@@ -59,6 +61,18 @@ from localsgd.training import counter
 _MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
 
 
+class _DefaultComm(counter[Communicator]):
+    """Gives way to a subclass's ``comm``, also as a dataclass's field or from ``__getattr__``."""
+
+    def __get__(self, training: Any, owner: type | None = None) -> Communicator:
+        if training is None and owner is not None and "comm" in inspect.get_annotations(owner):
+            raise AttributeError("comm")
+        with suppress(AttributeError):
+            forwarded: Communicator = training.__getattr__("comm")
+            return forwarded
+        return super().__get__(training, owner)
+
+
 @of_torch.ModelAverager.register
 class ModelAverager(ABC):
     """Base class of averagers, which are called after each local step.
@@ -79,18 +93,23 @@ class ModelAverager(ABC):
         self.process_group = process_group
         self.step = 0
 
-    @counter
+    @_DefaultComm
     def comm(self) -> Communicator:
         """The workers as a communicator; the first use of a group is collective."""
         is_default = self.process_group is dist.group.WORLD
-        return communicator(None if is_default else self.process_group)
+        try:
+            return communicator(None if is_default else self.process_group)
+        except TypeError as error:
+            # A subclass may keep anything there, and ``Checkpoints`` looks for this attribute.
+            raise AttributeError(f"this averager has no comm, since {error}") from None
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ModelAverager:
         """A copy for the same workers; a group of torch cannot be copied."""
         group = getattr(self, "process_group", None)
         memo[id(group)] = group
-        copied = memo[id(self)] = copy(self)
-        vars(copied).update(deepcopy(vars(copied), memo))
+        # type: the default of ``deepcopy``, which follows a subclass's slots and ``__setstate__``
+        reconstruct = copy._reconstruct  # type: ignore[attr-defined]
+        copied: ModelAverager = reconstruct(self, memo, *self.__reduce_ex__(4))
         return copied
 
     @abstractmethod
@@ -134,6 +153,7 @@ class CoreAverager(ModelAverager):
 
     # Set by a state from torch.distributed.checkpoint, until the ranks have compared it.
     _has_own_state: bool | None = None
+    _before_loading: Mapping[str, Any] = {}
     # None after unpickling, until it is made with the saved arguments and state.
     _averager: core.ModelAverager | None = None
     _arguments: Mapping[str, Any] = {}
@@ -473,6 +493,7 @@ class CoreAverager(ModelAverager):
         may_be_shared = needs_own_state and is_of_one_rank(state_dict)
         is_foreign = may_be_shared and of_engine.of_another_rank(state_dict)
         self._has_own_state = not is_foreign if may_be_shared else None
+        self._before_loading = self.averager.state_dict() if self._has_own_state else {}
         if is_foreign or (needs_own_state and mixes_ranks(state_dict)):
             self._load_step(state_dict["step"])
             return
@@ -502,13 +523,32 @@ class CoreAverager(ModelAverager):
             raise
 
     def _agree_on_loaded_states(self) -> None:
-        """If all ranks have loaded the state of one, that one drops its arrays, too. Collective."""
+        """If all ranks have loaded the state of one, that one keeps only its step, too.
+
+        Collective.
+        """
         is_own = self._has_own_state
         self._has_own_state = None
         if is_own is None or self.comm is NON_MEMBER:
             return
-        if not all(self.comm.collect_ranks(is_own, label="the loaded state")) and is_own:
-            self._load_step(self.step)
+        before = self._before_loading
+        self._before_loading = {}
+        # The program may have set numbers since, such as the outer rate; only other ranks can tell.
+        numbers = None if is_own else self.averager.state_dict()["hyperparameters"]
+        of_ranks = self.comm.collect_ranks(numbers, label="the loaded state")
+        of_others = [numbers for numbers in of_ranks if numbers is not None]
+        if is_own and of_others:
+            self._undo_loading({**before, "hyperparameters": of_others[0]})
+
+    def _undo_loading(self, before: Mapping[str, Any]) -> None:
+        """Keeps the loaded step, and the samples that the program has recorded since."""
+        step = self.step
+        samples = self.averager.engine.counting.ledger.of_step
+        self.reset()
+        self.averager.load_state_dict(before)
+        self._load_step(step)
+        if samples is not None:
+            self.record_samples(samples)
 
     def _load_step(self, step: int) -> None:
         warnings.warn(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
+from itertools import count
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -23,9 +24,11 @@ from localsgd.torch.averagers.selecting import Params
 from localsgd.torch.comm import ProcessGroup, communicator, either
 from localsgd.torch.comm.communicators import as_torch_world
 
-# This rank's group for each division of the ranks. torch keeps a group's threads and sockets until
-# it is destroyed, so all hierarchies share these.
+# This rank's groups for each division of the ranks. torch keeps a group's threads and sockets until
+# it is destroyed, so later hierarchies reuse these.
 _TORCH_GROUPS: WeakValueDictionary[object, dist.ProcessGroup] = WeakValueDictionary()
+# The averager that has each of them. Two never share one, since a program may destroy it.
+_OWNERS: WeakValueDictionary[tuple[object, int], CoreAverager] = WeakValueDictionary()
 
 
 @averagers.PeriodicModelAverager.register
@@ -161,7 +164,7 @@ class HierarchicalModelAverager(CoreAverager):
             blocks: Sequence[Sequence[int]] = self.comm.topology.hosts
             if isinstance(size, int):
                 blocks = [range(first, first + size) for first in range(0, self.comm.size, size)]
-            self._groups[period] = _torch_group(self.comm, blocks)
+            self._groups[period] = _torch_group(self, blocks)
         self._followed = dict(self._groups)
 
     @property
@@ -215,11 +218,18 @@ class HierarchicalModelAverager(CoreAverager):
         return averager
 
 
-def _torch_group(comm: Communicator, blocks: Sequence[Sequence[int]]) -> dist.ProcessGroup:
+def _torch_group(owner: CoreAverager, blocks: Sequence[Sequence[int]]) -> dist.ProcessGroup:
     """The group of torch for the block that has this rank. Collective."""
-    key = tuple(map(tuple, blocks))
+    comm = owner.comm
+    label = "the groups of a hierarchy"
+    division = tuple(map(tuple, blocks))
+    # Ranks may free an averager at different times.
+    in_use = [index for other, index in [*_OWNERS] if other == division]
+    taken = {index for of_rank in comm.collect(in_use, label=label) for index in of_rank}
+    key = division, next(index for index in count() if index not in taken)
+    _OWNERS[key] = owner
     exists = _TORCH_GROUPS.get(key) in dist.distributed_c10d._world.pg_map
-    if not all(comm.collect(exists, label="the groups of a hierarchy")):
+    if not all(comm.collect(exists, label=label)):
         for ranks in blocks:
             group = dist.new_group([*ranks])
             if comm.rank in ranks:

@@ -1,8 +1,10 @@
 """What programs bring to the averagers: kept state dicts, subclasses, communicators of mpi4py."""
 
 import sys
+import threading
 import warnings
 from copy import deepcopy
+from dataclasses import dataclass
 
 import pytest
 import torch
@@ -63,7 +65,44 @@ def test_a_subclass_of_the_base_class_has_a_communicator_and_can_be_copied():
     assert run_ranks(2, body) == [([0, 1], True)] * 2
 
 
-def test_hierarchies_share_their_groups_until_one_is_destroyed():
+class Idle(lt.ModelAverager):
+    def average_parameters(self, params):
+        pass
+
+
+def test_a_copy_of_a_subclass_is_made_from_its_own_state():
+    class Locked(Idle):
+        def __setstate__(self, state):
+            vars(self).update(state, lock=threading.Lock())
+
+    assert not deepcopy(Locked()).lock.locked()
+
+
+def test_a_subclass_keeps_its_own_meaning_of_comm_and_process_group():
+    class Forwarding(Idle):
+        def __getattr__(self, name):
+            return f"inner {name}"
+
+    @dataclass
+    class WithFields(Idle):
+        comm: str
+        period: int
+
+    assert Forwarding().comm == "inner comm"
+    assert WithFields("given", 4).comm == "given"
+    assert not hasattr(Idle(["several", "groups"]), "comm")
+
+
+def test_destroying_the_group_of_a_hierarchy_leaves_that_of_another():
+    def body(rank):
+        first, second = (lt.HierarchicalModelAverager({2: 1, 4: 2}) for _ in range(2))
+        dist.destroy_process_group(first.period_process_group_dict[2])
+        return dist.get_process_group_ranks(second.period_process_group_dict[2])
+
+    assert run_ranks(2, body) == [[0], [1]]
+
+
+def test_later_hierarchies_reuse_a_group_until_it_is_destroyed():
     def body(rank):
         def small_group():
             return lt.HierarchicalModelAverager({2: 1, 4: 2}).period_process_group_dict[2]

@@ -60,3 +60,27 @@ def test_if_all_get_the_state_of_the_first_rank_all_restart_their_momentum():
     mixed = run_ranks(2, on_rank, "DiLoCo", "shared key")
     assert run_ranks(2, on_rank, "DiLoCo", "first rank's") == mixed
     assert all(was_warned for *_, was_warned in mixed)
+
+
+def test_the_rank_whose_state_all_have_loaded_keeps_its_samples_and_the_others_outer_rate():
+    def body(rank):
+        saved = begin("DiLoCo")
+        saved["optimizer"].averager.outer.lr = 0.25
+        train(**saved)
+        weights = []
+        for has_one_writer in (False, True):
+            planner = dcp.DefaultSavePlanner(dedup_save_to_lowest_rank=has_one_writer)
+            resumed = begin("DiLoCo")
+            with tempfile.TemporaryDirectory() as own, warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                folders = [own]
+                dist.broadcast_object_list(folders)
+                dcp.save(saved, checkpoint_id=folders[0], planner=planner)
+                dcp.load(resumed, checkpoint_id=folders[0])
+                resumed["optimizer"].record_samples(1 + rank)
+                train(**resumed)
+            weights.append(resumed["model"].weight.tolist())
+        return weights
+
+    for of_several_writers, of_one_writer in run_ranks(2, body):
+        assert of_one_writer == of_several_writers
