@@ -316,7 +316,7 @@ class Pass:
                 place = where(i, index)
                 for piece, within in buffer.pieces(part):
                     parts = [block[place][within] for block in staging]
-                    parts[self._me] = piece
+                    parts[self._me] = np.asarray(piece)
                     here = slice(part.start + within.start, part.start + within.stop)
                     self._reduce_chunk(atom, here, parts)
 

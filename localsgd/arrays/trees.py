@@ -20,9 +20,10 @@ def leaves(tree: object) -> dict[str, Any]:
     def visit(node: object, path: tuple[str, ...]) -> None:
         if (children := _children(node)) is not None:
             for key, child in children:
-                visit(child, (*path, str(key)))
-        elif node is not None:
-            name = ".".join(path) if path else "0"
+                # ``str`` would rename the members of an enum of strings.
+                visit(child, (*path, key if isinstance(key, str) else str(key)))
+        elif node is not None or not path:
+            name = path[0] if len(path) == 1 else ".".join(path) or "0"
             if name in by_name:
                 raise ValueError(f"parameters must have distinct names, got {name!r} twice")
             by_name[name] = node
@@ -78,6 +79,14 @@ def arrays_to_average(tree: object, *, keeps_order: bool = False) -> dict[str, A
             del arrays[name]
         check_distinct(arrays.items())
     return arrays
+
+
+def check_arrays(params: Mapping[str, Array]) -> None:
+    """Raises unless these are writeable float arrays that do not overlap."""
+    for name, array in params.items():
+        check_array(name, array)
+    check_distinct(params.items())
+    arrays_to_average(params)
 
 
 def by_dtype(arrays: Mapping[str, Array]) -> list[dict[str, Array]]:

@@ -42,7 +42,7 @@ from localsgd.engine.plain_arrays import PlainArrays
 from localsgd.engine.policy import StepPolicy, WarmupPolicy
 from localsgd.engine.rounds import Rounds
 from localsgd.engine.supports import Supports
-from localsgd.engine.warmup import WarmupCheck
+from localsgd.engine.warmup import WarmupCheck, is_builtin
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
 from localsgd.schedules import DecidingSchedule, Schedule, every
@@ -261,7 +261,9 @@ class ModelAverager:
     ) -> bool:
         counting = self.engine.counting
         held = False
-        self.warmup_check.after_step(arenas, step, has_round=group is not None)
+        # With a program's own groups, other workers may have no round after this step.
+        all_have_round = group is self.comm or (group is not None and is_builtin(self.group_due))
+        self.warmup_check.after_step(arenas, step, has_round=all_have_round)
         if self.outer is not None and step > counting.initial_steps:
             self.outer.count_step()
         # Ranks that wait for this one print it.

@@ -14,6 +14,11 @@ from localsgd.checks import caller_level
 from localsgd.engine.counting import Counting
 
 
+def is_builtin(method: object) -> bool:
+    """Whether localsgd defines this method, and not the program."""
+    return str(getattr(method, "__module__", "")).startswith("localsgd.")
+
+
 class WarmupCheck:
     """Compares the workers after a warm-up; rank 0 warns once.
 
@@ -48,7 +53,11 @@ class WarmupCheck:
         # Only the step decides, since some workers may have skipped the warm-up or joined later.
         if not self.is_needed or not self._last_step or self._counting.comm.size < 2:
             return False
-        rounds = filter(self._counting.schedule.due, range(self._last_step, step + 1))
+        due = self._counting.schedule.due
+        if not is_builtin(due):
+            # Asking about earlier steps could change its state, such as a random generator.
+            return step == self._last_step + 1
+        rounds = filter(due, range(self._last_step, step + 1))
         return next(rounds, None) == step
 
     def _compare(self, step: int) -> None:

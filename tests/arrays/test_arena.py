@@ -6,13 +6,23 @@ import copy
 import pickle
 import re
 from collections.abc import Callable
+from enum import Enum
 from typing import Any
 
 import ml_dtypes
 import numpy as np
 import pytest
 
-from localsgd import Arena, Buffers, Communicator, FlatArrays, MismatchError, run_threads, solo
+from localsgd import (
+    Arena,
+    Buffers,
+    Communicator,
+    FlatArrays,
+    MismatchError,
+    arrays,
+    run_threads,
+    solo,
+)
 from support.workers import LAYOUTS, assert_named_by_all, outcomes
 
 pytestmark = pytest.mark.main
@@ -285,3 +295,20 @@ def test_initial_values_are_sent_between_hosts_only_if_they_differ(last, is_sent
     found = run_threads(3, work, hosts="2+1")
     assert not any(differs for differs, _ in found)
     assert (sum(sent for _, sent in found) >= 8000) == is_sent
+
+
+def test_members_of_an_enum_of_strings_are_names():
+    names = Enum("Names", {"WEIGHT": "w"}, type=str)
+    assert Arena({names.WEIGHT: np.ones(1)}, solo())[names.WEIGHT] == 1
+
+
+def test_none_is_a_type_error():
+    with pytest.raises(TypeError, match="numpy array"):
+        Arena(None, solo())
+
+
+def test_check_arrays_takes_any_floats_but_no_tied_arrays():
+    w = np.zeros(1)
+    arrays.check_arrays({"w": w, "b": np.zeros(1, np.float32)})
+    with pytest.raises(ValueError, match="'tied'"):
+        arrays.check_arrays({"w": w, "tied": w})
