@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 import localsgd.torch as lt
+from localsgd import every
 from support.core_imports import require_only_the_core
 from support.pages import CORE_CLASSES, require_examples_hold
 from support.torch_ranks import run_ranks
@@ -91,6 +92,20 @@ def test_a_subclass_keeps_its_own_meaning_of_comm_and_process_group():
     assert Forwarding().comm == "inner comm"
     assert WithFields("given", 4).comm == "given"
     assert not hasattr(Idle(["several", "groups"]), "comm")
+
+
+def test_one_rank_saves_a_subclass_that_has_a_group_of_torch(tmp_path):
+    def body(rank):
+        alone = lt.world().split(rank)
+        inner = torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), 0.1)
+        optimizer = lt.PostLocalSGDOptimizer(inner, Idle(dist.new_group([0, 1])))
+        if rank == 1:
+            return None
+        with lt.Checkpoints(tmp_path, {"optimizer": optimizer}, when=every(9), comm=alone) as saves:
+            saves.save(1)
+            return saves.load()
+
+    assert run_ranks(2, body) == [1, None]
 
 
 def test_destroying_the_group_of_a_hierarchy_leaves_that_of_another():
