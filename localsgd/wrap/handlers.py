@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial, wraps
+from inspect import unwrap
 from types import FrameType
 from typing import Any, ParamSpec, Protocol, TypeVar
 
@@ -268,6 +269,8 @@ def _can_hold(handler: object) -> bool:
 
 def _definition_of(handler: object) -> object:
     """The same for all handlers that differ only in the values that they carry."""
+    # All functions with one decorator have its code.
+    handler = unwrap(handler) if callable(handler) else handler
     if isinstance(handler, partial):
         return _definition_of(handler.func)
     return getattr(handler, "__code__", type(handler))

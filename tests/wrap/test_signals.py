@@ -1,11 +1,14 @@
 """A program's signal handlers under ``wrap``, while its hosts are at different steps."""
 
 import re
+import signal
 from pathlib import Path
 
 import pytest
+import torch
 from torch.distributed.run import get_args_parser
 
+from localsgd.wrap.handlers import Handlers
 from support.wrapped_jobs import run_signaled
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
@@ -62,6 +65,14 @@ def test_a_handler_that_is_renewed_in_each_step_stops_all_ranks_at_one(tmp_path)
 @pytest.mark.long
 def test_a_held_handler_runs_before_it_is_replaced(tmp_path):
     assert run_signaled(tmp_path, "postpones")[0] == [1, 1]
+
+
+def test_another_handler_with_the_same_decorator_does_not_take_over_a_held_signal():
+    calls = []
+    handlers = Handlers()
+    handlers.held[signal.SIGTERM] = torch.no_grad()(lambda *_: calls.append("save"))
+    handlers._replace_held(signal.SIGTERM, torch.no_grad()(lambda *_: None))
+    assert calls == ["save"]
 
 
 @pytest.mark.long
