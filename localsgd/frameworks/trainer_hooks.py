@@ -133,7 +133,9 @@ def check_trainer(trainer: Any) -> None:
     """Raises ValueError if a trainer shards its model, RuntimeError for an unknown version."""
     require_version("transformers", "4.57", "local SGD")
     _HOOKS.use()
-    if getattr(trainer.args, "enable_jit_checkpoint", False):
+    # With transformers 4, that option and its callback are the program's own.
+    is_builtin = hasattr(transformers.TrainingArguments, "enable_jit_checkpoint")
+    if is_builtin and getattr(trainer.args, "enable_jit_checkpoint", False):
         _JIT_CHECKPOINTS.use()
     if trainer.args.deepspeed:
         raise ValueError(f"deepspeed must not be set with local SGD: {FSDP2}")
@@ -195,7 +197,8 @@ class TrainerHooks(Trainer):
         self.add_callback(_Ends(self))
         for callback in self.callback_handler.callbacks:
             if getattr(callback, "jit_manager", None) and self.comm.size > 1:
-                _JIT_CHECKPOINTS.use()
+                if not hasattr(callback.jit_manager, "_enable_checkpoint"):
+                    _JIT_CHECKPOINTS.use()
                 # Otherwise each rank would save at the step at which its own timer ends.
                 callback.jit_manager._enable_checkpoint = self._request_checkpoint
 

@@ -53,12 +53,11 @@ def check_trainers() -> None:
 
 def follow_trainers(signals: Signals, number: int, is_local: Callable[[], bool]) -> None:
     """Changes the calling trainer, if any. Call it when all ranks start a training."""
+    trainer = _calling("transformers.trainer", "train")
+    if trainer is not None and (not _has_builtin_jit(trainer) or ranks.all_have(_TRANSFORMERS)):
+        _follow_transformers(trainer, signals, number)
     for feature, trainer in _calling_trainers().items():
-        if not ranks.all_have(feature):
-            continue
-        if feature is _TRANSFORMERS:
-            _follow_transformers(trainer, signals, number)
-        else:
+        if feature is not _TRANSFORMERS and ranks.all_have(feature):
             _follow_lightning(trainer, signals, number, is_local)
 
 
@@ -66,9 +65,7 @@ def _calling_trainers() -> dict[Feature, Any]:
     """Those that react to ``SIGTERM``."""
     trainers = {}
     trainer = _calling("transformers.trainer", "train")
-    if trainer is not None and (
-        _jit_managers(trainer) or getattr(trainer.args, "enable_jit_checkpoint", False)
-    ):
+    if trainer is not None and _has_builtin_jit(trainer):
         trainers[_TRANSFORMERS] = trainer
     for package, feature in _LIGHTNING.items():
         trainer = _calling(package, "_run") or _calling(package, "fit")
@@ -79,6 +76,13 @@ def _calling_trainers() -> dict[Feature, Any]:
         if is_new or hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
             trainers[feature] = trainer
     return trainers
+
+
+def _has_builtin_jit(trainer: Any) -> bool:
+    """A program may bring its own manager instead, as it must with transformers 4."""
+    if managers := _jit_managers(trainer):
+        return any(type(manager).__module__ == _JIT for manager in managers)
+    return bool(getattr(trainer.args, "enable_jit_checkpoint", False))
 
 
 def _jit_managers(trainer: Any) -> list[Any]:
@@ -102,6 +106,8 @@ def _calling(module: str, method: str) -> Any:
 def _follow_transformers(trainer: Any, signals: Signals, number: int) -> None:
     """``enable_jit_checkpoint`` saves when a timer ends, which is at another step on each host."""
     for manager in _jit_managers(trainer):
+        if not hasattr(manager, "_enable_checkpoint"):
+            continue
         enable = partial(_call_if_alive, type(manager)._enable_checkpoint, ref(manager))
         manager._enable_checkpoint = signals.common(f"checkpoint {number}", enable)
 

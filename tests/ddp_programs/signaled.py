@@ -224,6 +224,31 @@ def trainer():
     return made.train().global_step
 
 
+def own_managers():
+    """Which of two callbacks for JIT checkpoints are changed, if transformers has none itself."""
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Model(torch.nn.Linear):
+        def forward(self, x):
+            return {"loss": super().forward(x).square().mean()}
+
+    class Other(TrainerCallback):
+        def __init__(self):
+            self.jit_manager = self
+
+    class Backport(Other):
+        def _enable_checkpoint(self):
+            pass
+
+    sys.modules["transformers.trainer_jit_checkpoint"] = None
+    options = {"use_cpu": True, "ddp_backend": "gloo", "report_to": [], "save_strategy": "no"}
+    arguments = TrainingArguments("out", max_steps=2, **options)
+    data = [{"x": x} for x in torch.randn(32, 4)]
+    callbacks = [Backport(), Other()]
+    Trainer(Model(4, 4), arguments, train_dataset=data, callbacks=callbacks).train()
+    return ["_enable_checkpoint" in vars(callback) for callback in callbacks]
+
+
 def stream():
     from transformers import Trainer, TrainingArguments
 

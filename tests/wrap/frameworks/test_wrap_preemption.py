@@ -14,6 +14,10 @@ from support.wrapped_jobs import run_signaled
 IMPORTS = ["transformers.trainer", "lightning"]
 
 
+def test_a_program_may_bring_its_own_jit_checkpoints(tmp_path):
+    assert run_signaled(tmp_path, "own_managers", imports=IMPORTS)[0] == [[True, False]] * 2
+
+
 @pytest.mark.ci
 def test_a_trainer_saves_one_whole_checkpoint_after_sigterm(tmp_path):
     (slow, fast), _ = run_signaled(tmp_path, "trainer", imports=IMPORTS)
