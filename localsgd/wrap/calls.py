@@ -180,7 +180,7 @@ def backward(original: Original, /, *arguments: Any, **named: Any) -> Any:
             if wrapper.passes is None and wrapper.expects_pass:
                 if wrapper.last_gradient:
                     wrapper.end_pass()
-                _JOB.unite(wrapper)
+                _JOB.unite_after_pass(wrapper)
     finally:
         for wrapper in wrappers:
             wrapper.after_backward()
@@ -307,7 +307,9 @@ def _enter_join(original: Original, join: Join) -> Any:
             _JOINS[join] = wrapper, Joining(join, wrapper.passes.replica, wrapper.passes.training)
         elif not wrapper.is_left_to_torch:
             _JOB.leave_to_torch(wrapper, "it has no optimizer in join(): make that first")
-        _JOB.unite(wrapper)
+        # Only a pass shows whether a hook averages. torch tells the first object who is in it.
+        if not (wrapper.is_original and wrapper.own_hooks and wrapper.ddp is joined[0]):
+            _JOB.unite(wrapper)
     return original(join)
 
 

@@ -28,6 +28,7 @@ from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.patches import Feature
 from localsgd.torch.arrays import is_sharded
 from localsgd.torch.gradients.accumulation import Accumulation
+from localsgd.torch.training.copies import digests_of
 from localsgd.wrap import ranks
 from localsgd.wrap.features import DDP, STEPS, uncompiled
 from localsgd.wrap.gradients import Route
@@ -102,12 +103,14 @@ class Wrapper:
         passes: those of its training; None without one.
         expects_pass: whether DDP would average the gradients of the next backward pass.
         first_forward_s: when its first forward pass with gradients began; 0 before that.
+        first_digests: those of its parameters at that time, if it had its own hook.
         forward_passes: those with gradients since the last pass that DDP would average.
         last_gradient: when the current pass last gave a parameter its gradient; None if not yet.
         timeline: if set, that moment is also marked on the device.
         is_original: whether it has the reducer and the hook that the program has given it.
         is_left_to_torch: whether it gets no training.
-        join_count: counts the ranks with data, if ``join()`` divides the next pass by that number.
+        join_count: in ``join()``, it counts the ranks that have data for the next pass.
+        divides_by_count: whether ``join()`` divides the gradients by that number.
     """
 
     passes: Passes | None = None
@@ -115,6 +118,7 @@ class Wrapper:
     last_gradient: Moment | None = None
     join_count: dist.Work | None = None
     expects_pass = is_local = is_left_to_torch = False
+    divides_by_count = False
     is_original = True
     first_forward_s = 0.0
     forward_passes = 0
@@ -132,6 +136,7 @@ class Wrapper:
         named = ddp.module.named_parameters()
         self.params = {name: it for name, it in named if it.requires_grad and name not in ignored}
         self.nbytes = sum(param.nbytes for param in self.params.values())
+        self.first_digests: dict[str, list[str]] = {}
         self.accumulation = Accumulation(say_once, "no_sync()")
         self._reduced, self._are_sparse = ddp._build_params_for_reducer()
         self._names = ddp._build_debug_param_to_name_mapping(self._reduced)
@@ -167,6 +172,15 @@ class Wrapper:
     def own_hooks(self) -> list[Callable[..., Any]]:
         """The communication hooks that are not torch's."""
         return [hook for hook, _ in self.ddp._comm_hooks if is_own_hook(hook)]
+
+    def all_have_gradients(self) -> bool:
+        """Call it after a backward pass, which may have been that of another model."""
+        if all(param.grad is None for param in self.params.values()):
+            return False
+        if self.join_count is None:
+            return True
+        (count,) = self.join_count.get_future().wait()
+        return bool(count == dist.get_world_size())
 
     def add_late_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Registers a hook after gradients have become exact again."""
@@ -329,7 +343,7 @@ def _start_bucket(reference: ref[Wrapper], bucket: Any) -> Future[Tensor]:
     """The communication hook of compressed gradients."""
     wrapper = reference()
     assert wrapper is not None and wrapper._route is not None
-    if wrapper.join_count is not None:
+    if wrapper.join_count is not None and wrapper.divides_by_count:
         # A reducer with a hook does not divide, and the route divides by all ranks.
         (count,) = wrapper.join_count.get_future().wait()
         bucket.buffer().mul_(dist.get_world_size() / count[0])
@@ -404,6 +418,8 @@ def _sync_states(original: Any, *, params_and_buffers_to_ignore: Any, **named: A
 @delivering_on_error
 def _pre_forward(original: Any, ddp: Any, /, *inputs: Any, **named: Any) -> Any:
     if torch.is_grad_enabled() and (wrapper := WRAPPERS.get(id(ddp))) is not None:
+        if not wrapper.first_forward_s and wrapper.own_hooks:
+            wrapper.first_digests = digests_of(wrapper.params)
         wrapper.first_forward_s = wrapper.first_forward_s or time.monotonic()
         wrapper.forward_passes += 1
         if torch._C._current_graph_task_id() != -1:
@@ -427,7 +443,8 @@ def _set_join_count(original: Any, reducer: Any, work: Any, divides_by_all: bool
     original(reducer, work, divides_by_all)
     for wrapper in [*WRAPPERS.values()]:
         if getattr(wrapper.ddp, "reducer", None) is reducer:
-            wrapper.join_count = None if divides_by_all else work
+            wrapper.join_count = work
+            wrapper.divides_by_count = not divides_by_all
 
 
 @REDUCERS.patch(DDP, "_sync_buffers")

@@ -117,8 +117,13 @@ class Job:
                 if passes is not None and passes.replica.is_joined:
                     self.unite(other)
 
+    def unite_after_pass(self, wrapper: Wrapper) -> None:
+        """As ``unite``, but only after a pass in which all ranks have got gradients."""
+        if wrapper in self._to_unite and wrapper.all_have_gradients():
+            self.unite(wrapper)
+
     def unite(self, wrapper: Wrapper) -> None:
-        """Call it after a pass that torch has averaged. Collective after ``leave_to_torch``."""
+        """Gives ranks that have resumed one model. Collective after ``leave_to_torch``."""
         if wrapper not in self._to_unite:
             return
         self._to_unite.remove(wrapper)
@@ -128,13 +133,18 @@ class Job:
         common = filter(self._common.__contains__, self.optimizers)
         optimizers = [each for each in common if not params.isdisjoint(params_of(each))]
         # A ZeroRedundancyOptimizer has another part of the state on each rank.
-        count = 0 if obstacle_among(optimizers) else len(optimizers)
-        # In join(), only some ranks may have replaced their optimizer.
-        counts = ranks.world().collect(count, label="the optimizers that remain")
-        if count and len(set(counts)) == 1:
+        if obstacle_among(optimizers):
+            optimizers = []
+        # Ranks may divide the parameters, and in join() only some may have a new optimizer.
+        layout = [
+            [index for index, param in enumerate(wrapper.params.values()) if param in trained]
+            for trained in map(params_of, optimizers)
+        ]
+        layouts = ranks.world().collect(repr(layout), label="the optimizers that remain")
+        if optimizers and len(set(layouts)) == 1:
             tables = tables_with_max_norm(wrapper.params, [wrapper.ddp])
             shared = {name: param for name, param in wrapper.params.items() if name not in tables}
-            unite_ranks(optimizers, shared, ranks.world())
+            unite_ranks(optimizers, shared, wrapper.first_digests, ranks.world())
 
     def release_gradients(self, owner: Optimizer | nn.Module) -> None:
         """Call it when an optimizer has used its gradients, or an owner clears them."""

@@ -17,7 +17,9 @@ from torch.optim import Optimizer
 from localsgd.checks import digest_of
 from localsgd.comm import Communicator, MismatchError, same_part
 from localsgd.torch.arrays import local_of
+from localsgd.torch.training.collectives import is_of_torch
 from localsgd.torch.training.copies import copy_differing, digests_of
+from localsgd.torch.training.first_worker import copy_first_worker
 from localsgd.torch.training.skips import has_scaler
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.weights import weights_of
@@ -74,29 +76,52 @@ def compare_checkpoints(
 
 
 def unite_ranks(
-    optimizers: Sequence[Optimizer], params: Mapping[str, Tensor], comm: Communicator
+    optimizers: Sequence[Optimizer],
+    params: Mapping[str, Tensor],
+    first_digests: Mapping[str, list[str]],
+    comm: Communicator,
 ) -> None:
     """Gives a job that is left to torch the weights and the state of rank 0. Collective.
 
-    If the program's hook has left each rank other gradients, the ranks are meant to differ.
+    The ranks are meant to differ if the program's hook has left each other gradients, or if it has
+    perturbed equal weights since its first forward pass, as SAM does.
+
+    Args:
+        first_digests: those of the weights before that pass; empty if they are unknown.
     """
-    gradients = digests_of(_local({name: param.grad for name, param in params.items()}))
-    if len({*comm.collect(repr(gradients), label="digests of gradients")}) > 1:
+
+    def differ(digests: object) -> bool:
+        return len({*comm.collect(repr(digests), label="digests of the training")}) > 1
+
+    if differ(digests_of(_local({name: param.grad for name, param in params.items()}))):
+        return
+    if not differ(first_digests) and first_digests and differ(digests_of(params)):
         return
     has_state = comm.collect(bool(states_of(optimizers, params)), label="optimizers with a state")
     if any(has_state) and not all(has_state):
         say_once(str(_error("without a state on some ranks", has_state.index(True))))
-    elif copy_training(optimizers, params, comm):
-        say_once(_FROM_FIRST_RANK)
+    elif all(map(is_of_torch, optimizers)):
+        if copy_training(optimizers, params, comm):
+            say_once(_FROM_FIRST_RANK)
+    elif differ(before := digests_of(_tensors_of(optimizers, params))):
+        # Any other optimizer may have divided its state among the ranks.
+        copy_first_worker(optimizers, [*params.values()], comm, gives=True, communicates=True)
+        has_changed = digests_of(_tensors_of(optimizers, params)) != before
+        if any(comm.collect(has_changed, label="copied states")):
+            say_once(_FROM_FIRST_RANK)
 
 
 def copy_training(
     optimizers: Sequence[Optimizer], params: Mapping[str, Tensor], comm: Communicator
 ) -> bool:
     """Copies weights and state from rank 0; returns whether any differed. Collective."""
+    return copy_differing(_tensors_of(optimizers, params), comm) > 0
+
+
+def _tensors_of(optimizers: Sequence[Optimizer], params: Mapping[str, Tensor]) -> dict[str, Tensor]:
     states = states_of(optimizers, params).items()
     values = {f"{name} {key}": it for name, state in states for key, it in state.items()}
-    return copy_differing(_local({**params, **values}), comm) > 0
+    return _local({**params, **values})
 
 
 def states_of(optimizers: Sequence[Optimizer], params: Mapping[str, Tensor]) -> dict[str, Any]:

@@ -55,6 +55,51 @@ def resumes_with_own_hooks(model):
     return states
 
 
+class OwnSGD(torch.optim.SGD):
+    pass
+
+
+def marks_with_own_hooks(model):
+    """Each rank marks a state or a weight with its number; returns the marks after a pass."""
+
+    def hooked(hook=default_hooks.allreduce_hook, kind=torch.optim.SGD, owned=0, rows=4):
+        layers = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+        model = DistributedDataParallel(layers)
+        model.register_comm_hook(hook, lambda hook, bucket: hook(None, bucket))
+        model.optimizer = kind([layers[owned].weight])
+        model.mark = torch.full((rows, 4), 1.0 + RANK)
+        model.optimizer.state[layers[owned].weight]["mark"] = model.mark
+        return model
+
+    def mark_after_pass(model):
+        model(torch.randn(8, 4)).sum().backward()
+        return int(model.mark[0, 0]) - 1
+
+    marks = {
+        "whole state": mark_after_pass(hooked(kind=OwnSGD)),
+        "sliced state": mark_after_pass(hooked(kind=OwnSGD, rows=2)),
+        "own parameters": mark_after_pass(hooked(owned=RANK)),
+    }
+    for hook in (default_hooks.allreduce_hook, debugging_hooks.noop_hook):
+        with (model := hooked(hook)).join():
+            marks[f"join with {hook.__name__}"] = mark_after_pass(model)
+    with (model := hooked()).join():
+        if RANK:
+            marks["only rank with data"] = mark_after_pass(model)
+
+    model = hooked(debugging_hooks.noop_hook)
+    loss = model(torch.randn(8, 4)).sum()
+    torch.ones(1, requires_grad=True).backward()
+    loss.backward()
+    marks["another pass first"] = mark_after_pass(model)
+
+    with (model := hooked()).no_sync():
+        mark_after_pass(model)
+    model.mark = model.module[0].weight.data.fill_(1 + RANK)
+    marks["perturbed weights"] = mark_after_pass(model)
+    return marks
+
+
 def renew():
     global layer, optimizer
     layer = torch.nn.Linear(4, 4)

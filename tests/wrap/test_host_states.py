@@ -33,6 +33,12 @@ def test_so_do_those_with_their_own_hook_unless_it_keeps_their_gradients_apart(t
     assert [int(state[0]["rank"]) for _, state in second] == [0, 0, 1]
 
 
+def test_ranks_with_their_own_hook_keep_what_is_meant_to_differ(tmp_path):
+    _, marks = run(tmp_path, "marks_with_own_hooks", {}).results()
+    copied = [name for name, rank in marks.items() if rank == 0]
+    assert copied == ["whole state", "join with allreduce_hook"]
+
+
 def test_the_advice_for_unmerged_steps_merges_them_without_another_kind_of_round(tmp_path):
     said = run(tmp_path, "ends_early", fixed(period=16)).said
     (step,) = re.findall(r"never merged.* add the entry (\d+): \{\} to this run's --settings", said)
