@@ -14,7 +14,6 @@ import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from inspect import getattr_static
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -37,7 +36,7 @@ from localsgd.comm.errors import name_ranks
 from localsgd.comm.log import log
 from localsgd.schedules import Schedule, is_fixed
 from localsgd.store.tree import Arrays, flattened
-from localsgd.training import counter
+from localsgd.training.attributes import stored_comm
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -512,11 +511,7 @@ def _workers_in(values: Iterable[object]) -> Workers | None:
     """The workers of several ranks that a group, an arena or a training belongs to, if any do."""
     for value in values:
         each = value[0] if isinstance(value, Sequence) and value else value
-        owner = getattr(each, "averager", each)
-        # The default of a user's averager is made collectively, and only this rank may be saving.
-        if isinstance(getattr_static(owner, "comm", None), counter):
-            continue
-        comm = getattr(owner, "comm", each)
+        comm = stored_comm(getattr(each, "averager", each), default=each)
         if isinstance(comm, Workers):
             return comm
     return None

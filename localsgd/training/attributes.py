@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import getattr_static
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
@@ -30,3 +31,14 @@ class counter(Generic[T]):  # noqa: N801
 
     def __get__(self, training: Any, owner: type | None = None) -> T:
         return self if training is None else self._read(training)  # type: ignore[return-value]
+
+
+def stored_comm(owner: Any, default: object = None) -> object:
+    """Its ``comm``, except the one that a user's averager would first create collectively."""
+    if isinstance(getattr_static(owner, "comm", None), counter):
+        try:
+            # It may forward to another averager.
+            return owner.__getattr__("comm")
+        except AttributeError:
+            return default
+    return getattr(owner, "comm", default)

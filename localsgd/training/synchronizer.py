@@ -17,6 +17,7 @@ from localsgd.comm import NON_MEMBER, Workers
 from localsgd.dependents import ACTIVITY
 from localsgd.engine import Companion, ModelAverager
 from localsgd.lr import Rate, apply_rate
+from localsgd.training.attributes import stored_comm
 from localsgd.training.parts import Correcting, Holder, InnerOptimizer, Stateful, trained_by
 from localsgd.training.state import MeanState
 from localsgd.training.uneven import Kind, UnevenEnds
@@ -66,7 +67,7 @@ class Synchronizer:
         self._check_sharing()
         self.begin()
         self.set_rate()
-        comm = getattr(averager, "comm", None)
+        comm = stored_comm(averager)
         if not isinstance(comm, Workers):
             return skips
         return any(comm.within(skips, label=f"step {averager.step + 1}"))

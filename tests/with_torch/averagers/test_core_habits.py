@@ -5,6 +5,7 @@ import threading
 import warnings
 from copy import deepcopy
 from dataclasses import dataclass
+from tempfile import TemporaryDirectory
 
 import pytest
 import torch
@@ -94,14 +95,18 @@ def test_a_subclass_keeps_its_own_meaning_of_comm_and_process_group():
     assert not hasattr(Idle(["several", "groups"]), "comm")
 
 
-def test_one_rank_saves_a_subclass_that_has_a_group_of_torch(tmp_path):
+def test_one_rank_saves_a_subclass_that_has_a_group_of_torch():
     def body(rank):
         alone = lt.world().split(rank)
         inner = torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), 0.1)
         optimizer = lt.PostLocalSGDOptimizer(inner, Idle(dist.new_group([0, 1])))
         if rank == 1:
             return None
-        with lt.Checkpoints(tmp_path, {"optimizer": optimizer}, when=every(9), comm=alone) as saves:
+        optimizer.step()
+        with (
+            TemporaryDirectory() as folder,
+            lt.Checkpoints(folder, {"optimizer": optimizer}, when=every(9), comm=alone) as saves,
+        ):
             saves.save(1)
             return saves.load()
 
