@@ -45,7 +45,7 @@ def worker(options: Mapping[str, Any]) -> list[float] | None:
 def measure(rounds: int) -> Report:
     setting = f"{4 * COUNT / 1e6:g} MB, two hosts, {RATE_GBIT:g} Gbit/s, Open MPI."
     report = Report("hosts_distant", f"{__doc__} {setting}")
-    report.notes.append("The link's limit is one latency and the bytes at the link's rate.")
+    report.notes.append("The link's limit is one latency plus the bytes divided by the bandwidth.")
     for ping_ms in PINGS_MS:
         place, unit = f"ping {ping_ms} ms", "times the link's limit with the settings"
         try:

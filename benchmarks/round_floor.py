@@ -2,10 +2,10 @@
 
     python -m benchmarks.round_floor
 
-The least arithmetic is two passes in 8 bits, without messages, exact rounding, NaN or short blocks.
-Rounds are those of AutoSGD, between two threads on one core. Both take turns, and count processor
-time. A round in the background also copies the parameters out and adds its result to them, which a
-GPU does itself; so its ratio is shown with and without these copies.
+The baseline makes two passes with 8-bit quantization, without messages, exact rounding, NaN checks
+or short blocks. The rounds are those of AutoSGD, between two threads on one core. The two run
+alternately, and are measured in CPU time. A round in the background also copies the parameters out
+and adds its result to them. A GPU does that itself, so the last column leaves out these copies.
 """
 
 from __future__ import annotations

@@ -128,7 +128,7 @@ def _cell(values: Sequence[float], digits: int) -> str:
 
 def table(runs: Mapping[str, Sequence[Run]], programs: Path) -> str:
     lines = [
-        "| | seconds | loss of the saved model | times as fast as one machine, at equal loss |",
+        "| | seconds | loss of the saved model | speedup over one machine, at equal loss |",
         "|---|---|---|---|",
     ]
     for way, turns in runs.items():

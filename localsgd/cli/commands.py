@@ -128,9 +128,7 @@ def wrap(
     is_flag=True,
     help="With --fault-tolerant: start a replacement for each lost worker.",
 )
-@click.option(
-    "--door", type=FILE, help="Write this file, with which others can join: localsgd join FILE."
-)
+@click.option("--door", type=FILE, help="Write a join token to this file, for: localsgd join FILE.")
 def run(**given: Any) -> None:
     """Run COMMAND on MPI workers.
 
@@ -160,8 +158,8 @@ def join(door: Path, module: bool, command: tuple[str, ...]) -> None:
     localsgd run -n 4 --door runs/door train.py     the job
     localsgd join runs/door train.py                one more worker
 
-    DOOR is the file that the job writes. COMMAND must be the program that the job runs. The worker
-    may leave at any time.
+    DOOR is the join token that the job writes. COMMAND must be the program that the job runs. The
+    worker may leave at any time.
     """
     joined(door, command, module)
 
@@ -244,7 +242,7 @@ def info(hosts: str | None, hostfile: Path | None, ports: str | None, patches: b
     \b
     localsgd info                       MPI, shared memory, cores, versions
     localsgd run -n 4 localsgd info     workers on each host
-    localsgd info --hosts a,b           route, ping, rate, MTU, and what differs
+    localsgd info --hosts a,b           route, latency, bandwidth, MTU, versions
     localsgd info --patches             whether the installed torch is supported
     """
     from localsgd.cli.info import show, show_hosts
