@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
+from itertools import pairwise
 from typing import Any
 
 from benchmarks.links import sides
@@ -44,6 +45,7 @@ class Tuning:
     def __init__(self, task: Task, results: Results) -> None:
         self._task = task
         self._results = results
+        self._tried: list[Side] = []
 
     @cached_property
     def whole_batch(self) -> Side:
@@ -67,7 +69,23 @@ class Tuning:
         )
 
     def baseline(self, method: str) -> dict[int, Side]:
-        """The best variant by ratio. Each search starts from the winner on the next faster link."""
+        """The best variant by ratio, among all that were tried for any link."""
+        winners = self._search(method)
+        # A later search may have found what also suits a faster link.
+        extra = [_with_delay(winners[slow], fast) for fast, slow in pairwise(winners)]
+        if method == sides.TORCHFT:
+            # As wrap does it. Changing one option at a time may not lead there.
+            lr = _nearest_lr(0.4 * self.whole_batch.lr)
+            period = self._task.steps // 16
+            extra.append(
+                Side(method, lr, period=period, outer_lr=1.0, outer_momentum=0.6, fragments=1)
+            )
+        self._losses(extra)
+        tried = [side for side in self._tried if side.method == method]
+        return {ratio: max(tried, key=partial(self._speed, ratio=ratio)) for ratio in winners}
+
+    def _search(self, method: str) -> dict[int, Side]:
+        """Each link's search starts from the winner on the next faster one."""
         lr = self.whole_batch.lr
         period = self._task.steps // 8
         side = {
@@ -124,6 +142,7 @@ class Tuning:
         return [side._replace(**{option: value}) for value in values[max(0, index - 1) : index + 2]]
 
     def _losses(self, candidates: Sequence[Side]) -> list[float]:
+        self._tried += [side for side in candidates if side not in self._tried]
         trainings = [schedule(self._task, side, TUNING_SEED) for side in candidates]
         return [run.loss for run in self._results.runs(trainings)]
 

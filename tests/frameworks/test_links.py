@@ -57,6 +57,16 @@ def test_torchft_has_a_delay_only_if_it_keeps_a_part_of_those_steps(tmp_path):
     assert all(side.alpha and side.delay < side.period / side.fragments for side in delayed)
 
 
+def test_torchft_gets_a_lower_rate_with_more_momentum_if_only_both_together_help(tmp_path):
+    class WithRidge(Invented):
+        def loss_of(self, side, steps):
+            is_on_ridge = side.lr == 5e-4 and side.outer_momentum == 0.6
+            return super().loss_of(side, steps) - 2 * is_on_ridge
+
+    winner = Tuning(TASK, WithRidge(tmp_path / "results")).baseline(sides.TORCHFT)[4]
+    assert (winner.lr, winner.outer_momentum) == (5e-4, 0.6)
+
+
 def test_tuning_continues_from_its_file_without_training_again(tmp_path, monkeypatch):
     first = Tuning(TASK, Invented(tmp_path / "results")).baseline(sides.TORCHFT)
     monkeypatch.delattr(Results, "measure")
