@@ -179,7 +179,7 @@ def test_a_term_is_explained_where_a_page_first_uses_it(term: str) -> None:
         text = page.read_text("utf-8")
         text = re.sub(r"\[([^]]*)\]\([^)]*#glossary\)|(?<!\*)\*([\w ]+)\*", r"<\1\2>", text)
         prose = re.sub(r"```.*?```|`[^`]*`|\[[^]]*\]\([^)]*\)|(?m:^#[^\n]*)", "", text, flags=re.S)
-        first = re.search(rf"(<[^<>]*)?\b{term}s?\b(?! trip)", prose, re.I)
+        first = re.search(rf"(<[^<>]*)?\b{term}s?\b(?![ -]trip)", prose, re.I)
         if first and not first[1]:
             unexplained.append(page.name)
     assert not unexplained
