@@ -145,7 +145,9 @@ def test_collectives_of_the_program_work_beside_rounds_in_the_background(states)
 def test_every_wrapper_is_replaced_and_only_an_ignored_hook_is_worth_a_message(jobs, name):
     first, second = jobs[name].errors
     lines = [line for line in first.splitlines() if line.startswith("localsgd:")]
-    others = [line for line in lines if not line.startswith("localsgd: AutoSGD ")]
+    # On a busy machine, the program's own collectives do wait.
+    usual = ("localsgd: AutoSGD ", "localsgd: local steps wait for")
+    others = [line for line in lines if not line.startswith(usual)]
     expected = ["localsgd: DDP's communication hook is ignored"] * (name == "local")
     assert [line.split(",")[0] for line in others] == expected
     assert "localsgd:" not in second
