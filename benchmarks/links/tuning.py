@@ -17,6 +17,7 @@ from benchmarks.links.curve import LENGTHS, Curve, schedule
 from benchmarks.links.runs import Results
 from benchmarks.links.sides import TUNING_SEED, Side
 from benchmarks.links.task import Task, shapes
+from localsgd.auto.local_numbers import SHORTEST_PERIOD
 
 _LRS = [float(f"{digits}e{power}") for power in range(-6, 0) for digits in (1, 1.5, 2, 3, 5, 7)]
 _VALUES: dict[str, Sequence[float]] = {
@@ -80,6 +81,7 @@ class Tuning:
             extra.append(
                 Side(method, lr, period=period, outer_lr=1.0, outer_momentum=0.6, fragments=1)
             )
+            extra.append(_with_delay(extra[0]._replace(period=SHORTEST_PERIOD), min(winners)))
         self._losses(extra)
         tried = [side for side in self._tried if side.method == method]
         return {ratio: max(tried, key=partial(self._speed, ratio=ratio)) for ratio in winners}
