@@ -7,7 +7,6 @@ import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.links import sides
@@ -83,7 +82,10 @@ class Results:
         ]
 
     def step_times(self, task: Task) -> dict[int, float]:
-        """The seconds of a step of one machine, for batches that take turns."""
+        """The seconds of a step of one machine, for batches that take turns.
+
+        The fastest turn counts, since a slow phase of the machine could choose the wrong batch.
+        """
         trainings = [
             Training(
                 task.name, Side(sides.ONE_MACHINE, task.first_lr, batch), sides.TIMED_STEPS, seed
@@ -94,7 +96,7 @@ class Results:
         runs = self.runs(trainings)
         count = len(task.single_batches)
         return {
-            batch: fmean(run.step_s for run in runs[index::count])
+            batch: min(run.step_s for run in runs[index::count])
             for index, batch in enumerate(task.single_batches)
         }
 

@@ -73,6 +73,14 @@ def test_tuning_continues_from_its_file_without_training_again(tmp_path, monkeyp
     assert Tuning(TASK, Results(tmp_path / "results")).baseline(sides.TORCHFT) == first
 
 
+def test_a_slow_phase_of_the_machine_does_not_change_the_bare_step(tmp_path):
+    class WithSlowStart(Results):
+        def measure(self, trainings):
+            return [Run(step_s=each.side.batch * (2 if each.seed < 4 else 1)) for each in trainings]
+
+    assert WithSlowStart(tmp_path / "results").bare_s(TASK) == 16
+
+
 def test_times_from_two_kinds_of_processor_are_not_mixed(tmp_path, monkeypatch):
     monkeypatch.delattr(runs, "prepare")
     results = Results(tmp_path / "results")
