@@ -9,9 +9,6 @@ from itertools import pairwise
 from benchmarks.links.sides import Side, Training
 from benchmarks.links.task import Task
 
-# In the task's samples. The first and the last together take as long as the other two.
-LENGTHS = (0.3, 0.7, 1.0, 1.4)
-
 
 def schedule(task: Task, side: Side, seed: int, length: float = 1.0) -> Training:
     """A training on that multiple of the task's samples, whatever its batch."""

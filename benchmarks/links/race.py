@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from benchmarks.links import sides
-from benchmarks.links.curve import LENGTHS, Curve, schedule
+from benchmarks.links.curve import Curve, schedule
 from benchmarks.links.runs import Results, Run
 from benchmarks.links.sides import SEEDS, TIMED_STEPS, TUNING_SEED, Side, Training
 from benchmarks.links.task import Task
 from benchmarks.links.tuning import Tuning
+
+# One machine's schedules, in the task's samples. Each pair runs at once, at another time.
+_PAIRS_OF_LENGTHS = ((0.3, 0.5), (0.7, 0.85), (1.0, 1.3))
 
 
 class Outcome(NamedTuple):
@@ -48,9 +51,10 @@ def race(task: Task, results: Results) -> None:
             # Each seed has another order.
             for side in rivals[seed:] + rivals[:seed]:
                 of_seed.append([Training(task.name, side, task.steps, seed, ratio)])
-        references = [schedule(task, single, seed, length) for length in LENGTHS]
-        of_seed.insert(len(of_seed) // 2, references)
-        launches += of_seed
+        launches += _spread(
+            [[schedule(task, single, seed, each) for each in pair] for pair in _PAIRS_OF_LENGTHS],
+            among=of_seed,
+        )
 
     if any(first.side == wrap and first not in results.stored for first, *_ in launches):
         # It leaves the compiled kernels on disk.
@@ -59,6 +63,17 @@ def race(task: Task, results: Results) -> None:
         results.runs(trainings)
     for ratio in task.ratios:
         results.runs([Training(task.name, ddp, TIMED_STEPS, SEEDS[0], ratio)])
+
+
+def _spread(
+    references: Sequence[list[Training]], *, among: Sequence[list[Training]]
+) -> list[list[Training]]:
+    """Puts each reference in the middle of an equal share of the other launches."""
+    launches = list(among)
+    for index, reference in enumerate(references):
+        earlier = round((index + 0.5) * len(among) / len(references))
+        launches.insert(earlier + index, reference)
+    return launches
 
 
 def outcomes(task: Task, stored: Mapping[Training, Run]) -> Outcomes:
@@ -72,9 +87,7 @@ def outcomes(task: Task, stored: Mapping[Training, Run]) -> Outcomes:
     table: Outcomes = defaultdict(list)
     for seed in SEEDS:
         whole = [(each, run) for each, run in runs.items() if each.seed == seed and run.loss]
-        curve = Curve(
-            (run.seconds, run.loss) for each, run in whole if each.side.method == sides.ONE_MACHINE
-        )
+        curve = _curve({each: run for each, run in whole if each.side.method == sides.ONE_MACHINE})
         for training, run in whole:
             method = training.side.method
             single_s = curve.cost_of(run.loss)
@@ -86,3 +99,10 @@ def outcomes(task: Task, stored: Mapping[Training, Run]) -> Outcomes:
                 for ratio, seconds in slow_ddp.items():
                     table[ratio, method].append(Outcome(single_s / seconds, seconds, True, variant))
     return dict(table)
+
+
+def _curve(schedules: Mapping[Training, Run]) -> Curve:
+    """All have the same kind of step, so they count with its mean time over all of them."""
+    seconds = sum(run.seconds for run in schedules.values())
+    step_s = seconds / sum(training.steps for training in schedules)
+    return Curve((training.steps * step_s, run.loss) for training, run in schedules.items())

@@ -13,12 +13,14 @@ from itertools import pairwise
 from typing import Any
 
 from benchmarks.links import sides
-from benchmarks.links.curve import LENGTHS, Curve, schedule
+from benchmarks.links.curve import Curve, schedule
 from benchmarks.links.runs import Results
 from benchmarks.links.sides import TUNING_SEED, Side
 from benchmarks.links.task import Task, shapes
 from localsgd.auto.local_numbers import SHORTEST_PERIOD
 
+# Of the schedules that turn a loss into an efficiency, in the task's samples.
+_LENGTHS = (0.3, 0.7, 1.0, 1.4)
 _LRS = [float(f"{digits}e{power}") for power in range(-6, 0) for digits in (1, 1.5, 2, 3, 5, 7)]
 _VALUES: dict[str, Sequence[float]] = {
     "lr": _LRS,
@@ -111,9 +113,9 @@ class Tuning:
 
     @cached_property
     def _curve(self) -> Curve:
-        trainings = [schedule(self._task, self.whole_batch, TUNING_SEED, each) for each in LENGTHS]
+        trainings = [schedule(self._task, self.whole_batch, TUNING_SEED, each) for each in _LENGTHS]
         losses = [run.loss for run in self._results.runs(trainings)]
-        return Curve(zip(LENGTHS, losses, strict=True))
+        return Curve(zip(_LENGTHS, losses, strict=True))
 
     def _speed(self, side: Side, ratio: int) -> float:
         return self.efficiency(side) / predicted_step(self._task, side, ratio)

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.links import runs, sides
 from benchmarks.links.curve import Curve
-from benchmarks.links.race import outcomes
+from benchmarks.links.race import outcomes, race
 from benchmarks.links.runs import Results, Run
 from benchmarks.links.sides import Side, Training
 from benchmarks.links.task import SCRATCH
@@ -97,8 +97,9 @@ def test_a_run_is_compared_with_one_machine_that_had_the_same_seed():
         stored[Training(TASK.name, Side(method, 1e-3), steps, seed, ratio)] = run
 
     for seed in sides.SEEDS:
-        add(sides.ONE_MACHINE, 256, seed, 0, Run(4.0, 10 * seed))
-        add(sides.ONE_MACHINE, 1024, seed, 0, Run(3.0, 40 * seed))
+        # At their mean speed, they take 10 and 40 s.
+        add(sides.ONE_MACHINE, 256, seed, 0, Run(4.0, 15 * seed))
+        add(sides.ONE_MACHINE, 1024, seed, 0, Run(3.0, 35 * seed))
         add(sides.WRAP, 512, seed, 16, Run(3.5, 10))
         add(sides.DDP, 512, seed, 0, Run(3.0, 25))
     # Its other 492 steps bring it to 1,000 s.
@@ -107,3 +108,17 @@ def test_a_run_is_compared_with_one_machine_that_had_the_same_seed():
     assert [each.speedup for each in table[16, sides.WRAP]] == pytest.approx([2, 4, 6])
     assert [each.speedup for each in table[16, sides.DDP]] == pytest.approx([0.04, 0.08, 0.12])
     assert table[16, sides.DDP][0].is_estimate and not table[16, sides.WRAP][0].is_estimate
+
+
+def test_one_machine_runs_in_each_third_of_a_seed(tmp_path):
+    methods = []
+
+    class Recording(Invented):
+        def measure(self, trainings):
+            if trainings[0].seed == 2:
+                methods.append(trainings[0].side.method)
+            return [Run(self.loss_of(each.side, each.steps), step_s=1) for each in trainings]
+
+    race(TASK, Recording(tmp_path / "results"))
+    places = [index for index, method in enumerate(methods) if method == sides.ONE_MACHINE]
+    assert [3 * index // len(methods) for index in places] == [0, 1, 2]
