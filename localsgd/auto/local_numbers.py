@@ -106,8 +106,11 @@ def with_numbers(
     if keeps_rate or trainee.value_bytes < _HALF_PRECISION_BYTES:
         wanted = full_rate
     elif is_close_pair and may_lower_speed and _is_adam(trainee):
-        wanted = _at_lower_speed(best, trainee.workers)
-        keeps_optimizer = keeps_optimizer and not is_guarded
+        slower = _at_lower_speed(best, trainee.workers)
+        # A high inner momentum may allow too little outer momentum for that rate.
+        if _speed(_stabilized(slower, trainee)) >= least_speed:
+            wanted = slower
+            keeps_optimizer = keeps_optimizer and not is_guarded
     elif is_close_pair and is_guarded and trainee.inner == "sgd" and setting.delay == 1:
         least_speed = _LEAST_SPEED_OF_SGD
     if not (keeps_optimizer or trainee.has_mixed_groups or trainee.inner == "other"):

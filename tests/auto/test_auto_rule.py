@@ -56,6 +56,13 @@ def test_the_numbers_follow_from_workers_and_optimizer(inner, workers, momentum,
     assert with_momentum(Setting(64), inner, workers=workers).options() == wanted
 
 
+@pytest.mark.parametrize("momentum", [{"momentum": 0.94}, {"has_fixed_momentum": True}])
+def test_adam_keeps_a_scaled_rate_if_outer_momentum_cannot_make_up_for_the_lowest(momentum):
+    """2^(-1/3) / (1 + 2 · 2 / 14) is 0.618, as in 0.7.0."""
+    setting = with_numbers(Setting(14, 2, delay=2), replace(IN_TORCH, **momentum))
+    assert setting.lr_factor == 0.618
+
+
 @pytest.mark.parametrize(("period", "delay"), [(8, 0), (8, 1), (8, 2), (15, 3)])
 def test_adam_on_two_workers_gets_the_same_numbers_at_any_delay(period, delay):
     """1 - 1 / (2 √2) is 0.646, 2^¼ · 0.354 is 0.421, and √2 / 0.421 is 3.36."""
