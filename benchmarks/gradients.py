@@ -86,7 +86,7 @@ def main() -> None:
     for name in ("config.json", "model.safetensors"):
         hf_hub_download(_MODEL, name)
     report = Report("gradients", "Medians over pairs of steps.", command="make bench-gradients")
-    report.columns = ["bits", "link", "computes for", "bare step", "added"]
+    report.columns = ["bits", "link", "computes for", "step without communication", "added"]
     report.columns += ["processor, training thread", "processor, other threads"]
     for bits in arguments.bits:
         measure(report, bits, arguments.pairs)

@@ -47,7 +47,7 @@ def measure(rounds: int) -> Report:
     report = Report("hosts_distant", f"{__doc__} {setting}")
     report.notes.append("The link's limit is one latency plus the bytes divided by the bandwidth.")
     for ping_ms in PINGS_MS:
-        place, unit = f"ping {ping_ms} ms", "times the link's limit with the settings"
+        place, unit = f"RTT {ping_ms} ms", "times the link's limit with the settings"
         try:
             times = {
                 name: run_on_hosts(

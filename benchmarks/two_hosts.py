@@ -33,7 +33,7 @@ class Link(NamedTuple):
     def __str__(self) -> str:
         rate = self.rate_mbit
         words = f"{rate} Mbit/s" if rate < 1000 else f"{rate / 1000:g} Gbit/s"
-        return f"{words}, ping {self.ping_ms} ms" if self.ping_ms else words
+        return f"{words}, RTT {self.ping_ms} ms" if self.ping_ms else words
 
 
 @cache

@@ -36,7 +36,12 @@ def speedups(races: Mapping[Task, Outcomes], results: Results) -> Report:
 def sizes(races: Mapping[Task, Outcomes], results: Results) -> Report:
     question = "Half of the batch is compared with the whole one, on one machine."
     report = Report("links_sizes", question, command=_COMMAND)
-    report.columns = ["task", "bare step", "half batch: step time", "half batch: steps to the loss"]
+    report.columns = [
+        "task",
+        "step without communication",
+        "half batch: step time",
+        "half batch: steps to the loss",
+    ]
     report.columns += ["DDP", "its speedup, unthrottled", "one machine"]
     for task, table in races.items():
         tuning = Tuning(task, results)
