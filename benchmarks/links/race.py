@@ -46,9 +46,9 @@ def race(task: Task, results: Results) -> None:
     launches = []
     for seed in SEEDS:
         of_seed = [[schedule(task, ddp, seed)]]
-        for ratio in task.ratios:
+        # Each seed has another order of the links, and of the rivals.
+        for ratio in task.ratios[seed:] + task.ratios[:seed]:
             rivals = [wrap, *(winners[method][ratio] for method in sides.TUNED)]
-            # Each seed has another order.
             for side in rivals[seed:] + rivals[:seed]:
                 of_seed.append([Training(task.name, side, task.steps, seed, ratio)])
         launches += _spread(
