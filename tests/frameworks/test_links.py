@@ -122,3 +122,16 @@ def test_one_machine_runs_in_each_third_of_a_seed(tmp_path):
     race(TASK, Recording(tmp_path / "results"))
     places = [index for index, method in enumerate(methods) if method == sides.ONE_MACHINE]
     assert [3 * index // len(methods) for index in places] == [0, 1, 2]
+
+
+def test_each_link_comes_first_with_one_seed(tmp_path):
+    first_ratios = {}
+
+    class Recording(Invented):
+        def measure(self, trainings):
+            if trainings[0].ratio:
+                first_ratios.setdefault(trainings[0].seed, trainings[0].ratio)
+            return [Run(self.loss_of(each.side, each.steps), step_s=1) for each in trainings]
+
+    race(TASK._replace(ratios=(4, 16, 64)), Recording(tmp_path / "results"))
+    assert sorted(first_ratios[seed] for seed in sides.SEEDS) == [4, 16, 64]
