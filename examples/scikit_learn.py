@@ -17,7 +17,9 @@ def batch():
     return x, x @ [1.0, 2.0, 3.0] + 4.0
 
 
-model = SGDRegressor(penalty=None, learning_rate="constant", eta0=0.05, shuffle=False)
+model = SGDRegressor(
+    penalty=None, learning_rate="constant", eta0=0.05, shuffle=False, random_state=0
+)
 averager = ModelAverager(every(4))
 for _ in range(43):
     model.partial_fit(*batch())

@@ -13,7 +13,7 @@ from support.pages import ROOT
 def test_coefficients_and_intercept_are_both_averaged():
     """For 2 rounds and a flush; later, every worker would find the solution by itself."""
     recipe = (ROOT / "examples/scikit_learn.py").read_text().replace("everyone = world()\n", "")
-    short = recipe.replace("range(42)", "range(10)").partition("assert")[0]
+    short = recipe.replace("range(43)", "range(10)").partition("assert")[0]
 
     def train(comm):
         names = {"everyone": comm}
@@ -27,7 +27,7 @@ def test_coefficients_and_intercept_are_both_averaged():
         return weights
 
     streams = [np.random.default_rng(rank) for rank in range(2)]
-    mean, _ = (fitted(np.zeros(4), data) for data in streams)
+    mean = np.zeros(4)
     for steps in (4, 4, 2):
         workers = [mean, mean]
         for _ in range(steps):
