@@ -415,7 +415,7 @@ def test_a_sharded_model_needs_no_search_and_warms_up_by_its_parameters():
         with pytest.MonkeyPatch.context() as patch:
             patch.delattr("gc.get_objects")
             # The one search for a DDP wrapper does not concern sharding.
-            patch.setattr("localsgd.torch.training.replicas.instances_of", lambda kind: [])
+            patch.setattr("localsgd.torch.gradients.wrappers.instances_of", lambda kind: [])
             # Stages of pipelines are searched for once another test has imported them.
             patch.delitem(sys.modules, "torch.distributed.pipelining.stage", raising=False)
             optimizer = ours.LocalSGD(SGD(model.parameters(), 0.1), 8, model=model, warmup_steps=2)
