@@ -4,6 +4,7 @@ It trains those that are named, or all, and saves held-out losses before and aft
 that both ranks have, and on those that only rank 1 has.
 """
 
+import os
 import sys
 from functools import partial
 
@@ -17,6 +18,7 @@ from peft.optimizers import create_loraplus_optimizer
 from transformers import BitsAndBytesConfig, LlamaConfig, LlamaForCausalLM
 
 STEPS, BF16 = 64, torch.bfloat16
+LEARNING_RATE = float(os.environ.get("LEARNING_RATE", "2e-3"))
 NF4 = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_compute_dtype": BF16}
 ADAFACTOR = partial(transformers.Adafactor, scale_parameter=False, relative_step=False)
 # The optimizer, the dtype, the options of the adapters, and those of the quantization.
@@ -74,7 +76,7 @@ def train(inner, dtype, adapters, quantization):
             model, torch.optim.AdamW, lr=5e-4, loraplus_lr_ratio=16
         )
     else:
-        optimizer = inner([it for it in model.parameters() if it.requires_grad], lr=2e-3)
+        optimizer = inner([it for it in model.parameters() if it.requires_grad], lr=LEARNING_RATE)
     scheduler = transformers.get_cosine_schedule_with_warmup(optimizer, 6, STEPS)
     wrapper = torch.nn.parallel.DistributedDataParallel(model)
     first = held_out_losses(model)

@@ -86,9 +86,15 @@ def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(
     assert before - wrapped > 0.3 * (before - with_ddp) > 0
 
 
-def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path):
-    words = ["fine_tunings.py", "QLoRA, paged AdamW", "whole, paged AdamW of 8 bits"]
-    ddp, *wrapped = (Job(words, tmp_path / mode, variables) for mode, variables in MODES.items())
+@pytest.mark.parametrize(
+    ("recipe", "rate"), [("QLoRA, paged AdamW", "0.016"), ("whole, paged AdamW of 8 bits", "0.002")]
+)
+def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path, recipe, rate):
+    """QLoRA has DDP's best learning rate; docs/loss.md says what it loses at lower ones."""
+    ddp, *wrapped = (
+        Job(["fine_tunings.py", recipe], tmp_path / mode, {**variables, "LEARNING_RATE": rate})
+        for mode, variables in MODES.items()
+    )
     imports = ["peft", "bitsandbytes", "torchao.optim", "transformers.models.llama.modeling_llama"]
     run_forked([ddp], wrapped=False, imports=imports)
     run_forked(wrapped, wrapped=True, imports=imports)
