@@ -1,10 +1,12 @@
 """How CI and ``make test-all`` treat parts that fail, or for which the time is too short."""
 
 import sys
+import uuid
 from pathlib import Path
 
 import pytest
 
+from integration.on_hosts import hosts_up
 from run_all import of_files, required_in_folders, run
 from support.parts import CUT_OFF, FAILED, NOT_RUN, PASSED, Part, run_parts
 
@@ -63,3 +65,16 @@ def test_the_required_files_of_a_large_folder_are_divided_among_parts():
         "marked ci in wrap, 1 of 2": "pytest -v wrap/a.py wrap/c.py wrap/e.py",
         "marked ci in wrap, 2 of 2": "pytest -v wrap/b.py wrap/d.py wrap/f.py",
     }
+
+
+@pytest.mark.long
+def test_a_part_does_not_see_the_shared_memory_that_another_has_left(tmp_path):
+    # It needs the same privileges.
+    with hosts_up([1]):
+        pass
+    segment = Path("/dev/shm", uuid.uuid4().hex)
+    leaves = Part("leaves", f"touch {segment}")
+    looks = Part("looks", f"test ! -e {segment}", [leaves])
+    outcomes = [part.outcome for part in run_parts([leaves, looks], tmp_path, lambda: False)]
+    segment.unlink(missing_ok=True)
+    assert outcomes == [PASSED, PASSED]

@@ -24,6 +24,8 @@ JOBS = 3
 # How long processes get to tidy up before they are killed.
 GRACE_S = 5
 _SET_PARENT_DEATH_SIGNAL, _SET_CHILD_SUBREAPER = 1, 36
+_NEW_MOUNTS = 0x20000
+_RECURSIVELY_PRIVATE = 0x44000
 
 
 @dataclass(eq=False)
@@ -131,6 +133,7 @@ def _supervise(command):
     prctl = ctypes.CDLL(None).prctl
     prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM, 0, 0, 0)
+    _isolate_shared_memory()
     shell, end_s = subprocess.Popen(command, shell=True, start_new_session=True), None
     with suppress(ChildProcessError):
         while True:
@@ -146,6 +149,19 @@ def _supervise(command):
             if not ended:
                 time.sleep(0.02)
     return shell.returncode
+
+
+def _isolate_shared_memory():
+    """Gives this process and its children an empty /dev/shm, if it may mount one.
+
+    A plain mpirun leaves segments there when it aborts. A test in another part would take them
+    for a leak of its own job.
+    """
+    libc = ctypes.CDLL(None)
+    if libc.unshare(_NEW_MOUNTS) != 0:
+        return
+    if libc.mount(None, b"/", None, _RECURSIVELY_PRIVATE, None) == 0:
+        libc.mount(b"tmpfs", b"/dev/shm", b"tmpfs", 0, None)
 
 
 def _kill_children():
