@@ -16,20 +16,21 @@ ArrayTree: TypeAlias = "Array | Iterable[Any] | Mapping[Any, Any]"
 def leaves(tree: object) -> dict[str, Any]:
     """The entries by their paths, such as ``"layers.0.w"``, except None; a lone array is "0"."""
     by_name: dict[str, Any] = {}
-
-    def visit(node: object, path: tuple[str, ...]) -> None:
-        if (children := _children(node)) is not None:
-            for key, child in children:
-                # ``str`` would rename the members of an enum of strings.
-                visit(child, (*path, key if isinstance(key, str) else str(key)))
-        elif node is not None or not path:
-            name = path[0] if len(path) == 1 else ".".join(path) or "0"
-            if name in by_name:
-                raise ValueError(f"parameters must have distinct names, got {name!r} twice")
-            by_name[name] = node
-
-    visit(tree, ())
+    _add_leaves(by_name, tree, ())
     return by_name
+
+
+def _add_leaves(by_name: dict[str, Any], node: object, path: tuple[str, ...]) -> None:
+    # As a closure, this function would form a reference cycle that keeps the arrays alive.
+    if (children := _children(node)) is not None:
+        for key, child in children:
+            # ``str`` would rename the members of an enum of strings.
+            _add_leaves(by_name, child, (*path, key if isinstance(key, str) else str(key)))
+    elif node is not None or not path:
+        name = path[0] if len(path) == 1 else ".".join(path) or "0"
+        if name in by_name:
+            raise ValueError(f"parameters must have distinct names, got {name!r} twice")
+        by_name[name] = node
 
 
 def mapped(function: Callable[[Any], Any], tree: Any) -> Any:
