@@ -30,14 +30,14 @@ class BorrowedArena(Arena):
         self._comm = self.owners = comm
         self._grad = None
         self.trainers = {}
-        self._arrays: dict[str, Array] = {}
+        self.arrays: dict[str, Array] = {}
         self._is_copied = False
         self._has_sections = False
 
     @contextmanager
     def borrowing(self, arrays: Mapping[str, Array]) -> Iterator[None]:
         """A block in which this arena stands for the arrays with its names."""
-        self._arrays = {name: arrays[name] for name in self.names}
+        self.arrays = {name: arrays[name] for name in self.names}
         self._is_copied = False
         try:
             if self._has_sections:
@@ -45,13 +45,13 @@ class BorrowedArena(Arena):
             yield
         finally:
             if self._is_copied:
-                for name, array in self._arrays.items():
+                for name, array in self.arrays.items():
                     array[...] = self._views[name]
-            self._arrays = {}
+            self.arrays = {}
 
     def _copy_in(self) -> None:
         if not self._is_copied:
-            for name, array in self._arrays.items():
+            for name, array in self.arrays.items():
                 self._views[name][...] = array
             self._is_copied = True
 
@@ -69,7 +69,7 @@ class BorrowedArena(Arena):
         self.flat[...] = values
 
     def digest(self) -> str:
-        arrays = self._views if self._is_copied else self._arrays
+        arrays = self._views if self._is_copied else self.arrays
         return sha256("".join(map(digest_of, arrays.values())).encode()).hexdigest()
 
     def section(self, names: Sequence[str]) -> Arena:
@@ -83,5 +83,5 @@ class BorrowedArena(Arena):
         if self._is_copied or len(group.topology.hosts) > 1 or options["update"] is not None:
             group.allreduce(self.flat, "mean", **options)
             return
-        with chained(list(self._arrays.values())) as chain:
+        with chained(list(self.arrays.values())) as chain:
             group.allreduce(chain, "mean", **options)
