@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from collections import defaultdict
+from collections.abc import Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,6 +20,7 @@ from localsgd.comm.patches import FEATURES, Feature, with_version
 from localsgd.comm.transports import set_defaults
 
 _DECLARATION = re.compile(rb" (Feature|hosts\.Library)\(")
+_MISSING = "MISSING: "
 # as_rank.py and startup/sitecustomize.py set these hooks, in processes that may lack localsgd.
 _LAUNCHER = Feature(
     "localsgd run: reporting how a rank ends",
@@ -48,15 +50,29 @@ def show_patches() -> None:
     reasons = load_features()
     table = Table("feature", "names", "without them", "state", box=box.HORIZONTALS, show_lines=True)
     table.columns[1].overflow = "fold"
+    states = []
     for name, feature in sorted(FEATURES.items()):
+        state = state_of(feature)
+        states.append(state)
         reaction = "Refused" if feature.is_required else "A warning"
-        cells = name, _names_of(feature), f"{reaction}: {feature.lost}.", state_of(feature)
+        cells = name, _names_of(feature), f"{reaction}: {feature.lost}.", state
         table.add_row(*map(Text, cells))
     # Lines are not cut if they go to a file.
     console = Console(width=None if sys.stdout.isatty() else 200)
     console.print(table)
     for reason in reasons:
         console.print(Text(f"Some features are left out: {reason}"))
+    console.print(Text(summary(states, are_all_loaded=not reasons)), soft_wrap=True)
+
+
+def summary(states: Sequence[str], *, are_all_loaded: bool) -> str:
+    """One line that says what the installed libraries lack, given each feature's ``state_of``."""
+    problems = {state.removeprefix(_MISSING) for state in states if state.startswith(_MISSING)}
+    if problems:
+        return f"Missing: {'; '.join(sorted(problems))}."
+    if not are_all_loaded:
+        return "Nothing is missing in the table, but the features that are left out are unchecked."
+    return "Nothing is missing in the installed libraries."
 
 
 def state_of(feature: Feature) -> str:
@@ -65,7 +81,7 @@ def state_of(feature: Feature) -> str:
         if library not in sys.modules and find_spec(library) is None:
             return f"{library} is not installed"
     if not feature.check():
-        return f"MISSING: {feature.problem}"
+        return _MISSING + feature.problem
     return f"ok with {', '.join(dict.fromkeys(map(with_version, libraries)))}"
 
 
