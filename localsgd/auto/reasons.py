@@ -45,6 +45,8 @@ def explanation(
         if timing.has_rounds or not setting.period
     ]
     notes = changes_in_words(chosen)
+    if chosen.period:
+        notes += "Local steps assume similar data on all hosts, so shuffle yours across them. "
     if trainee.untested and not trainee.synchronous:
         notes += f"Local steps are untested with {trainee.untested}. "
     if chosen.period and trainee.has_gradients:

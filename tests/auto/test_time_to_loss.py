@@ -128,6 +128,7 @@ def test_each_trial_has_one_line_and_the_choice_has_their_times(caplog):
     assert gradients.startswith("With synchronous steps in 2 bits, a step took 1.68 s")
     assert local == f"With {rounds}, a step took 1 s, for about 88% of DDP's progress."
     assert "outer momentum" in notes and trials[-1].endswith(line.strip())
+    assert "Local steps assume similar data on all hosts" in notes
 
 
 def test_the_choice_names_an_untested_optimizer(caplog):
