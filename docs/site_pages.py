@@ -49,6 +49,21 @@ LAYERS = {
     "localsgd.every": "a schedule, as for checkpoints",
     "localsgd.torch.local_device": "this worker's GPU",
 }
+# The inherited members that programs use, by class; mkdocs.yml has those of all other classes.
+OF_AVERAGERS = (
+    "average_parameters, flush, mean, mean_of, record_samples, begin, continue_with, reset, "
+    "state_dict, load_state_dict, step, rounds, traffic, schedule, outer, comm, process_group"
+)
+OF_OPTIMIZERS = (
+    "step, skip_step, zero_grad, no_sync, flush, mean, record_samples, uneven, restart, close, "
+    "state_dict, load_state_dict, metrics, steps, rounds, traffic, comm, worker, leads"
+)
+INHERITED = {
+    "PeriodicModelAverager": OF_AVERAGERS,
+    "HierarchicalModelAverager": OF_AVERAGERS,
+    "PostLocalSGDOptimizer": OF_OPTIMIZERS,
+    "AutoSGD": f"{OF_OPTIMIZERS}, setting, line",
+}
 FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 
 
@@ -139,6 +154,9 @@ def reference_page(module: str, described: Collection[str]) -> str:
             "## The core",
             "A PyTorch program imports from `localsgd.torch`, a numpy program from `localsgd`.",
             table_of(CORE),
+            "An averager's `comm` is [the group of workers](../docs/numpy.md#sub-groups) that take "
+            "part: a communicator of mpi4py or localsgd, or in PyTorch also a process group. "
+            "By default, all ranks take part.",
             "## Layers on the core",
             table_of(LAYERS),
         ]
@@ -181,10 +199,13 @@ def titled(module: str) -> str:
 def shown(module: str, names: Iterable[str], level: int) -> list[str]:
     """Blocks for mkdocstrings, each under a heading of its own."""
     hidden = f"!^(_.*|{'|'.join(INTERNAL)})$"
-    options = (
-        f"    options: {{heading_level: {level}, show_root_heading: true, filters: ['{hidden}']}}"
-    )
-    return [f"::: {module}.{name}\n{options}" for name in names]
+    blocks = []
+    for name in names:
+        options = f"heading_level: {level}, show_root_heading: true, filters: ['{hidden}']"
+        if name in INHERITED:
+            options += f", inherited_members: [{INHERITED[name]}]"
+        blocks.append(f"::: {module}.{name}\n    options: {{{options}}}")
+    return blocks
 
 
 def source_of(module: str) -> ast.Module:

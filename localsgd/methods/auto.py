@@ -36,13 +36,7 @@ class AutoOptions(TypedDict, total=False):
 
 
 class AutoSGD(FrontDoor):
-    """Synchronizes as often as the network allows, with no numbers to choose.
-
-    The first steps average gradients and are timed. If they wait too long, it continues with the
-    setting that should reach the loss soonest: gradients in 8, 4 or 2 bits, or local steps with
-    compressed rounds and outer momentum. The workers of a host always average their gradients. It
-    chooses again if the network or the steps change for ten seconds, and logs every choice with the
-    line of Python that repeats the run bit for bit.
+    """Wraps an optimizer, and chooses how workers synchronize so that they reach a loss soonest.
 
     >>> import numpy as np
     >>> from localsgd import Arena, AutoSGD, optim
@@ -53,7 +47,16 @@ class AutoSGD(FrontDoor):
     >>> params["w"], training.line
     (array([-0.5, -1. , -1.5]), 'AutoSGD(optimizer, settings={})')
 
-    A change between settings for gradients sends nothing. Nor does one of the period, bits or delay
+    **It may change your learning rate**, momentum, betas and weight decay inside ``step()``, if it
+    chooses local steps. It logs these changes, and ``synchronous=True`` rules them out.
+
+    The first steps average gradients and are timed. If they wait too long for the network, it
+    continues with 8-bit, 4-bit or 2-bit gradient quantization, or with local steps, compressed
+    rounds and outer momentum. Local steps assume similar data on all hosts. The workers of a host
+    still average their gradients, except in a fault-tolerant job. It chooses again after a lasting
+    change of the network or the step time, and logs the line of Python that repeats the run.
+
+    A change between synchronous settings sends nothing. Nor does one of the period, bits or delay
     of rounds, which keeps the outer momentum. Other switches, and all those of a fault-tolerant
     job, first make the workers equal, which takes a round or two. So if rounds make workers wait
     too long, it switches once that has cost about as much as a round of the whole model. It follows
@@ -81,11 +84,11 @@ class AutoSGD(FrontDoor):
             optim: takes the local steps, with the learning rate of synchronous training; or a list
                 of optimizers with different parameters.
             waiting: the share of the time that workers may wait for the network, in (0, 1).
-            settings: replaces the choice. For the step after which it begins, each has a dict with
+            settings: replaces the auto-tuner. It maps the step after which a setting begins to
                 attributes of ``localsgd.tuning.Setting``, as in ``{0: dict(period=16, bits=8)}``.
                 Until the first one, training is synchronous.
-            synchronous: chooses only among settings for gradients, so that all workers keep one
-                model, and the optimizer its rate and betas.
+            synchronous: never takes local steps, so that all workers keep one model, and the
+                optimizer keeps its hyperparameters. Gradients may still be quantized.
             options: as in ``LocalSGD``.
 
         Raises:

@@ -36,7 +36,23 @@ if TYPE_CHECKING:
 
 
 class AutoSGD(methods.AutoSGD, FrontDoor):
-    """Synchronizes as often as the network allows; like ``localsgd.AutoSGD``, instead of DDP.
+    """Replaces DDP, and chooses how workers synchronize so that they reach a loss soonest.
+
+    >>> import torch
+    >>> from localsgd.torch import AutoSGD
+    >>> model = torch.nn.Linear(2, 1)  # without a DDP wrapper
+    >>> optimizer = AutoSGD(torch.optim.AdamW(model.parameters(), lr=0.01), model=model)
+    >>> for batch in torch.randn(3, 8, 2):
+    ...     optimizer.zero_grad()
+    ...     model(batch).square().mean().backward()
+    ...     optimizer.step()
+    >>> optimizer.flush()  # now all workers have the same model
+    >>> optimizer.steps
+    3
+
+    **It may change your learning rate**, momentum, betas and weight decay inside ``step()``, if it
+    chooses local steps. It logs these changes, and ``synchronous=True`` rules them out. Schedulers
+    and checkpoints see your own values. ``localsgd.AutoSGD`` describes how it chooses.
 
     In a local step, ``zero_grad()`` on unused gradients counts as a skipped step if they have NaN,
     or if other workers use theirs. The worker waits to learn that, for at most 10 seconds plus the
@@ -50,7 +66,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
     round.
 
     Rounds do not move a group whose learning rate is 0, unless it has resumed training within the
-    last two periods. A rate that is a tensor on a GPU is not checked for 0.
+    last two periods. A learning rate that is a tensor on a GPU is not checked for 0.
 
     An optimizer with ``master_weights=True``, or with a tensor in its state that has "master" in
     its name, raises ``TypeError``.
@@ -207,10 +223,12 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         return super()._step(closure, micro_batches, is_traced)
 
     def flush(self) -> None:
+        """Gives all workers the same model, as before evaluating or saving. Collective."""
         self._advise_of_discard()
         super().flush()
 
     def skip_step(self) -> None:
+        """Counts a step without using this worker's gradients; call it instead of ``step``."""
         if self._was_counted():
             return
         self._record_step()
