@@ -25,6 +25,25 @@ SETTINGS = (ROOT / "docs/environment.md").read_text()
 TRAINING = Path(__file__).parent / "support/regression.py"
 NODES = "node1:2,node2:2"
 LEARNED = "4 workers on hosts 2+2: [1. 2. 3.]\n"
+# localsgd sets these for its own processes, so the manual leaves them out.
+INTERNAL_VARIABLES = {
+    "LOCALSGD_CALLED",
+    "LOCALSGD_DOOR",
+    "LOCALSGD_ERRORS",
+    "LOCALSGD_FAULT_TOLERANT",
+    "LOCALSGD_INPUT",
+    "LOCALSGD_JOB",
+    "LOCALSGD_NETWORK",
+    "LOCALSGD_PARENT",
+    "LOCALSGD_RANK",
+    "LOCALSGD_REPLAY_NOTES",
+    "LOCALSGD_REPLAY_SITE",
+    "LOCALSGD_RESPAWN",
+    "LOCALSGD_STARTER",
+    "LOCALSGD_TERMINAL",
+    "LOCALSGD_TORCHRUN",
+    "LOCALSGD_WRAP",
+}
 
 
 @pytest.fixture
@@ -105,12 +124,12 @@ def test_the_page_lists_everything_that_the_launcher_sets() -> None:
     assert set(re.findall(r"`([^`]+)`", marked)) == {*starred, links}
 
 
-def test_the_page_lists_every_variable_of_the_code_and_no_other() -> None:
+def test_the_page_lists_every_public_variable_of_the_code_and_no_other() -> None:
     sources = "".join(
         path.read_text() for path in [*ROOT.glob("comm/**/*.py"), *ROOT.glob("localsgd/**/*.py")]
     )
     variables = set(re.findall(r'"(LOCALSGD_\w+)"', sources))
-    assert variables == set(re.findall(r"LOCALSGD_\w+", SETTINGS))
+    assert variables == set(re.findall(r"LOCALSGD_\w+", SETTINGS)) | INTERNAL_VARIABLES
     for page in PAGES:
         assert set(re.findall(r"LOCALSGD_[A-Z_]*[A-Z]", page.read_text())) <= variables, page
 
