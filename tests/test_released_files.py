@@ -19,6 +19,7 @@ from released import (
     histories,
     measuring,
     pickles,
+    plain_trainings,
     programs,
     separate_disks,
     stages,
@@ -47,9 +48,18 @@ def test_a_state_dict_continues_as_it_did_in_its_release(release: str, name: str
     continue_state_dicts(release, name, STATES[release][name], trainings.begin)
 
 
-@pytest.mark.parametrize("release", releases_with("checkpoints"))
+@pytest.mark.parametrize("release", releases_with("checkpoints/numpy"))
 def test_a_checkpoint_continues_as_it_did_in_its_release(release: str, tmp_path: Path) -> None:
     continue_checkpoint(release, "numpy", STATES[release], trainings.begin, Checkpoints, tmp_path)
+
+
+@pytest.mark.parametrize("release", releases_with(plain_trainings.FILE))
+def test_plain_arrays_continue_as_they_did_in_their_release(release: str, tmp_path: Path) -> None:
+    states = stored.read(RELEASED / release / plain_trainings.FILE)
+    begin = plain_trainings.Worker
+    for name, samples in states.items():
+        continue_state_dicts(release, name, samples, begin)
+    continue_checkpoint(release, plain_trainings.KIND, states, begin, Checkpoints, tmp_path)
 
 
 @pytest.mark.parametrize("release", releases_with(separate_disks.FOLDER))

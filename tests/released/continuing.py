@@ -78,7 +78,7 @@ def continue_checkpoint(
     """Loads a checkpoint, continues all its trainings and compares their parameters.
 
     Args:
-        kind: "numpy" or "torch".
+        kind: "numpy", "plain" or "torch".
         copy: an empty folder; loading writes a lock file, and not into the sample.
     """
     shutil.copytree(RELEASED / release / "checkpoints" / kind, copy, dirs_exist_ok=True)

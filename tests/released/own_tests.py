@@ -16,24 +16,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE = "27732b0e"
+LAST_RELEASE = "84882043"
 
 # By the reason: parts of the ids of the last release's tests that may fail.
-EXCUSED = {
-    "it expects an error for input that is now accepted, or that error's former text": [
-        *(f"names_that_rank_elsewhere[given{number}-" for number in (0, 2, 9, 13)),
-        "test_one_average_of_invalid_arrays_is_an_error_on_all[3.0-",
-        "test_parameters_must_be_arenas",
-        "test_errors_name_what_is_missing",
-    ],
-    "an arena of one rank causes a warning instead of an error": [
-        "test_checkpoints_of_all_ranks_keep_the_models_apart_or_ask_for_the_group"
-    ],
-    "it ends before the first round, which now has the warning about the warm-up": [
-        "test_one_warning_gives_the_line_that_averages_gradients",
-        "test_an_averager_without_an_optimizer_warns_too",
-    ],
-}
+EXCUSED: dict[str, list[str]] = {}
 
 
 def unpack(commit: str, folder: Path) -> None:

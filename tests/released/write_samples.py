@@ -228,6 +228,7 @@ def write_all(folder: Path) -> None:
         extensions,
         measuring,
         pickles,
+        plain_trainings,
         separate_disks,
         shared_runs,
         stages,
@@ -250,6 +251,7 @@ def write_all(folder: Path) -> None:
     stages.write(folder)
     distributed.write(folder)
     pickles.write(folder)
+    plain_trainings.write(folder)
     shared_runs.write(folder)
     extensions.write(folder)
     write_runs(folder / "runs")

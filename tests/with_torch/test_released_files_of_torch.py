@@ -110,7 +110,7 @@ def test_asynchronous_training_that_4fa9198_saved_after_a_freeze_continues_as_af
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", releases_with("checkpoints"))
+@pytest.mark.parametrize("release", releases_with("checkpoints/torch"))
 def test_a_checkpoint_continues_as_it_did_in_its_release(release: str, tmp_path: Path) -> None:
     continue_checkpoint(release, "torch", STATES[release], TorchWorker, Checkpoints, tmp_path)
 
