@@ -25,7 +25,7 @@ from torch.profiler import record_function
 from localsgd import averagers as core
 from localsgd.arrays import Arena
 from localsgd.checks import caller_level, check_turns, checked_flag
-from localsgd.comm import NON_MEMBER, Communicator
+from localsgd.comm import NON_MEMBER, Communicator, MismatchError
 from localsgd.engine import Companion
 from localsgd.outer import OuterOptimizer, SlowMo
 from localsgd.schedules import Schedule
@@ -59,6 +59,11 @@ from localsgd.training import counter
 
 # Averagers whose rounds only replace the parameters by their mean.
 _MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
+_NOT_SAVED = (
+    "torch.distributed.checkpoint has not saved each rank's anchor and outer momentum, so these "
+    "restart. localsgd.torch.Checkpoints saves them"
+)
+_DOES_NOT_FIT = "the saved anchor and outer momentum do not fit this training, so these restart: {}"
 
 
 class _DefaultComm(counter[Communicator]):
@@ -71,6 +76,14 @@ class _DefaultComm(counter[Communicator]):
             forwarded: Communicator = training.__getattr__("comm")
             return forwarded
         return super().__get__(training, owner)
+
+
+class _CommOfMixin:
+    """Skips the ``comm`` of ``ModelAverager`` for that of a later base class."""
+
+    def __get__(self, averager: Any, owner: Any = None) -> Any:
+        later_bases: Any = super(ModelAverager, owner if averager is None else averager)
+        return later_bases.comm
 
 
 @of_torch.ModelAverager.register
@@ -92,6 +105,17 @@ class ModelAverager(ABC):
             process_group = as_torch_world(comm) or comm
         self.process_group = process_group
         self.step = 0
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Lets a mixin's ``comm`` win, wherever the mixin is among the base classes."""
+        super().__init_subclass__(**options)
+        first, *hidden = (vars(base)["comm"] for base in cls.__mro__ if "comm" in vars(base))
+        if not (isinstance(first, _DefaultComm) and hidden):
+            return
+        if not getattr(hidden[0], "__isabstractmethod__", False):
+            comm: Any = hidden[0] if inspect.isdatadescriptor(hidden[0]) else _CommOfMixin()
+            # type: mypy takes the descriptor for a method
+            cls.comm = comm  # type: ignore[method-assign]
 
     @_DefaultComm
     def comm(self) -> Communicator:
@@ -334,7 +358,9 @@ class CoreAverager(ModelAverager):
         If they have changed since the last step, for example because a layer was unfrozen, training
         continues with the new ones as described in ``localsgd.ModelAverager.continue_with``.
         """
-        self._agree_on_loaded_states()
+        self._begin_or_restart(self._begin_with_params, params)
+
+    def _begin_with_params(self, params: Params) -> None:
         # Placing parameters is collective, but workers may be lost or at other steps.
         self.averager.meet_for_change()
         self.place(params)
@@ -354,7 +380,9 @@ class CoreAverager(ModelAverager):
 
     def resume(self, params: Params) -> None:
         """As ``begin``, but leaves a change since a loaded state to the next step. Collective."""
-        self._agree_on_loaded_states()
+        self._begin_or_restart(self._resume_with_params, params)
+
+    def _resume_with_params(self, params: Params) -> None:
         if self._wanted is not None and self.averager.comm is not NON_MEMBER:
             self.averager.meet_for_change()
             self.place(params)
@@ -363,7 +391,19 @@ class CoreAverager(ModelAverager):
             if self._home.names != self._known.names:
                 self._home = self._known
                 return
-        self.begin(params)
+        self._begin_with_params(params)
+
+    def _begin_or_restart(self, begin: Callable[[Params], None], params: Params) -> None:
+        """Whether the arrays from ``torch.distributed.checkpoint`` fit may show only now."""
+        before = self._before_loading
+        have_loaded = self._agree_on_loaded_states()
+        try:
+            begin(params)
+        except ValueError as error:
+            if not have_loaded or isinstance(error, MismatchError):
+                raise
+            self._undo_loading(before, _DOES_NOT_FIT.format(error))
+            begin(params)
 
     @outside_modes()
     def _arrange(self, wanted: Arrangement, params: Params) -> None:
@@ -488,15 +528,30 @@ class CoreAverager(ModelAverager):
         Raises:
             TypeError, ValueError: if it does not fit; nothing has changed.
         """
-        of_engine = self.averager.engine.state
-        needs_own_state = of_engine.arrange_for is None
-        may_be_shared = needs_own_state and is_of_one_rank(state_dict)
-        is_foreign = may_be_shared and of_engine.of_another_rank(state_dict)
-        self._has_own_state = not is_foreign if may_be_shared else None
-        self._before_loading = self.averager.state_dict() if self._has_own_state else {}
-        if is_foreign or (needs_own_state and mixes_ranks(state_dict)):
+        self._has_own_state = None
+        self._before_loading = {}
+        needs_own_state = self.averager.engine.state.arrange_for is None
+        if needs_own_state and (is_of_one_rank(state_dict) or mixes_ranks(state_dict)):
+            self._load_distributed(state_dict)
+        else:
+            self._load_whole(state_dict)
+
+    def _load_distributed(self, state_dict: Mapping[str, Any]) -> None:
+        """Loads a state of ``torch.distributed.checkpoint``; only its step, if it does not fit."""
+        self._has_own_state = False
+        if self.averager.engine.state.of_another_rank(state_dict) or mixes_ranks(state_dict):
             self._load_step(state_dict["step"])
             return
+        before = self.averager.state_dict()
+        try:
+            self._load_whole(state_dict)
+        except (TypeError, ValueError) as error:
+            self._load_step(state_dict["step"], _DOES_NOT_FIT.format(error))
+            return
+        self._has_own_state = True
+        self._before_loading = before
+
+    def _load_whole(self, state_dict: Mapping[str, Any]) -> None:
         state = with_arrays(state_dict)
         saved = state.get("arrangement") if isinstance(state, Mapping) and self._optim else None
         try:
@@ -522,40 +577,42 @@ class CoreAverager(ModelAverager):
             self._wanted = arrangement
             raise
 
-    def _agree_on_loaded_states(self) -> None:
-        """If all ranks have loaded the state of one, that one keeps only its step, too.
-
-        Collective.
-        """
+    def _agree_on_loaded_states(self) -> bool:
+        """Whether torch has loaded each rank's own state; if not, all restart. Collective."""
         is_own = self._has_own_state
-        self._has_own_state = None
-        if is_own is None or self.comm is NON_MEMBER:
-            return
         before = self._before_loading
+        self._has_own_state = None
         self._before_loading = {}
+        averager = self.averager
+        engine = averager.engine
+        # A rank that has loaded nothing cannot know whether the others have.
+        may_lack_state = engine.state.arrange_for is None and engine.arrays.are_divided
+        if self.comm is NON_MEMBER or (is_own is None and (averager.begun or not may_lack_state)):
+            return False
+        have_own = self.comm.collect_ranks(bool(is_own), label="the loaded state")
+        if all(have_own) or not any(have_own):
+            return all(have_own)
         # The program may have set numbers since, such as the outer rate; only other ranks can tell.
-        numbers = None if is_own else self.averager.state_dict()["hyperparameters"]
-        of_ranks = self.comm.collect_ranks(numbers, label="the loaded state")
-        of_others = [numbers for numbers in of_ranks if numbers is not None]
-        if is_own and of_others:
-            self._undo_loading({**before, "hyperparameters": of_others[0]})
+        numbers = None if is_own else averager.state_dict()["hyperparameters"]
+        of_ranks = self.comm.collect_ranks(numbers, label="the outer optimizer's numbers")
+        if is_own:
+            self._undo_loading({**before, "hyperparameters": of_ranks[have_own.index(False)]})
+        elif is_own is None:
+            self.reset()
+        return False
 
-    def _undo_loading(self, before: Mapping[str, Any]) -> None:
+    def _undo_loading(self, before: Mapping[str, Any], warning: str = _NOT_SAVED) -> None:
         """Keeps the loaded step, and the samples that the program has recorded since."""
         step = self.step
         samples = self.averager.engine.counting.ledger.of_step
         self.reset()
         self.averager.load_state_dict(before)
-        self._load_step(step)
+        self._load_step(step, warning)
         if samples is not None:
             self.record_samples(samples)
 
-    def _load_step(self, step: int) -> None:
-        warnings.warn(
-            "torch.distributed.checkpoint has not saved each rank's anchor and outer momentum, so "
-            "these restart. localsgd.torch.Checkpoints saves them",
-            stacklevel=caller_level(),
-        )
+    def _load_step(self, step: int, warning: str = _NOT_SAVED) -> None:
+        warnings.warn(warning, stacklevel=caller_level())
         self.reset()
         self.step = step
         self.start_period()
@@ -586,7 +643,8 @@ class CoreAverager(ModelAverager):
 
     def _count_step(self, params: Params, along: Sequence[Companion], *, sits_out: bool) -> bool:
         """Lets the averager count a step, with the arenas of the parameters."""
-        self._agree_on_loaded_states()
+        if self._has_own_state is not None:
+            self._agree_on_loaded_states()
         averager, home = self.averager, self._home
         if averager.comm is NON_MEMBER:
             averager.step += 1

@@ -5,6 +5,7 @@ import threading
 import warnings
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import cached_property
 from tempfile import TemporaryDirectory
 
 import pytest
@@ -14,6 +15,7 @@ from torch import nn
 
 import localsgd.torch as lt
 from localsgd import every
+from localsgd.training.attributes import stored_comm
 from support.core_imports import require_only_the_core
 from support.pages import CORE_CLASSES, require_examples_hold
 from support.torch_ranks import run_ranks
@@ -93,6 +95,31 @@ def test_a_subclass_keeps_its_own_meaning_of_comm_and_process_group():
     assert Forwarding().comm == "inner comm"
     assert WithFields("given", 4).comm == "given"
     assert not hasattr(Idle(["several", "groups"]), "comm")
+
+
+@pytest.mark.parametrize(
+    "attribute", ["own", property(lambda _: "own"), cached_property(lambda _: "own")]
+)
+def test_the_comm_of_a_mixin_wins(attribute):
+    class Mixed(Idle, type("Mixin", (), {"comm": attribute})):
+        pass
+
+    class Derived(Mixed):
+        pass
+
+    assert Mixed().comm == Derived().comm == stored_comm(Derived()) == "own"
+
+
+def test_a_mixin_can_set_its_comm_later_or_by_a_property():
+    class Shared:
+        comm = None
+
+    class Checked:
+        comm = property(lambda self: self.given, lambda self, comm: setattr(self, "given", [comm]))
+
+    shared, checked = (type("Mixed", (Idle, mixin), {})() for mixin in (Shared, Checked))
+    Shared.comm = checked.comm = "own"
+    assert (shared.comm, checked.comm) == ("own", ["own"])
 
 
 def test_one_rank_saves_a_subclass_that_has_a_group_of_torch():

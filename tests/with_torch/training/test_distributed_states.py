@@ -1,14 +1,19 @@
 """``torch.distributed.checkpoint`` keeps outer momentum if each rank gets its own state back."""
 
 import inspect
+import os
 import tempfile
 import warnings
+from unittest.mock import patch
 
 import pytest
+import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
-from released.distributed import begin, train
+from localsgd import codecs
+from localsgd.torch import DiLoCo, SlowMo
+from released.distributed import STEPS, begin, train
 from support.torch_ranks import run_ranks
 
 
@@ -84,3 +89,43 @@ def test_the_rank_whose_state_all_have_loaded_keeps_its_samples_and_the_others_o
 
     for of_several_writers, of_one_writer in run_ranks(2, body):
         assert of_one_writer == of_several_writers
+
+
+def resume_with_other_state(rank, folder, way):
+    """The weights with the optimizer's checkpoint and with only its step, and the warnings."""
+    key = f"optimizer {rank}" if way.startswith("own key") else "optimizer"
+    saved = begin("DiLoCo")
+    train(**saved)
+    planner = dcp.DefaultSavePlanner(dedup_save_to_lowest_rank=True)
+    dcp.save({key: saved["optimizer"]}, checkpoint_id=folder, planner=planner)
+    weights = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for loads in (rank == 0 or "one rank" not in way, False):
+            resumed = begin("DiLoCo")
+            inner = torch.optim.SGD(resumed["model"].parameters(), 0.125)
+            if "compression" in way:
+                resumed["optimizer"] = DiLoCo(inner, 4, compress=codecs.Int8())
+            elif "SlowMo" in way:
+                resumed["optimizer"] = SlowMo(inner, 4)
+            dcp.load({key: resumed["optimizer"]} if loads else {}, checkpoint_id=folder)
+            if not loads:
+                resumed["optimizer"].load_state_dict({**inner.state_dict(), "step": STEPS})
+            train(**resumed)
+            weights.append(resumed["model"].weight.tolist())
+    return *weights, sum("these restart" in str(each.message) for each in caught)
+
+
+@pytest.mark.parametrize(
+    "way", ["compression", "own key, compression", "own key, SlowMo", "own key, one rank"]
+)
+def test_outer_state_restarts_if_it_does_not_fit_or_only_some_ranks_have_it(way):
+    @patch.dict(os.environ, LOCALSGD_HOSTS="1+1")
+    def body(rank):
+        with tempfile.TemporaryDirectory() as own:
+            folders = [own]
+            dist.broadcast_object_list(folders)
+            return resume_with_other_state(rank, *folders, way)
+
+    (resumed, restarted, warned), (of_second, *_) = run_ranks(2, body)
+    assert resumed == restarted == of_second and warned == 1
