@@ -105,6 +105,7 @@ test-versions: .venv/ready .venv-mpich/ready $(if $(VERSIONS),,test-released)
 # The main tests of the last release, or of RELEASE=commit, against today's source.
 test-released: $(TORCH)/torch .venv/ready .venv-mpich/ready
 	$(TORCH)/bin/python tests/released/own_tests.py $(RELEASE)
+	PYTHONPATH=tests .venv/bin/python -m released.random_calls $(RELEASE)
 
 check-gpu: $(TORCH)/torch ## Run the tests of devices on real GPUs
 	$(TORCH)/bin/python tests/check_gpu.py $(if $(DEVICE),--device $(DEVICE)) -- -m "not faults" $(ALSO)

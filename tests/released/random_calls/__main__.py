@@ -1,0 +1,97 @@
+"""Compares random sequences of the core's public calls on a release and on today's source."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from released.own_tests import LAST_RELEASE, ROOT
+
+# For each job: the options of its launcher, and its seeds.
+JOBS = {
+    "threads": (None, range(168)),
+    "mpi": (["-n", "2"], range(1000, 1080)),
+    "mpi-hosts": (["-n", "3", "--layout", "2+1"], range(2000, 2020)),
+}
+# By the reason: a regular expression for intended differences, as this script prints them.
+INTENDED: dict[str, str] = {}
+_SHOWN = 10
+
+Outcomes = list[dict[str, str]]
+
+
+def unpack(commit: str, folder: str) -> None:
+    archive = subprocess.check_output(["git", "archive", commit, "localsgd", "comm"], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+
+
+def record(source: Path, job: str, seeds: range) -> dict[int, list[Outcomes]]:
+    """For each seed, the outcomes on each rank with the package in ``source``."""
+    launch = JOBS[job][0]
+    command = [sys.executable, "-m", "released.random_calls.record"]
+    command += ["mpi" if launch else "threads", str(seeds.start), str(seeds.stop)]
+    if launch:
+        command = [sys.executable, "-m", "localsgd.cli", "run", *launch, "--", *command]
+    path = os.pathsep.join([str(source), str(ROOT / "tests")])
+    env = {**os.environ, "PYTHONPATH": path, "PYTHONHASHSEED": "0", "OMP_NUM_THREADS": "1"}
+    with tempfile.TemporaryDirectory() as folder:
+        ended = subprocess.run(
+            command, cwd=folder, env=env, capture_output=True, text=True, check=False
+        )
+        files = {seed: sorted(Path(folder).glob(f"{seed}-*.json")) for seed in seeds}
+        if ended.returncode:
+            seed = next((seed for seed in seeds if not files[seed]), None)
+            sys.exit(f"{ended.stderr[-4000:]}\n--job {job} --seed {seed} has failed in {source}")
+        return {seed: [json.loads(file.read_text()) for file in files[seed]] for seed in seeds}
+
+
+def differences(before: dict[str, str], now: dict[str, str]) -> Iterator[str]:
+    for key in before | now:
+        if before.get(key) != now.get(key):
+            line = f"{key}: was {before.get(key, 'absent')}, is {now.get(key, 'absent')}"
+            if not any(re.search(pattern, line) for pattern in INTENDED.values()):
+                yield line
+
+
+def first_difference(before: list[Outcomes], now: list[Outcomes]) -> str | None:
+    """Describes the first call of a sequence with another outcome on any rank."""
+    for index in range(min(map(len, before + now))):
+        for rank, (old, new) in enumerate(zip(before, now, strict=True)):
+            if lines := list(differences(old[index], new[index])):
+                recipe, *calls = (facts["/call"].strip("'") for facts in old[: index + 1])
+                return "\n  ".join([recipe, f"rank {rank} after {', '.join(calls)}", *lines[:4]])
+    return None
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("release", nargs="?", default=LAST_RELEASE, help="A commit.")
+    parser.add_argument("--job", choices=JOBS, help="Run only this job.")
+    parser.add_argument("--seed", type=int, help="Run this seed instead of the usual ones.")
+    parser.add_argument("--count", type=int, default=1, help="Run so many seeds from --seed on.")
+    args = parser.parse_args()
+    failed = False
+    with tempfile.TemporaryDirectory() as release, ThreadPoolExecutor() as pool:
+        unpack(args.release, release)
+        for job in [args.job] if args.job else JOBS:
+            seeds = JOBS[job][1] if args.seed is None else range(args.seed, args.seed + args.count)
+            before, now = pool.map(record, [Path(release), ROOT], [job] * 2, [seeds] * 2)
+            texts = {seed: first_difference(before[seed], now[seed]) for seed in seeds}
+            differing = [seed for seed in seeds if texts[seed]]
+            for seed in differing[:_SHOWN]:
+                print(f"--job {job} --seed {seed}: {texts[seed]}")
+            print(f"{job}: {len(differing)} of {len(seeds)} sequences differ", flush=True)
+            failed |= bool(differing)
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
