@@ -20,6 +20,10 @@ class MpiComm(Protocol):
 CommLike: TypeAlias = Communicator | MpiComm
 
 
+class MpiInThreadsError(ValueError):
+    """A worker that is a thread has used a communicator of mpi4py."""
+
+
 def is_mpi_comm(comm: object) -> bool:
     """Whether this is a communicator of mpi4py, including ``COMM_NULL``, which is false."""
     return isinstance(comm, getattr(sys.modules.get("mpi4py.MPI"), "Comm", ()))

@@ -14,6 +14,7 @@ from typing import Any
 
 from .bootstrap import connect
 from .contract import Communicator
+from .conversion import MpiInThreadsError
 from .cores import share_cores
 from .group import Group
 from .nonmember import NON_MEMBER
@@ -58,7 +59,7 @@ _KEY = MPI.Comm.Create_keyval(delete_fn=lambda comm, key, duplicate: duplicate.c
 def group_of(comm: Any) -> Communicator:
     """The group with the ranks of a communicator; the first call is collective among them."""
     if current_group() is not None:
-        raise ValueError(
+        raise MpiInThreadsError(
             "workers that are threads cannot use a communicator of mpi4py, which connects "
             "processes: pass the comm that your function got"
         )
@@ -99,7 +100,7 @@ def _connect(original: MPI.Intracomm) -> _Duplicate:
     others = [rank for rank in ranks if rank != original.Get_rank()]
     unknown = UnknownRanks(original.Get_rank(), "has not passed comm to localsgd", lambda _: None)
     comm, request = original.Idup()
-    Waiter(Patience.of(None, None), unknown).until(request.Test, lambda: others)
+    Waiter(Patience.of_job(), unknown).until(request.Test, lambda: others)
     comm.Set_errhandler(MPI.ERRORS_RETURN)
     transport = MpiTransport(comm, ranks, announced=[])
     shutdown = end_together(lambda: transport)

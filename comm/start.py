@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+from dataclasses import replace
 from typing import Literal
 
 from .bootstrap import connect, shown
@@ -80,9 +82,13 @@ def world(
         transport: Transport
         if launcher() == "MPI":
             take_rank()
+            patience = Patience.of(deadline_s, on_late)
+            # If the program has started MPI, the ranks wait for each other's preparations only now.
+            if "mpi4py.MPI" in sys.modules and not _WORLDS and patience.deadline_s is None:
+                patience = replace(patience, on_late="wait")
             from .transports.mpi import MpiTransport
 
-            transport = MpiTransport.world(Patience.of(deadline_s, on_late))
+            transport = MpiTransport.world(patience)
         else:
             transport = alone()
         if in_pool:

@@ -215,6 +215,10 @@ _OTHER_HOOKS = Feature(
     lost="a rank that fails under another sys.excepthook may leave the others waiting",
     needs={"threading": ["_register_atexit"]},
 )
+_RUNNER = Feature(
+    "MPI: ending the job under python -m mpi4py",
+    lost="a rank that raises SystemExit under python -m mpi4py may leave the others waiting",
+)
 
 
 def end_the_job_on_errors() -> None:
@@ -223,6 +227,7 @@ def end_the_job_on_errors() -> None:
     if is_alone or sys.excepthook is _report_and_abort:
         return
     _EXITS.use()
+    _RUNNER.use()
     Ending.process, Ending.hook = os.getpid(), sys.excepthook
     sys.excepthook = _report_and_abort
     if _OTHER_HOOKS.use():
@@ -240,6 +245,13 @@ def _note_exit(original: Function, /, *args: Any, **kwargs: Any) -> None:
     except SystemExit as leaving:
         vars(leaving)["_localsgd"] = _Status(leaving.code)
         raise
+
+
+@_RUNNER.patch("mpi4py.MPI", "_set_abort_status")
+def _note_abort(original: Function, status: int) -> None:
+    """mpi4py aborts only after all exit functions, so ours must not wait for the other ranks."""
+    original(status)
+    Ending.code = status
 
 
 class _Status:

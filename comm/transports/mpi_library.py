@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 from ..waiting import Background, Patience
 from .settings import set_defaults, spread_messages
@@ -26,6 +26,16 @@ _START_S = 120
 _connections = 1 if FAULT_TOLERANT else spread_messages()
 
 _is_later = RESPAWN and not os.environ.get("PMIX_NAMESPACE", "@1").endswith("@1")
+
+with suppress(ImportError):
+    import mpi4py
+
+    if mpi4py.__version__.startswith(("1.", "2.", "3.")):
+        raise RuntimeError(
+            f"localsgd needs mpi4py 4.1 or later, got {mpi4py.__version__} from "
+            f"{os.path.dirname(mpi4py.__file__)}: run pip install --upgrade mpi4py, and unload a "
+            "cluster's module that puts the old one on PYTHONPATH"
+        )
 
 try:
     if FAULT_TOLERANT:

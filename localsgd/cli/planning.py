@@ -14,6 +14,7 @@ from rich.table import Table
 
 from localsgd.cli.messages import Misused
 from localsgd.comm import Communicator, tcp_advice, world
+from localsgd.comm.conversion import MpiInThreadsError
 from localsgd.comm.units import rate_in_words, seconds_in_words, size_in_words
 from localsgd.simulate import (
     Cluster,
@@ -299,6 +300,12 @@ def function_of(script: Path, arguments: Sequence[str]) -> Callable[[Communicato
         except SystemExit as end:
             if end.code not in (None, 0):
                 raise
+        except MpiInThreadsError:
+            raise ValueError(
+                f"{script} uses the ranks of mpi4py, but simulated workers are threads of one "
+                "process: use localsgd.world() instead of MPI.COMM_WORLD, which has rank and size "
+                "too, and also works under mpirun"
+            ) from None
         except Lost as error:
             raise ValueError(
                 f"{script} must have a localsgd.Survival to continue without lost workers; rank "

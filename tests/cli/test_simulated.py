@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from localsgd.cli.commands import localsgd as command
+from support.watchdog import run_program
 
 SCRIPT = """
 import sys
@@ -81,3 +82,23 @@ def test_what_the_script_raises_is_said_with_its_rank(script: str) -> None:
     )
     assert str(ended.exception).endswith("train.py failed on rank 0")
     assert isinstance(ended.exception.__cause__, ValueError)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("line", "is_refused"),
+    [
+        ("MPI.COMM_WORLD.rank", True),
+        ("MPI.COMM_WORLD.Get_rank()", True),
+        ("localsgd.PeriodicModelAverager(4, comm=MPI.COMM_WORLD)", True),
+        ("MPI.Wtime(), MPI.COMM_WORLD.Get_size()", False),
+    ],
+)
+def test_the_ranks_of_mpi4py_get_one_message(script: str, line: str, is_refused: bool) -> None:
+    program = f"import localsgd\nfrom mpi4py import MPI\n{line}\nlocalsgd.world().barrier()"
+    Path(script).write_text(program)
+    words = ["simulate", "--workers", "2", *NETWORK, script]
+    ended = run_program([sys.executable, "-m", "localsgd.cli", *words])
+    assert ended.returncode == is_refused, ended.stderr
+    messages = ended.stderr.splitlines()
+    assert ["use localsgd.world()" in text for text in messages] == [True] * is_refused

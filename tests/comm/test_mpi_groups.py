@@ -12,10 +12,10 @@ from support.watchdog import JOB_S, run_program
 LIBRARIES = ["openmpi", "mpich"]
 
 
-def mpirun(tmp_path, library, ranks, program, timeout_s=JOB_S, **variables):
+def mpirun(tmp_path, library, ranks, program, timeout_s=JOB_S, runner=(), **variables):
     python = Path(interpreter(library))
     (tmp_path / "job.py").write_text(program)
-    command = [python.with_name("mpiexec"), "-n", ranks, python, "job.py"]
+    command = [python.with_name("mpiexec"), "-n", ranks, python, *runner, "job.py"]
     return run_program(
         command, cwd=tmp_path, timeout=timeout_s, env=os.environ | AS_ROOT | PLACEMENT | variables
     )
@@ -92,3 +92,52 @@ assert open("/proc/self/maps").read().count("memfd:") < 1000
 def test_3000_communicators_leave_nothing_behind(tmp_path, library, hosts):
     ended = mpirun(tmp_path, library, 2, SHORT_LIVED, timeout_s=900, LOCALSGD_HOSTS=hosts)
     assert ended.returncode == 0, ended.stderr
+
+
+SLOW_START = """
+import time
+from mpi4py import MPI
+from localsgd import PeriodicModelAverager
+from localsgd.comm.waiting import patience
+
+patience.DEADLINE_S = 3.0
+for comm in (MPI.COMM_WORLD.Dup(), MPI.COMM_WORLD):
+    comm.Barrier()
+    if comm.rank == 0:
+        time.sleep(6)
+    PeriodicModelAverager(4, comm=comm)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_the_start_has_a_deadline_only_if_the_user_sets_one(tmp_path, library):
+    ended = mpirun(tmp_path, library, 2, SLOW_START, LOCALSGD_DEADLINE_S="")
+    assert ended.returncode == 0, ended.stderr
+    ended = mpirun(tmp_path, library, 2, SLOW_START, LOCALSGD_DEADLINE_S="1")
+    assert ended.returncode != 0 and "deadline 1 s" in ended.stderr
+
+
+EXITING = """
+from mpi4py import MPI
+from localsgd import PeriodicModelAverager
+
+PeriodicModelAverager(4, comm=MPI.{comm})
+if MPI.COMM_WORLD.rank == 1:
+    raise SystemExit(3)
+MPI.COMM_WORLD.Barrier()
+"""
+
+
+@pytest.mark.faults
+@pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.parametrize("comm", ["COMM_WORLD", "COMM_WORLD.Dup()"])
+def test_the_runner_of_mpi4py_aborts_the_job_after_an_exit_code(tmp_path, library, comm):
+    ended = mpirun(tmp_path, library, 2, EXITING.format(comm=comm), runner=("-m", "mpi4py"))
+    assert ended.returncode == 3, ended.stderr
+
+
+def test_an_old_mpi4py_is_refused_with_the_remedy(tmp_path):
+    (tmp_path / "mpi4py.py").write_text("__version__ = '3.1.4'")
+    ended = mpirun(tmp_path, "openmpi", 1, "import localsgd; localsgd.world()")
+    assert "got 3.1.4" in ended.stderr and "pip install --upgrade mpi4py" in ended.stderr
