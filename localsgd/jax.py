@@ -12,8 +12,9 @@ Source: optax.GradientTransformation; a step is ``update``, then ``apply_updates
 
 ``model.params`` is a copy of the parameters, which must be floats of one dtype. ``Checkpoints``
 saves them as ``model.arenas[0]``, and the state of optax with the training. Random keys in that
-state, such as that of ``optax.add_noise``, differ between workers. In local steps, ``AutoSGD``
-scales the updates of optax instead of its learning rate.
+state, such as that of ``optax.add_noise``, differ between workers, except in steps in which they
+average their gradients. In local steps, ``AutoSGD`` scales the updates of optax instead of its
+learning rate.
 
 Transformations that need the loss, such as ``optax.lbfgs()``, are not supported. ``rate=``,
 ``state=`` and ``Guard("leave out")`` are refused. With one worker per core, set
@@ -22,7 +23,8 @@ Transformations that need the loss, such as ``optax.lbfgs()``, are not supported
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import jax
@@ -34,6 +36,26 @@ from localsgd.arrays import Arena
 from localsgd.checks import workers_of
 from localsgd.comm import Communicator
 from localsgd.comm.conversion import CommLike
+
+
+@dataclass
+class _Keys:
+    """The random keys of a transformation, which must be equal where gradients are.
+
+    Attributes:
+        own: those in the state of this rank.
+        shared: the rank of a group's first worker and the bits of its keys, for the next step only.
+    """
+
+    rank: int
+    own: Sequence[Any] = ()
+    shared: Any = None
+
+    def share(self, group: Communicator) -> None:
+        """Collective if there are keys."""
+        if self.own:
+            bits = [jax.random.key_data(key).tolist() for key in self.own]
+            self.shared = group.collect([self.rank, bits], label="random keys")[0]
 
 
 class Optax:
@@ -48,6 +70,8 @@ class Optax:
         param_groups: one group with the names of all parameters.
         update_scale: multiplies the transformation's updates; ``AutoSGD`` changes it in a step.
     """
+
+    _state: Any
 
     def __init__(
         self,
@@ -84,9 +108,12 @@ class Optax:
                 "eqx.partition(model, eqx.is_inexact_array) or nnx.split"
             )
         self.arenas = (Arena(arrays, comm),)
+        self._keys = _Keys(self.arenas[0].comm.rank)
+        # ``GradientStage`` calls it with the workers whose gradients it has averaged.
+        vars(self.arenas[0])["share_keys"] = self._keys.share
         self.param_groups: list[dict[str, Any]] = [{"params": list(arrays)}]
         self.update_scale = 1.0
-        self._state = self._own_keys(transformation.init(self.params), 0)
+        self._set_state(transformation.init(self.params), 0)
 
         def take(
             flat: jax.Array, gradient: jax.Array, state: Any, scale: float
@@ -149,9 +176,17 @@ class Optax:
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Takes one step with the arena's gradient, and sets the gradient to zero."""
         loss, arena = None if closure is None else closure(), self.arenas[0]
+        state = self._state
+        rank = None
+        if self._keys.shared is not None:
+            rank, bits = self._keys.shared
+            remaining = iter(bits)
+            state = _with_keys(lambda key: _like(key, np.array(next(remaining), np.uint32)), state)
         moved, self._state = self._take(
-            _seen(arena.flat), _seen(arena.grad.flat), self._state, self.update_scale
+            _seen(arena.flat), _seen(arena.grad.flat), state, self.update_scale
         )
+        if self._keys.own:
+            self._set_state(self._state, rank)
         # Wait until JAX has read the memory that is overwritten now.
         arena.flat[...] = np.asarray(moved)
         self.zero_grad()
@@ -180,20 +215,25 @@ class Optax:
             ValueError: if it does not fit; the state does not change then.
         """
         state = _restored("the state of optax", self._state, state_dict["state"].get("optax", {}))
-        self._state = self._own_keys(state, state_dict.get("rank"))
+        self._set_state(state, state_dict.get("rank"))
+
+    def _set_state(self, state: Any, rank: int | None) -> None:
+        """Takes a state whose random keys are those of this rank, or of another one."""
+        self._state = self._own_keys(state, rank)
+        leaves = tree_leaves(self._state, is_leaf=_is_noise_state)
+        self._keys.own = [
+            leaf if _is_key(leaf) else leaf.rng_key
+            for leaf in leaves
+            if _is_key(leaf) or _is_noise_state(leaf)
+        ]
+        self._keys.shared = None
 
     def _own_keys(self, state: Any, rank: int | None) -> Any:
         """The state for this rank; random keys of another rank's state are replaced by new ones."""
         own = self.arenas[0].comm.rank
         if rank in (None, own):
             return state
-
-        def for_this_rank(leaf: Any) -> Any:
-            if _is_noise_state(leaf):
-                return leaf._replace(rng_key=jax.random.fold_in(leaf.rng_key, own))
-            return jax.random.fold_in(leaf, own) if _is_key(leaf) else leaf
-
-        return jax.tree_util.tree_map(for_this_rank, state, is_leaf=_is_noise_state)
+        return _with_keys(lambda key: jax.random.fold_in(key, own), state)
 
     def _cut(self, flat: jax.Array) -> Any:
         layout = self.arenas[0].layout
@@ -225,7 +265,7 @@ class TrainStep(Optax):
                 returns the new state, or a tuple that has it.
         """
         super().__init__(state.params, state.tx, comm=comm)
-        self._state = self._own_keys(state.opt_state, 0)
+        self._set_state(state.opt_state, 0)
         self._train_step, self._transformation = train_step, state.tx
         # The other fields, such as batch statistics, and random keys that differ between workers.
         self._rest = self._own_keys(state.replace(params=None, opt_state=None, tx=_RECORD), 0)
@@ -326,6 +366,17 @@ def _like(leaf: Any, values: np.ndarray[Any, Any]) -> jax.Array:
     if _is_key(leaf):
         return jax.random.wrap_key_data(array, impl=jax.random.key_impl(leaf))
     return array
+
+
+def _with_keys(change: Callable[[Any], Any], state: Any) -> Any:
+    """The state after a change to each of its random keys."""
+
+    def changed(leaf: Any) -> Any:
+        if _is_noise_state(leaf):
+            return leaf._replace(rng_key=change(leaf.rng_key))
+        return change(leaf) if _is_key(leaf) else leaf
+
+    return jax.tree_util.tree_map(changed, state, is_leaf=_is_noise_state)
 
 
 def _is_key(leaf: Any) -> bool:

@@ -170,6 +170,10 @@ class GradientStage:
             try:
                 with measured(averager, group, group.traffic), group.as_one():
                     _average(group, arenas, codec, 0.0 if skip else weight, label)
+                    for arena in arenas:
+                        # In JAX, workers with the same gradient also need the same random keys.
+                        if hasattr(arena, "share_keys"):
+                            arena.share_keys(group)
             except NoWeight:
                 if group is self.comm:
                     averager.forget_samples()

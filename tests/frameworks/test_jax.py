@@ -15,7 +15,16 @@ import numpy as np
 import optax
 import pytest
 
-from localsgd import AutoSGD, Communicator, DiLoCo, LocalSGD, MismatchError, lr, run_threads
+from localsgd import (
+    AutoSGD,
+    Communicator,
+    DiLoCo,
+    GradientStage,
+    LocalSGD,
+    MismatchError,
+    lr,
+    run_threads,
+)
 from localsgd.jax import Optax, _seen
 from support.pages import released_examples
 from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
@@ -321,6 +330,29 @@ def test_each_worker_draws_noise_of_its_own() -> None:
     assert len({moved for moved, _ in (*first, *second)}) == 6
     (alone,) = run_threads(1, work, [])
     assert alone[0] == first[0][0]
+
+
+def test_workers_that_average_their_gradients_draw_the_same_noise() -> None:
+    """All gradients are zero, so only noise moves the weights."""
+    noisy = optax.chain(optax.add_noise(0.1, 0.1, 0), optax.sgd(0.1))
+
+    def work(comm: Communicator, make: Any) -> list[bytes]:
+        model = Optax(start(), noisy, loss, comm)
+        training = make(model)
+        path = []
+        for _ in range(3):
+            training.step()
+            path.append(model.arenas[0].flat.tobytes())
+        return path
+
+    def with_warmup(model: Optax) -> LocalSGD:
+        return LocalSGD(model, 8, warmup_steps=2, gradients=GradientStage("host"))
+
+    (alone,) = run_threads(1, work, lambda model: model)
+    assert run_threads(2, work, partial(AutoSGD, settings={})) == [alone, alone]
+    first, second, third = run_threads(3, work, with_warmup, hosts="1+2")
+    assert first == alone and second == third
+    assert second[:2] == alone[:2] and second[2] != alone[2]
 
 
 def test_gradients_in_4_bits_have_the_formula() -> None:
