@@ -118,10 +118,17 @@ class FrontDoor(PostLocalSGDOptimizer):
         """
         if "schedule" in vars(self):
             return vars(self)["schedule"]
+        # A mixin may come after this class.
+        if hasattr(super(), "schedule"):
+            return super().schedule  # type: ignore[misc]
         return self._sync.core_for("schedule").schedule
 
     @schedule.setter
     def schedule(self, schedule: Any) -> None:
+        inherited: Any = getattr(super(FrontDoor, type(self)), "schedule", None)
+        if hasattr(inherited, "__set__"):
+            inherited.__set__(self, schedule)
+            return
         if isinstance(schedule, Schedule) and type(self).__module__.startswith("localsgd."):
             try:
                 self._sync.core_for("schedule").schedule = schedule
