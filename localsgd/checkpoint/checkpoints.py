@@ -19,15 +19,23 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.arrays.groups import groups_in, require_all_workers
+from localsgd.arrays.groups import groups_in, is_local, require_all_workers
 from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.checkpoint.disks import disks_of, why_unwritable
 from localsgd.checkpoint.files import Manifest, as_json, in_words
 from localsgd.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
-from localsgd.checkpoint.in_place import FilledArrays
+from localsgd.checkpoint.loaded import LoadedDicts
 from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
-from localsgd.checkpoint.savable import Part, loading_steps, part_of
+from localsgd.checkpoint.replaced import ReplacedArrays
+from localsgd.checkpoint.savable import (
+    Part,
+    has_unaveraged_floats,
+    loading_steps,
+    part_of,
+    replacing,
+)
+from localsgd.checkpoint.trees import nodes
 from localsgd.checks import agreed, as_plain, caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
@@ -148,8 +156,9 @@ class Checkpoints:
         self._keep, self._is_claimed = int(keep), self._comm.joining
         # The step that this training has last saved or loaded.
         self._reached: int | None = None
-        mixed = {name: part.values for name, part in self._parts.items() if part.is_mixed}
-        self._filled = FilledArrays(mixed if self._comm.rank == 0 else {})
+        self._has_split_arenas = _has_split_arenas(parts, self._comm)
+        self._loaded = LoadedDicts(self._parts, warns=self._comm.rank == 0)
+        self._replaced = ReplacedArrays(parts if self._comm.rank == 0 else {})
         self._has_joined = self._comm.joining
         self._is_free = self._prepare_folder()
         # No error yet, since the program may only load.
@@ -171,7 +180,13 @@ class Checkpoints:
         parts = ", ".join(self._parts)
         return f"{type(self).__name__}({str(self._folder.path)!r}: {parts}; when={self.when!r})"
 
-    def load(self, step: int | None = None, *, parts: Collection[str] | None = None) -> int | None:
+    def load(
+        self,
+        step: int | None = None,
+        *,
+        parts: Collection[str] | None = None,
+        in_place: bool = True,
+    ) -> int | None:
         """Loads the newest complete checkpoint, or that of a given step. Collective.
 
             saves.load(parts=["params"])  # everything else is left unchanged
@@ -187,6 +202,9 @@ class Checkpoints:
             step: the step of the checkpoint; None for the newest.
             parts: the names of the parts to load. None: all, which must be the parts that were
                 saved.
+            in_place: whether a nested dict, or one with other values than arrays, keeps its arrays
+                and lists and gets the saved values in them. False gives it new objects. Arenas and
+                flat dicts of arrays are always loaded in place.
 
         Returns:
             The step after which the checkpoint was saved. None if there is none, or if this worker
@@ -202,7 +220,14 @@ class Checkpoints:
         if self._comm.joining:
             return None if self._saver is None else self._saver.averager.step
         self.wait()
+        loaded_step = self._load(step, parts, in_place=in_place)
+        self._loaded.record()
+        self._replaced.restart()
+        return loaded_step
 
+    def _load(
+        self, step: int | None, parts: Collection[str] | None, *, in_place: bool
+    ) -> int | None:
         def prepare() -> tuple[int | None, list[str]]:
             names = list(self._parts if parts is None else parts)
             if isinstance(parts, str) or not set(names) <= set(self._parts):
@@ -221,14 +246,17 @@ class Checkpoints:
                     f"parts must be {list(saved)}, got {names}; load(parts={both}) loads the "
                     "common ones"
                 )
-            if found.saved is not None and not found.saved.same_size:
-                # All ranks would get the mean of all saved ones.
+            takes_mean = found.saved is not None and not found.saved.same_size
+            if takes_mean:
                 require_all_workers(self._groups, self._comm, "Checkpoints")
-            self._filled.watch(partial(self._take_over, found, names), names)
+            with self._loaded.loading(names):
+                self._take_over(found, names, in_place=in_place)
             self._reached = found.manifest.step
-            self._folder.continue_from(found.manifest, is_whole=len(both) == len(saved))
+            # The mean of what may be several models begins a new run, so ``keep`` spares them.
+            if not (takes_mean and self._has_split_arenas):
+                self._folder.continue_from(found.manifest, is_whole=len(both) == len(saved))
         if self._comm.rank == 0:
-            for text in self._warnings(found):
+            for text in self._warnings(found, names):
                 warnings.warn(text, stacklevel=caller_level())
         if found is None:
             return None
@@ -301,13 +329,14 @@ class Checkpoints:
         """
         self._claim()
         self.wait()
-        self._filled.warn_if_replaced()
+        self._loaded.before_save()
         if self._members != tuple(self._comm.started_as):
             self.regroup()
 
         def prepare() -> tuple[int, Any, Arrays]:
             own = checked_count("step", step, at_least=0)
             current = {name: part.state() for name, part in self._parts.items()}
+            self._replaced.check(current)
             value, arrays = flattened({**current, **(states or {})})
             return own, value, self._copied(arrays)
 
@@ -377,6 +406,7 @@ class Checkpoints:
                     self._notice.forget()
             self.wait()
         finally:
+            self._replaced.stop()
             self._folder.release()
             self._writers.close()
 
@@ -447,10 +477,12 @@ class Checkpoints:
             self._room[name] = own
         return dict(self._room)
 
-    def _take_over(self, found: Found, names: Sequence[str]) -> None:
+    def _take_over(self, found: Found, names: Sequence[str], *, in_place: bool) -> None:
         """Loads these parts, or none of them if one fails on any rank."""
         saved, states, before = found.saved, dict(found.states), list[tuple[Part, Any]]()
         parts = {name: part for name, part in self._parts.items() if name in names}
+        if not in_place:
+            parts = {name: replacing(part) for name, part in parts.items()}
         for name, part in parts.items():
             if saved is not None and part.resized is not None:
                 make = partial(part.resized, saved.at(name))
@@ -458,7 +490,7 @@ class Checkpoints:
                     states[name] = agreed(saved.comm, f"the saved {name}", make, lambda _: [])
             if found.lost and self._asynchronous is not None:
                 states[name] = self._asynchronous.without_fragments(name, states[name])
-        steps = loading_steps(self._parts, {name: states[name] for name in parts})
+        steps = loading_steps(self._parts | parts, {name: states[name] for name in parts})
         try:
             for name, load, previous in steps:
                 before.append((parts[name], previous))
@@ -468,13 +500,13 @@ class Checkpoints:
                 part.load(previous)
             raise
 
-    def _warnings(self, found: Found | None) -> Iterator[str]:
+    def _warnings(self, found: Found | None, names: Sequence[str]) -> Iterator[str]:
         """What to say of misnamed and damaged checkpoints, other settings, and other ranks."""
         if found is None:
-            if names := self._folder.misnamed():
+            if misnamed := self._folder.misnamed():
                 yield (
                     f"nothing is loaded: no checkpoint in {self._folder.path} has a name such as "
-                    f"step-000000120, but these look like checkpoints: {', '.join(names)}"
+                    f"step-000000120, but these look like checkpoints: {', '.join(misnamed)}"
                 )
             return
         manifest = found.manifest
@@ -503,8 +535,18 @@ class Checkpoints:
             yield (
                 f"the checkpoint was saved by {len(manifest.files)} ranks on hosts "
                 f"{manifest.hosts}; {self._comm.size} continue with it on hosts "
-                f"{self._comm.topology}"
+                f"{self._comm.topology}{'' if found.saved.same_size else self._unaveraged(names)}"
             )
+
+    def _unaveraged(self, names: Sequence[str]) -> str:
+        """A sentence on the first of these parts that may be a model, but did not get the mean."""
+        for name in names:
+            if has_unaveraged_floats(self._parts[name]):
+                return (
+                    f". Each gets {name!r} from one saved rank, since only dicts that have nothing "
+                    "but arrays are averaged"
+                )
+        return ""
 
 
 def _workers_in(values: Iterable[object]) -> Workers | None:
@@ -515,6 +557,15 @@ def _workers_in(values: Iterable[object]) -> Workers | None:
         if isinstance(comm, Workers):
             return comm
     return None
+
+
+def _has_split_arenas(parts: Mapping[str, object], comm: Communicator) -> bool:
+    """Whether an arena belongs to a group from ``split``, so ranks may train different models."""
+    if any(len(group.started_as) < len(comm.started_as) for group in groups_in(parts)):
+        return True
+    # In a job of one rank or host, such a group has all ranks.
+    groups = (node.comm for node in nodes(parts) if isinstance(node, Arena))
+    return any(group is not comm and is_local(group) for group in groups)
 
 
 def _tell(failures: Sequence[str]) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import gc
 import sys
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from localsgd.arrays import Arena
 from localsgd.checkpoint.lineage import History
@@ -41,9 +42,19 @@ def _forget_with(owner: object, key: frozenset[int]) -> None:
     try:
         weakref.finalize(owner, _HISTORIES.pop, key, None)
     except TypeError:
-        _PINNED[id(owner)] = [owner]
+        # This pins it, and ``_release_unused`` removes the key.
+        weak_reference(owner)
+
+
+def weak_reference(owner: object) -> Callable[[], Any]:
+    """As ``weakref.ref``, but also for a dict, which then lives until a garbage collection."""
+    try:
+        return weakref.ref(owner)
+    except TypeError:
+        holder = _PINNED.setdefault(id(owner), [owner])
         if _release_unused not in gc.callbacks:
             gc.callbacks.append(_release_unused)
+        return lambda: holder[0]
 
 
 def _release_unused(phase: str, info: object) -> None:
@@ -55,6 +66,7 @@ def _release_unused(phase: str, info: object) -> None:
                 if address in key:
                     _HISTORIES.pop(key, None)
             del _PINNED[address]
+            holder[0] = None
 
 
 def _identifying(parts: Iterable[object]) -> list[object]:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import sys
-import warnings
 from bisect import bisect_left, insort
-from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
-from typing import Any, NamedTuple
-from weakref import ref
+from collections.abc import Iterator, Mapping, MutableMapping
+from typing import Any
 
 import numpy as np
 
 from localsgd.arrays.layout import byte_range
-from localsgd.checks import caller_level
+from localsgd.checkpoint.trees import array_pairs, checksum, nodes
 from localsgd.comm.contract import Array
 
 
@@ -28,12 +25,8 @@ class InPlaceLoader:
 
     def protect(self, state: object, *, among: object) -> None:
         """Never fills those arrays and lists of ``among`` that are part of another state."""
-        foreign = _Objects()
-        for node in _nodes(state):
-            foreign.add(node)
-        for node in _nodes(among):
-            if node in foreign:
-                self._claimed.add(node)
+        for node in shared(state, among=among):
+            self._claimed.add(node)
 
     def protect_changed(self, current: object, expected: object) -> None:
         """Never fills those arrays of ``current`` whose values are not the expected ones."""
@@ -94,74 +87,25 @@ def replace_changed(current: MutableMapping[Any, Any], saved: object) -> None:
         loader.load(current, saved)
 
 
-class _Filled(NamedTuple):
-    array: ref[Array]
-    checksum: int
-    references: int
+def replace_all(current: MutableMapping[Any, Any], saved: object) -> None:
+    """Gives a dict the saved keys and objects, and leaves its former objects unchanged."""
+    current.clear()
+    InPlaceLoader().load(current, saved)
 
 
-class FilledArrays:
-    """Warns if the program seems to keep an array for values that a load overwrites."""
-
-    def __init__(self, dicts: Mapping[str, object]) -> None:
-        self._dicts = dicts
-        self._filled: dict[str, list[_Filled]] = {}
-
-    def watch(self, load: Callable[[], None], names: Collection[str]) -> None:
-        """Runs a load of these parts; warns if the program keeps results of the last one."""
-        before = {name: self._arrays_in(name) for name in names if name in self._dicts}
-        for name in before:
-            filled = self._filled.pop(name, [])
-            kept = [entry for entry in filled if sys.getrefcount(entry.array()) > entry.references]
-            self._warn_if_unchanged(name, kept)
-        load()
-        for name, arrays in before.items():
-            self._filled[name] = [
-                _Filled(array, _checksum(array()), sys.getrefcount(array()))
-                for key, array in self._arrays_in(name).items()
-                if arrays.get(key) is array
-            ]
-
-    def warn_if_replaced(self) -> None:
-        """Warns if the program keeps a filled array, but has put another one into the dict."""
-        while self._filled:
-            name, filled = self._filled.popitem()
-            current = self._arrays_in(name)
-            replaced = [entry for entry in filled if id(entry.array()) not in current]
-            self._warn_if_unchanged(name, replaced)
-
-    def _arrays_in(self, name: str) -> dict[int, ref[Array]]:
-        nodes = _nodes(self._dicts[name])
-        return {id(node): ref(node) for node in nodes if isinstance(node, np.ndarray)}
-
-    def _warn_if_unchanged(self, name: str, filled: list[_Filled]) -> None:
-        for entry in filled:
-            array = entry.array()
-            if array is not None and _checksum(array) == entry.checksum:
-                warnings.warn(
-                    f"load() overwrites the arrays of {name!r} in place, and the program keeps "
-                    f"another reference to one of shape {array.shape}: if you need its earlier "
-                    "values, keep a copy instead",
-                    stacklevel=caller_level(),
-                )
-                return
+def shared(state: object, *, among: object) -> list[object]:
+    """Those arrays, lists and dicts of ``among`` that are part of another state."""
+    foreign = _Objects()
+    for node in nodes(state):
+        foreign.add(node)
+    return [node for node in nodes(among) if node in foreign]
 
 
-def _checksum(array: Any) -> int:
-    return hash(array.tobytes())
-
-
-def _changed(current: Any, expected: Any) -> Iterator[Array]:
+def _changed(current: object, expected: object) -> Iterator[Array]:
     """The arrays of a tree that differ from those at the same place in another one."""
-    if isinstance(current, np.ndarray) and isinstance(expected, np.ndarray):
-        if np.asarray(current, expected.dtype).tobytes() != expected.tobytes():
-            yield current
-    elif isinstance(current, Mapping) and isinstance(expected, Mapping):
-        for key, entry in current.items():
-            yield from _changed(entry, expected.get(key))
-    elif isinstance(current, list | tuple) and isinstance(expected, list | tuple):
-        for pair in zip(current, expected, strict=False):
-            yield from _changed(*pair)
+    for array, other in array_pairs(current, expected):
+        if array is not other and checksum(array) != checksum(other):
+            yield array
 
 
 class _Objects:
@@ -199,10 +143,19 @@ def _start(entry: tuple[range, Array]) -> int:
 
 
 def _fits(current: object, saved: Array) -> bool:
-    if not isinstance(current, np.ndarray) or not current.flags.writeable:
+    if not isinstance(current, np.ndarray) or not current.flags.writeable or _is_in_file(current):
         return False
     # Files have no byte order.
     return (current.shape, current.dtype.newbyteorder("=")) == (saved.shape, saved.dtype)
+
+
+def _is_in_file(array: Array) -> bool:
+    """Whether it is a slice of a mapped file, which may be a data set."""
+    whole = array
+    while isinstance(whole.base, np.ndarray):
+        whole = whole.base
+    # A copy of a mapped array has the same class, but no base.
+    return isinstance(whole, np.memmap) and whole.base is not None and array.nbytes < whole.nbytes
 
 
 def _holds_state(value: object) -> bool:
@@ -212,12 +165,5 @@ def _holds_state(value: object) -> bool:
     """
     if not isinstance(value, Mapping):
         return False
-    has_arrays = any(isinstance(node, np.ndarray) for node in _nodes(value))
+    has_arrays = any(isinstance(node, np.ndarray) for node in nodes(value))
     return has_arrays or all(isinstance(entry, list) for entry in value.values())
-
-
-def _nodes(tree: object) -> Iterator[object]:
-    yield tree
-    if isinstance(tree, Mapping | list | tuple):
-        for child in tree.values() if isinstance(tree, Mapping) else tree:
-            yield from _nodes(child)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from types import MappingProxyType
@@ -15,7 +16,9 @@ import numpy as np
 from numpy.random import MT19937, Generator, RandomState
 
 from localsgd.arrays import Arena
-from localsgd.checkpoint.in_place import InPlaceLoader, replace_changed
+from localsgd.checkpoint.in_place import InPlaceLoader, replace_all, replace_changed
+from localsgd.checkpoint.trees import array_pairs, arrays_in, checksum, children, nodes
+from localsgd.comm.contract import Array
 from localsgd.comm.dtypes import FLOATS
 from localsgd.resizing import Resizing, SavedStates
 from localsgd.store.tree import flattened
@@ -31,6 +34,8 @@ class Part:
         resized: makes this rank's state from those of another number of ranks; collective. None:
             this rank gets the state of one of them.
         values, is_mixed: the object if it is a mapping, and whether that has more than arrays.
+        owns_arrays: whether its state may have numpy arrays that are the object's own, and that a
+            dict shares. Those in the state of an optimizer belong to its model.
     """
 
     state: Callable[[], Any]
@@ -38,6 +43,14 @@ class Part:
     resized: Callable[[SavedStates], Any] | None = None
     values: Any = None
     is_mixed: bool = False
+    owns_arrays: bool = False
+
+
+def replacing(part: Part) -> Part:
+    """The part for ``load(in_place=False)``."""
+    if not part.is_mixed:
+        return part
+    return replace(part, load=partial(replace_all, part.values), is_mixed=False)
 
 
 def loading_steps(
@@ -50,15 +63,21 @@ def loading_steps(
     dicts = {name: part.values for name, part in parts.items() if part.is_mixed and name in states}
     loader = InPlaceLoader()
     previous = {}
+    # For the parts that are not loaded, the checksums of their arrays.
+    untouched = {}
     for name, part in parts.items():
         state = part.values
-        if name in states:
-            # It may have no state until earlier parts are loaded, and is then asked again.
-            with suppress(Exception):
+        # It may have no state until earlier parts are loaded, and is then asked again.
+        with suppress(Exception):
+            if name in states:
                 state = part.state()
                 previous[name] = deepcopy(state)
+            elif dicts and part.owns_arrays:
+                state = part.state()
+                untouched[name] = _checksums(state)
         if dicts and name not in dicts:
             loader.protect(state, among=dicts)
+    originals = array_pairs(dicts, previous) if untouched else []
     for name in filter(states.__contains__, parts):
         if name not in previous:
             previous[name] = deepcopy(parts[name].state())
@@ -68,15 +87,32 @@ def loading_steps(
             loader.protect_changed(dicts[name], previous[name])
             load = partial(loader.load, dicts[name])
         yield name, partial(load, states[name]), previous[name]
+    for name, before in untouched.items():
+        _undo_changes(parts[name], before, originals)
     for name, values in dicts.items():
         replace_changed(values, states[name])
+
+
+def _checksums(state: object) -> Counter[int]:
+    return Counter(map(checksum, arrays_in(state).values()))
+
+
+def _undo_changes(part: Part, before: Counter[int], originals: list[tuple[Array, Array]]) -> None:
+    """Restores filled arrays that turn out to belong to a part whose state is a copy."""
+    lost: Counter[int] = Counter()
+    with suppress(Exception):
+        lost = before - _checksums(part.state())
+    for array, original in originals if lost else ():
+        if checksum(original) in lost and checksum(array) != checksum(original):
+            array[...] = original
 
 
 def part_of(name: str, value: object) -> Part:
     """Finds out how to save an object."""
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
         rule = value.resized_state if isinstance(value, Resizing) else None
-        return Part(value.state_dict, value.load_state_dict, rule)
+        trains = hasattr(value, "param_groups") or hasattr(value, "average_parameters")
+        return Part(value.state_dict, value.load_state_dict, rule, owns_arrays=not trains)
     if isinstance(value, Generator):
         bits: Any = value.bit_generator
         load = partial(setattr, bits, "state")
@@ -99,6 +135,7 @@ def part_of(name: str, value: object) -> Part:
         return Part(
             lambda: dict(value),
             lambda state: InPlaceLoader().load(value, state),
+            partial(_resized_dict, value),
             values=value,
             is_mixed=True,
         )
@@ -153,11 +190,46 @@ def _arrays(name: str, arrays: Mapping[str, Any]) -> Part:
             elif isinstance(arrays, MutableMapping):
                 arrays[key] = state[key]
 
-    def resized(saved: SavedStates) -> Any:
-        own, finite = saved.own, saved.finite()
-        return {key: finite.at(key).mean() if has_mean(own[key]) else own[key] for key in own}
+    return Part(lambda: dict(arrays), load, _mean, values=arrays)
 
-    return Part(lambda: dict(arrays), load, resized, values=arrays)
+
+def _resized_dict(current: Mapping[Any, Any], saved: SavedStates) -> Any:
+    """The mean for a nested model, and otherwise the state of one saved rank. Collective."""
+    if saved.same_size:
+        return saved.own
+    shapes = _model_shapes(current)
+    # Data that each rank collects have other shapes than at the start.
+    fits = bool(shapes) and all(_model_shapes(state) == shapes for _, state in saved.mine())
+    return _mean(saved) if all(saved.comm.collect_ranks(fits)) else saved.own
+
+
+def _model_shapes(tree: object) -> dict[tuple[Any, ...], tuple[int, ...]]:
+    """The shapes of the arrays in a tree; none if it also has numbers or strings."""
+    if all(isinstance(node, np.ndarray | Mapping | list | tuple | None) for node in nodes(tree)):
+        return {path: array.shape for path, array in arrays_in(tree).items()}
+    return {}
+
+
+def _mean(saved: SavedStates) -> Any:
+    """A tree of arrays, in which floats are the mean of the saved ranks. Collective."""
+    finite = saved.finite()
+    arrays = arrays_in(saved.own)
+    # The dicts of different ranks may have different orders.
+    paths = sorted((path for path in arrays if has_mean(arrays[path])), key=repr)
+    return _with_arrays(saved.own, {path: finite.at(*path).mean() for path in paths}, ())
+
+
+def _with_arrays(tree: Any, arrays: Mapping[tuple[Any, ...], Array], path: tuple[Any, ...]) -> Any:
+    if not (entries := children(tree)):
+        return arrays.get(path, tree)
+    entries = {key: _with_arrays(entry, arrays, (*path, key)) for key, entry in entries.items()}
+    return type(tree)(entries if isinstance(tree, Mapping) else entries.values())
+
+
+def has_unaveraged_floats(part: Part) -> bool:
+    """Whether it is a dict with numbers, whose arrays of floats come from one saved rank."""
+    has_floats = part.is_mixed and any(map(has_mean, nodes(part.values)))
+    return has_floats and not _model_shapes(part.values)
 
 
 def has_mean(value: object) -> bool:

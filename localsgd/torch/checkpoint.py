@@ -124,7 +124,7 @@ def _in_arrays(part: Part) -> Part:
     def load(saved: Any) -> object:
         return part.load(with_tensors(saved))
 
-    return Part(state, load, part.resized)
+    return Part(state, load, part.resized, owns_arrays=part.owns_arrays)
 
 
 class _Generators:

@@ -1,5 +1,8 @@
 """A dict of arrays, lists and numbers is loaded into the objects that the program refers to."""
 
+import gc
+import tracemalloc
+import weakref
 from functools import partial
 from types import SimpleNamespace
 
@@ -102,3 +105,116 @@ def test_overwriting_the_kept_result_of_an_earlier_load_warns(tmp_path, recwarn,
         _first = state["w"] if keeps else None
         saves.load()
     assert ["in place" in str(warning.message) for warning in recwarn] == [True] * keeps
+
+
+def save(folder, step=1, **parts):
+    with Checkpoints(folder, parts, solo(), when=every(1)) as saves:
+        saves.save(step)
+
+
+def load(folder, state, step=None, **options):
+    with Checkpoints(folder, {"state": state}, solo(), when=every(1)) as saves:
+        saves.load(step, **options)
+
+
+def values_of(kind, value):
+    array = np.full(1, float(value))
+    return {"array": array, "dict": {"w": array}, "list": [array], "numbers": [value]}[kind]
+
+
+@pytest.mark.parametrize("kind", ["array", "dict", "list", "numbers"])
+def test_collecting_the_results_of_loads_warns_unless_they_are_new_objects(tmp_path, kind):
+    def collected(state, **options):
+        results = []
+        for step in (1, 2):
+            load(tmp_path, state, step, **options)
+            results.append(state["params"])
+        return results
+
+    for step in (1, 2):
+        save(tmp_path, step, state={"params": values_of(kind, step), "step": step})
+    initial = values_of(kind, 0)
+    results = collected({"params": initial, "step": 0}, in_place=False)
+    assert [initial, *results] == [values_of(kind, step) for step in range(3)]
+    for params in (initial, None):
+        with pytest.warns(UserWarning, match="in_place=False"):
+            collected({"params": params, "step": 0})
+
+
+@pytest.mark.parametrize("kind", ["array", "dict", "list", "numbers"])
+@pytest.mark.parametrize("others", [{}, {"step": 0}])
+def test_dicts_of_two_folders_that_begin_with_one_object_get_their_own(tmp_path, kind, others):
+    save(tmp_path / "last", state={"w": values_of(kind, 1), **others})
+    save(tmp_path / "best", state={"w": values_of(kind, 2), "loss": 0})
+    w = values_of(kind, 0)
+    last = {"w": w, **others}
+    best = {"w": w, "loss": 9}
+    load(tmp_path / "last", last)
+    load(tmp_path / "best", best)
+    assert [last["w"], best["w"], w] == [values_of(kind, value) for value in (1, 2, 2)]
+    save(tmp_path / "last", 2, state=last)
+
+
+def test_a_dict_that_no_longer_has_the_trained_array_warns(tmp_path):
+    w = np.zeros(1)
+    dicts = {name: {"w": w, "step": 0} for name in ("best", "last")}
+    for value, (name, state) in enumerate(dicts.items()):
+        save(tmp_path / name, state={"w": np.full(1, float(value)), "step": 1})
+        load(tmp_path / name, state)
+    w += 1
+    with pytest.warns(UserWarning, match="put the current array into it"):
+        save(tmp_path / "best", 2, state=dicts["best"])
+
+
+def test_going_back_to_the_best_weights_after_training_keeps_them_shared(tmp_path):
+    w = np.zeros(1)
+    last = {"w": w, "step": 0}
+    save(tmp_path / "last", state=last)
+    save(tmp_path / "best", state={"w": np.full(1, 5.0), "loss": 0})
+    load(tmp_path / "last", last)
+    w += 1
+    load(tmp_path / "best", {"w": w, "loss": 9})
+    assert last["w"] is w and w == 5
+
+
+@pytest.mark.parametrize("state_of", [np.asarray, np.copy])
+def test_loading_one_part_leaves_the_array_of_another(tmp_path, state_of):
+    save(tmp_path, best={"w": np.ones(1), "b": np.ones(2), "loss": 0})
+    w = np.zeros(1)
+    b = np.zeros(2)
+    best = {"w": w, "b": b, "loss": 9}
+    parts = {
+        "model": SimpleNamespace(state_dict=partial(state_of, w), load_state_dict=None),
+        "optimizer": SimpleNamespace(state_dict=lambda: b, load_state_dict=None, param_groups=[]),
+        "best": best,
+    }
+    with Checkpoints(tmp_path, parts, solo(), when=every(1)) as saves:
+        saves.load(parts=["best"])
+    assert (w, best["w"], b[0]) == (0, 1, 1)
+
+
+def test_a_slice_of_a_mapped_file_is_replaced_and_a_whole_one_is_filled(tmp_path):
+    data = np.memmap(tmp_path / "data", float, "w+", shape=4)
+    buffer = np.memmap(tmp_path / "buffer", float, "w+", shape=1)
+    copied = data.copy()[:1]
+    state = {"arrays": [data[:1], np.asarray(data)[2:][:1], buffer, copied]}
+    saved = {"arrays": list(np.ones((4, 1)))}
+    transfer(tmp_path / "run", {"state": saved}, {"state": state})
+    assert state == saved and not data.any() and buffer == copied == 1
+
+
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_loading_needs_two_copies_and_keeps_nothing_alive(tmp_path, order):
+    state = {"w": np.ones((500, 1000), order=order), "step": 1}
+    save(tmp_path, state=state)
+    with Checkpoints(tmp_path, {"state": state}, solo(), when=every(1)) as saves:
+        tracemalloc.start()
+        saves.load()
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    # One is read, and the other undoes a load that fails.
+    assert peak < 2.2 * state["w"].nbytes
+    array = weakref.ref(state["w"])
+    del state, saves
+    gc.collect(0)
+    assert array() is None

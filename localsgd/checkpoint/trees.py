@@ -1,0 +1,63 @@
+"""Walks and compares the nested dicts, lists and tuples of a state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from localsgd.comm.contract import Array
+
+# Checksums copy so many values at a time.
+_BLOCK = 1 << 14
+
+
+def children(node: object) -> dict[Any, Any]:
+    """The entries of a container by key or index; anything else has none."""
+    if isinstance(node, Mapping):
+        return dict(node)
+    return dict(enumerate(node)) if isinstance(node, list | tuple) else {}
+
+
+def nodes(tree: object) -> Iterator[object]:
+    """The tree, and all containers and values in it."""
+    yield tree
+    if isinstance(tree, Mapping | list | tuple):
+        for child in tree.values() if isinstance(tree, Mapping) else tree:
+            yield from nodes(child)
+
+
+def arrays_in(tree: object, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], Array]:
+    """The arrays by the keys and indices that lead to them."""
+    if isinstance(tree, np.ndarray):
+        return {path: tree}
+    arrays = {}
+    for key, child in children(tree).items():
+        arrays.update(arrays_in(child, (*path, key)))
+    return arrays
+
+
+def array_pairs(first: object, second: object) -> list[tuple[Array, Array]]:
+    """The arrays that have the same place in two trees."""
+    others = arrays_in(second)
+    return [(array, others[path]) for path, array in arrays_in(first).items() if path in others]
+
+
+def checksum(tree: object, by_id: dict[int, int] | None = None) -> int:
+    """A hash of the values, which is valid in this process; ``by_id`` gets those of all parts."""
+    if isinstance(tree, np.ndarray):
+        array = np.asarray(tree)
+        flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
+        # Files have no byte order.
+        dtype = array.dtype.newbyteorder("=")
+        blocks = (flat[start : start + _BLOCK] for start in range(0, array.size, _BLOCK))
+        parts = [hash(np.asarray(block, dtype).tobytes()) for block in blocks]
+    elif isinstance(tree, Mapping | list | tuple):
+        parts = [hash((key, checksum(child, by_id))) for key, child in children(tree).items()]
+    else:
+        return hash(repr(tree))
+    result = hash(tuple(parts))
+    if by_id is not None:
+        by_id[id(tree)] = result
+    return result
