@@ -161,3 +161,36 @@ def test_the_demo_shows_a_table_and_draws_a_picture(tmp_path: Path) -> None:
     picture = tmp_path / "made" / "link.png"
     output = run(str(ROOT / "examples/slow_link.py"), "--steps", "20", "--picture", str(picture))
     assert "simulated time" in output and picture.read_bytes().startswith(b"\x89PNG")
+
+
+KILLED = """
+import os, runpy, signal, sys
+from localsgd import Checkpoints
+
+def after(saves, step, original=Checkpoints.after):
+    original(saves, step)
+    if step == int(sys.argv[2]):
+        saves.wait()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+Checkpoints.after = after
+runpy.run_path(sys.argv[1])
+"""
+
+
+@pytest.mark.faults
+def test_plain_arrays_resume_bit_for_bit_after_kills(tmp_path: Path) -> None:
+    """It resumes once in the warm-up, and once between rounds with recorded samples."""
+    example = ROOT / "examples/plain_arrays.py"
+    (tmp_path / "killed.py").write_text(KILLED)
+    (tmp_path / "whole").mkdir()
+    launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", "3", "--layout", "2+1"]
+    whole = run_program([*launch, example], cwd=tmp_path / "whole")
+    assert whole.returncode == 0 and "Warning" not in whole.stderr, whole.stderr
+    assert float(whole.stdout.split()[-1]) > 0.88
+    for step in (40, 100):
+        assert run_program([*launch, "killed.py", example, step], cwd=tmp_path).returncode != 0
+    resumed = run_program([*launch, example], cwd=tmp_path)
+    assert "resuming after step 90" in resumed.stdout and "Warning" not in resumed.stderr
+    with np.load(tmp_path / "digits.npz") as got, np.load(tmp_path / "whole/digits.npz") as wanted:
+        assert all(got[name].tobytes() == wanted[name].tobytes() for name in wanted)
