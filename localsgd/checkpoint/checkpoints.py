@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.arrays.groups import groups_in, is_local, require_all_workers
+from localsgd.arrays.groups import groups_in, require_all_workers
 from localsgd.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.checkpoint.disks import disks_of, why_unwritable
 from localsgd.checkpoint.files import Manifest, as_json, in_words
@@ -156,7 +156,7 @@ class Checkpoints:
         self._keep, self._is_claimed = int(keep), self._comm.joining
         # The step that this training has last saved or loaded.
         self._reached: int | None = None
-        self._has_split_arenas = _has_split_arenas(parts, self._comm)
+        self._has_split_arenas = _has_split_arenas(parts, self._workers or self._comm)
         self._loaded = LoadedDicts(self._parts, warns=self._comm.rank == 0)
         self._replaced = ReplacedArrays(parts if self._comm.rank == 0 else {})
         self._has_joined = self._comm.joining
@@ -560,12 +560,12 @@ def _workers_in(values: Iterable[object]) -> Workers | None:
 
 
 def _has_split_arenas(parts: Mapping[str, object], comm: Communicator) -> bool:
-    """Whether an arena belongs to a group from ``split``, so ranks may train different models."""
-    if any(len(group.started_as) < len(comm.started_as) for group in groups_in(parts)):
-        return True
-    # In a job of one rank or host, such a group has all ranks.
-    groups = (node.comm for node in nodes(parts) if isinstance(node, Arena))
-    return any(group is not comm and is_local(group) for group in groups)
+    """Whether an arena has another group, so the saved ranks may have had different models."""
+    groups = groups_in(parts)
+    if comm.size == 1:
+        # A group that was split from it looks like ``solo()``.
+        groups = [node.comm for node in nodes(parts) if isinstance(node, Arena)]
+    return any(group is not comm for group in groups)
 
 
 def _tell(failures: Sequence[str]) -> None:

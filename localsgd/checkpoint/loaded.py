@@ -17,24 +17,20 @@ from weakref import ref
 import numpy as np
 
 from localsgd.checkpoint.identity import weak_reference
-from localsgd.checkpoint.in_place import InPlaceLoader, shared
+from localsgd.checkpoint.in_place import shared
 from localsgd.checkpoint.savable import Part
-from localsgd.checkpoint.trees import array_pairs, arrays_in, checksum, nodes
+from localsgd.checkpoint.trees import arrays_in, checksum, nodes
 from localsgd.checks import caller_level
 from localsgd.comm.contract import Array
 
 
-class _Snapshot(NamedTuple):
-    array: ref[Array]
+class _Copy(NamedTuple):
+    """An entry that a dict has in place of an object which another dict's load has overwritten."""
+
+    entry: object
     checksum: int
-
-    @classmethod
-    def of(cls, array: Array) -> _Snapshot:
-        return cls(ref(array), checksum(array))
-
-    def has_changed(self) -> bool:
-        array = self.array()
-        return array is not None and checksum(array) != self.checksum
+    original: object
+    original_checksum: int
 
 
 class _Record:
@@ -42,8 +38,8 @@ class _Record:
 
     Attributes:
         checksums, references: those of its arrays and containers, by id.
-        filled: the arrays of a mixed dict that the load has overwritten.
-        copies: arrays that it got because another dict was loaded, each with the one that it had.
+        filled: the arrays of a mixed dict before the load.
+        copies: by key, the entries that it got when another dict was loaded.
     """
 
     def __init__(self, part: Part, earlier_arrays: list[ref[Array]]) -> None:
@@ -52,15 +48,11 @@ class _Record:
         self.is_mixed = part.is_mixed
         self.checksums = _checksums(part.values)
         self.references = _references(part.values)
-        self.filled = [
-            _Snapshot(array, self.checksums[id(array())])
-            for array in earlier_arrays
-            if part.is_mixed and id(array()) in self.checksums
-        ]
-        self.copies: list[tuple[_Snapshot, _Snapshot]] = []
+        self.filled = earlier_arrays if part.is_mixed else []
+        self.copies: dict[Any, _Copy] = {}
 
     def is_unchanged(self, node: object) -> bool:
-        return self.checksums.get(id(node)) == checksum(node)
+        return id(node) in self.checksums and self.checksums[id(node)] == checksum(node)
 
     def kept(self) -> list[object]:
         """The loaded objects to which the program has taken a reference since."""
@@ -69,15 +61,31 @@ class _Record:
         taken = (node for node in nodes(self.values()) if id(node) in more)
         return [node for node in taken if self.is_unchanged(node)]
 
-    def restore(self, earlier: dict[Any, Any], overwritten: list[object]) -> None:
-        """Gives the dict its earlier values back, in new objects."""
+    def restore(self, earlier: dict[Any, Any]) -> None:
+        """Gives the dict these copies for the entries that have changed."""
         values = self.values()
-        pairs = array_pairs(earlier, values)
-        loader = InPlaceLoader()
-        loader.protect(overwritten, among=values)
-        loader.load(values, earlier)
-        self.filled = []
-        self.copies += [(_Snapshot.of(copy), _Snapshot.of(array)) for copy, array in pairs]
+        for key, entry in earlier.items():
+            copy = _Copy(entry, checksum(entry), values[key], checksum(values[key]))
+            if copy.checksum != copy.original_checksum:
+                values[key] = entry
+                self.copies[key] = copy
+
+    def share_again(self, *, only_trained: bool) -> list[Any]:
+        """Puts the originals back where the program has not used the copy; returns their keys."""
+        values = self.values()
+        self.copies = {
+            key: copy
+            for key, copy in self.copies.items()
+            if values.get(key) is copy.entry and checksum(copy.entry) == copy.checksum
+        }
+        keys = [
+            key
+            for key, copy in self.copies.items()
+            if not only_trained or checksum(copy.original) != copy.original_checksum
+        ]
+        for key in keys:
+            values[key] = self.copies.pop(key).original
+        return keys
 
 
 # By the id of the dict.
@@ -99,11 +107,12 @@ class LoadedDicts:
         arrays = {name: [*map(ref, arrays_in(parts[name].values).values())] for name in parts}
         records = {name: record for name in parts if (record := _take_record(parts[name]))}
         kept = {name: records[name].kept() for name in records if parts[name].is_mixed}
+        for record in records.values():
+            record.share_again(only_trained=False)
         others = list(_endangered(list(parts.values())))
         yield
-        for record, earlier, common in others:
-            if overwritten := [node for node in common if not record.is_unchanged(node)]:
-                record.restore(earlier, overwritten)
+        for record, earlier in others:
+            record.restore(earlier)
         for name, taken in kept.items():
             self._warn_if_overwritten(name, taken, records[name])
         self._earlier_arrays = arrays
@@ -116,27 +125,30 @@ class LoadedDicts:
             _RECORDS[id(part.values)] = _Record(part, arrays)
 
     def before_save(self) -> None:
-        """Warns if the training since the load shows that the program meant something else."""
+        """Reacts to what the training has done with the loaded objects."""
         for name, part in self._parts.items():
-            record = _take_record(part)
-            if record is None or not self._warns:
+            if (record := _take_record(part)) is None:
                 continue
-            current = set(map(id, arrays_in(part.values).values()))
-            for filled in record.filled:
-                array = filled.array()
-                if array is not None and id(array) not in current and not filled.has_changed():
-                    _warn_of_reference(name, array)
-                    break
-            if any(
-                id(copy.array()) in current and not copy.has_changed() and original.has_changed()
-                for copy, original in record.copies
-            ):
+            keys = record.share_again(only_trained=True)
+            if keys and self._warns:
                 warnings.warn(
-                    f"{name!r} shared an array with a dict that was loaded later, so it has a copy "
-                    "now, which does not follow the training: put the current array into it before "
-                    "you save",
+                    f"{name!r} shares {keys[0]!r} with a dict that was loaded later and is trained "
+                    "in place, so it saves the current values: to keep those that it has loaded, "
+                    "begin with a copy",
                     stacklevel=caller_level(),
                 )
+            if record.copies:
+                _RECORDS[id(part.values)] = record
+            elif self._warns:
+                self._warn_if_replaced(name, record)
+
+    def _warn_if_replaced(self, name: str, record: _Record) -> None:
+        """Warns if the program keeps a filled array, but has put another one into the dict."""
+        current = set(map(id, arrays_in(record.values()).values()))
+        for array in (filled() for filled in record.filled):
+            if array is not None and id(array) not in current and record.is_unchanged(array):
+                _warn_of_reference(name, array)
+                return
 
     def _warn_if_overwritten(self, name: str, taken: list[object], record: _Record) -> None:
         if not self._warns:
@@ -157,8 +169,8 @@ def _take_record(part: Part) -> _Record | None:
     return record if record is not None and record.values() is part.values else None
 
 
-def _endangered(loading: list[Part]) -> Iterator[tuple[_Record, dict[Any, Any], list[object]]]:
-    """Other dicts whose loaded values are in objects of these: record, copy, and those objects."""
+def _endangered(loading: list[Part]) -> Iterator[tuple[_Record, dict[Any, Any]]]:
+    """Other dicts whose loaded values are in objects of these, each with a copy."""
     for key, record in _RECORDS.copy().items():
         values = record.values()
         if values is None:
@@ -171,7 +183,7 @@ def _endangered(loading: list[Part]) -> Iterator[tuple[_Record, dict[Any, Any], 
         common = shared(targets, among=values)
         is_nested = any(node is whole for node in common for whole in (values, *targets))
         if common and not is_nested and all(map(record.is_unchanged, common)):
-            yield record, deepcopy(dict(values)), common
+            yield record, deepcopy(dict(values))
 
 
 def _checksums(values: object) -> dict[int, int]:

@@ -155,15 +155,20 @@ def test_dicts_of_two_folders_that_begin_with_one_object_get_their_own(tmp_path,
     save(tmp_path / "last", 2, state=last)
 
 
-def test_a_dict_that_no_longer_has_the_trained_array_warns(tmp_path):
-    w = np.zeros(1)
-    dicts = {name: {"w": w, "step": 0} for name in ("best", "last")}
-    for value, (name, state) in enumerate(dicts.items()):
-        save(tmp_path / name, state={"w": np.full(1, float(value)), "step": 1})
+@pytest.mark.parametrize("replaces", [False, True])
+def test_two_dicts_of_a_model_that_is_trained_in_place_both_follow_it(tmp_path, replaces):
+    params = values_of("dict", 0)
+    dicts = {name: {"params": params, "step": 0} for name in ("best", "last")}
+    for value, (name, state) in enumerate(dicts.items(), 1):
+        save(tmp_path / name, state={"params": values_of("dict", value), "step": 1})
         load(tmp_path / name, state)
-    w += 1
-    with pytest.warns(UserWarning, match="put the current array into it"):
-        save(tmp_path / "best", 2, state=dicts["best"])
+    save(tmp_path / "best", 2, state=dicts["best"])
+    params["w"] = np.add(params["w"], 1, out=None if replaces else params["w"])
+    with pytest.warns(UserWarning, match="saves the current values"):
+        save(tmp_path / "best", 3, state=dicts["best"])
+    for step, value in ((2, 1), (3, 3)):
+        load(tmp_path / "best", dicts["best"], step)
+        assert params["w"] == value
 
 
 def test_going_back_to_the_best_weights_after_training_keeps_them_shared(tmp_path):
