@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from numpy.typing import DTypeLike
 
@@ -70,14 +70,6 @@ class ScalarRule:
     step: Callable[..., tuple[Any, ...]]
     kept: Sequence[Array]
     numbers: Sequence[float] = ()
-
-
-@runtime_checkable
-class HasRule(Protocol):
-    """An update that may also have a rule for single elements."""
-
-    @property
-    def rule(self) -> ScalarRule | None: ...
 
 
 class Request(Protocol):

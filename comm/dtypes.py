@@ -20,6 +20,7 @@ INTEGERS = tuple(
     for t in (np.int8, np.int16, np.int32, np.int64, np.uint8, np.uint16, np.uint32, np.uint64)
 )
 DTYPES = FLOATS + INTEGERS
+_KNOWN = frozenset(DTYPES)
 # The exponent bits of half precisions. Only NaN and infinity have all of them set, and testing that
 # is faster than numpy's isfinite.
 _EXPONENTS = {FLOATS[0]: 0x7C00, FLOATS[1]: 0x7F80}
@@ -30,7 +31,7 @@ OPS: tuple[Op, ...] = get_args(Op)
 
 def work_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
     """The dtype in which values of ``dtype`` are reduced: float32 for half precisions."""
-    return np.dtype(np.float32) if dtype in FLOATS and dtype.itemsize == 2 else dtype
+    return np.dtype(np.float32) if dtype.itemsize == 2 and dtype in FLOATS else dtype
 
 
 def all_finite(values: Array) -> bool:
@@ -38,7 +39,8 @@ def all_finite(values: Array) -> bool:
     exponent = _EXPONENTS.get(values.dtype)
     if exponent is not None:
         return not values.size or int((values.view(np.uint16) & exponent).max()) < exponent
-    return bool(np.isfinite(values).all())
+    # Counting starts faster than the reduction in ``all()``.
+    return int(np.count_nonzero(np.isfinite(values))) == values.size
 
 
 def not_finite(values: Array) -> tuple[int, int]:
@@ -71,7 +73,8 @@ def require_buffer(name: str, array: Array, *, writeable: bool = True) -> None:
     """Requires a one-dimensional contiguous array of numbers."""
     if not isinstance(array, np.ndarray):
         raise TypeError(f"{name} must be a numpy array, got {type(array).__name__}")
-    buffer_dtype(array.dtype)
+    if array.dtype not in _KNOWN:
+        buffer_dtype(array.dtype)
     if array.ndim != 1 or not array.flags.c_contiguous:
         raise ValueError(
             f"{name} must be one-dimensional and contiguous, got shape {array.shape} "

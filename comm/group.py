@@ -1,23 +1,21 @@
 """The operations of a communicator, for any transport: reductions, and what is not collective.
 
 Buffers are reduced in shared memory, or through staging blocks if they are private. The values of
-small ones are exchanged together with the headers, which saves two messages between hosts: each
-host reduces its own values first, and then every rank those of all hosts. The order of summation,
-and so the bits, are the same in all cases.
+small ones are exchanged together with the headers. The bits are the same in all cases.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from functools import lru_cache
-from typing import Any, NoReturn, TypeVar
+from functools import lru_cache, partial
+from typing import Any, NoReturn, TypeGuard, TypeVar
 
 import numpy as np
 
-from .chain import Chain, chained
+from .chain import Chain
 from .changes import Change
 from .codecs import Codec, PlacedCodec
 from .contract import (
@@ -34,7 +32,7 @@ from .contract import (
 )
 from .dtypes import not_finite, require_buffer, whole_number
 from .errors import RankFailure
-from .meeting import SMALL_BYTES, Header, digest, most_offered
+from .meeting import SMALL_BYTES, Comparison, Header, digest
 from .memory import CannotMap, share
 from .messages import Messages
 from .nonmember import NON_MEMBER
@@ -45,13 +43,15 @@ from .reduction import (
     Scratch,
     not_finite_error,
     scaled_weights,
-    write,
 )
+from .reduction.one_host import weighted
+from .reduction.small import SmallReduction
 from .relay import Relay
 from .topology import Topology
 from .waiting import Beside
 
 T = TypeVar("T")
+_NO_BLOCK = nullcontext()
 
 
 class Group(Messages):
@@ -77,9 +77,11 @@ class Group(Messages):
     def _meet(self, transport: Transport, topology: Topology, world_ranks: Sequence[int]) -> None:
         self._scratch, self._host_read, self._host_written = Scratch(), 0, 0
         self._staging: Sequence[Array] | None = None
-        self._small_bytes = most_offered(topology)
         self._close_host_group()
         super()._meet(transport, topology, world_ranks)
+        parts = self._board, self._handshake, self._scratch, topology, self.rank
+        self._small_reduction = lru_cache(maxsize=16)(partial(SmallReduction, *parts))
+        self._equal_weights = (1.0,) * self.size
         self.relay = Relay(
             transport, topology, self._mail, self._background, self._collective, self._handshake
         )
@@ -119,13 +121,25 @@ class Group(Messages):
         with self._collective:
             return scaled_weights(self._handshake.enter(Header("mean", label, words, weight)))
 
+    def compare_in_passing(self, value: str) -> Comparison:
+        """Compares a value in the header of this rank's next collective; not collective itself.
+
+        Ranks that do not call it are left out of the comparison.
+        """
+        self._background.drain()
+        self._handshake.comparison = Comparison(value)
+        return self._handshake.comparison
+
     @property
     def traffic(self) -> Traffic:
         return self._earlier + self._moved()
 
     def _moved(self) -> Traffic:
-        """The traffic since the group was made or last changed."""
-        return Traffic(
+        return Traffic(*self.counters())
+
+    def counters(self) -> tuple[Any, ...]:
+        """The fields of ``Traffic`` since the group was made or last changed."""
+        return (
             self._collective.calls,
             self._host_read,
             self._host_written,
@@ -172,11 +186,14 @@ class Group(Messages):
         label: str = "",
     ) -> None:
         with self.as_one(), self._collective:
-            equal = [1.0] * self.size
-            job = Job(op, equal, weight, codec, update, mix, finite, label)
-            with _flattened(buffer) as flat:
-                job.check(flat)
+            job = Job(op, self._equal_weights, weight, codec, update, mix, finite, label)
+            flat = _flattened(buffer)
+            job.check(flat)
+            try:
                 self._reduce("allreduce", job, flat)
+            finally:
+                if flat is not buffer:
+                    _write_back(flat, buffer)
 
     def reduce_scatter(
         self,
@@ -200,25 +217,23 @@ class Group(Messages):
             self._reduce("allgather", job, buffer)
 
     def broadcast(self, buffer: Array, root: int) -> None:
-        with self.as_one(), self._collective, _flattened(buffer) as flat:
+        with self.as_one(), self._collective:
+            flat = _flattened(buffer)
             require_buffer("buffer", flat)
             self._require_rank("root", root)
             # A mean in which only the root has a weight.
             job = Job("mean", [float(rank == root) for rank in range(self.size)])
             self._reduce("broadcast", job, flat, root)
+            if flat is not buffer:
+                _write_back(flat, buffer)
 
     def _reduce(self, verb: str, job: Job, buffer: Array | Chain, root: int | None = None) -> None:
         """Runs a reduction with valid arguments."""
-        local: Sequence[Array] | None = None
-        place = None
+        region = place = None
         if not isinstance(buffer, Chain):
             region = self._setting.regions.find(buffer, self._everyone)
             if region is not None:
                 place = region.number, region.offset_of(buffer)
-            if self.topology.most_neighbours == 1 or job.is_divided:
-                local = [buffer]
-            elif region is not None:
-                local = region.views(buffer, self._neighbours)
         words = _words(
             buffer.size,
             buffer.dtype,
@@ -236,79 +251,75 @@ class Group(Messages):
         if is_small and job.op is not None and (self._one_host or all_equal):
             self._reduce_small(call, job, buffer)
             return
+        local: Sequence[Array] | None = None
+        if not isinstance(buffer, Chain):
+            if self.topology.most_neighbours == 1 or job.is_divided:
+                local = [buffer]
+            elif region is not None:
+                local = region.views(buffer, self._neighbours)
         of_buffer = self.topology, self.rank, buffer.size, buffer.dtype, self._scratch
         if self._one_host:
-            job = _weighted(job, self._handshake.enter(call))
+            job = weighted(job, self._handshake.enter(call))
             work = Pass(job, *of_buffer)
         else:
             work = between = PassBetweenHosts(job, *of_buffer, self._mail)
             weights = between.enter(call, buffer, local, self._handshake, self._board)
-            job = _weighted(job, weights)
+            job = weighted(job, weights)
             between.weigh(job.weights)
-        with self._running(work, job, buffer):
-            if local is not None:
-                work.run(local)
-            else:
-                staging = self._staging_blocks(buffer.dtype)
-                chain = buffer if isinstance(buffer, Chain) else Chain([buffer])
-                work.run_staged(chain, staging, self._handshake.host_barrier)
+        self._run(work, job, buffer, local)
 
     def _reduce_small(self, call: Header, job: Job, buffer: Array | Chain) -> None:
-        """Reduces the values that all ranks exchange with their headers.
-
-        With several hosts, there must be no codec, and all weights must be equal.
-        """
         if isinstance(buffer, Chain):
-            joined = buffer.joined()
-            try:
-                self._reduce_small(call, job, joined)
-            finally:
-                buffer.write(slice(0, joined.size), joined)
-            return
-        op, parts = job.op, self._board.show_data(buffer, self._handshake.sequence + 1)
-        assert op is not None
-        # Overflow and NaN in the user's data are no reason for a warning.
-        with np.errstate(all="ignore"):
-            weights = self._handshake.enter(
-                call, lambda: self._scratch.combine(op, parts, [1.0] * len(parts))
-            )
-            job = _weighted(job, weights)
-            self._count(job, buffer.nbytes, 0)
-            if self._one_host:
-                result = self._scratch.combine(op, parts, job.weights)
-            else:
-                sums = [offer.view(buffer.dtype) for offer in self._handshake.offers]
-                sizes = [float(len(ranks)) for ranks in self.topology.hosts]
-                result = self._scratch.combine(op, sums, sizes)
-            if not write(result, [buffer], job):
-                self._raise_not_finite(job, buffer)
+            reduction = self._small_reduction(buffer.sizes, buffer.dtype)
+            job, is_finite = reduction.run(call, job, buffer.arrays)
+        else:
+            reduction = self._small_reduction(buffer.shape, buffer.dtype)
+            job, is_finite = reduction.run(call, job, [buffer])
+        self._count(job, buffer.nbytes, 0)
+        if not is_finite:
+            self._raise_not_finite(job, buffer)
 
-    @contextmanager
-    def _running(self, work: Pass, job: Job, buffer: Array | Chain) -> Iterator[None]:
-        """Surrounds a reduction that all ranks have entered; tells the others if it fails here."""
+    def _run(
+        self, work: Pass, job: Job, buffer: Array | Chain, local: Sequence[Array] | None
+    ) -> None:
+        """Runs a reduction that all ranks have entered; tells the others if it fails here."""
+
+        def barrier() -> None:
+            self._board.show_found(not work.is_finite)
+            self._handshake.host_barrier()
+
         try:
             with np.errstate(all="ignore"):
-                yield
-            if self.topology.most_neighbours > 1:
-                self._board.show_found(not work.is_finite)
-                self._handshake.host_barrier()
+                if local is not None:
+                    work.run(local)
+                else:
+                    staging = self._staging_blocks(buffer.dtype)
+                    chain = buffer if isinstance(buffer, Chain) else Chain([np.asarray(buffer)])
+                    with _NO_BLOCK if chain is buffer else chain:
+                        work.run_staged(chain, staging, barrier)
+            # Each window of a staged reduction has ended with a barrier.
+            if self.topology.most_neighbours > 1 and (local is not None or not buffer.size):
+                barrier()
         except BaseException as error:
             self._handshake.fail(error)
             raise
-        held = sum(part.stop - part.start for part in self.topology.held(buffer.size, self.rank))
-        self._count(job, held * buffer.itemsize, held * buffer.itemsize)
+        self._count(job, work.held_bytes, work.held_bytes)
         # Each host writes the whole result, so its ranks know this without asking other hosts.
-        if not work.is_finite or (job.finite and self._board.any_found()):
+        has_neighbours = self.topology.most_neighbours > 1
+        if not work.is_finite or (job.finite and has_neighbours and self._board.any_found()):
             self._raise_not_finite(job, buffer)
 
     def _count(self, job: Job, read: int, written: int) -> None:
         """Counts bytes that were read and written in the memory of each other rank of this host."""
-        ranks = self.topology.neighbours(self.rank)
-        others = [job.weights[rank] for rank in ranks if rank != self.rank and not job.is_divided]
-        if job.op is not None:
-            self._host_read += read * (len(others) - others.count(0.0))
-        if job.spread:
-            self._host_written += written * len(others)
+        if job.is_divided:
+            return
+        for rank in self._board.ranks:
+            if rank == self.rank:
+                continue
+            if job.op is not None and job.weights[rank]:
+                self._host_read += read
+            if job.spread:
+                self._host_written += written
 
     def _raise_not_finite(self, job: Job, buffer: Array | Chain) -> NoReturn:
         """Raises NotFiniteError on every rank, after a reduction with results that are not finite.
@@ -352,7 +363,7 @@ class Group(Messages):
         return samples
 
     def as_one(self) -> AbstractContextManager[None]:
-        return nullcontext()
+        return _NO_BLOCK
 
     def start(self, work: Callable[[Communicator], None]) -> Request:
         self._collective.require_open()
@@ -410,16 +421,25 @@ class Group(Messages):
             return made
 
 
-@contextmanager
-def _flattened(buffer: Any) -> Iterator[Any]:
+def is_group(comm: Communicator) -> TypeGuard[Group]:
+    """False for a communicator that the program has written; quicker than ``isinstance``."""
+    return Group in type(comm).__mro__
+
+
+def _flattened(buffer: Any) -> Any:
     """A writeable array of any shape and strides as a flat one; other values are left to checks."""
     if not isinstance(buffer, np.ndarray) or (buffer.ndim == 1 and buffer.flags.c_contiguous):
-        yield buffer
-    elif not buffer.flags.writeable:
+        return buffer
+    if not buffer.flags.writeable:
         raise ValueError("buffer must be writeable, got a read-only array")
-    else:
-        with chained([np.asarray(buffer)]) as chain:
-            yield chain.arrays[0]
+    array = np.asarray(buffer)
+    return array.ravel() if array.flags.carray else array.flatten()
+
+
+def _write_back(flat: Array, buffer: Any) -> None:
+    """Updates an array that ``_flattened`` has copied."""
+    if not buffer.flags.carray:
+        np.asarray(buffer)[...] = flat.reshape(buffer.shape)
 
 
 def _are_hosts_or_ranks(colors: Sequence[int | None], topology: Topology) -> bool:
@@ -431,11 +451,6 @@ def _are_hosts_or_ranks(colors: Sequence[int | None], topology: Topology) -> boo
         if any(sizes[color] != wanted for color in here):
             return False
     return True
-
-
-def _weighted(job: Job, weights: Sequence[float]) -> Job:
-    """The job with the weights that the ranks passed, if they did."""
-    return job._replace(weights=scaled_weights(weights)) if weights else job
 
 
 @lru_cache(maxsize=1024)

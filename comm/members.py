@@ -18,7 +18,6 @@ from .contract import Array, Call, Communicator, Json, Traffic, Transport
 from .errors import RankFailure, name_ranks
 from .log import log
 from .meeting import (
-    PAGE_BYTES,
     Board,
     Collective,
     ConditionTimer,
@@ -26,6 +25,8 @@ from .meeting import (
     PeerMonitor,
     Progress,
     digest,
+    page_bytes,
+    small_bytes,
 )
 from .memory import CannotMap, Regions, share
 from .nonmember import NON_MEMBER
@@ -65,10 +66,10 @@ class Setting:
         """Returns seconds."""
         return time.monotonic if self.pace is None else self.pace.now
 
-    def waiter(self, monitor: Monitor) -> Waiter:
+    def waiter(self, monitor: Monitor, progress: Callable[[], bool] | None = None) -> Waiter:
         """Waits for ranks about which the monitor provides information."""
         pause = None if self.pace is None else self.pace.pause
-        return Waiter(self.patience, monitor, self.clock, pause)
+        return Waiter(self.patience, monitor, self.clock, pause, progress)
 
 
 class Members(Communicator):
@@ -124,7 +125,8 @@ class Members(Communicator):
         unknown = UnknownRanks(self.rank, "not joined", transport.check)
         pace, clock = setting.pace, setting.clock
         mail = Mail(transport, setting.waiter(unknown))
-        pages = share(mail.collect, topology, self.rank, PAGE_BYTES)
+        self._small_bytes = small_bytes(topology, sends_on_request=transport.sends_on_request)
+        pages = share(mail.collect, topology, self.rank, page_bytes(self._small_bytes))
         pids = list(pages.pids.values())
         self._board = Board(pages.blocks, ranks, pids, self.rank, self._world_ranks)
         progress = setting.progress or Progress(
@@ -147,7 +149,8 @@ class Members(Communicator):
             # In a simulation it is known whether any rank can continue.
             _ON_ITS_WAY_S if pace is None else math.inf,
         )
-        self._monitor, self._waiter = monitor, setting.waiter(monitor)
+        self._monitor = monitor
+        self._waiter = setting.waiter(monitor, transport.make_progress)
         self._mail = Mail(transport, self._waiter)
         self._handshake = Handshake(
             self._board, self._mail, monitor, self._waiter, topology, self.rank

@@ -138,7 +138,7 @@ class Messages(Members):
     def _collect(self, call: Header, value: Json) -> list[Json]:
         """Enters a collective, and returns every rank's JSON value."""
         try:
-            text = json.dumps(value, default=_plain)
+            text = _ENCODER.encode(value)
         except (TypeError, ValueError) as error:
             raise TypeError(f"the value must be JSON, got {value!r}: {error}") from None
         self._board.show_text(text, self._handshake.sequence + 1)
@@ -146,7 +146,7 @@ class Messages(Members):
         hosts = [self._texts_of_host()] if self._one_host else self._handshake.offers
         if not all(texts.size for texts in hosts):
             return self._mail.collect(json.loads(text))
-        return self.topology.by_rank([json.loads(texts.tobytes()) for texts in hosts])
+        return self.topology.by_rank([json.loads(texts.tobytes().decode()) for texts in hosts])
 
     def _texts_of_host(self) -> Array:
         """The JSON values of this host's ranks as one list; empty if they are too long."""
@@ -168,3 +168,6 @@ def _plain(value: object) -> object:
     if found is value:
         raise TypeError(f"it has a {type(value).__name__}")
     return found
+
+
+_ENCODER = json.JSONEncoder(default=_plain)

@@ -29,7 +29,7 @@ from .transports.mpi_ending import (
     free_unused,
     wait_at_the_end,
 )
-from .transports.mpi_library import FAULT_TOLERANT, MPI
+from .transports.mpi_library import FAULT_TOLERANT, MPI, Program
 from .waiting import Patience, UnknownRanks, Waiter, launcher, take_rank
 from .waiting.leaving import open_groups
 
@@ -65,6 +65,7 @@ def group_of(comm: Any) -> Communicator:
         )
     if MPI.Is_finalized():
         raise RuntimeError("comm cannot be used after MPI.Finalize(): call that after training")
+    Program.uses_mpi = True
     is_launched = launcher() == "MPI"
     if comm == MPI.COMM_WORLD and (is_launched or comm.Get_size() == 1):
         return world()

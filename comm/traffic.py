@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import operator
+from dataclasses import dataclass
 
 from .units import seconds_in_words, size_in_words
 
@@ -48,12 +49,11 @@ class Traffic:
         )
 
     def __add__(self, other: Traffic) -> Traffic:
-        return self._combine(other, 1)
+        return Traffic(*map(operator.add, fields_of(self), fields_of(other)))
 
     def __sub__(self, other: Traffic) -> Traffic:
-        return self._combine(other, -1)
+        return Traffic(*map(operator.sub, fields_of(self), fields_of(other)))
 
-    def _combine(self, other: Traffic, sign: int) -> Traffic:
-        return replace(
-            self, **{name: mine + sign * getattr(other, name) for name, mine in vars(self).items()}
-        )
+
+# The values of a ``Traffic`` as a tuple, with which a round computes several times as fast.
+fields_of = operator.attrgetter(*Traffic.__match_args__)

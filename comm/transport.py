@@ -111,6 +111,14 @@ class Transport(ABC):
     def check(self, missing: Sequence[int]) -> None:
         """Raises RankFailure if one of the missing ranks has died or left."""
 
+    def make_progress(self) -> bool:
+        """Lets the program's own messages advance while this rank waits.
+
+        Returns:
+            Whether the program is likely to have any, so that frequent calls are worthwhile.
+        """
+        return False
+
     def died(self, rank: int) -> RankFailure:
         """The error for a rank that has died."""
         name = self.names[rank] if self.names else rank

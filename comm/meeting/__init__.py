@@ -1,8 +1,8 @@
 """How a collective begins and ends, and how its arguments are compared between the ranks."""
 
-from .board import PAGE_BYTES, SMALL_BYTES, Board, Progress, is_alive, kill, state_of
-from .exchange import Sent, most_offered
-from .handshake import Collective, Handshake, Header, digest
+from .board import PAGE_BYTES, SMALL_BYTES, Board, Progress, is_alive, kill, page_bytes, state_of
+from .exchange import Sent, most_offered, small_bytes
+from .handshake import Collective, Comparison, Handshake, Header, digest
 from .peer_monitor import ConditionTimer, PeerMonitor, process_words
 
 __all__ = [
@@ -10,6 +10,7 @@ __all__ = [
     "SMALL_BYTES",
     "Board",
     "Collective",
+    "Comparison",
     "ConditionTimer",
     "Handshake",
     "Header",
@@ -20,6 +21,8 @@ __all__ = [
     "is_alive",
     "kill",
     "most_offered",
+    "page_bytes",
     "process_words",
+    "small_bytes",
     "state_of",
 ]

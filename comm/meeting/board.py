@@ -81,9 +81,10 @@ class Board:
         self._words = [view.cast("q") for view in self._bytes]
         self._times = [view.cast("d") for view in self._bytes]
         self.moments = self._times[self._index][_ENTERED : _LEFT_AT + 1]
+        slot_bytes = (pages[0].size - _DATA) // 2
         self._data = [
-            [page[begin : begin + SMALL_BYTES] for page in pages]
-            for begin in (_DATA, _DATA + SMALL_BYTES)
+            [page[begin : begin + slot_bytes] for page in pages]
+            for begin in (_DATA, _DATA + slot_bytes)
         ]
         self._pids = tuple(pids)
         self._arrivals, self.sequence, self._name = 0, 0, ""
@@ -119,7 +120,7 @@ class Board:
         return b"".join(self._shown[sequence % 2])
 
     def show_data(self, buffer: Array, sequence: int) -> list[Array]:
-        """Writes up to ``SMALL_BYTES`` bytes of data for a collective; returns ``data``."""
+        """Writes data that fits a slot, for a collective; returns ``data``."""
         data = self.data(sequence, buffer.dtype, buffer.size)
         data[self._index][...] = buffer
         return data
@@ -132,12 +133,13 @@ class Board:
         """Writes a text for a collective, which ends with a zero; nothing if it is too long."""
         data = f"{text}\0".encode()
         fits = len(data) <= SMALL_BYTES
-        self.show_data(np.frombuffer(data if fits else b"\0", np.uint8), sequence)
+        data = data if fits else b"\0"
+        self._data[sequence % 2][self._index].data[: len(data)] = data
 
     def texts(self, sequence: int) -> list[str]:
         """The texts of all ranks for a collective; empty where one is too long."""
         slots = self._data[sequence % 2]
-        return [slot.tobytes().partition(b"\0")[0].decode() for slot in slots]
+        return [slot[:SMALL_BYTES].tobytes().partition(b"\0")[0].decode() for slot in slots]
 
     def sighting(self, rank: int) -> Sighting:
         """The last collective of a rank on this host."""
@@ -245,6 +247,11 @@ class Board:
     def _get(self, index: int, begin: int) -> str:
         length = self._words[index][begin // 8]
         return bytes(self._bytes[index][begin + 8 : begin + 8 + length]).decode(errors="replace")
+
+
+def page_bytes(small_bytes: int) -> int:
+    """The size of a page whose slots also hold this many bytes."""
+    return max(PAGE_BYTES, _DATA + 2 * small_bytes)
 
 
 class Note(NamedTuple):

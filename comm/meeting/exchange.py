@@ -19,6 +19,8 @@ from .board import HEADER_BYTES, SMALL_BYTES
 # Each rank of a host sends the host's values to every other host. On a slow link, more bytes than
 # this take longer than the messages that they save.
 _HOST_BYTES = 65_536
+# The largest small reduction of two ranks; it is below Open MPI's eager limit for TCP.
+_PAIR_BYTES = 40_960
 
 # The destination and the number of bytes of each message that was sent.
 Sent: TypeAlias = Sequence[tuple[int, int]]
@@ -28,6 +30,19 @@ def most_offered(topology: Topology) -> int:
     """How many bytes a host may send every other with its ranks' headers; equal on all ranks."""
     messages = (len(topology.hosts) - 1) * topology.most_neighbours
     return min(SMALL_BYTES, _HOST_BYTES // max(messages, 1))
+
+
+def small_bytes(topology: Topology, *, sends_on_request: bool) -> int:
+    """The size up to which a reduction exchanges its values together with the headers.
+
+    Each rank then reads the values of all ranks, so a small group can afford more. Two hosts with
+    one rank each would swap their values anyway. But if the transport ``sends_on_request``, a
+    long message of unknown length takes another round trip.
+    """
+    if len(topology.hosts) == 1 or (topology.size == 2 and not sends_on_request):
+        pairs = (topology.size + 1) // 2
+        return max(SMALL_BYTES, _PAIR_BYTES // pairs)
+    return most_offered(topology)
 
 
 class Exchange:
@@ -41,7 +56,7 @@ class Exchange:
 
     def __init__(self, mail: Mail, topology: Topology, rank: int) -> None:
         self._mail, self._hosts, self._home = mail, topology.hosts, topology.host_of[rank]
-        self._room = most_offered(topology)
+        self._room = small_bytes(topology, sends_on_request=mail.sends_on_request)
         mine = topology.hosts[self._home]
         me = mine.index(rank)
         away = [(host, ranks) for host, ranks in enumerate(topology.hosts) if host != self._home]
@@ -63,7 +78,7 @@ class Exchange:
 
         Args:
             table: the headers of this rank's host.
-            offer: up to ``most_offered`` bytes of data for the ranks of other hosts.
+            offer: up to ``small_bytes`` bytes of data for the ranks of other hosts.
             is_payload: whether the traffic statistics count this data as payload, not as headers.
             send_early: as in ``Handshake.enter``.
         """

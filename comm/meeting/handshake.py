@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from typing import NamedTuple, NoReturn
+from zlib import crc32
 
 import numpy as np
 
@@ -22,8 +23,9 @@ from .board import HEADER_BYTES, Board
 from .exchange import Exchange, Sent
 from .peer_monitor import FAILED, LEFT, PeerMonitor
 
-# Sequence number, digest of what must be equal, and weight.
-_FORMAT = struct.Struct("<2qd")
+# Sequence number and digest, which must be equal; the checksum of a ``Comparison``; the weight.
+_FORMAT = struct.Struct("<IqId")
+_EQUAL_BYTES = 12
 _UNWEIGHTED = -1.0
 
 
@@ -48,10 +50,13 @@ class Header(NamedTuple):
         label = self.label.partition(",")[0]
         return f'{self.verb} "{label}"' if label else self.verb
 
-    def pack(self, sequence: int) -> bytes:
+    def pack(self, sequence: int, checksum: int = 0) -> bytes:
         """The header's bytes, as collective number ``sequence`` of its group."""
-        same = _digest_of(self.verb, self.label, self.words, self.weight is None)
-        return _FORMAT.pack(sequence, same, _UNWEIGHTED if self.weight is None else self.weight)
+        verb, label, words, weight = self
+        # Only the label changes from round to round.
+        same = _digest_of(verb, words, weight is None) ^ crc32(repr(label).encode())
+        weight = _UNWEIGHTED if weight is None else weight
+        return _FORMAT.pack(sequence % 2**32, same, checksum, weight)
 
     def describe(self, sequence: int) -> str:
         """Describes the call in an error message."""
@@ -60,6 +65,19 @@ class Header(NamedTuple):
         if self.label:
             return f"{self.label} ({call}, collective {sequence})"
         return f"{call} (collective {sequence})"
+
+
+class Comparison:
+    """A value that ranks compare in the header of a collective; a difference is no error.
+
+    Attributes:
+        checksum: of the value; never 0, which stands for no value.
+        differs: whether another rank had another value; False until the collective has begun.
+    """
+
+    def __init__(self, value: str) -> None:
+        self.checksum = crc32(value.encode()) or 1
+        self.differs = False
 
 
 _INVALID, _OPTIONAL = Header("an invalid call"), Header("optional barrier")
@@ -80,8 +98,8 @@ def _rows(table: bytes) -> list[bytes]:
 
 
 def _all_same(headers: Sequence[bytes]) -> bool:
-    """Whether all ranks make the same call: everything except the weight is equal."""
-    return all(packed.startswith(headers[0][:-8]) for packed in headers)
+    """Whether all ranks make the same call: weights and comparisons may differ."""
+    return all(packed.startswith(headers[0][:_EQUAL_BYTES]) for packed in headers)
 
 
 def _weight_of(packed: bytes) -> float:
@@ -96,6 +114,7 @@ class Handshake:
         failed: why this rank has left the group; empty if it has not.
         error: the error of this rank itself, if that is why it has left.
         told: the last error in this rank's arguments, which was an error on all ranks.
+        comparison: what the next collective compares in passing.
     """
 
     def __init__(
@@ -110,6 +129,7 @@ class Handshake:
         self.sequence, self.failed, self._left = 0, "", False
         self.error: BaseException | None = None
         self.told: Exception | None = None
+        self.comparison: Comparison | None = None
         self._board, self._mail, self._monitor, self._waiter = board, mail, monitor, waiter
         self._rank, self._size, self._topology = rank, topology.size, topology
         self._elsewhere = [r for r in topology.host_of if r not in topology.neighbours(rank)]
@@ -147,9 +167,15 @@ class Handshake:
         Raises:
             MismatchError: on every rank, if their calls differ.
         """
-        headers, are_same = self._compare(call, offer, is_payload, send_early)
+        comparison = self.comparison
+        self.comparison = None
+        checksum = 0 if comparison is None else comparison.checksum
+        headers, are_same = self._compare(call, offer, is_payload, send_early, checksum)
         if not are_same:
             self._raise_mismatch(headers, call)
+        if comparison is not None:
+            checksums = {_FORMAT.unpack(packed)[2] for packed in headers}
+            comparison.differs = not checksums <= {0, checksum}
         return [] if call.weight is None else [_weight_of(each) for each in headers]
 
     def enter_optional(self) -> bool:
@@ -214,14 +240,15 @@ class Handshake:
         offer: Callable[[], Array] | None = None,
         is_payload: bool = True,
         send_early: Callable[[], Sent] | None = None,
+        checksum: int = 0,
     ) -> tuple[list[bytes], bool]:
         """The headers of all ranks, and whether they make the same call; arguments as ``enter``."""
         self._exchange.sent_early.clear()
         while True:
-            packed, table = self._meet(call)
+            packed, table = self._meet(call, checksum)
             tables = [table]
             if self._elsewhere:
-                same = _all_same(_rows(table))
+                same = table == packed or _all_same(_rows(table))
                 data = offer() if offer and same else None
                 early = send_early if same and not self._mail.sends_on_request else None
                 tables = self._exchange.trade(table, data, is_payload=is_payload, send_early=early)
@@ -238,9 +265,9 @@ class Handshake:
             if call is _OPTIONAL:
                 return headers, False
 
-    def _meet(self, call: Header) -> tuple[bytes, bytes]:
+    def _meet(self, call: Header, checksum: int) -> tuple[bytes, bytes]:
         """This rank's header, and those of all ranks of this host once they have entered."""
-        packed = call.pack(self.sequence + 1)
+        packed = call.pack(self.sequence + 1, checksum)
         self.sequence += 1
         self._board.show(packed, call.name, self.sequence)
         self.host_barrier()
@@ -257,7 +284,7 @@ class Handshake:
             raise MismatchError(f"{name_ranks(invalid)} made an invalid call: {reason}")
         calls, groups = self._mail.collect(call.describe(self.sequence)), dict[bytes, list[int]]()
         for rank, packed in enumerate(headers):
-            groups.setdefault(packed[:-8], []).append(rank)
+            groups.setdefault(packed[:_EQUAL_BYTES], []).append(rank)
         parts = [f"{name_ranks(ranks)}: {calls[ranks[0]]}" for ranks in groups.values()]
         raise MismatchError(f"all ranks must make the same call, got {'; '.join(parts)}")
 
@@ -329,9 +356,11 @@ class Collective:
         self.calls += 1
         self._moments[1] = end = self._ends()
         self.seconds += end - self._begin
-        if isinstance(error, RankFailure) or not isinstance(error, Exception | None):
+        if error is None:
+            return
+        if isinstance(error, RankFailure) or not isinstance(error, Exception):
             # A collective was interrupted, by a failed rank or by Ctrl-C.
             self._handshake.fail(error)
-        elif error and not self.is_direct and self._handshake.sequence == self._before:
+        elif not self.is_direct and self._handshake.sequence == self._before:
             # This rank's arguments are invalid, and the others wait for it.
             self._handshake.enter_with_error(error)

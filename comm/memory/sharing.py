@@ -238,6 +238,8 @@ class Regions:
 
     def holding(self, buffer: Array) -> Region | None:
         """The region that contains ``buffer``, or None."""
+        if not self._by_begin:
+            return None
         begin = address_of(buffer)
         self._begins = self._begins or sorted(self._by_begin)
         index = bisect_right(self._begins, begin) - 1

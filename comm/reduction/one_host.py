@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,7 +25,7 @@ import numpy as np
 from ..chain import Chain
 from ..codecs import Codec, PlacedCodec, check, is_placed
 from ..compiled import LARGE_BYTES
-from ..contract import Array, HasRule, Op, Update
+from ..contract import Array, Op, Update
 from ..dtypes import (
     FLOATS,
     OPS,
@@ -38,11 +38,13 @@ from ..dtypes import (
 from ..errors import NotFiniteError, NoWeight
 from ..topology import Atom, Topology, atoms
 from .mean_loop import compiled_mean
+from .windows import plan_windows
 
 # The most elements and bytes of a block, which fits the cache.
 BLOCK, BLOCK_BYTES = 32_768, 256 << 10
 _MEAN_BYTES = 128 << 10
 _LINE_BYTES = 64
+_FLAGS = bool | np.bool_
 _FOLDS = {"sum": np.add, "min": np.minimum, "max": np.maximum}
 
 # ``where(atom, chunk)`` is the position of a chunk in the memory of a host's ranks.
@@ -90,7 +92,7 @@ class Job(NamedTuple):
             return
         if op not in OPS:
             raise ValueError(f"op must be one of {', '.join(OPS)}, got {op!r}")
-        if op == "mean" and buffer.dtype not in FLOATS:
+        if op == "mean" and buffer.dtype.kind in "iu":
             raise TypeError(f"the mean needs a floating-point buffer, got {buffer.dtype.name}")
         if weight is not None and op != "mean":
             raise ValueError(f"weight can only be used with op='mean', got {op!r}")
@@ -101,7 +103,7 @@ class Job(NamedTuple):
         if self.mix and buffer.dtype not in FLOATS:
             # Differences of integers overflow.
             raise TypeError(f"mix needs a floating-point buffer, got {buffer.dtype.name}")
-        if not isinstance(self.finite, bool | np.bool_):
+        if not isinstance(self.finite, _FLAGS):
             raise TypeError(f"finite must be True or False, got {self.finite!r}")
         if self.finite and op != "mean":
             raise ValueError(f"finite can only be used with op='mean', got {op!r}")
@@ -122,12 +124,15 @@ class Scratch:
         memory = np.empty(3 * BLOCK_BYTES + _LINE_BYTES, np.uint8)
         # numpy takes twice as long to write vectors that straddle cache lines.
         aligned = memory[-address_of(memory) % _LINE_BYTES :]
-        self._memory = aligned[: 3 * BLOCK_BYTES].reshape(3, BLOCK_BYTES)
+        rows = aligned[: 3 * BLOCK_BYTES].reshape(3, BLOCK_BYTES)
+        # For a dtype, one block each for the result, a sum and a difference.
+        self._blocks = cache(lambda dtype: tuple(rows.view(dtype)))
         self.messages: list[Array] = []
 
     def result(self, count: int, dtype: np.dtype[Any]) -> Array:
         """Memory for a result, shape ``(count,)``; the same in every call."""
-        return self._memory[0, : count * dtype.itemsize].view(dtype)
+        block: Array = self._blocks(dtype)[0]
+        return block[:count]
 
     def combine(
         self, op: Op, parts: Sequence[Array], weights: Sequence[float], out: Array | None = None
@@ -153,7 +158,8 @@ class Scratch:
         if len(parts) == 1:
             out[...] = parts[0]
             return out
-        total, difference = self._memory[1:, : count * work.itemsize].view(work)
+        _, totals, differences = self._blocks(work)
+        total = totals[:count]
         if op != "mean":
             total[...] = parts[0]
             for part in parts[1:]:
@@ -161,7 +167,7 @@ class Scratch:
             out[...] = total
             return out
         first = parts[0].astype(work, copy=False)
-        _mean_difference(first, parts, weights, total, difference)
+        _mean_difference(first, parts, weights, total, differences[:count])
         np.subtract(first, total, out)
         return out
 
@@ -173,14 +179,14 @@ class Scratch:
         Returns:
             The number of elements that are done; it stops at a block that may not be finite.
         """
-        memory = self._memory.view(parts[0].dtype)
-        length = _MEAN_BYTES // memory.itemsize
+        _, totals, differences = self._blocks(parts[0].dtype)
+        length = _MEAN_BYTES // totals.itemsize
         for start in range(0, parts[0].size, length):
             blocks = [part[start : start + length] for part in parts]
             first = blocks[0]
-            total = memory[1, : first.size]
-            _mean_difference(first, blocks, weights, total, memory[2, : first.size])
-            if not np.isfinite(total).all():
+            total = totals[: first.size]
+            _mean_difference(first, blocks, weights, total, differences[: first.size])
+            if not all_finite(total):
                 return start
             mean = np.subtract(first, total, blocks.pop(own))
             for block in blocks:
@@ -214,6 +220,7 @@ class Pass:
 
     Attributes:
         chunks: the number of chunks into which each atom (``topology.py``) is cut.
+        held_bytes: the size of the parts that this rank reduces for its host.
         is_finite: whether all results so far were finite, if the job requires it.
     """
 
@@ -232,10 +239,12 @@ class Pass:
         """For a buffer of ``count`` elements."""
         self.chunks, self.is_finite = 0, True
         self._job, self._dtype, self._scratch = job, dtype, scratch
-        self._atoms, self._home = atoms(count, topology), topology.host_of[rank]
+        self._home = topology.host_of[rank]
+        self._atoms, self._held, self._longest, held_count = _division(count, topology, rank)
+        self.held_bytes = held_count * dtype.itemsize
+        self._rank = rank
         self._is_one_host = len(topology.hosts) == 1
         self._me = 0 if job.is_divided else topology.hosts[self._home].index(rank)
-        self._held = [(i, a) for i, a in enumerate(self._atoms) if a.holders[self._home] == rank]
         # Whether results stay apart from the buffer until they are written.
         self._apart = bool(job.mix) or job.finite or job.is_relative
         # The dtype of the mean until the update has changed it.
@@ -245,9 +254,9 @@ class Pass:
         # Whether every rank has such a loop; they finish compiling at different times.
         self._takes_any_length = False
         is_plain = job.op == "mean" and job.spread and not job.mix
-        if is_plain and count * dtype.itemsize >= LARGE_BYTES and self._is_one_host:
-            rule = job.update.rule if isinstance(job.update, HasRule) else None
-            if rule or job.update is None:
+        if is_plain and self._is_one_host:
+            rule = getattr(job.update, "rule", None)
+            if count * dtype.itemsize >= LARGE_BYTES and (rule or job.update is None):
                 self._loop = compiled_mean(dtype, job.weights, rule, finite=job.finite)
             is_ordinary = dtype.itemsize > 2 and len(job.weights) > 1 and min(job.weights) > 0
             self._takes_any_length = is_ordinary and job.update is None and job.codec is None
@@ -264,9 +273,8 @@ class Pass:
     ) -> None:
         """Reduces private memory through shared blocks of limited size, one window after another.
 
-        A window holds the same chunks of each atom, so that all ranks have work. The order of
-        summation and the blocks that an update gets are the same as in shared memory. On one
-        host, a rank does not stage the part that it reduces itself.
+        The order of summation and the blocks that an update gets are the same as in shared memory.
+        On one host, a rank reduces its own part where it is.
 
         Args:
             buffer: this rank's values; changed in place.
@@ -275,55 +283,41 @@ class Pass:
         """
         if not self._atoms:
             return
-        own, space = staging[self._me], staging[self._me].size // len(self._atoms)
+        own = staging[self._me]
+        arrays = buffer.arrays
+        space = own.size // len(self._atoms)
         length = max(1, space if self._takes_any_length else min(self._length, space))
         self._cut(length)
-        most = max(1, space // length)
-        in_place = dict(self._held) if self._is_one_host else {}
-        for first in range(0, self.chunks, most):
-            window = range(first, min(first + most, self.chunks))
-            parts = [
-                slice(
-                    atom.chunk(first, self.chunks).start, atom.chunk(window[-1], self.chunks).stop
-                )
-                for atom in self._atoms
-            ]
-            places = [slice(i * space, i * space + p.stop - p.start) for i, p in enumerate(parts)]
-
-            def where(i: int, index: int, parts: Sequence[slice] = parts) -> slice:
-                part, shift = self._place(i, index), i * space - parts[i].start
-                return slice(part.start + shift, part.stop + shift)
-
-            staged = [i for i in range(len(parts)) if i not in in_place]
-            for i in staged:
-                buffer.read(parts[i], own[places[i]])
+        windows = plan_windows(
+            buffer.sizes,
+            self._atoms,
+            chunks=self.chunks,
+            chunks_per_window=max(1, space // length),
+            space=space,
+            in_place_owner=self._rank if self._is_one_host else None,
+        )
+        for window in windows:
+            for piece in window.staged:
+                own[piece.in_block] = arrays[piece.array][piece.in_array]
             barrier()
-            if self._is_one_host:
-                self._work_in_place(buffer, staging, where, window)
-            else:
-                self._work(staging, where, window)
+            for task in window.tasks:
+                parts = [block[task.in_block] for block in staging]
+                if task.piece is not None:
+                    parts[self._me] = arrays[task.piece.array][task.piece.in_array]
+                self._reduce_chunk(task.atom, task.in_chain, parts)
+            if not self._is_one_host:
+                self._work(staging, partial(self._staged_place, window.shifts), window.chunks)
             barrier()
-            for i in staged:
-                buffer.write(parts[i], own[places[i]])
+            for piece in window.staged:
+                arrays[piece.array][piece.in_array] = own[piece.in_block]
 
-    def _work_in_place(
-        self, buffer: Chain, staging: Sequence[Array], where: Where, chunks: range
-    ) -> None:
-        """As ``_work``, with this rank's values in ``buffer`` and the others' in ``staging``."""
-        for index in chunks:
-            for i, atom in self._held:
-                part = atom.chunk(index, self.chunks)
-                place = where(i, index)
-                for piece, within in buffer.pieces(part):
-                    parts = [block[place][within] for block in staging]
-                    parts[self._me] = np.asarray(piece)
-                    here = slice(part.start + within.start, part.start + within.stop)
-                    self._reduce_chunk(atom, here, parts)
+    def _staged_place(self, shifts: Sequence[int], i: int, index: int) -> slice:
+        part = self._place(i, index)
+        return slice(part.start + shifts[i], part.stop + shifts[i])
 
     def _cut(self, length: int) -> None:
         """Cuts the atoms into chunks of at most ``length`` elements."""
-        longest = max((atom.stop - atom.start for atom in self._atoms), default=0)
-        self.chunks = -(-longest // max(length, 1))
+        self.chunks = -(-self._longest // max(length, 1))
 
     def _place(self, i: int, index: int) -> slice:
         return self._atoms[i].chunk(index, self.chunks)
@@ -376,6 +370,18 @@ class Pass:
             self.is_finite = write(result, owns, self._job) and self.is_finite
 
 
+@lru_cache(maxsize=256)
+def _division(
+    count: int, topology: Topology, rank: int
+) -> tuple[tuple[Atom, ...], Sequence[tuple[int, Atom]], int, int]:
+    """All atoms; those that a rank holds, by number; the longest length; the held elements."""
+    all_atoms = atoms(count, topology)
+    home = topology.host_of[rank]
+    held = [(i, atom) for i, atom in enumerate(all_atoms) if atom.holders[home] == rank]
+    longest = max((atom.stop - atom.start for atom in all_atoms), default=0)
+    return all_atoms, held, longest, sum(atom.stop - atom.start for _, atom in held)
+
+
 def _mean_in_numpy(job: Job, scratch: Scratch, own: int, _: slice, parts: Sequence[Array]) -> bool:
     """Stands in for the compiled loop of a mean without an update."""
     is_finite = True
@@ -397,6 +403,11 @@ def scaled_weights(weights: Sequence[float]) -> list[float]:
         return [1.0 if weight > 0 else 0.0 for weight in weights]
     _, exponent = math.frexp(max(positive))
     return [math.ldexp(weight, -exponent) for weight in weights]
+
+
+def weighted(job: Job, weights: Sequence[float]) -> Job:
+    """The job with the weights that the ranks passed, if they did."""
+    return job._replace(weights=scaled_weights(weights)) if weights else job
 
 
 def shifted_mean(parts: Sequence[Array], weights: Sequence[float]) -> Array:

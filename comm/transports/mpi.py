@@ -16,7 +16,7 @@ from ..errors import MismatchError, RankFailure, require_length
 from ..waiting import Mail, Patience, UnknownRanks, Waiter
 from .calling import start_process
 from .mpi_ending import Ending, end_the_job_on_errors, end_together, vanish
-from .mpi_library import ANNOUNCED, FAULT_TOLERANT, GIVEN_UP, MPI, RESPAWN, is_of_lost
+from .mpi_library import ANNOUNCED, FAULT_TOLERANT, GIVEN_UP, MPI, RESPAWN, Program, is_of_lost
 from .parent import end_when_stopped
 from .replacing import SUMMONS, WAITING, Waiting, joined
 from .start_watch import has_other_hosts, watched_connections
@@ -30,6 +30,7 @@ _TAGS_PER_GROUP = 8
 _NEWS = 6
 _TRIAL, _MOST_NETWORKS = 7, 8
 _LOOK_EVERY_S = 0.02
+_ANY_THREAD = MPI.Query_thread() >= MPI.THREAD_SERIALIZED
 
 
 class MpiTransport(Transport):
@@ -183,6 +184,21 @@ class MpiTransport(Transport):
             # Without this call, MPI reports no messages after a process was lost.
             self.comm.Ack_failed()
             return None
+
+    def make_progress(self) -> bool:
+        """Enters MPI, which moves pending requests only during its calls.
+
+        Otherwise a rank that waits in shared memory would block one that is still sending to it.
+        """
+        if not self.comm or MPI.Is_finalized() or not (_ANY_THREAD or MPI.Is_thread_main()):
+            return False
+        try:
+            # A probe that finds a message may skip the progress. No rank announces to itself.
+            self.comm.Iprobe(self._ranks[self.rank], _NEWS)
+        except MPI.Exception as error:
+            if not is_of_lost(error):
+                raise
+        return Program.uses_mpi
 
     def check(self, missing: Sequence[int]) -> None:
         """Raises if one of these ranks has died, in jobs that continue then."""

@@ -17,6 +17,13 @@ from .tcp import Connections
 
 set_defaults()
 
+
+class Program:
+    """``uses_mpi`` says whether it has imported MPI before us, or has passed a communicator."""
+
+    uses_mpi = "mpi4py.MPI" in sys.modules
+
+
 # Whether the job continues when a process dies; set by ``localsgd run --fault-tolerant``.
 FAULT_TOLERANT = os.environ.get("LOCALSGD_FAULT_TOLERANT", "0") != "0"
 # Whether lost processes are replaced; set by ``localsgd run --respawn``.

@@ -29,6 +29,8 @@ _SPINS, _NAP_S, _NAP_IN_BACKGROUND_S = 2_000, 50e-6, 500e-6
 _LONGEST_SPIN_S = 5e-3
 # Polling for a message calls the kernel, and takes the core from others that compute on this host.
 MESSAGE_SPIN_S = 300e-6
+# Most waits are shorter, and a call of the transport would only delay their end.
+_PROGRESS_AFTER_S = 300e-6
 # Long waits sleep longer. Otherwise many waiting ranks on few cores slow down the late ones.
 _NAP_SHARE, _LONGEST_NAP_S = 0.01, 1e-3
 _LONGEST_BACKOFF_S = 8e-3
@@ -194,6 +196,7 @@ class Waiter:
         monitor: Monitor,
         clock: Clock = time.monotonic,
         pause: Pause | None = None,
+        progress: Callable[[], bool] | None = None,
     ) -> None:
         """
         Args:
@@ -202,8 +205,10 @@ class Waiter:
             clock: returns the time in seconds.
             pause: in a simulation, waits instead of sleeping; see ``Pace``. There is no deadline
                 then, and a wait fails only if no rank can continue.
+            progress: called between polls, as ``Transport.make_progress``.
         """
         self.waited_s = 0.0
+        self._progress = progress or (lambda: False)
         self._patience, self._monitor, self._clock = patience, monitor, clock
         self._usual, self._pause = Usual(), pause
 
@@ -239,8 +244,11 @@ class Waiter:
                 os.sched_yield()
                 if done():
                     return
-                if self._clock() - begin > spin_s:
+                waited_s = self._clock() - begin
+                if waited_s > spin_s:
                     break
+                if waited_s > _PROGRESS_AFTER_S:
+                    self._progress()
             self._wait_long(done, missing, monitor, begin, backs_off)
         finally:
             self.waited_s += self._clock() - begin
@@ -281,13 +289,21 @@ class Waiter:
                     if backs_off:
                         nap_s = min(wait.waited_s, _LONGEST_BACKOFF_S)
                     awaited.wait(max(nap_s, _NAP_IN_BACKGROUND_S))
+                    self._progress()
                 else:
                     time.sleep(max(nap_s, _NAP_S))
+                    self._serve_program(done, max(nap_s, _NAP_S))
         finally:
             wait.hide()
         wait.end()
         # Another rank that is as late next time should cause no message.
         self._usual.note(2 * wait.waited_s, wait.now)
+
+    def _serve_program(self, done: Callable[[], bool], duration_s: float) -> None:
+        """Polls between two sleeps, since a long message may need thousands of calls."""
+        end = time.monotonic() + duration_s
+        while self._progress() and not done() and time.monotonic() < end:
+            os.sched_yield()
 
 
 class _LongWait:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import groupby
 from typing import Any, Literal, NoReturn, TypeAlias
 from weakref import ref
@@ -412,16 +413,26 @@ class Subset:
     names: tuple[str, ...]
 
 
-def are_arenas(params: object) -> bool:
+@lru_cache
+def _is_sequence(kind: type) -> bool:
+    return issubclass(kind, Sequence)
+
+
+def are_arenas(params: Any) -> bool:
     """Whether these are an arena or a sequence of arenas, and not a program's own arrays."""
-    if isinstance(params, Arena):
-        return True
-    return isinstance(params, Sequence) and all(isinstance(entry, Arena) for entry in params)
+    # Each step asks this, and ``isinstance`` with an abstract class is a call of Python code.
+    kind: Any = type(params)
+    if kind is not list and kind is not tuple and not _is_sequence(kind):
+        return Arena in kind.__mro__
+    for entry in params:
+        if type(entry) is np.ndarray or Arena not in type(entry).__mro__:
+            return False
+    return True
 
 
 def as_arenas(params: Any) -> tuple[Arena, ...]:
     """The arenas of one model."""
-    if isinstance(params, Arena):
+    if Arena in type(params).__mro__:
         return (params,)
     if not are_arenas(params):
         raise TypeError(

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any
 
@@ -13,8 +12,9 @@ from numpy.typing import ArrayLike
 from localsgd.arrays.arena import Arena, FlatArrays
 from localsgd.arrays.layout import Layout
 from localsgd.checks import digest_of
-from localsgd.comm.chain import chained
+from localsgd.comm.chain import Chain
 from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.group import is_group
 
 
 class BorrowedArena(Arena):
@@ -22,6 +22,9 @@ class BorrowedArena(Arena):
 
     On one host, they are averaged where they are. Whatever needs the flat buffer gets a copy, which
     is written back after the call. That buffer takes no memory until it is first used.
+
+    Attributes:
+        arrays: the program's arrays by name; empty between calls.
     """
 
     def __init__(self, layout: Layout, comm: Communicator) -> None:
@@ -34,20 +37,19 @@ class BorrowedArena(Arena):
         self._is_copied = False
         self._has_sections = False
 
-    @contextmanager
-    def borrowing(self, arrays: Mapping[str, Array]) -> Iterator[None]:
-        """A block in which this arena stands for the arrays with its names."""
-        self.arrays = {name: arrays[name] for name in self.names}
+    def borrow(self, arrays: Mapping[str, Array]) -> None:
+        """Lets this arena stand for the arrays with its names, until ``give_back``."""
+        self.arrays = {name: arrays[name] for name in self._views}
         self._is_copied = False
-        try:
-            if self._has_sections:
-                self._copy_in()
-            yield
-        finally:
-            if self._is_copied:
-                for name, array in self.arrays.items():
-                    array[...] = self._views[name]
-            self.arrays = {}
+        if self._has_sections:
+            self._copy_in()
+
+    def give_back(self) -> None:
+        """Writes the flat buffer to the arrays if it was used, and releases them."""
+        if self._is_copied:
+            for name, array in self.arrays.items():
+                array[...] = self._views[name]
+        self.arrays = {}
 
     def _copy_in(self) -> None:
         if not self._is_copied:
@@ -80,8 +82,9 @@ class BorrowedArena(Arena):
     def average(self, group: Communicator, **options: Any) -> None:
         """Sets the values to their mean, with the options of ``allreduce``. Collective."""
         # Between hosts, a chain costs a latency for each window. An update would get other blocks.
-        if self._is_copied or len(group.topology.hosts) > 1 or options["update"] is not None:
+        needs_flat = len(group.topology.hosts) > 1 or options["update"] is not None
+        if self._is_copied or needs_flat or not is_group(group):
             group.allreduce(self.flat, "mean", **options)
             return
-        with chained(list(self.arrays.values())) as chain:
+        with Chain(self.arrays.values()) as chain:
             group.allreduce(chain, "mean", **options)

@@ -21,6 +21,13 @@ from localsgd.comm.contract import Array, address_of
 DTYPES: tuple[np.dtype[Any], ...] = tuple(
     np.dtype(kind) for kind in (np.float16, ml_dtypes.bfloat16, np.float32, np.float64)
 )
+_LEAVE_OUT = ": leave it out if it is a counter or an index, or else convert it with astype(float)"
+# For the arrays of other libraries, by the name of the package.
+_REMEDIES = {
+    "torch": ": for tensors, use localsgd.torch",
+    "jax": ": JAX's arrays cannot change in place, so use localsgd.jax",
+    "cupy": ": pass a copy from cupy.asnumpy(array), and write it back with array.set(copy)",
+}
 
 
 @dataclass(frozen=True)
@@ -97,14 +104,18 @@ def check_array(name: str, array: object) -> None:
         )
     if array.dtype not in DTYPES:
         choices = ", ".join(dtype.name for dtype in DTYPES)
-        raise TypeError(f"parameter {name!r} must be one of {choices}, got {array.dtype}")
+        remedy = _LEAVE_OUT if array.dtype.kind in "biu" else ""
+        raise TypeError(f"parameter {name!r} must be one of {choices}, got {array.dtype}{remedy}")
 
 
 def _remedy(value: object) -> str:
     if isinstance(value, float | int | np.generic):
-        return ": a number cannot change in place, so keep it in an array such as np.zeros(1)"
-    if type(value).__module__.startswith("torch"):
-        return ": for tensors, use localsgd.torch"
+        remedy = ": a number cannot change in place, so keep it in an array such as np.zeros(1)"
+        is_integer = isinstance(value, int | np.integer)
+        return f"{remedy}, or leave it out if it is a counter" if is_integer else remedy
+    for package, remedy in _REMEDIES.items():
+        if type(value).__module__.startswith(package):
+            return remedy
     return ""
 
 

@@ -2,35 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, ValuesView
+from operator import attrgetter
 from typing import Any, TypeAlias
 
 import numpy as np
 
-from localsgd.arrays.layout import byte_range, check_array, check_distinct
+from localsgd.arrays.layout import DTYPES, byte_range, check_array, check_distinct
 from localsgd.comm.contract import Array
 
 ArrayTree: TypeAlias = "Array | Iterable[Any] | Mapping[Any, Any]"
+_NUMBERS = float | int
+_LEAVES = np.ndarray | str | bytes
+_FLOATS = frozenset(DTYPES)
 
 
 def leaves(tree: object) -> dict[str, Any]:
     """The entries by their paths, such as ``"layers.0.w"``, except None; a lone array is "0"."""
+    children = _children(tree)
+    if children is None:
+        return {"0": tree}
     by_name: dict[str, Any] = {}
-    _add_leaves(by_name, tree, ())
+    _add_leaves(by_name, children, "")
     return by_name
 
 
-def _add_leaves(by_name: dict[str, Any], node: object, path: tuple[str, ...]) -> None:
+def _add_leaves(
+    by_name: dict[str, Any], nodes: Iterable[tuple[object, object]], prefix: str
+) -> None:
     # As a closure, this function would form a reference cycle that keeps the arrays alive.
-    if (children := _children(node)) is not None:
-        for key, child in children:
-            # ``str`` would rename the members of an enum of strings.
-            _add_leaves(by_name, child, (*path, key if isinstance(key, str) else str(key)))
-    elif node is not None or not path:
-        name = path[0] if len(path) == 1 else ".".join(path) or "0"
-        if name in by_name:
-            raise ValueError(f"parameters must have distinct names, got {name!r} twice")
-        by_name[name] = node
+    for key, node in nodes:
+        # ``str`` would rename the members of an enum of strings.
+        name = key if isinstance(key, str) else str(key)
+        if prefix:
+            name = prefix + name
+        if type(node) is not np.ndarray and (children := _children(node)) is not None:
+            _add_leaves(by_name, children, name + ".")
+        elif node is not None:
+            if name in by_name:
+                raise ValueError(f"parameters must have distinct names, got {name!r} twice")
+            by_name[name] = node
 
 
 def mapped(function: Callable[[Any], Any], tree: Any) -> Any:
@@ -46,37 +57,50 @@ def mapped(function: Callable[[Any], Any], tree: Any) -> Any:
 
 
 def _children(node: object) -> Iterable[tuple[object, object]] | None:
-    if isinstance(node, np.ndarray | str | bytes):
-        return None
-    if isinstance(node, list) and node and all(isinstance(entry, float | int) for entry in node):
-        # One parameter of the wrong type, which errors should name as a whole.
+    if isinstance(node, list):
+        for entry in node:
+            if not isinstance(entry, _NUMBERS):
+                return enumerate(node)
+        # Numbers are one parameter of the wrong type, which errors should name as a whole.
+        return None if node else ()
+    if isinstance(node, _LEAVES):
         return None
     if isinstance(node, Mapping):
         return node.items()
     return enumerate(node) if isinstance(node, Sequence | Iterator | ValuesView) else None
 
 
-def arrays_to_average(tree: object, *, keeps_order: bool = False) -> dict[str, Array]:
-    """The arrays of a tree by name; of tied arrays, only one that has all their elements.
+def arrays_to_average(tree: object) -> dict[str, Array]:
+    """The ``untied_arrays`` of a tree, sorted by name, since dicts may have any order."""
+    entries = leaves(tree)
+    return dict(sorted(untied_arrays(entries, sorted(entries)).items()))
+
+
+def untied_arrays(entries: Mapping[str, Any], preferred: Collection[str]) -> dict[str, Array]:
+    """The entries as arrays; of tied arrays, only one that has all their elements.
 
     Args:
-        keeps_order: whether they have the tree's order. Otherwise they are sorted by name, so that
-            the dicts of different ranks may have different orders.
+        preferred: the names that stay if arrays have the same elements; otherwise the first does.
 
     Raises:
         TypeError, ValueError: naming the first entry that cannot be averaged in place.
     """
-    entries = leaves(tree)
     if not entries:
         raise ValueError("params must hold at least one parameter, got none")
+    arrays = dict(entries)
+    owners = set()
     for name, entry in entries.items():
-        check_array(name, entry)
-        _check_writeable(name, entry)
-    names = list(entries) if keeps_order else sorted(entries)
-    arrays = {name: np.asarray(entries[name]) for name in names}
-    owners = {id(array) for array in arrays.values() if array.flags.owndata}
-    if len(owners) < len(arrays):
-        for name in _tied(arrays):
+        is_usual = type(entry) is np.ndarray and entry.dtype in _FLOATS and entry.flags.carray
+        if not is_usual:
+            check_array(name, entry)
+            _check_writeable(name, entry)
+            arrays[name] = np.asarray(entry)
+        owner = entry.base if isinstance(entry.base, np.ndarray) else entry
+        if owner.flags.owndata:
+            owners.add(id(owner))
+    if len(owners) < len(arrays) and not _are_apart(arrays.values()):
+        first = {name: arrays[name] for name in preferred if name in arrays}
+        for name in _tied(first | arrays):
             del arrays[name]
         check_distinct(arrays.items())
     return arrays
@@ -88,6 +112,11 @@ def check_arrays(params: Mapping[str, Array]) -> None:
         check_array(name, array)
     check_distinct(params.items())
     arrays_to_average(params)
+
+
+def is_reordered(names: Sequence[str], others: Sequence[str]) -> bool:
+    """Whether these are the same names in another order."""
+    return list(names) != list(others) and sorted(names) == sorted(others)
 
 
 def by_dtype(arrays: Mapping[str, Array]) -> list[dict[str, Array]]:
@@ -106,6 +135,16 @@ def _check_writeable(name: str, array: Array) -> None:
         )
     if not array.flags.forc and any(stride == 0 for stride, _ in _axes(array)):
         raise ValueError(f"parameter {name!r} must not overlap itself, got a stride of 0")
+
+
+def _are_apart(arrays: Iterable[Array]) -> bool:
+    """Whether each array ends before the next one in memory begins."""
+    end = 0
+    for extent in sorted(map(byte_range, arrays), key=attrgetter("start")):
+        if extent.start < end:
+            return False
+        end = extent.stop
+    return True
 
 
 def _tied(arrays: Mapping[str, Array]) -> list[str]:

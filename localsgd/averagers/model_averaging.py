@@ -20,11 +20,12 @@ from localsgd.comm.changes import Change
 from localsgd.comm.contract import Communicator
 from localsgd.comm.conversion import CommLike
 from localsgd.comm.topology import Topology
-from localsgd.engine.averager import ModelAverager, Options, agreed_schedule
+from localsgd.engine.averager import ModelAverager, Options
 from localsgd.engine.counting import Ledger
 from localsgd.engine.mean import Mean
 from localsgd.engine.supports import Supports
-from localsgd.schedules import aligned, post_local
+from localsgd.engine.wiring import agreed_schedule
+from localsgd.schedules import post_local
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -64,6 +65,8 @@ class PeriodicModelAverager(ModelAverager):
         Args:
             period: steps per round, at least 1.
             warmup_steps: at least 0.
+            comm: the workers, as a communicator of localsgd or mpi4py; None means all.
+            **options: ``outer``, ``compress``, ``error_feedback``, ``guard`` and ``merge``.
 
         Warns:
             UserWarning: for a period of 1, which saves no communication.
@@ -106,8 +109,10 @@ class Hierarchy:
 
     def level_due(self, step: int) -> int | None:
         """The number of the level that has a round after this step, or None."""
+        if step <= self.warmup_steps:
+            return None
         for index, (period, _) in enumerate(self.levels):
-            if aligned(period, self.warmup_steps).due(step):
+            if (step - 1) % period == 0:
                 return index
         return None
 
@@ -154,6 +159,8 @@ class HierarchicalModelAverager(ModelAverager):
                 blocks of n consecutive ranks; ``"host"`` the ranks of each host; ``"world"`` all
                 ranks. One level must have all workers.
             warmup_steps: at least 0.
+            comm: the workers, as a communicator of localsgd or mpi4py; None means all.
+            **options: ``outer``, ``compress``, ``error_feedback``, ``guard`` and ``merge``.
 
         Warns:
             UserWarning: for a period of 1 at the level of all workers.
@@ -217,9 +224,7 @@ class HierarchicalModelAverager(ModelAverager):
 class InLevels(Mean[HierarchicalModelAverager]):
     """The mean of the group that is due."""
 
-    @property
-    def takes_plain_arrays(self) -> bool:
-        return True
+    takes_plain_arrays = True
 
     def follow_group(self, change: Change) -> None:
         """Creates the groups of all levels again, if their sizes still divide the workers."""

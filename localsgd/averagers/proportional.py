@@ -18,11 +18,12 @@ from localsgd.checks import checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Communicator, Update
 from localsgd.comm.conversion import CommLike
-from localsgd.engine.averager import ModelAverager, Options, agreed_schedule
+from localsgd.engine.averager import ModelAverager, Options
 from localsgd.engine.hooks import Companion
 from localsgd.engine.mean import Mean
 from localsgd.engine.rounds import Due
 from localsgd.engine.supports import Supports
+from localsgd.engine.wiring import agreed_schedule
 from localsgd.outer import SlowMo
 from localsgd.schedules import every
 from localsgd.store import Value, count

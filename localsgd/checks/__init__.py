@@ -20,13 +20,12 @@ from localsgd.checks.introspection import (
     loader_prefetch,
 )
 from localsgd.checks.program import compare_program
+from localsgd.checks.sharing import Uses, check_turns, later_uses
 from localsgd.checks.values import (
-    check_turns,
     checked_count,
     checked_flag,
     checked_number,
     from_npz,
-    later_uses,
     make_fields_plain,
     name_of,
     refuse_options,
@@ -37,6 +36,7 @@ from localsgd.comm.plain import as_plain
 
 __all__ = [
     "MOST_LEVELS",
+    "Uses",
     "agreed",
     "agreed_among",
     "agreed_at_once",

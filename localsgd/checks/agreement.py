@@ -145,7 +145,10 @@ def _compare(
 ) -> bool:
     """Raises MismatchError unless all ranks claim the same; returns whether ``aside`` is equal."""
     mine = [[_digest([what, *described]), by_part] for what, described, by_part in claims]
-    reports = comm.collect_ranks({"claims": mine, "beside": _digest(aside)}, label=label)
+    own_report = {"claims": mine, "beside": _digest(aside)}
+    reports = comm.collect_ranks(own_report, label=label)
+    if reports.count(own_report) == len(reports):
+        return True
     invalid = [rank for rank, report in enumerate(reports) if "invalid" in report]
     if invalid:
         report = reports[invalid[0]]
@@ -262,5 +265,5 @@ def make_equal(comm: Communicator, values: Array) -> None:
 
 
 def _digest(lines: Sequence[str]) -> str:
-    text = "".join(f"{len(line)}:{line}" for line in lines)
+    text = "".join([f"{len(line)}:{line}" for line in lines])
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()

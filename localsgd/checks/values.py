@@ -8,25 +8,22 @@ contain addresses in memory.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
 from functools import partial
 from inspect import signature
 from math import inf, isfinite
 from numbers import Integral, Real
-from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
+from typing import Any
 
 import numpy as np
 
 from localsgd.comm.plain import as_plain
 
-T = TypeVar("T")
-
 
 def checked_count(name: str, value: object, *, at_least: int, at_most: float = inf) -> int:
     """Returns an integer argument, such as a number of steps, after checking it."""
-    if not isinstance(value, Integral) or isinstance(value, bool):
+    if type(value) is not int and (not isinstance(value, Integral) or isinstance(value, bool)):
         raise TypeError(f"{name} must be an integer, got {value!r}")
     if value < at_least:
         raise ValueError(f"{name} must be at least {at_least}, got {value}")
@@ -45,7 +42,7 @@ def checked_number(
     below: float = inf,
 ) -> float:
     """Returns a finite number after checking that it is within all limits."""
-    if not isinstance(value, Real) or isinstance(value, bool):
+    if type(value) is not float and (not isinstance(value, Real) or isinstance(value, bool)):
         raise TypeError(f"{name} must be a number, got {value!r}")
     try:
         number = float(value)
@@ -114,43 +111,6 @@ def refuse_options(made: object, unknown: Iterable[str], options: Iterable[str])
         close = get_close_matches(name, known, n=1, cutoff=0.5)
         hint = f"did you mean {close[0]!r}?" if close else f"it has {', '.join(known)}"
         raise TypeError(f"{type(made).__name__} has no option {name!r}; {hint}")
-
-
-# The trainings that use an arena or an averager, in the order of their first steps.
-_USERS: WeakKeyDictionary[object, WeakKeyDictionary[object, Any]] = WeakKeyDictionary()
-
-
-def check_turns(
-    training: object, averaged: Mapping[Any, Collection[str]], *, takes_means: bool
-) -> None:
-    """Raises ValueError if a training continues after another one stepped the same parameters.
-
-    An example is a GAN with a training for each of its two models. A round averages a whole arena,
-    so they can share one only if all their rounds compute plain means.
-
-    Args:
-        averaged: the parameters that rounds of this training change, by arena.
-    """
-    for arena, names in averaged.items():
-        for others, take_means in later_uses(arena, training, (names, takes_means)):
-            shared = [name for name in names if name in others]
-            if shared and not (takes_means and take_means):
-                raise ValueError(
-                    "trainings that take steps in turn must each average their own parameters, got "
-                    f"{shared[0]!r} in both: make one Arena for each optimizer, since rounds "
-                    "average all of an Arena, and give no parameter to two optimizers; to continue "
-                    "one training after the other, create it again"
-                )
-
-
-def later_uses(used: object, training: object, use: T) -> Iterator[T]:
-    """Registers how a training uses something; returns the uses by trainings that began later."""
-    known = _USERS.setdefault(used, WeakKeyDictionary())
-    known[training] = use
-    for other, theirs in reversed(list(known.items())):
-        if other is training:
-            return
-        yield theirs
 
 
 def words_of(value: object) -> str:

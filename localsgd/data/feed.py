@@ -10,13 +10,14 @@ from __future__ import annotations
 import threading
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from localsgd.checks import caller_level
 
 # A program that takes no steps may make any number of samplers.
 _MOST_SOURCES = 8
+_NO_BLOCK = nullcontext()
 _UNEVEN = "the loop takes different numbers of batches for its steps, as if it reads ahead"
 _SEVERAL = "the loop takes batches from several samplers or iterators"
 _ENDED = "it was read to its end before, as by itertools.cycle"
@@ -41,6 +42,7 @@ class Batches:
 
     def __init__(self, *, is_unequal: bool) -> None:
         self.is_unequal, self._feed = is_unequal, own_feed()
+        self._feed.has_sampler = True
         self._sizes, self.dropped = list[int](), set[int]()
         self.held_back = self.averaged = self.per_step = self.thread = self.latest = 0
         self.has_last = self.is_exhausted = self.is_left = False
@@ -79,6 +81,8 @@ class Batches:
         self._sizes.append(samples)
         self.has_last, self.thread, self.latest = is_last, threading.get_ident(), samples
         if self not in self._feed.sources:
+            # An unpickled sampler has not run its constructor.
+            self._feed.has_sampler = True
             self._feed.sources = [*self._feed.sources[-_MOST_SOURCES:], self]
 
     def forget(self) -> None:
@@ -94,6 +98,7 @@ class Feed:
     others, as torch does for backward passes on devices.
 
     Attributes:
+        has_sampler: whether a sampler was made; until then, steps need not be reported.
         sources: the batches of each sampler.
         source, sizes: the batches of the last step that had new ones.
         number: counts such steps.
@@ -105,6 +110,7 @@ class Feed:
     """
 
     def __init__(self) -> None:
+        self.has_sampler = False
         self.source: Batches | None = None
         self.sources, self.sizes = list[Batches](), list[int]()
         self.number = self.changed = 0
@@ -138,9 +144,12 @@ class Feed:
         self.synchronize()
         return clock() - self._waited_s
 
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
+    def waiting(self) -> AbstractContextManager[None]:
         """A block in which this worker waits for others; blocks may be nested."""
+        return self._paused_clock() if self.has_sampler else _NO_BLOCK
+
+    @contextmanager
+    def _paused_clock(self) -> Iterator[None]:
         before_s = self.busy_s()
         yield
         if (clock := self.clock()) is not None:

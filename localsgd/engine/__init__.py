@@ -12,7 +12,7 @@ It is the public face of these objects; ``averager.engine`` has the first five:
     Supports            the options that the averager refuses, and the errors
 """
 
-from localsgd.engine.averager import ModelAverager, agreed_schedule
+from localsgd.engine.averager import ModelAverager
 from localsgd.engine.counting import Ledger
 from localsgd.engine.flushes import FlushOptions
 from localsgd.engine.fragment import Fragment
@@ -36,6 +36,7 @@ from localsgd.engine.policy import StepPolicy
 from localsgd.engine.rounds import Due
 from localsgd.engine.streams import Streams
 from localsgd.engine.supports import Supports
+from localsgd.engine.wiring import agreed_schedule
 
 __all__ = [
     "RAISING",

@@ -8,20 +8,16 @@ subclass. Such a rule gets the mean of this rank's shard in small blocks, before
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
-from typing import Any, ClassVar, TypeAlias, TypedDict, TypeVar
+from typing import Any, ClassVar, TypeAlias, TypedDict
 
 from localsgd.arrays import Arena, FlatArrays, as_arenas
 from localsgd.arrays.arena import are_arenas
 from localsgd.checks import (
-    agreed_among,
-    agreed_at_once,
     checked_count,
-    compare_program,
     from_npz,
-    words_of,
     workers_of,
 )
 from localsgd.comm import NON_MEMBER, Codec
@@ -29,32 +25,24 @@ from localsgd.comm.changes import Change
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator, Traffic, Update
 from localsgd.comm.conversion import CommLike
-from localsgd.engine.compressed_rounds import CompressedRounds
-from localsgd.engine.counting import Counting
-from localsgd.engine.engine import Engine
-from localsgd.engine.guard import RAISING, Guard, Watch
+from localsgd.engine.guard import RAISING, Guard
 from localsgd.engine.hooks import WATCHERS, Companion, Hold, Observer
 from localsgd.engine.kept_arrays import KeptArrays
 from localsgd.engine.mean import Mean
-from localsgd.engine.merges import Merge, Merges, checked_merge
-from localsgd.engine.participation import Participation, checked_participation
+from localsgd.engine.merges import Merge
+from localsgd.engine.participation import Participation
 from localsgd.engine.plain_arrays import PlainArrays
 from localsgd.engine.policy import StepPolicy, WarmupPolicy
-from localsgd.engine.rounds import Rounds
+from localsgd.engine.start_check import StartCheck
 from localsgd.engine.supports import Supports
 from localsgd.engine.warmup import WarmupCheck, is_builtin
+from localsgd.engine.wiring import build_engine
 from localsgd.outer import OuterOptimizer
 from localsgd.resizing import SavedStates
 from localsgd.schedules import DecidingSchedule, Schedule, every
 
-S = TypeVar("S", bound=Schedule)
 # Arenas or plain arrays. It is no union, since subclasses may accept only arenas.
 Params: TypeAlias = Any
-
-
-def agreed_schedule(comm: Communicator, prepare: Callable[[], S]) -> S:
-    """Makes a schedule with ``prepare``, and checks that it is valid and equal on all workers."""
-    return agreed_among(comm, "schedules", prepare, lambda schedule: [words_of(schedule)])
 
 
 class Options(TypedDict, total=False):
@@ -78,7 +66,7 @@ class ModelAverager:
     opposite sign near the largest number can overflow in a mean.
 
     Attributes:
-        comm: the workers that take part.
+        comm: the workers that take part, as a communicator of localsgd.
         supports: the options that this class works with.
         meets: whether all workers have a round after the same step.
         comes: whether this worker was started separately and joined the others.
@@ -150,41 +138,26 @@ class ModelAverager:
                 schedule.restart()
             return schedule
 
-        def checked_outer() -> OuterOptimizer | None:
-            if outer is not None and not isinstance(outer, OuterOptimizer):
-                raise TypeError(f"outer must be an optimizer of localsgd.outer, got {outer!r}")
-            return outer
-
-        def lines(made: object) -> list[str]:
-            return [words_of(made)]
-
-        with agreed_at_once(comm):
-            schedule = agreed_schedule(comm, checked_schedule)
-            chosen = agreed_among(
-                comm, "participations", lambda: checked_participation(participation, comm), lines
-            )
-            watch = Watch(guard, comm, supports, name)
-            outer = agreed_among(comm, "outer optimizers", checked_outer, lambda it: [repr(it)])
-            compressed = CompressedRounds(compress, comm, error_feedback=error_feedback)
-            compressed.agree(outer)
-            method = agreed_among(
-                comm, "merges", lambda: checked_merge(merge, comm, compress, name), lines
-            )
-        compare_program(comm)
-        counting = Counting(comm, schedule, chosen)
-        rounds = Rounds(counting, watch, equal=supports.verify and not self.mix)
-        arrays = self._arrays_type(comm, rounds, outer, compressed, steps_in_mean=has_mean)
-        arrays.has_update = has_update
-        self.engine = Engine(counting, rounds, arrays)
+        self.engine = build_engine(
+            comm,
+            checked_schedule,
+            name=name,
+            supports=supports,
+            arrays_type=self._arrays_type,
+            ends_equal=supports.verify and not self.mix,
+            outer=outer,
+            compress=compress,
+            error_feedback=error_feedback,
+            participation=participation,
+            guard=guard,
+            merge=merge,
+        )
+        self.engine.arrays.has_update = has_update
         if self._has_default_comm:
             self.engine.trained.made_without_comm = name
-        self.warmup_check = WarmupCheck(counting, is_needed=self.meets)
+        self.warmup_check = WarmupCheck(self.engine.counting, is_needed=self.meets)
         self._rule: Mean[Any] = Mean(self)
-        self._policy: StepPolicy = WarmupPolicy(counting)
-        if method is not None:
-            arrays.merges = Merges(comm, method, outer, arrays.counts)
-            if supports.update_of:
-                self.engine.state.declare(arrays.merges.key, arrays.merges.kept)
+        self._policy: StepPolicy = WarmupPolicy(self.engine.counting)
         for watcher in WATCHERS:
             watcher(self)
 
@@ -213,9 +186,9 @@ class ModelAverager:
     def average_parameters(self, params: Params, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; if a round is due, sets all workers to their mean.
 
-            params = Σ weight · params / Σ weight    over the workers of ``group_due``
+            params = Σ weight · params / Σ weight    over the workers of the round
 
-        Collective when a round is due: one comparison of the step, then one reduction per arena. If
+        Collective when a round is due: the workers compare their steps, and then average. If
         this raises an error, the step is not counted, and recorded samples are kept. The first
         round after a warm-up warns if the workers have drifted apart in it.
 
@@ -236,45 +209,62 @@ class ModelAverager:
             self.begin(params)
         step = self.engine.counting.step + 1
         group = self.group_due(step)
-        if self._are_plain(params):
-            if self.comm is NON_MEMBER:
-                return self._step_with_arenas((), step, None, along)
-            if not self.begun:
-                raise ValueError(
-                    "with outer=, compress= or merge=, the averager needs the initial parameters: "
-                    "call averager.begin(params) before the first local step"
-                )
-            if self.period != 1:
-                self._plain_arrays.watch_turns(params)
-            is_idle = group is None and not self.warmup_check.needs_values(step)
-            if is_idle and self._plain_arrays.are_checked:
-                return self._step_with_arenas((), step, None, along)
-        with self._as_arenas(params, group) as arenas:
-            return self._step_with_arenas(self.engine.trained.of(arenas), step, group, along)
+        ends_warmup = self.warmup_check.needs_values(step)
+        if not self._rule.takes_plain_arrays or are_arenas(params):
+            return self._step_with_arenas(self.engine.trained.of(params), group, along, ends_warmup)
+        if self.comm is NON_MEMBER:
+            return self._step_with_arenas((), None, along, ends_warmup)
+        plain_arrays = self._plain_arrays
+        if plain_arrays.needs_begin and not self.begun:
+            self._begin_after_loading(params)
+        if plain_arrays.calls_to_watch and self.period != 1:
+            plain_arrays.watch_turns(params)
+        if group is None and not ends_warmup and plain_arrays.are_checked:
+            return self._step_with_arenas((), None, along, ends_warmup)
+        with plain_arrays.as_arenas(params, group) as arenas:
+            return self._step_with_arenas(self.engine.trained.of(arenas), group, along, ends_warmup)
+
+    def _begin_after_loading(self, params: Params) -> None:
+        """Begins again if loading a state has undone ``begin``, and otherwise raises ValueError."""
+        if self.engine.trained.known is None or not self.engine.arrays.are_loaded:
+            raise ValueError(
+                "with outer=, compress= or merge=, the averager needs the initial parameters: "
+                "call averager.begin(params) before the first local step"
+            )
+        self.begin(params)
 
     def _step_with_arenas(
         self,
         arenas: Sequence[Arena],
-        step: int,
         group: Communicator | None,
         along: Sequence[Companion],
+        ends_warmup: bool,
     ) -> bool:
+        """Tells the parts that are in use of the step, runs its round, and counts it."""
         counting = self.engine.counting
-        held = False
+        outer = self.engine.arrays.optimizer
+        feed = counting.batches.feed
+        step = counting.step + 1
+        if ends_warmup:
+            self.warmup_check.record(arenas)
         # With a program's own groups, other workers may have no round after this step.
-        all_have_round = group is self.comm or (group is not None and is_builtin(self.group_due))
-        self.warmup_check.after_step(arenas, step, has_round=all_have_round)
-        if self.outer is not None and step > counting.initial_steps:
-            self.outer.count_step()
+        if group is not None and (group is self.comm or is_builtin(self.group_due)):
+            self.warmup_check.before_round(step)
+        if outer is not None and step > counting.initial_steps:
+            outer.count_step()
         # Ranks that wait for this one print it.
         self.comm.progress[0] = step - counting.jumped
-        counting.count_batch()
-        self._policy.end_step(step)
+        if feed.has_sampler:
+            counting.count_batch()
+        if self._policy.end_step is not None:
+            self._policy.end_step(step)
+        had_round = False
         if group is not None:
-            with counting.waiting():
-                held = self._synchronize(arenas, step, group, along)
-        counting.step, counting.ledger.of_step = step, None
-        return held
+            with feed.waiting():
+                had_round = self._synchronize(arenas, step, group, along)
+        counting.step = step
+        counting.ledger.of_step = None
+        return had_round
 
     def _synchronize(
         self, arenas: Sequence[Arena], step: int, group: Communicator, along: Sequence[Companion]
@@ -310,7 +300,10 @@ class ModelAverager:
             if not self.begun:
                 self.begin(params if are_arenas(params) else arenas)
             trained = self.engine.trained.of(arenas)
+            comparison = self.warmup_check.before_flush(trained)
             self._rule.synchronize(trained, "flush", self.step, self.comm, along)
+        if comparison is not None and comparison.differs:
+            self.warmup_check.warn()
         return True
 
     def mean_of(self, params: Params) -> Any:
@@ -543,7 +536,8 @@ class ModelAverager:
         """Whether workers may run out of data (``allow_uneven``).
 
         Then a worker that has taken no step since the last round has weight 0, and if all workers
-        of a group have weight 0, there is no round.
+        of a group have weight 0, there is no round. The block ``with optimizer.uneven():`` of
+        ``PostLocalSGDOptimizer`` sets this for you.
         """
         return self.engine.counting.ledger.uneven
 
@@ -611,12 +605,23 @@ class ModelAverager:
     def begin(self, params: Params) -> None:
         """Starts from these parameters, which must be equal on all workers.
 
-        Collective with an outer optimizer or a codec; otherwise it does nothing. The wrappers call
-        it before their first step. After ``load_state_dict``, the loaded values are used instead.
+        Collective with ``outer``, ``compress`` or ``merge``; otherwise it does nothing. The
+        wrappers call it before their first step. After ``load_state_dict``, the loaded values are
+        used instead. Unequal parameters are an error with ``compress``, and with ``outer``, the
+        first round warns of them.
         """
-        if self.comm is not NON_MEMBER:
-            with self._as_arenas(params, self.comm if self.keeps_arrays else None) as arenas:
-                self.engine.trained.begin(arenas)
+        if self.comm is NON_MEMBER:
+            return
+        engine = self.engine
+        # Gossip has an anchor on each worker, and a codec refuses unequal parameters.
+        has_one_anchor = self.supports.verify or engine.arrays.are_of_fragments
+        is_shared = self.outer is not None and has_one_anchor
+        is_loaded = any(kept.is_loaded for kept in engine.arrays)
+        compares = is_shared and not is_loaded and not engine.arrays.compressed.acts
+        with self._as_arenas(params, self.comm if self.keeps_arrays else None) as arenas:
+            engine.trained.begin(arenas)
+            check = StartCheck.of(self.comm, engine.trained.of(arenas)) if compares else None
+        engine.rounds.start_check = check
 
     def continue_with(
         self, params: Params, *, frozen: Collection[str] = (), by_name: bool = True
@@ -627,8 +632,8 @@ class ModelAverager:
         outer state, new ones start without any, and removed ones are set to their mean. If training
         has not begun, this begins it.
 
-        The averager does not keep plain arrays, so call ``flush`` before you remove one. With an
-        outer optimizer or a codec, only ``frozen`` can change for them.
+        The averager does not keep plain arrays, so call ``flush`` before you remove one. With
+        ``outer``, ``compress`` or ``merge``, only ``frozen`` can change for them.
 
         Args:
             frozen: parameters in these arenas that are not trained. They count as removed, so that
@@ -651,6 +656,9 @@ class ModelAverager:
         """Whether ``continue_with`` has nothing to do for these arguments."""
         if self.comm is NON_MEMBER:
             return True
+        known = self.engine.trained.known
+        if known is not None and params is known.whole and params:
+            return self.engine.trained.are(params, frozen)
         arenas = (
             self._plain_arrays.fitting(params) if self._are_plain(params) else as_arenas(params)
         )
@@ -698,6 +706,7 @@ class ModelAverager:
             TypeError, ValueError: if it does not fit; nothing has changed then.
         """
         self.engine.state.load(from_npz(state_dict))
+        self.engine.rounds.start_check = None
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
         """This rank's state, from one that a group of another size or layout has saved. Collective.
@@ -718,3 +727,9 @@ class ModelAverager:
         """
         self.engine.state.regroup(change)
         self._rule.follow_group(change)
+
+
+def adjusts_optimizer(averager: ModelAverager) -> bool:
+    """Whether its ``adjusting`` can change the inner optimizer, so that a step needs that block."""
+    is_overridden = type(averager).adjusting is not ModelAverager.adjusting
+    return is_overridden or type(averager._policy) is not WarmupPolicy

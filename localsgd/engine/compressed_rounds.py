@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from localsgd.checks import agreed_among, checked_flag, digest_of
-from localsgd.comm import NON_MEMBER
+from localsgd.comm import NON_MEMBER, MismatchError
 from localsgd.comm.codecs import Changes, Codec, RandomK, TopK, Way, check, keyed_at
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
@@ -154,7 +154,14 @@ def require_equal(
         return [f"parameters with digest {digest_of(b.flat)[:16]}" for b in buffers]
 
     what = "initial values of compressed rounds"
-    agreed_among(comm, what, prepare, lambda lines: lines, by_part=True)
+    try:
+        agreed_among(comm, what, prepare, lambda lines: lines, by_part=True)
+    except MismatchError as error:
+        if "with digest" not in str(error):
+            raise
+        raise MismatchError(
+            f"{error}. To resume between two rounds, call load_state_dict() before begin()"
+        ) from None
 
 
 class Compression:

@@ -136,8 +136,10 @@ class Ledger:
 
     def settle(self, level: int, step: int) -> None:
         """Resets the counts after a round, for this level and those with smaller groups."""
-        for index in range(level, len(self.samples) if self._nested else level + 1):
-            self.samples[index], self.settled[index] = None, step
+        samples = self.samples
+        for index in range(level, len(samples) if self._nested else level + 1):
+            samples[index] = None
+            self.settled[index] = step
         self.of_step = None
         if level == 0:
             self.skipped = False
@@ -216,7 +218,7 @@ class Counting:
         return None if self.ledger.is_out_of_data else self.batches.samples()
 
     def level_of(self, group: Communicator) -> int:
-        return next((i for i, level in enumerate(self.levels) if level is group), 0)
+        return self.levels.index(group) if group in self.levels else 0
 
     def weight(self, level: int) -> float | None:
         """This worker's weight in a mean of all workers now; None: all are equal. Collective."""

@@ -15,6 +15,7 @@ from localsgd.engine.outer_steps import Counts, OuterSteps
 from localsgd.engine.rounds import Rounds
 from localsgd.outer import OuterOptimizer
 from localsgd.store import Entries, Group, Keep, Kept, Parameter, Parameters
+from localsgd.store.kept import all_begun
 
 # What a state is for: a checkpoint; undoing a round, without unfinished work in the background; or
 # a worker that joins.
@@ -93,7 +94,9 @@ class KeptArrays:
 
     @property
     def begun(self) -> bool:
-        return all(kept.begun for kept in self)
+        if self.merges is not None and not self.merges.kept.begun:
+            return False
+        return all_begun(self.outer.kept, self.compressed.kept, self.own)
 
     def begin(self, arenas: Sequence[Arena]) -> None:
         """Creates the arrays for these parameters. Collective."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from localsgd.arrays import Arena, FlatArrays
@@ -39,7 +40,7 @@ class Mean(Generic[A]):
         """The averager, with the numbers that a program may change."""
         return self._averager()
 
-    @property
+    @cached_property
     def takes_plain_arrays(self) -> bool:
         """Whether it needs the parameters only during a round, so that they need no arena."""
         return type(self) is Mean
@@ -61,7 +62,7 @@ class Mean(Generic[A]):
         rounds.announce(arenas, group, kind, step)
         for due in self.rounds_due(arenas, kind, step, group, along):
             held = rounds.run(self, arenas, due)
-            if held and due.done:
+            if held and due.done and rounds.watch.guard.verify is not None:
                 rounds.watch.verify(arenas, due)
         # A step of streaming may only apply a result.
         return held or self.engine.arrays.are_of_fragments

@@ -4,20 +4,31 @@ Ranks compare names and shapes in their first collective with them, and again af
 whose arrays are invalid, or have changed, makes a call whose label names the entry. If the other
 ranks are in a round instead, that mismatch is an error on all of them, so rounds need no message
 for these checks.
+
+Arrays are matched by name. A plain mean sorts them. Kept arrays and the blocks of a codec depend on
+the order, which is then that of a loaded state, or else that of the first rank.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from localsgd.arrays import Arena, Layout
 from localsgd.arrays.borrowed import BorrowedArena
-from localsgd.arrays.trees import arrays_to_average, by_dtype, mapped
+from localsgd.arrays.trees import (
+    arrays_to_average,
+    by_dtype,
+    is_reordered,
+    leaves,
+    mapped,
+    untied_arrays,
+)
 from localsgd.checks import agreed_beside, caller_level, difference
 from localsgd.comm import NON_MEMBER, MismatchError, RankFailure
 from localsgd.comm.contract import Array, Communicator
@@ -27,37 +38,44 @@ from localsgd.engine.engine import Engine
 _WATCHED_CALLS = 100
 
 
+class LazyArrays(partial[object]):
+    """A call that finds the arrays; it stands for them, since most steps do not need them."""
+
+
 class PlainArrays:
-    """The arenas that stand for the arrays of one averager; there is one for each dtype."""
+    """The arenas that stand for the arrays of one averager; there is one for each dtype.
+
+    Attributes:
+        are_checked: whether a call has accepted the program's arrays.
+        needs_begin: whether the averager may keep arrays, which ``begin`` creates.
+        calls_to_watch: how many more steps should call ``watch_turns``.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._arenas: tuple[BorrowedArena, ...] = ()
         self._forms: dict[str, object] = {}
         self._lines: list[str] = []
+        # The engine's order of names when the arenas were last checked against it.
+        self._order: Sequence[str] | None = None
         # For each group, the description of the arrays that its ranks have last compared.
         self._agreed: dict[Communicator, list[str]] = {}
+        self.are_checked = False
+        self.needs_begin = engine.arrays.are_needed or not engine.arrays.are_plain
         self._outlines: list[object] = []
-        self._calls_to_watch = _WATCHED_CALLS if engine.counting.comm.rank == 0 else 0
+        self.calls_to_watch = _WATCHED_CALLS if engine.counting.comm.rank == 0 else 0
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of the averager gets its arrays in its next call."""
         return PlainArrays, (self._engine,)
 
-    @property
-    def are_checked(self) -> bool:
-        """Whether a call has accepted the program's arrays."""
-        return bool(self._arenas)
-
     def watch_turns(self, params: object) -> None:
-        """Warns on rank 0 if steps alternate between different arrays; call it in each step."""
-        if not self._calls_to_watch:
-            return
-        outline = _outline(params)
+        """Warns on rank 0 if steps alternate between different arrays."""
+        outline = _outline(params() if isinstance(params, LazyArrays) else params)
         has_returned = outline in self._outlines and outline != self._outlines[-1]
         if outline not in self._outlines:
             self._outlines.append(outline)
-        self._calls_to_watch = 0 if has_returned else self._calls_to_watch - 1
+        self.calls_to_watch = 0 if has_returned else self.calls_to_watch - 1
         if has_returned:
             warnings.warn(
                 "average_parameters() gets different arrays in turn, but each call counts as a "
@@ -66,24 +84,23 @@ class PlainArrays:
                 stacklevel=caller_level(),
             )
 
-    @contextmanager
-    def as_arenas(self, params: object, group: Communicator | None) -> Iterator[tuple[Arena, ...]]:
+    def as_arenas(self, params: object, group: Communicator | None) -> _Loan:
         """A block in which arenas stand for the arrays; collective in ``group`` if there is one."""
         if group is NON_MEMBER:
             group = None
+        if isinstance(params, LazyArrays):
+            params = params()
         try:
-            arrays = self._accept(params)
+            entries = leaves(params)
+            arrays = self._accept(entries, params)
         except (TypeError, ValueError) as error:
             if group is not None:
                 with suppress(MismatchError, RankFailure):
                     group.collect_ranks(None, label=f"invalid params: {error}")
             raise
-        if group is not None:
-            self._agree(group)
-        with ExitStack() as stack:
-            for arena in self._arenas:
-                stack.enter_context(arena.borrowing(arrays))
-            yield self._arenas
+        if group is not None and self._agreed.get(group) != self._lines:
+            arrays = self._agree(group, entries, arrays)
+        return _Loan(self._arenas, arrays)
 
     def mean_of(self, params: object) -> Any:
         """As ``ModelAverager.mean_of``."""
@@ -97,23 +114,37 @@ class PlainArrays:
     def fitting(self, params: object) -> tuple[Arena, ...]:
         """The arenas if they fit these arrays, and otherwise none."""
         with suppress(TypeError, ValueError):
-            if _forms(self._arrays_in(params)) == self._forms:
+            if _forms(untied_arrays(leaves(params), self._forms)) == self._forms:
                 return self._arenas
         return ()
 
-    def _arrays_in(self, params: object) -> dict[str, Array]:
-        # Saved states and the blocks of a codec depend on the order, which is that of an arena.
-        return arrays_to_average(params, keeps_order=self._engine.arrays.leaves_out_frozen)
-
-    def _accept(self, params: object) -> dict[str, Array]:
-        """Checks the arrays, and makes new arenas if names, shapes or dtypes have changed."""
+    def _accept(self, entries: dict[str, Any], params: object) -> dict[str, Array]:
+        """Checks the arrays, and makes new arenas if names, shapes, dtypes or the order are new."""
         engine = self._engine
-        arrays = self._arrays_in(params)
-        forms = _forms(arrays)
-        if forms == self._forms:
-            return arrays
+        order = engine.trained.order
+        if order == self._order:
+            arrays = untied_arrays(entries, self._forms)
+            if _forms(arrays) == self._forms:
+                return arrays
+        if engine.arrays.leaves_out_frozen:
+            # Names that are already in the arenas keep their places.
+            arrays = untied_arrays(entries, [*order, *self._forms])
+            if _forms(arrays) == self._forms:
+                arrays = _in_order(arrays, list(self._forms))
+            arrays = _in_order(arrays, order)
+        else:
+            arrays = arrays_to_average(entries)
         engine.trained.check_workers(params)
+        self._arrange(arrays)
+        self._order = order
+        return arrays
+
+    def _arrange(self, arrays: Mapping[str, Array]) -> None:
+        """Makes arenas for these arrays in their order, unless the current ones fit."""
+        engine = self._engine
         layouts = [Layout.of(part) for part in by_dtype(arrays)]
+        if layouts == [arena.layout for arena in self._arenas]:
+            return
         lines = [line for layout in layouts for line in layout.lines()]
         if self._arenas:
             if engine.arrays.are_needed and engine.arrays.begun:
@@ -124,24 +155,69 @@ class PlainArrays:
                 )
             engine.trained.known = None
         self._arenas = tuple(BorrowedArena(layout, engine.counting.comm) for layout in layouts)
-        self._forms = forms
+        self._forms = _forms({name: arrays[name] for layout in layouts for name in layout.names})
         self._lines = lines
-        return arrays
+        self.are_checked = True
 
-    def _agree(self, group: Communicator) -> None:
+    def _agree(
+        self, group: Communicator, entries: dict[str, Any], arrays: dict[str, Array]
+    ) -> dict[str, Array]:
+        """Compares names and shapes between the ranks, which take the first one's order."""
         before = self._agreed.get(group)
-        if before == self._lines:
-            return
         label = "comparing params"
         # The ranks of a worker in parts have different parameters, but need equal labels.
         if before is not None and len(group.ranks_of(0)) == 1:
             label = f"params with {difference(before, self._lines)}"
-        agreed_beside(group, "params", lambda: self._lines, list, lambda _: (), label=label)
+        compare = partial(agreed_beside, group, "params", lambda: self._lines, label=label)
+        are_equal = False
+        if self._engine.arrays.leaves_out_frozen:
+            _, are_equal = compare(lines=lambda _: (), beside=list)
+            if not are_equal:
+                order = group.collect_ranks(list(self._forms))[group.ranks_of(0)[group.part]]
+                reordered = untied_arrays(entries, order)
+                if reordered.keys() == set(order):
+                    arrays = _in_order(reordered, order)
+                    self._arrange(arrays)
+        if not are_equal:
+            compare(lines=list, beside=lambda _: ())
         self._agreed[group] = self._lines
+        return arrays
+
+
+class _Loan:
+    """A block in which arenas have borrowed the program's arrays."""
+
+    def __init__(self, arenas: tuple[BorrowedArena, ...], arrays: Mapping[str, Array]) -> None:
+        self._arenas = arenas
+        self._arrays = arrays
+
+    def __enter__(self) -> tuple[Arena, ...]:
+        for arena in self._arenas:
+            arena.borrow(self._arrays)
+        return self._arenas
+
+    def __exit__(self, *error: object) -> None:
+        for arena in self._arenas:
+            arena.give_back()
+
+
+def _in_order(arrays: dict[str, Array], order: Sequence[str]) -> dict[str, Array]:
+    """The arrays with these names in this order; others, which are frozen, keep their places."""
+    listed = set(order)
+    names = [name for part in by_dtype(arrays) for name in part]
+    if not is_reordered([name for name in names if name in listed], order):
+        return arrays
+    # A saved name is a string, where the program's key may be the member of an enum.
+    keys = {name: name for name in names}
+    ordered = iter(order)
+    names = [keys[next(ordered)] if name in listed else name for name in names]
+    return {name: arrays[name] for name in names}
 
 
 def _outline(tree: object) -> object:
     """The names and shapes in a tree, without checks, and without consuming an iterator."""
+    if isinstance(tree, np.ndarray):
+        return tree.shape
     if isinstance(tree, dict):
         return {key: _outline(entry) for key, entry in tree.items()}
     if isinstance(tree, list | tuple):

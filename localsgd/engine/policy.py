@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
@@ -38,8 +39,9 @@ class StepPolicy(Protocol):
     def unadjusted(self) -> AbstractContextManager[None]:
         """A block within ``adjusting`` for the program's code, which must see its own values."""
 
-    def end_step(self, step: int) -> None:
-        """Called when the averager counts this step, before its rounds."""
+    @property
+    def end_step(self) -> Callable[[int], None] | None:
+        """Called with a step's number when the averager counts it, before its rounds."""
 
 
 class WarmupPolicy:
@@ -47,6 +49,7 @@ class WarmupPolicy:
 
     gradient_codec: Codec | None = None
     leaves_out_gradients = False
+    end_step = None
 
     def __init__(self, counting: Counting) -> None:
         self._counting = counting
@@ -66,6 +69,3 @@ class WarmupPolicy:
 
     def unadjusted(self) -> AbstractContextManager[None]:
         return nullcontext()
-
-    def end_step(self, step: int) -> None:
-        pass

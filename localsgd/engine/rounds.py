@@ -7,6 +7,7 @@ arrays with them, and tells observers.
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
@@ -15,7 +16,9 @@ from localsgd.arrays import Arena
 from localsgd.comm import Codec, NotFiniteError, NoWeight
 from localsgd.comm.codecs import PlacedCodec
 from localsgd.comm.contract import Communicator, Traffic, Update
+from localsgd.comm.group import is_group
 from localsgd.comm.log import log
+from localsgd.comm.traffic import fields_of
 from localsgd.engine.counting import Counting
 from localsgd.engine.guard import Watch, named_error
 from localsgd.engine.hooks import (
@@ -27,6 +30,7 @@ from localsgd.engine.hooks import (
     Withdrawing,
     has_come_due,
 )
+from localsgd.engine.start_check import StartCheck
 from localsgd.schedules import DecidingSchedule
 from localsgd.store import Flat
 
@@ -77,8 +81,10 @@ class Due:
         """A description that must be equal on all ranks."""
         of = "" if self.fragment is None else f" of fragment {self.fragment}"
         own = f"{self.kind}{of} after step {self.step}"
-        parts = [own, *words, *(entry.words for entry in self.along)]
-        return ", ".join(part for part in parts if part)
+        parts = [own, *words]
+        for entry in self.along:
+            parts.append(entry.words)
+        return ", ".join(filter(None, parts))
 
     def ready(self, weight: float | None) -> None:
         """Checks that ``join`` will work. Collective."""
@@ -101,19 +107,30 @@ class Rounds:
 
     Attributes:
         count: the number of rounds so far.
-        traffic: the bytes that this worker has sent and received in them.
         observers: objects that are called for every round, in this order; they change nothing.
         watch: applies the guard.
         gradient_traffic: the bytes of the averages of gradients, which are no rounds.
+        start_check: compares the workers' anchors; None after the first round of all.
     """
 
     gradient_traffic = Traffic()
+    start_check: StartCheck | None = None
+    _traffic: tuple[Any, ...] = fields_of(Traffic())
 
     def __init__(self, counting: Counting, watch: Watch, *, equal: bool) -> None:
         """``equal`` says whether workers are equal after a round."""
         self._counting, self.watch, self._equal = counting, watch, equal
-        self.count, self.traffic = 0, Traffic()
+        self.count = 0
         self.observers: list[Observer] = []
+
+    @property
+    def traffic(self) -> Traffic:
+        """The bytes that this worker has sent and received in rounds."""
+        return Traffic(*self._traffic)
+
+    @traffic.setter
+    def traffic(self, traffic: Traffic) -> None:
+        self._traffic = fields_of(traffic)
 
     def due(
         self,
@@ -141,10 +158,14 @@ class Rounds:
             self._decide(due)
             return False
         level = counting.level_of(group) if due.fragment is None else due.fragment
-        self.watch.left_out, before = False, group.traffic
+        self.watch.left_out = False
+        counters = group.counters if is_group(group) else lambda: fields_of(group.traffic)
+        before = counters()
         weight = group.weight_of(ledger.weight(level, due.step))
         if counting.participation is not None and group is counting.comm and not due.takes_the_mean:
             weight = (1.0 if weight is None else weight) if counting.gives_after(due.step) else 0.0
+        if self.start_check is not None and group is counting.comm and not due.takes_the_mean:
+            self.start_check.start()
         try:
             weight = method.combine(arenas, due, weight)
         except NoWeight:
@@ -162,7 +183,8 @@ class Rounds:
         self._decide(due)
         ledger.settle(level, due.step)
         if due.done:
-            self.complete(arenas, group, due.kind, due.step, group.traffic - before)
+            moved = tuple(map(operator.sub, counters(), before))
+            self._complete(arenas, group, due.kind, due.step, moved)
         return True
 
     def average(
@@ -196,14 +218,15 @@ class Rounds:
                     # A worker is left out with all its numbers and ranks, also the finite ones.
                     weight = self.watch.look(group, buffers, weight, label)
                 ready(weight)
+                options["weight"] = weight
                 for index, buffer in enumerate(buffers):
                     options["codec"] = codecs[index] if codecs else None
                     options["update"] = updates[index] if updates else None
                     try:
                         if _averages_itself(buffer):
-                            buffer.average(group, weight=weight, **options)
+                            buffer.average(group, **options)
                         else:
-                            group.allreduce(buffer.flat, "mean", weight=weight, **options)
+                            group.allreduce(buffer.flat, "mean", **options)
                     except NotFiniteError as found:
                         raise named_error(found, buffer, label) from None
         except NoWeight:
@@ -227,16 +250,31 @@ class Rounds:
         self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int, traffic: Traffic
     ) -> None:
         """Counts a round whose result the parameters have, and tells the observers."""
+        self._complete(arenas, group, kind, step, fields_of(traffic))
+
+    def _complete(
+        self,
+        arenas: Sequence[Arena],
+        group: Communicator,
+        kind: Kind,
+        step: int,
+        moved: tuple[Any, ...],
+    ) -> None:
         self.count += 1
-        self.traffic += traffic
+        self._traffic = tuple(map(operator.add, self._traffic, moved))
+        if self.start_check is not None and kind == "round" and group is self._counting.comm:
+            check = self.start_check
+            self.start_check = None
+            check.finish()
         if log.isEnabledFor(logging.DEBUG):
+            traffic = Traffic(*moved)
             log.debug(
                 f"rank {group.rank}: a {kind} that ends after step {step} has sent "
                 f"{traffic.sent:,} bytes and received {traffic.received:,}, in "
                 f"{traffic.seconds:.3g} s, of which it waited {traffic.waited_s:.3g} s for others"
             )
         for observer in tuple(self.observers):
-            observer.after(arenas, Round(kind, step, group, traffic, self._equal))
+            observer.after(arenas, Round(kind, step, group, Traffic(*moved), self._equal))
 
     def _decide(self, due: Due) -> None:
         """Lets an adaptive schedule decide on the next period after a round. Collective."""

@@ -89,7 +89,10 @@ class State:
     def saved(self) -> dict[str, Any]:
         """As ``ModelAverager.state_dict``."""
         with self._arrays.at_rest():
-            return {**self._state("saved"), **self._saved_by()}
+            state = {**self._state("saved"), **self._saved_by()}
+        if self._trained.paths and self._arrays.are_needed:
+            state["paths"] = list(self._trained.paths)
+        return state
 
     def load(self, state_dict: Mapping[str, Any]) -> None:
         """As ``ModelAverager.load_state_dict``.
@@ -109,7 +112,8 @@ class State:
                     empty = self.saved()["fragments"]
                     state_dict = {**state_dict, "fragments": empty, SAVED_BY: None}
             frozen = frozen_in(state_dict) if self._arrays.leaves_out_frozen else []
-            if frozen != trained.frozen and trained.known is not None:
+            is_reordered = isinstance(state_dict, Mapping) and trained.has_other_order(state_dict)
+            if (frozen != trained.frozen or is_reordered) and trained.known is not None:
                 # The saved arrays belong to other parameters, with which training begins again.
                 before = before or self.snapshot()
                 trained.reset()
@@ -119,6 +123,7 @@ class State:
                 self.put_back(before)
             raise
         trained.frozen, self._lacks_arrays = frozen, is_foreign
+        trained.paths = list(state_dict.get("paths", trained.paths))
         self._was_partial = _PARTIAL in state_dict
         if self._was_partial:
             trained.reset()

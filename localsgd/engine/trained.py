@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
 from localsgd.arrays import Arena, Arenas, as_arenas, without
+from localsgd.arrays.borrowed import BorrowedArena
 from localsgd.arrays.groups import groups_in, require_all_workers
+from localsgd.arrays.trees import is_reordered
 from localsgd.comm import NON_MEMBER
 from localsgd.engine.counting import Counting
 from localsgd.engine.kept_arrays import KeptArrays, Use
@@ -21,10 +24,13 @@ class TrainedParameters:
         included: frozen parameters that stay in the rounds, since a loaded state of an earlier
             version has arrays for them.
         order: the names for which there are arrays, or for which a state was loaded.
+        paths: where the wrapper finds each array of a program's optimizer, in the order in which
+            it passes them; empty unless they are in dicts.
         made_without_comm: the averager's class if it has all workers by default; else None.
     """
 
     made_without_comm: str | None = None
+    paths: Sequence[str] = ()
 
     def __init__(self, counting: Counting, arrays: KeptArrays) -> None:
         self._counting, self._arrays = counting, arrays
@@ -39,11 +45,16 @@ class TrainedParameters:
 
     def of(self, params: Arenas) -> tuple[Arena, ...]:
         """The arenas, or their sections without frozen parameters."""
-        arenas, known = as_arenas(params), self.known
+        known = self.known
+        is_known = known is not None and params is known.whole and bool(params)
+        arenas: Any = params if is_known else as_arenas(params)
         if known is not None and known.whole == arenas and known.frozen == self.frozen:
             return known.arenas
-        self.check_workers(arenas)
-        return without(arenas, self.frozen)
+        if self.made_without_comm is not None:
+            for arena in arenas:
+                if arena.owners is not self._counting.comm:
+                    self.check_workers(arena)
+        return without(arenas, self.frozen) if self.frozen else arenas
 
     def check_workers(self, params: object) -> None:
         """Raises ValueError if the default group would mix the models of smaller groups."""
@@ -55,9 +66,17 @@ class TrainedParameters:
         known = self.known
         if known is None or not self._arrays.begun:
             return self._counting.comm is NON_MEMBER
-        return known.whole == as_arenas(params) and known.frozen == self.frozen == self._left_out(
-            frozen
-        )
+        if params is not known.whole and as_arenas(params) != known.whole:
+            return False
+        return known.frozen == self.frozen == (self._left_out(frozen) if frozen else [])
+
+    def has_other_order(self, state_dict: Mapping[str, Any]) -> bool:
+        """Whether a state has the program's plain arrays in another order than they have now."""
+        arenas = () if self.known is None else self.known.whole
+        if not any(isinstance(arena, BorrowedArena) for arena in arenas):
+            return False
+        orders = {"order": self.order, "paths": self.paths}
+        return any(is_reordered(names, state_dict.get(key, ())) for key, names in orders.items())
 
     def _left_out(self, frozen: Collection[str]) -> list[str]:
         if not frozen or not self._arrays.leaves_out_frozen:

@@ -16,6 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import groupby
 from math import prod
 from typing import Any, ClassVar
@@ -138,7 +139,7 @@ class Optimizer(ABC):
         """
         return False
 
-    @property
+    @cached_property
     def arenas(self) -> tuple[Arena, ...]:
         """The arenas of all parameters, including frozen ones, in the given order."""
         return tuple(dict.fromkeys(memory.arena for memory in self._memory.values()))
@@ -146,9 +147,21 @@ class Optimizer(ABC):
     @property
     def frozen(self) -> list[str]:
         """The parameters that no group lists any more, unless another optimizer trains them now."""
+        if self._has_given_groups():
+            return []
         given = (group.get("params", ()) for group in self.param_groups)
         rest = set(self._memory).difference(*(getattr(names, "names", names) for names in given))
         return [name for name in rest if self._memory[name].arena.trainers[name]() is self]
+
+    def _has_given_groups(self) -> bool:
+        """Whether each group still has the list of names that was checked when it was added."""
+        if len(self.param_groups) != len(self._given):
+            return False
+        for group, given in zip(self.param_groups, self._given, strict=True):
+            names = group.get("params")
+            if type(names) is not list or names != given:
+                return False
+        return True
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
         """Takes one step with ``arena.grad``, then sets those gradients to zero.
@@ -181,7 +194,8 @@ class Optimizer(ABC):
 
     def checked_groups(self) -> list[Group]:
         """The hyperparameters for the next step; raises if groups are invalid."""
-        check_groups(self.param_groups, self._memory)
+        if not self._has_given_groups():
+            check_groups(self.param_groups, self._memory)
         for group in self.param_groups:
             for key, value in self.defaults.items():
                 group.setdefault(key, value)
@@ -215,6 +229,7 @@ class Optimizer(ABC):
     def added(self, added: Any) -> None:
         groups, memory, given = added
         self.param_groups[:], self._memory, self._given = groups, dict(memory), list(given)
+        vars(self).pop("arenas", None)
 
     def state_dict(self) -> dict[str, Any]:
         """A copy of the state by parameter name, and of the groups with their hyperparameters.
@@ -356,6 +371,7 @@ class Optimizer(ABC):
                 arena.grad[name][...] = 0
             arena.trainers[name] = ref(self)
         self._memory.update(dict.fromkeys(names, StateMemory(arena, names)))
+        vars(self).pop("arenas", None)
 
     def _drop_frozen(self) -> None:
         """Discards gradients of frozen parameters, to which a backward pass may add."""

@@ -406,5 +406,13 @@ class Kept:
             near.close()
 
 
+def all_begun(*parts: Kept) -> bool:
+    """Whether all have ``begun``, in one call, since each step asks."""
+    for kept in parts:  # noqa: SIM110
+        if kept._now is None and kept._declared:
+            return False
+    return True
+
+
 def _layouts(buffers: Sequence[Flat]) -> list[tuple[tuple[str, ...], int, np.dtype[Any]]]:
     return [(buffer.names, buffer.layout.count, buffer.dtype) for buffer in buffers]

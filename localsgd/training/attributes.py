@@ -1,4 +1,4 @@
-"""Attributes of a training whose values are in its ``Synchronizer``."""
+"""Attributes of a training whose values are in its ``Synchronizer`` or its inner optimizer."""
 
 from __future__ import annotations
 
@@ -6,7 +6,11 @@ from collections.abc import Callable
 from inspect import getattr_static
 from typing import Any, Generic, TypeVar
 
+from localsgd.checks.introspection import is_accessed_by_own_method
+
 T = TypeVar("T")
+# By these, the library tells an inner optimizer from a training.
+_OF_ANY_OPTIMIZER = ("arenas", "frozen")
 
 
 class Shared(Generic[T]):
@@ -20,7 +24,7 @@ class Shared(Generic[T]):
         return found  # type: ignore[no-any-return]
 
     def __set__(self, training: Any, value: T) -> None:
-        setattr(training._sync, self._name, value)
+        training._sync.set_part(self._name, value)
 
 
 class counter(Generic[T]):  # noqa: N801
@@ -33,12 +37,29 @@ class counter(Generic[T]):  # noqa: N801
         return self if training is None else self._read(training)  # type: ignore[return-value]
 
 
+def is_forwarded(training: object, name: str) -> bool:
+    """Whether an attribute is one that only the optimizer of the program has."""
+    own = vars(training)
+    if "_sync" not in own or name in own or name.startswith("__") or hasattr(type(training), name):
+        return False
+    sync = own["_sync"]
+    if not sync.forwards_attributes or name in _OF_ANY_OPTIMIZER or not hasattr(sync.optim, name):
+        return False
+    # A subclass may keep its own counter or rate under the same name.
+    is_ours = type(training).__module__.startswith("localsgd.")
+    return is_ours or not is_accessed_by_own_method(training)
+
+
 def stored_comm(owner: Any, default: object = None) -> object:
     """Its ``comm``, except the one that a user's averager would first create collectively."""
-    if isinstance(getattr_static(owner, "comm", None), counter):
+    if _declares_comm(type(owner)) and isinstance(getattr_static(owner, "comm", None), counter):
         try:
             # It may forward to another averager.
             return owner.__getattr__("comm")
         except AttributeError:
             return default
     return getattr(owner, "comm", default)
+
+
+def _declares_comm(kind: type) -> bool:
+    return any("comm" in vars(base) for base in kind.__mro__)

@@ -7,49 +7,95 @@ from copy import deepcopy
 from functools import wraps
 from typing import Any
 
-from localsgd.arrays.trees import arrays_to_average, leaves
-from localsgd.checks import agreed_among
-from localsgd.comm import NON_MEMBER
+from localsgd.arrays.trees import leaves
+from localsgd.checks import Uses
+from localsgd.comm import Workers
+from localsgd.engine import ModelAverager
+from localsgd.engine.plain_arrays import LazyArrays
 from localsgd.schedules import is_fixed
+from localsgd.training.group_arrays import GroupArrays
 from localsgd.training.parts import Stateful
+from localsgd.training.stale_arrays import StaleArrays
 from localsgd.training.synchronizer import Synchronizer
 
 # The wrapper's entries in a state dict, and where an optimizer's entries of these names go.
 _RENAMED = {key: f"optimizer.{key}" for key in ("step", "averager", "buffers")}
+_AVERAGE = ModelAverager.average_parameters
+# Stale arrays are looked for in so many first steps, and then in rounds 1, 2, 4, 8 and so on.
+_WATCHED_STEPS = 3
 
 
 class ArraySynchronizer(Synchronizer):
-    """Reads the arrays from ``param_groups`` in each call, so the optimizer may replace them."""
+    """Reads the arrays from ``param_groups`` in each round, so the optimizer may replace them."""
+
+    # Pickles of earlier releases do not have them.
+    _arrays = GroupArrays()
+    _stale: StaleArrays | None = None
+    _steps = 0
+    _rounds = 0
+    _lazy_params: LazyArrays | None = None
+    # The ``Uses.version`` during which ``prepare_step`` has nothing to do.
+    _prepared_for: object = None
 
     def __init__(self, optim: Any, averager: Any) -> None:
         """Collective with an averager of ``localsgd.averagers``."""
         super().__init__(optim, averager)
-        comm = NON_MEMBER if self.core is None else self.core.comm
-        agreed_among(comm, "param_groups", lambda: arrays_to_average(self.params), lambda _: ())
+        self._arrays = GroupArrays()
+        self._arrays.agree(optim, self.core)
+        if self.core is not None and self.core.comm.rank == 0:
+            self._stale = StaleArrays()
+            self._stale.check(optim, (), {})
 
     @property
     def params(self) -> list[Any]:
-        groups = self.optim.param_groups
-        if not isinstance(groups, Sequence) or not all(map(_is_group, groups)):
-            raise TypeError(
-                'param_groups must be a list of dicts with "params", as in [{"params": [w, b]}]'
-            )
-        return list(leaves([group["params"] for group in groups]).values())
+        return self._arrays.listed(self.optim)
 
     def step_with(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Takes a step with the arguments of the optimizer's ``step``; returns its result."""
-        skips = self.prepare_step(skips=False)
+        skips = False
+        if self._prepared_for is not Uses.version or self.is_closed:
+            skips = self.prepare_step(skips=False)
         result = None if skips else self.optim.step(*args, **kwargs)
-        self.announce("step")
-        self.count_step()
+        if self._ends is not None:
+            self.announce("step")
+        # A method that the program has written gets a real list.
+        is_ours = getattr(self.averager.average_parameters, "__func__", None) is _AVERAGE
+        had_round = self.count_step(self._lazy_params if is_ours else None) is True
+        if (had_round or self._steps < _WATCHED_STEPS) and self._stale is not None:
+            self._steps += 1
+            self._rounds += had_round
+            if self._steps <= _WATCHED_STEPS or self._rounds.bit_count() == 1:
+                self._stale.check(self.optim, args, kwargs)
         return result
 
-    def _check_sharing(self) -> None:
-        self._require_own_averager(id(self.optim))
+    def _check_sharing(self, model: object) -> None:
+        """Also decides what steps need, until a part is replaced or another training begins."""
+        super()._check_sharing(model)
+        core = self.core
+        if core is None or not core._rule.takes_plain_arrays:
+            return
+        self._lazy_params = LazyArrays(self._arrays.listed, self.optim)
+        needs_begin = core.keeps_arrays or type(core).begun is not ModelAverager.begun
+        needs_each_step = needs_begin or self.rate is not None or isinstance(core.comm, Workers)
+        if self._checked_sharing is not None and not needs_each_step:
+            self._prepared_for = self._checked_sharing[0]
+
+    def set_part(self, name: str, part: object) -> None:
+        super().set_part(name, part)
+        self._prepared_for = None
+        self._lazy_params = None
+
+    def _model(self) -> object:
+        return id(self.optim)
 
     def begin(self) -> None:
-        if self.core is not None and not self.core.begun:
-            self.core.begin(self.params)
+        core = self.core
+        if core is None or core.begun:
+            return
+        if self._arrays.has_new_keys(self.optim):
+            self._arrays.agree(self.optim, core)
+        self._arrays.share_with(core)
+        core.begin(self.params)
 
     def _discard_gradients(self) -> None:
         if hasattr(self.optim, "zero_grad"):
@@ -101,15 +147,12 @@ def passing_arguments(step: Callable[..., float | None]) -> Callable[..., Any]:
 
     @wraps(step)
     def dispatch(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if isinstance(self._sync, ArraySynchronizer):
-            return self._sync.step_with(args, kwargs)
+        sync = self._sync
+        if isinstance(sync, ArraySynchronizer):
+            return sync.step_with(args, kwargs)
         return step(self, *args, **kwargs)
 
     return dispatch
-
-
-def _is_group(group: object) -> bool:
-    return isinstance(group, Mapping) and "params" in group
 
 
 def _state_of(optim: Any) -> Mapping[str, Any]:

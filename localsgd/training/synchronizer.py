@@ -9,13 +9,14 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
-from localsgd.checks import caller_level, check_turns, later_uses
+from localsgd.checks import Uses, caller_level, check_turns, later_uses
 from localsgd.comm import NON_MEMBER, Workers
 from localsgd.dependents import ACTIVITY
 from localsgd.engine import Companion, ModelAverager
+from localsgd.engine.averager import adjusts_optimizer
 from localsgd.lr import Rate, apply_rate
 from localsgd.training.attributes import stored_comm
 from localsgd.training.parts import Correcting, Holder, InnerOptimizer, Stateful, trained_by
@@ -35,6 +36,8 @@ class Synchronizer:
     along: Sequence[Companion] = ()
     is_closed = False
     _ends: UnevenEnds | None = None
+    # The ``Uses.version`` and the model with which the checks of sharing have last passed.
+    _checked_sharing: tuple[object, object] | None = None
 
     def __init__(self, optim: Any, averager: Any) -> None:
         """``averager`` may also be one that the program has written."""
@@ -42,10 +45,25 @@ class Synchronizer:
         self._takes_means = not isinstance(averager, ModelAverager) or averager.begun
         self._corrects = isinstance(optim, Correcting)
 
-    @property
+    def set_part(self, name: str, part: object) -> None:
+        """Sets an attribute, and forgets what was decided from the former one."""
+        setattr(self, name, part)
+        for decided in ("core", "_adjusts", "_checked_sharing"):
+            vars(self).pop(decided, None)
+
+    @cached_property
+    def _adjusts(self) -> bool:
+        return self.core is not None and adjusts_optimizer(self.core)
+
+    @cached_property
     def core(self) -> ModelAverager | None:
         """The averager of ``localsgd.averagers``; None if the program has its own."""
         return self.averager if isinstance(self.averager, ModelAverager) else None
+
+    @property
+    def forwards_attributes(self) -> bool:
+        """Whether the program has written the inner optimizer, for numpy."""
+        return not type(self.optim).__module__.startswith("localsgd.")
 
     def core_for(self, option: str) -> ModelAverager:
         """As ``core``; raises TypeError if the program has its own, without this option."""
@@ -63,30 +81,36 @@ class Synchronizer:
     def prepare_step(self, *, skips: bool) -> bool:
         """Prepares for a local step; returns whether a rank of this worker skips it."""
         averager = self.averager
-        self.check_open()
-        self._check_sharing()
+        if self.is_closed:
+            self.check_open()
+        model = self._model()
+        if self._checked_sharing != (Uses.version, model):
+            self._check_sharing(model)
         self.begin()
-        self.set_rate()
-        comm = stored_comm(averager)
-        if not isinstance(comm, Workers):
+        if self.rate is not None:
+            self.set_rate()
+        comm: Any = stored_comm(averager) if self.core is None else self.core.comm
+        if Workers not in type(comm).__mro__:
             return skips
         return any(comm.within(skips, label=f"step {averager.step + 1}"))
 
-    def _check_sharing(self) -> None:
-        """Raises ValueError if another training steps these parameters, or uses this averager."""
-        arenas = self.optim.arenas
-        check_turns(self, {arena: arena for arena in arenas}, takes_means=self._takes_means)
-        self._require_own_averager(arenas)
+    def _model(self) -> object:
+        """What tells this training's model from that of another."""
+        return tuple(self.optim.arenas)
 
-    def _require_own_averager(self, model: object) -> None:
-        if self.core is None:
-            return
-        for other in later_uses(self.core, self, model):
-            if other != model and self.core.period != 1:
-                raise ValueError(
-                    "each training must have its own averager, which counts its steps, got one "
-                    f"for two models: {self.averager!r}"
-                )
+    def _check_sharing(self, model: object) -> None:
+        """Raises ValueError if another training steps these parameters, or uses this averager."""
+        version = Uses.version
+        arenas = getattr(self.optim, "arenas", ())
+        check_turns(self, {arena: arena for arena in arenas}, takes_means=self._takes_means)
+        core = self.core
+        if core is None or all(other == model for other in later_uses(core, self, model)):
+            self._checked_sharing = version, model
+        elif core.period != 1:
+            raise ValueError(
+                "each training must have its own averager, which counts its steps, got one "
+                f"for two models: {self.averager!r}"
+            )
 
     def inner_state(self) -> dict[str, Any]:
         """The inner optimizer's entries in the training's state dict."""
@@ -129,6 +153,8 @@ class Synchronizer:
 
     def step_inner(self, closure: Callable[[], Any] | None = None) -> Any:
         """Takes the step of the inner optimizer, with the numbers that the averager wants."""
+        if closure is None and not self._adjusts:
+            return self.optim.step()
 
         def unadjusted_closure() -> Any:
             with self.unadjusted():
@@ -172,20 +198,31 @@ class Synchronizer:
     def _discard_gradients(self) -> None:
         self.optim.zero_grad()
 
-    def count_step(self) -> None:
-        """Lets the averager count the step, and average if due."""
+    def count_step(self, params: Any = None) -> object:
+        """Lets the averager count the step, and average if due; returns its result."""
         ACTIVITY.steps += 1
         if self._corrects:
             self.optim.count(self.core)
-        if self.survival is None:
-            self._after_round(self.averager.average_parameters(*self._arguments()))
-            return
+        if params is None:
+            params = self.params
+        if self.survival is not None:
+            return self._count_with_survival(self.survival)
+        if self.along:
+            held = self.averager.average_parameters(params, self.along)
+        else:
+            held = self.averager.average_parameters(params)
+        self._after_round(held)
+        return held
+
+    def _count_with_survival(self, survival: Holder) -> object:
         core = self.core_for("survival")
-        due, of_all = core.is_due() or not self.averager.begun, core.next_group() is core.comm
-        average = partial(self.averager.average_parameters, *self._arguments())
-        self._after_round(self.hold(average, due=due))
+        due = core.is_due() or not self.averager.begun
+        of_all = core.next_group() is core.comm
+        held = self.hold(partial(self.averager.average_parameters, *self._arguments()), due=due)
+        self._after_round(held)
         if of_all:
-            self.survival.welcome()
+            survival.welcome()
+        return held
 
     def flush(self) -> None:
         if not hasattr(self.averager, "flush"):

@@ -21,7 +21,7 @@ from localsgd.engine import Companion
 from localsgd.gradients import GradientStage, divide
 from localsgd.lr import Rate, begin_rate
 from localsgd.resizing import SavedStates
-from localsgd.training.attributes import Shared, counter
+from localsgd.training.attributes import Shared, counter, is_forwarded
 from localsgd.training.combined import as_one, has_plain_arrays, optimizers_in
 from localsgd.training.metrics import metrics_of
 from localsgd.training.own_optimizer import ArraySynchronizer, passing_arguments
@@ -61,6 +61,9 @@ class PostLocalSGDOptimizer:
     ...     optimizer.step([w - 8.0])
     >>> w, optimizer.state_dict()
     (array([7., 7.]), {'step': 3})
+
+    Attributes and methods that only your optimizer has can be used through the wrapper, as in
+    ``optimizer.lr = 0.01``. The methods of a subclass use ``self.optim`` for them.
 
     Attributes:
         optim: the inner optimizer.
@@ -306,7 +309,7 @@ class PostLocalSGDOptimizer:
         self._sync.restart()
 
     def zero_grad(self) -> None:
-        """Discards the gradients by setting them to zero; ``step`` does that itself."""
+        """Sets the gradients to zero; with ``localsgd.optim``, ``step`` does that itself."""
         self.optim.zero_grad()
 
     def add_param_group(self, param_group: Mapping[str, Any]) -> None:
@@ -317,9 +320,9 @@ class PostLocalSGDOptimizer:
         self._sync.follow_parameters()
 
     def state_dict(self) -> dict[str, Any]:
-        """The inner optimizer's state dict with the entries ``"step"``, ``"averager"`` and
-        ``"buffers"``, if there are buffers and the averager has a ``state_dict``.
+        """The inner optimizer's state dict, with the step counter as ``"step"``.
 
+        ``"averager"`` and ``"buffers"`` have the state dicts of these, if there are any.
         With your own optimizer of plain arrays, ``"averager"`` is left out if the step suffices to
         resume. Its entries with these three names are saved as ``"optimizer.step"`` and so on.
         """
@@ -355,6 +358,22 @@ class PostLocalSGDOptimizer:
         hold = partial(self._sync.hold, due=comm is not NON_MEMBER)
         state = from_npz(state_dict, keeps_arrays=True)
         load_together(comm, state, self.averager, {"": self._sync.inner_part, **buffers}, hold)
+
+    if not TYPE_CHECKING:
+        # Hidden from type checkers, which would otherwise accept any misspelled attribute.
+
+        def __getattr__(self, name: str) -> Any:
+            if hasattr(super(), "__getattr__"):
+                return super().__getattr__(name)
+            if is_forwarded(self, name):
+                return getattr(self.optim, name)
+            return super().__getattribute__(name)
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            if is_forwarded(self, name):
+                setattr(self.optim, name, value)
+            else:
+                super().__setattr__(name, value)
 
     def __repr__(self) -> str:
         return (

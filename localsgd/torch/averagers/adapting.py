@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from functools import partial
 from typing import Any, Protocol
+from weakref import ref
 
 import torch.distributed as dist
 from torch import Tensor
@@ -24,7 +25,7 @@ from torch.profiler import record_function
 
 from localsgd import averagers as core
 from localsgd.arrays import Arena
-from localsgd.checks import caller_level, check_turns, checked_flag
+from localsgd.checks import Uses, caller_level, check_turns, checked_flag
 from localsgd.comm import NON_MEMBER, Communicator, MismatchError
 from localsgd.engine import Companion
 from localsgd.outer import OuterOptimizer, SlowMo
@@ -193,6 +194,8 @@ class CoreAverager(ModelAverager):
     # The layout of a loaded state, and the optimizer's parameters at that time.
     _layout: tuple[list[Any], list[Tensor]] | None = None
     _outer_on_device = False
+    # The ``Uses.version`` and the parameters with which ``check_turns`` has last passed.
+    _checked_turns: tuple[object, object] | None = None
     # The safeguards of ``AutoSGD``.
     guarded: Guarding | None = None
 
@@ -649,27 +652,41 @@ class CoreAverager(ModelAverager):
         if averager.comm is NON_MEMBER:
             averager.step += 1
             return False
-        if home is not None:
+        if home is not None and self._checked_turns != (checked := (Uses.version, ref(home))):
             check_turns(self, home.names, takes_means=self.takes_the_mean)
+            self._checked_turns = checked
+        method = averager.sit_out if sits_out else averager.average_parameters
         due = averager.group_due(averager.step + 1)
+        if due is None and home is not None and averager.meets:
+            return self._call_core(method, home, home.arenas, along, is_due=False)
         with nullcontext() if due is None and home is not None else outside_modes():
             if due is not None or home is None:
                 home = self._place(params, in_round=True)
-            elif not averager.meets:
+            else:
                 home.check_forms()
             arenas = self._arenas_in(home, due)
             name = "localsgd.round" if averager.meets else "localsgd.exchange"
-            is_idle = due is None and averager.meets
-            with nullcontext() if is_idle else _in_profile(name), host_access():
-                method = averager.sit_out if sits_out else averager.average_parameters
-                if self.guarded is None:
-                    held = method(arenas, along)
-                else:
-                    count = partial(method, arenas, along)
-                    held = self.guarded.count_step(arenas, count, is_due=due is not None)
-            if held:
-                home.reshard()
-        return held
+            with nullcontext() if due is None and averager.meets else _in_profile(name):
+                return self._call_core(method, home, arenas, along, is_due=due is not None)
+
+    def _call_core(
+        self,
+        method: Callable[..., bool],
+        home: Placed,
+        arenas: Sequence[Arena],
+        along: Sequence[Companion],
+        *,
+        is_due: bool,
+    ) -> bool:
+        with host_access():
+            if self.guarded is None:
+                had_round = method(arenas, along)
+            else:
+                count = partial(method, arenas, along)
+                had_round = self.guarded.count_step(arenas, count, is_due=is_due)
+        if had_round:
+            home.reshard()
+        return had_round
 
     def _arenas_in(self, home: Placed, group: Communicator | None) -> Sequence[Arena]:
         """The arenas for a round of ``group``, which average on the devices if that is possible."""

@@ -64,10 +64,11 @@ def without_mark(state_dict: Mapping[str, Any]) -> dict[str, Any]:
 
 def makes_state(param_groups: Sequence[Mapping[str, Any]]) -> bool:
     """Whether the current step only serves to create the optimizer's state."""
-    rates = (group.get("lr", 1) for group in param_groups)
-    # Reading a rate on a device would make every step wait for it.
-    if any(getattr(rate, "is_cpu", True) and rate != 0 for rate in rates):
-        return False
+    for group in param_groups:
+        rate = group.get("lr", 1)
+        # Reading a rate on a device would make every step wait for it.
+        if getattr(rate, "is_cpu", True) and rate != 0:
+            return False
     return _is_checkpointing()
 
 

@@ -71,12 +71,19 @@ def _skips_on_device(optim: Optimizer, core: ModelAverager | None, found_inf: Te
 
 
 def check_not_captured(optim: Optimizer) -> None:
-    first = next((param for group in optim.param_groups for param in group["params"]), None)
+    first = _first_parameter(optim)
     if first is not None and is_capturing(first.device):
         raise RuntimeError(
             "step() must not be captured in a graph, whose replays would neither count steps nor "
             "average: capture the forward and backward pass, and call step() after each replay"
         )
+
+
+def _first_parameter(optim: Optimizer) -> Any:
+    for group in optim.param_groups:
+        for param in group["params"]:
+            return param
+    return None
 
 
 def _unscales(optim: Optimizer) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
@@ -36,6 +36,8 @@ class TensorSynchronizer(Synchronizer):
     announced = 0
     # The safeguards of ``AutoSGD``.
     guarded: GuardedRounds | None = None
+    # As in torch, whose schedulers and scalers keep their own attributes on each optimizer.
+    forwards_attributes = False
 
     def __init__(self, optim: Any, averager: Any) -> None:
         super().__init__(optim, averager)
@@ -47,7 +49,7 @@ class TensorSynchronizer(Synchronizer):
             self._said.add(warning)
             warnings.warn(warning, stacklevel=caller_level())
 
-    @property
+    @cached_property
     def core(self) -> ModelAverager | None:
         return self.averager.averager if isinstance(self.averager, CoreAverager) else None
 
@@ -94,6 +96,8 @@ class TensorSynchronizer(Synchronizer):
 
     def step_inner(self, closure: Callable[[], Any] | None = None) -> Any:
         """Also hides the averager's numbers from the inner optimizer's hooks."""
+        if not self._adjusts and self.guarded is None:
+            return super().step_inner(closure)
         with ExitStack() as stack:
             for optim in optimizers_in(self.optim):
                 for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"):
@@ -150,7 +154,7 @@ class TensorSynchronizer(Synchronizer):
 
     def announce_checked(self, *, skips: bool) -> None:
         """Announces a step, unless its backward pass has done that."""
-        if self.announced != self.averager.step + 1:
+        if self._ends is not None and self.announced != self.averager.step + 1:
             self.announce("step")
 
     def hold(self, work: Callable[[], T], *, due: bool = True) -> T:
@@ -162,7 +166,8 @@ class TensorSynchronizer(Synchronizer):
 
     def _after_round(self, held: object) -> None:
         self.replicas.check_others(after_round=bool(held))
-        super()._after_round(held)
+        if held:
+            super()._after_round(held)
 
     def _reset_state(self) -> None:
         for optim in optimizers_in(self.optim):

@@ -169,13 +169,15 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     # A compiled step would trace what the workers tell each other. type: torch does not type it
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _step(self, closure: Callable[[], Any] | None, micro_batches: int, is_traced: bool) -> Any:
-        self._sync.check_open()
+        sync = self._sync
+        optim = sync.optim
+        sync.check_open()
         if is_traced:
-            self._sync.say_once(
+            sync.say_once(
                 "torch.compile(optimizer.step) leaves the step as it is, since it communicates: "
                 "pass fused=True to the optimizer, or compile its own step before you wrap it"
             )
-        check_not_captured(self.optim)
+        check_not_captured(optim)
         arguments: tuple[Any, ...] = (self,) if closure is None else (self, closure)
         named: dict[str, Any] = {}
         for hook in self._optimizer_step_pre_hooks.values():
@@ -183,43 +185,52 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             if changed is not None:
                 arguments, named = changed
                 closure = named.get("closure", arguments[1] if len(arguments) > 1 else None)
-        if self.gradients is not None and closure is None:
-            self.gradients.check_step()
-        counts = not makes_state(self.param_groups)
+        if sync.gradients is not None and closure is None:
+            sync.gradients.check_step()
+        counts = not makes_state(optim.param_groups)
+        if counts and sync.rate is not None:
+            sync.set_rate()
 
-        def prepared() -> Any:
-            """Follows the closure, which may initialize, freeze or unfreeze parameters."""
-            loss = None if closure is None else closure()
-            if counts and (stage := self.gradients) is not None:
-                stage.is_scaled = stage.is_scaled or "found_inf" in vars(self)
-                if stage.has_missed_samples():
-                    self._sync.say_once(_RECORDED_TOO_LATE)
-            loss = self._with_gradients(loss) if counts else loss
-            if counts:
-                self._sync.begin()
-            if micro_batches != 1:
-                _divide_gradients(self.optim, micro_batches)
-            return loss
-
-        if counts:
-            self._sync.set_rate()
+        step: Callable[[], Any] = sync.step_inner
         if closure is None:
-            prepared()
-        elif counts and self._sync.core is not None and not self._sync.core.begun:
-            # Optimizers such as SAM move the parameters before they call the closure.
-            self._sync.begin()
+            self._call_closure_and_begin(None, micro_batches, counts)
+        else:
+            if counts and sync.core is not None and not sync.core.begun:
+                # Optimizers such as SAM move the parameters before they call the closure.
+                sync.begin()
+            step = partial(
+                sync.step_inner,
+                partial(self._call_closure_and_begin, closure, micro_batches, counts),
+            )
         # A ``GradScaler`` sets these attributes while it calls this method.
-        found_inf, grad_scale = vars(self).get("found_inf"), vars(self).get("grad_scale")
-        step = partial(self._sync.step_inner, None if closure is None else prepared)
-        loss = local_step(self.optim, self._sync.core, step, found_inf, grad_scale)
-        if not self._state_checked and getattr(self.optim, "state", None):
-            check_no_masters(self.optim)
+        own = self.__dict__
+        loss = local_step(optim, sync.core, step, own.get("found_inf"), own.get("grad_scale"))
+        if not self._state_checked and getattr(optim, "state", None):
+            check_no_masters(optim)
             self._state_checked = True
+
         if counts:
-            self._sync.announce_checked(skips=False)
-            self._sync.count_step()
+            sync.announce_checked(skips=False)
+            sync.count_step()
         for post_hook in self._optimizer_step_post_hooks.values():
             post_hook(self, arguments, named)
+        return loss
+
+    def _call_closure_and_begin(
+        self, closure: Callable[[], Any] | None, micro_batches: int, counts: bool
+    ) -> Any:
+        """Calls the closure, and follows it: it may initialize, freeze or unfreeze parameters."""
+        sync = self._sync
+        loss = None if closure is None else closure()
+        if counts:
+            if (stage := sync.gradients) is not None:
+                stage.is_scaled = stage.is_scaled or "found_inf" in vars(self)
+                if stage.has_missed_samples():
+                    sync.say_once(_RECORDED_TOO_LATE)
+            loss = self._with_gradients(loss)
+            sync.begin()
+        if micro_batches != 1:
+            _divide_gradients(sync.optim, micro_batches)
         return loss
 
     def _with_gradients(self, loss: Any) -> Any:
@@ -257,11 +268,12 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Removes the gradients, or sets them to zero."""
         # apex's and DeepSpeed's optimizers take no argument.
-        kind: Any = type(self.optim)
+        optim = self._sync.optim
+        kind: Any = type(optim)
         if _takes_set_to_none(kind):
-            self.optim.zero_grad(set_to_none=set_to_none)
+            optim.zero_grad(set_to_none=set_to_none)
         else:
-            self.optim.zero_grad()
+            optim.zero_grad()
 
     def train(self) -> None:
         """Call it before training with a schedule-free optimizer; others ignore it."""

@@ -22,7 +22,11 @@ JOBS = {
     "mpi-hosts": (["-n", "3", "--layout", "2+1"], range(2000, 2020)),
 }
 # By the reason: a regular expression for intended differences, as this script prints them.
-INTENDED: dict[str, str] = {}
+INTENDED: dict[str, str] = {
+    "a state has the order of an own optimizer's dicts": r"/averager/paths/\d+: was absent",
+    "unequal anchors get a warning": r"begun with different parameters.*: was absent",
+    "a flush may warn of the warm-up first": r"^/warning .*not averaged in the warm-up",
+}
 _SHOWN = 10
 
 Outcomes = list[dict[str, str]]
