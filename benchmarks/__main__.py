@@ -14,7 +14,7 @@ from benchmarks.jobs import ROOT
 from benchmarks.readme import rewrite
 from benchmarks.report import Report
 
-SCRIPTS = ("host_mpi", "hosts_distant", "hosts_peers")
+SCRIPTS = ("numpy_training", "torch_step", "host_mpi", "hosts_distant", "hosts_peers")
 
 
 def main() -> int:

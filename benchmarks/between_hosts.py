@@ -13,7 +13,7 @@ LAYOUTS: dict[str, Sequence[int]] = {
     "3+2+1": (3, 2, 1),
 }
 LINK = "the link's limit"
-SETTING = f"{COUNT / 1e6} M float32, {RATE_GBIT:g} Gbit/s per host; layouts are hosts x ranks."
+SETTING = f"Values are float32, each host has {RATE_GBIT:g} Gbit/s, and layouts are hosts x ranks."
 
 
 def link_limit_s(hosts: int, count: int = COUNT, ping_ms: float = 0.0) -> float:

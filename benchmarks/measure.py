@@ -16,11 +16,9 @@ import numpy as np
 
 Times: TypeAlias = dict[str, list[float]]
 
-_WARM_UPS = 2
-
 
 def in_turn_on_all_ranks(
-    ways: Mapping[str, Callable[[], object]], rounds: int, *, calls: int = 1
+    ways: Mapping[str, Callable[[], object]], rounds: int, *, calls: int = 1, warm_ups: int = 2
 ) -> Times:
     """Seconds per call of every way in every round; equal on all ranks of an MPI job.
 
@@ -29,7 +27,7 @@ def in_turn_on_all_ranks(
     from mpi4py import MPI
 
     world = MPI.COMM_WORLD
-    mine = _timed(ways, rounds, calls, meet=world.Barrier)
+    mine = _timed(ways, rounds, calls, warm_ups, meet=world.Barrier)
     slowest = {}
     for name, seconds in mine.items():
         values = np.array(seconds)
@@ -42,11 +40,12 @@ def _timed(
     ways: Mapping[str, Callable[[], object]],
     rounds: int,
     calls: int,
+    warm_ups: int,
     meet: Callable[[], object],
 ) -> Times:
     names = list(ways)
     times: Times = {name: [] for name in names}
-    for turn in range(-_WARM_UPS, rounds):
+    for turn in range(-warm_ups, rounds):
         first = turn % len(names)
         for name in names[first:] + names[:first]:
             way = ways[name]

@@ -22,6 +22,8 @@ _TITLES = {
     "links_sizes": "What a second machine can gain",
     "links_variants": "Settings and seconds",
     "pace": "Time spent computing",
+    "numpy_training": "Whole trainings in numpy",
+    "torch_step": "Compared with torch's classes",
     "round_floor": "Cost of a round",
     "wrap_step": "Compared with DDP",
 }
