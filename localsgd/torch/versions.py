@@ -45,6 +45,13 @@ def current_accelerator() -> torch.device | None:
     return torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
 
 
+def allocated_bytes(device: torch.device) -> int:
+    """The memory of all tensors on a device; ``torch.accelerator`` once could not tell."""
+    module = torch.get_device_module(device)
+    source = module if hasattr(module, "memory_allocated") else torch.accelerator
+    return int(source.memory_allocated(device))
+
+
 def device_index(index: int | None) -> AbstractContextManager[Any]:
     """A block in which this accelerator is the current one."""
     return getattr(torch.accelerator, "device_index", _device_index)(index)

@@ -204,6 +204,36 @@ def accumulation_on_a_full_device():
     assert_counted_alike(RESULTS[-1].numpy(), means_of(range(2, 18)))
 
 
+def accumulation_with_room_for_one_copy():
+    """As with CUDA, the first copy's memory never counts as free again. Then the program grows."""
+    model = DistributedDataParallel(net := Table(), find_unused_parameters=True)
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+    nbytes = net.weight.nbytes
+    module = torch.get_device_module(DEVICE)
+    module.memory_reserved = module.max_memory_allocated = lambda device: 0
+
+    def is_copy_on_device(free):
+        def record_memory(_=None):
+            torch.accelerator.synchronize()
+            used.append(SIM.counters()["memory"])
+
+        used = []
+        module.mem_get_info = lambda device: (free * nbytes, 0)
+        optimizer.zero_grad()
+        model(2).backward()
+        loss = model(3)
+        loss.register_hook(record_memory)
+        record_memory()
+        loss.backward()
+        optimizer.step()
+        return used[1] - used[0] >= nbytes
+
+    # The first step allocates the buffers of the exchange.
+    assert [*map(is_copy_on_device, [0, 2.5, 0.5, 0.5])] == [False, True, True, True]
+    net.state = [torch.empty_like(net.weight) for _ in range(2)]
+    assert not is_copy_on_device(0.5)
+
+
 def changes_between_passes():
     """All ranks or only one scale the mean, and a pass fails before it reaches the model."""
     model = DistributedDataParallel(net := Table(), find_unused_parameters=True)

@@ -26,6 +26,7 @@ from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import to_host
 from localsgd.torch.device.arena import free_bytes
 from localsgd.torch.device.flat import flat_of
+from localsgd.torch.versions import allocated_bytes
 
 CHECKSUM_BITS = 31
 
@@ -49,6 +50,8 @@ class Accumulation:
         # The parameters to whose averaged gradients no pass has added yet, by their ids.
         self._averaged: dict[int, Tensor] = {}
         self._means: dict[Tensor, Tensor] = {}
+        # For each device, up to how many bytes could be in use when a pass began.
+        self._limits: dict[torch.device, float] = {}
         self._is_same_step = False
         self.checksum = 0
 
@@ -121,10 +124,20 @@ class Accumulation:
         peaks = to_host([gradient.abs().max() for gradient in gradients])
         nbytes = sum(gradient.nbytes for gradient in gradients)
         devices = {gradient.device for gradient in gradients if not gradient.is_cpu}
-        fits = all(nbytes <= free_bytes(device) for device in devices)
+        fits = all(self._fits(nbytes, device) for device in devices)
         for param, gradient, peak in zip(params, gradients, peaks, strict=True):
             if 0 < peak < torch.inf:
                 self._means[param] = gradient.to(gradient.device if fits else "cpu", copy=True)
+
+    def _fits(self, nbytes: int, device: torch.device) -> bool:
+        """An earlier copy has raised the peak, so its memory no longer counts as free."""
+        free = free_bytes(device)
+        if free == torch.inf:
+            return True
+        used = allocated_bytes(device)
+        if nbytes <= free:
+            self._limits[device] = max(self._limits.get(device, 0), used + free)
+        return used + nbytes <= self._limits.get(device, 0)
 
     def _drop_cleared(self) -> None:
         self._means = {param: mean for param, mean in self._means.items() if _is_rounded(param)}

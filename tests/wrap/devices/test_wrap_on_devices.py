@@ -95,6 +95,7 @@ def test_compressed_gradients_are_those_of_the_formula(tmp_path, bits, hosts):
     situations += ["many_averaged_passes", "changes_between_passes"]
     if SIM:
         situations += ["costs", "accumulation_on_a_full_device"]
+        situations += ["accumulation_with_room_for_one_copy"]
     assert_known_gradients(tmp_path, bits, hosts, "devices", situations)
 
 
