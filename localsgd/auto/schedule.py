@@ -33,6 +33,8 @@ class AutoSchedule:
         meets_anyway: whether workers also meet now and then in synchronous training.
         has_gradients: whether synchronous steps can average gradients, instead of parameters.
         reset_after: the last step after which rounds have lost their outer momentum; 0 for none.
+        follows_local_steps: whether another optimizer has taken local steps with these parameters.
+            The rule's rounds then begin as after a restart.
         verify: the steps after which they compare their parameters, if they must be equal.
         moments: shares the inner optimizer's second moments; None if that is not possible.
     """
@@ -42,6 +44,7 @@ class AutoSchedule:
     is_rehearsal = False
     needs_exact_gradients = False
     reset_after = 0
+    follows_local_steps = False
     verify: Schedule | None = None
     moments: Companion | None = None
 
@@ -86,9 +89,22 @@ class AutoSchedule:
 
     def inner_setting(self, step: int) -> Setting:
         """The setting for the inner optimizer after this step, which follows restarts of rounds."""
+        if self.follows_local_steps and self.is_automatic:
+            return self.setting.after_restart(self._rounds_with_momentum(step))
         if not max(self.past) < self.reset_after <= step:
             return self.setting
         return self.setting.after_restart((step - self.reset_after) // self.period)
+
+    def _rounds_with_momentum(self, step: int) -> int:
+        """The rounds up to this step since outer momentum has last started from zero."""
+        rounds = 0
+        end = step
+        for start, setting in reversed(self.past.items()):
+            rounds += max(0, end - max(start, self.reset_after)) // (setting.period or 1)
+            if not setting.continues:
+                break
+            end = start
+        return rounds
 
     def given_after(self, step: int) -> Setting | None:
         """The setting that the program wants after this step, if it has passed any."""

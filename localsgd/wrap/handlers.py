@@ -129,6 +129,16 @@ class Handlers:
         if self.held:
             self.deliver()
 
+    def renew_held(self) -> None:
+        """After a step, renewed handlers take over the held signals.
+
+        One that has seen no step may belong to something else, such as an evaluation.
+        """
+        held = self.held
+        for number in [*held]:
+            if isinstance(current := _get_handler(number), _StandIn):
+                held[number] = current.handler
+
     @_HOLDING.patch("_signal", "getsignal")
     def _get_for_program(self, original: Function, number: int) -> object:
         return _unwrapped(original(number))
@@ -155,13 +165,9 @@ class Handlers:
         return _unwrapped(former)
 
     def _replace_held(self, number: int, handler: Any) -> None:
-        """A renewed handler takes over a held signal; any other one might ignore it."""
-        held = self.held
-        if number not in held:
-            return
-        if _definition_of(held[number]) == _definition_of(handler):
-            held[number] = handler
-        else:
+        """The hold continues if a handler is only renewed; any other might ignore the signal."""
+        former = self.held.get(number)
+        if former is not None and _definition_of(former) != _definition_of(handler):
             self.deliver()
 
     def _take_free_signal(self) -> None:

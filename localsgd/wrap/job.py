@@ -19,7 +19,8 @@ from localsgd.torch.training.max_norm import tables_with_max_norm
 from localsgd.torch.training.scales import Scales
 from localsgd.wrap import ddp, ranks
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
-from localsgd.wrap.messages import say_once
+from localsgd.wrap.handlers import HANDLERS
+from localsgd.wrap.messages import announce_stages, say_once
 from localsgd.wrap.optimizers import obstacle_among, params_of
 from localsgd.wrap.outcome import TRIAL_STEPS, Outcome
 from localsgd.wrap.passes import Passes
@@ -29,6 +30,7 @@ from localsgd.wrap.report import Report
 from localsgd.wrap.resuming import compare_checkpoints, unite_ranks
 from localsgd.wrap.sharded.shards import Shards
 from localsgd.wrap.signals import Signals
+from localsgd.wrap.stages import Stages
 from localsgd.wrap.trainers import following_trainer
 from localsgd.wrap.training import Replica, Training
 
@@ -64,6 +66,7 @@ class Job:
         self._passes_without_optimizer: WeakKeyDictionary[Wrapper, int] = WeakKeyDictionary()
         # Each engine of DeepSpeed has its own.
         self._all_shards: WeakSet[Shards] = WeakSet()
+        self._stages = Stages()
         self._signals: Signals | None = None
         self._last_training: Callable[[], Training | None] = lambda: None
 
@@ -144,7 +147,7 @@ class Job:
         if optimizers and len(set(layouts)) == 1:
             tables = tables_with_max_norm(wrapper.params, [wrapper.ddp])
             shared = {name: param for name, param in wrapper.params.items() if name not in tables}
-            unite_ranks(optimizers, shared, wrapper.first_digests, ranks.world())
+            unite_ranks(optimizers, shared, wrapper, ranks.world())
 
     def release_gradients(self, owner: Optimizer | nn.Module) -> None:
         """Call it when an optimizer has used its gradients, or an owner clears them."""
@@ -312,6 +315,8 @@ class Job:
         new = [optimizer for optimizer in optimizers if optimizer not in self._compared]
         compare_checkpoints(new, replica.params, replica.comm, may_differ)
         self._compared.update(new)
+        if any(earlier.steps and earlier.reasons for earlier in self.report.trainings):
+            announce_stages()
         if isinstance(replica, Shards):
             self._all_shards.add(replica)
         if self._options.get("synchronous") or not optimizers:
@@ -325,12 +330,14 @@ class Job:
             training = Training(replica, optimizers, self._options, self.report, self.scales)
         training.averager.expect_differences(may_differ)
         self.outcome.record_training(training)
+        self._stages.add(training)
         self._follow_signals(training)
         return training
 
     def after_step(self) -> None:
         """Call it when a step is complete; it may run the program's signal handlers."""
         if self._signals is not None:
+            HANDLERS.renew_held()
             self._signals.after_step(self.report.steps)
 
     def _follow_signals(self, training: Training) -> None:

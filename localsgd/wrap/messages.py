@@ -34,3 +34,13 @@ def show_line_as_flag(record: logging.LogRecord) -> bool:
         for of_python, of_command in _ADVICE.items():
             record.msg = record.msg.replace(of_python, of_command)
     return True
+
+
+def announce_stages() -> None:
+    """Takes back the promise that a logged line repeats the job."""
+    say_once(
+        "this job has several stages, each with its own settings and step count, so no single "
+        "--settings repeats it",
+        logging.INFO,
+    )
+    _ADVICE["To repeat this run:"] = "The settings of this stage:"

@@ -32,11 +32,13 @@ class Figures:
         exact_bytes: the part of that which torch has really sent.
         begin_s, end_s: when the first pass began, and when the last step ended.
         has_hook: whether the program's hook has sent gradients, in a size that only it knows.
+        has_local_passes: whether any backward pass was that of a local step.
         is_in_round: whether the training thread is in the averager.
         reasons: those of the choice; None if the settings were given.
     """
 
     has_hook = False
+    has_local_passes = False
     reasons: Reasons | None = None
 
     def __init__(self, comm: Communicator) -> None:
@@ -49,7 +51,9 @@ class Figures:
         """Records a backward pass with so many bytes of gradients, which DDP would average."""
         ring_bytes = 2 * nbytes * (self.comm.size - 1) / self.comm.size
         self.ddp_bytes += ring_bytes
-        if not (self.setting.period or self.setting.bits):
+        if self.setting.period:
+            self.has_local_passes = True
+        elif not self.setting.bits:
             self.exact_bytes += ring_bytes
 
     @property

@@ -9,27 +9,40 @@ import math
 from collections.abc import Mapping, Sequence
 from numbers import Real
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
-from torch import Tensor
+import torch
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState
 from torch.optim import Optimizer
 
 from localsgd.checks import digest_of
 from localsgd.comm import Communicator, MismatchError, same_part
+from localsgd.comm.patches import Function
 from localsgd.torch.arrays import local_of
 from localsgd.torch.training.collectives import is_of_torch
 from localsgd.torch.training.copies import copy_differing, digests_of
 from localsgd.torch.training.first_worker import copy_first_worker
 from localsgd.torch.training.skips import has_scaler
+from localsgd.wrap.ddp import WRAPPERS, Wrapper
+from localsgd.wrap.features import STEPS
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.weights import weights_of
 
 _SAMPLES = 16
+_LOADED_SAMPLES = 1024
 _FROM_FIRST_RANK = (
     "the ranks start with different weights or optimizer states, so all continue from those of "
     "rank 0. If they have loaded checkpoints of different steps, stop the job, and copy the newest "
     "one to every host"
 )
+_LEFT_APART = (
+    "the ranks have different weights, and keep them, as with DDP. If they come from different "
+    "checkpoints, stop the job, and copy one of these to every host"
+)
+# Samples of the weights that ``load_state_dict`` has given to wrappers without a training.
+_LOADED: WeakKeyDictionary[Wrapper, dict[str, Tensor]] = WeakKeyDictionary()
 
 
 def compare_checkpoints(
@@ -75,19 +88,31 @@ def compare_checkpoints(
         say_once(_FROM_FIRST_RANK)
 
 
+@STEPS.patch("torch.nn:Module", "load_state_dict")
+def _load_weights(original: Function, module: nn.Module, /, *arguments: Any, **named: Any) -> Any:
+    """Samples the loaded weights, which the program may perturb before its first pass."""
+    result = original(module, *arguments, **named)
+    for wrapper in [*WRAPPERS.values()]:
+        if wrapper.passes is None:
+            loaded = {*module.parameters()}
+            samples = _LOADED.setdefault(wrapper, {})
+            for name, param in wrapper.params.items():
+                if param in loaded and type(param.data) is Tensor and param.layout is torch.strided:
+                    stride = param.numel() // _LOADED_SAMPLES + 1
+                    samples[name] = param.data.flatten()[::stride].clone()
+    return result
+
+
 def unite_ranks(
     optimizers: Sequence[Optimizer],
     params: Mapping[str, Tensor],
-    first_digests: Mapping[str, list[str]],
+    wrapper: Wrapper,
     comm: Communicator,
 ) -> None:
-    """Gives a job that is left to torch the weights and the state of rank 0. Collective.
+    """Gives ranks that have loaded different weights or states those of rank 0. Collective.
 
-    The ranks are meant to differ if the program's hook has left each other gradients, or if it has
-    perturbed equal weights since its first forward pass, as SAM does.
-
-    Args:
-        first_digests: those of the weights before that pass; empty if they are unknown.
+    It is for a wrapper that is left to torch. Its ranks are meant to differ if the program's hook
+    leaves each other gradients, or if the program has perturbed equal weights, as SAM does.
     """
 
     def differ(digests: object) -> bool:
@@ -95,7 +120,17 @@ def unite_ranks(
 
     if differ(digests_of(_local({name: param.grad for name, param in params.items()}))):
         return
-    if not differ(first_digests) and first_digests and differ(digests_of(params)):
+    # That hook averages over all ranks only in its first passes.
+    if any(isinstance(state, PostLocalSGDState) for _, state in wrapper.ddp._comm_hooks):
+        return
+    first_digests = wrapper.first_digests
+    weights_differ = differ(digests_of(params))
+    if not differ(first_digests) and first_digests and weights_differ:
+        return
+    loaded = {**_LOADED.pop(wrapper, {}), **_state_tensors(optimizers, params)}
+    if not differ(sorted(digests_of(loaded).items())):
+        if weights_differ:
+            say_once(_LEFT_APART)
         return
     has_state = comm.collect(bool(states_of(optimizers, params)), label="optimizers with a state")
     if any(has_state) and not all(has_state):
@@ -119,9 +154,14 @@ def copy_training(
 
 
 def _tensors_of(optimizers: Sequence[Optimizer], params: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {**_local(params), **_state_tensors(optimizers, params)}
+
+
+def _state_tensors(
+    optimizers: Sequence[Optimizer], params: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
     states = states_of(optimizers, params).items()
-    values = {f"{name} {key}": it for name, state in states for key, it in state.items()}
-    return _local({**params, **values})
+    return _local({f"{name} {key}": it for name, state in states for key, it in state.items()})
 
 
 def states_of(optimizers: Sequence[Optimizer], params: Mapping[str, Tensor]) -> dict[str, Any]:

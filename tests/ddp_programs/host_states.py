@@ -7,6 +7,7 @@ from copy import deepcopy
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks, default_hooks
+from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as post_local
 from torch.distributed.nn import all_gather
 from torch.nn.parallel import DistributedDataParallel
 
@@ -98,6 +99,35 @@ def marks_with_own_hooks(model):
     model.mark = model.module[0].weight.data.fill_(1 + RANK)
     marks["perturbed weights"] = mark_after_pass(model)
     return marks
+
+
+def gaps_with_own_hooks(model):
+    """By how much the ranks' weights differ after a step of SGD, which has no state."""
+
+    def gap(loaded=None, noise=0.0, state=None):
+        net = torch.nn.Sequential(torch.nn.Linear(4, 4, bias=False))
+        model = DistributedDataParallel(net)
+        if loaded is not None:
+            net[0].load_state_dict({"weight": torch.full((4, 4), loaded)})
+        hook = default_hooks.allreduce_hook if state is None else post_local.post_localSGD_hook
+        model.register_comm_hook(state, lambda state, bucket: hook(state, bucket))
+        sgd = torch.optim.SGD(net.parameters())
+        weight = net[0].weight.data
+        weight += noise
+        model(torch.randn(8, 4)).sum().backward()
+        weight -= noise
+        sgd.step()
+        first, second = all_gather(weight)
+        return round((first - second).abs().max().item(), 4)
+
+    later_local = post_local.PostLocalSGDState(None, None, start_localSGD_iter=5)
+    return {
+        "noise": gap(noise=RANK),
+        "one checkpoint and noise": gap(loaded=1.0, noise=RANK),
+        "two checkpoints": gap(loaded=1.0 + RANK),
+        "only rank 0 loads": gap(loaded=None if RANK else 1.0),
+        "post-local SGD": gap(loaded=1.0 + RANK, state=later_local),
+    }
 
 
 def renew():

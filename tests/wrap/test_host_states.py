@@ -39,6 +39,12 @@ def test_ranks_with_their_own_hook_keep_what_is_meant_to_differ(tmp_path):
     assert copied == ["whole state", "join with allreduce_hook"]
 
 
+@pytest.mark.long
+def test_they_get_the_weights_of_rank_0_only_if_they_have_loaded_different_ones(tmp_path):
+    gaps = run(tmp_path, "gaps_with_own_hooks", {}).result()
+    assert {name: gap for name, gap in gaps.items() if gap} == {"post-local SGD": 1}
+
+
 def test_the_advice_for_unmerged_steps_merges_them_without_another_kind_of_round(tmp_path):
     said = run(tmp_path, "ends_early", fixed(period=16)).said
     (step,) = re.findall(r"never merged.* add the entry (\d+): \{\} to this run's --settings", said)

@@ -75,6 +75,28 @@ def test_another_handler_with_the_same_decorator_does_not_take_over_a_held_signa
     assert calls == ["save"]
 
 
+class Stop:
+    is_asked = False
+
+    def __call__(self, *_):
+        self.is_asked = True
+
+
+@pytest.mark.parametrize(
+    "handler_of",
+    [lambda stop: stop, lambda stop: stop.__call__, lambda stop: lambda *_: stop()],
+    ids=["object", "method", "closure"],
+)
+def test_an_evaluations_handler_of_the_same_kind_does_not_take_over_a_held_signal(handler_of):
+    training = Stop()
+    evaluation = Stop()
+    handlers = Handlers()
+    handlers.held[signal.SIGTERM] = handler_of(training)
+    handlers._replace_held(signal.SIGTERM, handler_of(evaluation))
+    handlers.deliver()
+    assert training.is_asked and not evaluation.is_asked
+
+
 @pytest.mark.long
 def test_the_program_keeps_every_signal_that_it_handles(tmp_path):
     assert run_signaled(tmp_path, "handles_others")[0] == [[1, 2, 3]] * 2
