@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import MutableMapping
 from weakref import WeakSet
 
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -15,22 +17,20 @@ class Stages:
     """Remembers the trainings of each parameter, which may outlive its wrappers and optimizers."""
 
     def __init__(self) -> None:
-        # type: torch does not type it
-        self._figures = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._figures: MutableMapping[Tensor, Figures] = WeakIdKeyDictionary()
         self._first_optimizers: WeakSet[Optimizer] = WeakSet()
 
     def add(self, training: Training) -> None:
         """Tells the schedule of a new training whether it restarts earlier rounds. Collective."""
         was_local = False
         for param in training.params:
-            earlier: Figures | None = self._figures.get(param)
+            earlier = self._figures.get(param)
             if earlier is not None and earlier.has_local_passes and earlier.steps:
                 was_local = True
             else:
                 self._figures[param] = training.figures
-        is_later = was_local and self._first_optimizers.isdisjoint(training.optimizers)
         # In join() a rank may have had no pass.
-        if any(training.averager.comm.collect_ranks(is_later, label="earlier local steps")):
-            training.averager.plan.follows_local_steps = True
-        else:
+        if not any(training.averager.comm.collect_ranks(was_local, label="earlier local steps")):
             self._first_optimizers.update(training.optimizers)
+        elif self._first_optimizers.isdisjoint(training.optimizers):
+            training.averager.plan.follows_local_steps = True

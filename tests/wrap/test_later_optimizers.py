@@ -20,6 +20,8 @@ def run(folder, name, variables):
     return job
 
 
+@pytest.mark.long
+@pytest.mark.ci
 def test_two_hosts_end_ahead_of_one_with_a_new_optimizer_in_each_epoch(tmp_path):
     together, alone = run(tmp_path, "short_epochs", SLOW_LINK).result()
     assert together < alone
