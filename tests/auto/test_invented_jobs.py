@@ -52,8 +52,7 @@ def slow_in_2_bits(until):
     return lambda step, setting: 8 if setting.bits == 2 and step < until else 1
 
 
-@pytest.mark.long
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_loser_whose_trial_met_a_stalled_link_gets_another_one():
     run = Job(np.ones((2, 170)), 3.8, slow_in_2_bits(until=10)).run(synchronous=True)
     assert run.settings[30].bits == 4 and run.kind == 2

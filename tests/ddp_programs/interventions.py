@@ -5,6 +5,7 @@ that rank 0 has learned from the other host. Each rank saves the figures that it
 """
 
 import copy
+import os
 import sys
 from collections import deque
 
@@ -16,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import prune
 
 PROGRAMS, DEVICE = {}, "cpu"
+LEARNING_RATE = float(os.environ.get("LEARNING_RATE", "0.025"))
 
 
 def program(function):
@@ -24,7 +26,7 @@ def program(function):
 
 
 def adam(params):
-    return torch.optim.Adam(params, 0.025)
+    return torch.optim.Adam(params, LEARNING_RATE)
 
 
 def prepared(net, optimizer, **options):

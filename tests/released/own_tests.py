@@ -1,4 +1,4 @@
-"""Runs the main tests of a release against today's source, which must be installed as editable.
+"""Runs a release's main tests, and its slow tests of losses, against today's editable source.
 
     .venv-frameworks/bin/python tests/released/own_tests.py [COMMIT [PATH ...]]
 
@@ -17,6 +17,25 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 LAST_RELEASE = "84882043"
+MAIN = "main and not long and not faults"
+# Files whose other tests compare losses, or what the ranks have learned.
+OF_LOSSES = (
+    "tests/auto/test_auto_flushes.py",
+    "tests/auto/test_auto_stability.py",
+    "tests/auto/with_torch/test_auto_embeddings.py",
+    "tests/auto/with_torch/test_auto_in_use.py",
+    "tests/auto/with_torch/test_loss_curves.py",
+    "tests/test_examples.py",
+    "tests/wrap/frameworks/test_wrap.py",
+    "tests/wrap/test_habits.py",
+    "tests/wrap/test_interventions.py",
+    "tests/wrap/test_penalties.py",
+    "tests/wrap/test_programs.py",
+    "tests/wrap/test_stability.py",
+    "tests/wrap/test_unusual_optimizers.py",
+    "tests/wrap/test_wrapped_training.py",
+)
+NO_TESTS = 5  # an exit code of pytest
 
 # By the reason: parts of the ids of the last release's tests that may fail.
 EXCUSED: dict[str, list[str]] = {}
@@ -31,7 +50,7 @@ def unpack(commit: str, folder: Path) -> None:
         (folder / path.name).symlink_to(path)
 
 
-def failures(folder: Path, paths: Sequence[str]) -> list[str]:
+def failures(folder: Path, marks: str, paths: Sequence[str]) -> list[str]:
     """The ids of the tests that fail, and the files that cannot be imported."""
     pytest = Path(sys.executable).with_name("pytest")
     options = [
@@ -41,13 +60,13 @@ def failures(folder: Path, paths: Sequence[str]) -> list[str]:
         "--color=no",
         "--show-capture=no",
     ]
-    chosen = ["-m", "main and not long and not faults", "--continue-on-collection-errors", *paths]
+    chosen = ["-m", marks, "--continue-on-collection-errors", *paths]
     ended = subprocess.run(
         [pytest, *options, *chosen], cwd=folder, stdout=subprocess.PIPE, text=True, check=False
     )
     print(ended.stdout)
     failed = re.findall(r"^(?:FAILED|ERROR) (tests\S*)", ended.stdout, re.MULTILINE)
-    if ended.returncode != bool(failed):
+    if ended.returncode not in (bool(failed), NO_TESTS):
         sys.exit(f"pytest has ended with code {ended.returncode}")
     return failed
 
@@ -60,7 +79,10 @@ def excuse_of(test: str) -> str | None:
 def main(commit: str = LAST_RELEASE, *paths: str) -> int:
     with tempfile.TemporaryDirectory() as folder:
         unpack(commit, Path(folder))
-        failed = failures(Path(folder), paths)
+        failed = failures(Path(folder), MAIN, paths)
+        for path in OF_LOSSES:
+            if Path(folder, path).exists() and path.startswith(paths or ""):
+                failed += failures(Path(folder), f"not faults and not ({MAIN})", [path])
     for test in failed:
         print(f"{test}: {excuse_of(test) or 'NOT EXCUSED'}")
     return int(not all(map(excuse_of, failed)))

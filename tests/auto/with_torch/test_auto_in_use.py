@@ -131,11 +131,26 @@ def excess_losses(inner, steps=64, **changes):
 
 
 @pytest.mark.long
-def test_a_short_training_loses_much_only_if_its_rate_is_too_low():
-    """docs/loss.md quotes these figures. DDP does best near a rate of 0.05, not at 0.003."""
+def test_a_short_training_loses_nothing_at_its_best_rate():
+    """DDP does best near a rate of 0.05, not at 0.003."""
     assert loss_ratio(network(), 64, lr=0.05) < 1
-    assert excess_losses(AdamW) == pytest.approx([0.86, 0.29], abs=0.01)
-    assert excess_losses(AdamW, steps=256) == pytest.approx([0.08, 0.07], abs=0.02)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("inner", "steps", "limit", "limit_of_plain"),
+    [
+        (AdamW, 64, 0.87, 0.30),
+        (AdamW, 256, 0.09, 0.08),
+        (NAdam, 64, 0.49, 0.25),
+        (RAdam, 64, 0.05, 0.03),
+        (Adamax, 64, 0.48, 0.23),
+    ],
+)
+def test_at_a_cautious_rate_the_default_setting_loses_at_most(inner, steps, limit, limit_of_plain):
+    """The limits are 0.01 above the measured losses, of which docs/loss.md quotes AdamW's."""
+    excess, of_plain = excess_losses(inner, steps)
+    assert excess < limit and of_plain < limit_of_plain
 
 
 @pytest.mark.long
@@ -147,8 +162,9 @@ def test_at_the_higher_rate_outer_momentum_makes_up_for_noise_within_a_few_round
 
 
 @pytest.mark.long
-def test_with_adamax_it_makes_up_for_only_a_third():
-    assert excess_losses(Adamax, **HIGHER_RATE) == pytest.approx([0.147, 0.219], abs=0.01)
+def test_with_adamax_it_makes_up_for_a_third():
+    excess, of_plain = excess_losses(Adamax, **HIGHER_RATE)
+    assert excess < 0.157 and of_plain < 0.229
 
 
 @pytest.mark.long

@@ -87,10 +87,15 @@ def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(
 
 
 @pytest.mark.parametrize(
-    ("recipe", "rate"), [("QLoRA, paged AdamW", "0.016"), ("whole, paged AdamW of 8 bits", "0.002")]
+    ("recipe", "rate", "share"),
+    [
+        ("QLoRA, paged AdamW", "0.016", 0.9),
+        ("QLoRA, paged AdamW", "0.002", 0.77),
+        ("whole, paged AdamW of 8 bits", "0.002", 0.9),
+    ],
 )
-def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path, recipe, rate):
-    """QLoRA has DDP's best learning rate; docs/loss.md says what it loses at lower ones."""
+def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path, recipe, rate, share):
+    """For QLoRA, 0.016 is DDP's best rate. At 0.002, local steps make 78 % of its progress."""
     ddp, *wrapped = (
         Job(["fine_tunings.py", recipe], tmp_path / mode, {**variables, "LEARNING_RATE": rate})
         for mode, variables in MODES.items()
@@ -104,7 +109,7 @@ def test_quantized_weights_and_optimizers_train_as_with_ddp(tmp_path, recipe, ra
         assert first_foreign - foreign > 0.5 * (first_foreign - last_foreign) > 0
         # bfloat16 has 8 bits.
         assert abs(synchronous - last) < 2**-8 and local != synchronous
-        assert first - local > 0.9 * (first - last) > 0
+        assert first - local > share * (first - last) > 0
 
 
 @pytest.mark.limit_s(1200)
