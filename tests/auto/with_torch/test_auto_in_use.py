@@ -148,7 +148,7 @@ def test_a_short_training_loses_nothing_at_its_best_rate():
     ],
 )
 def test_at_a_cautious_rate_the_default_setting_loses_at_most(inner, steps, limit, limit_of_plain):
-    """The limits are 0.01 above the measured losses, of which docs/loss.md quotes AdamW's."""
+    """The limits are about 0.01 above the measured losses."""
     excess, of_plain = excess_losses(inner, steps)
     assert excess < limit and of_plain < limit_of_plain
 
