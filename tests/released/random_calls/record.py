@@ -13,6 +13,7 @@ import threading
 import warnings
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
@@ -74,7 +75,15 @@ def run(world, seed):
         random.seed(f"{seed} {index}")
         facts = outcome(call, program)
         outcomes.append(facts)
-        progress = world.collect(f"{facts.get('/step')} {'/error' in facts}")
+        has_waited = bool(re.match(r".Rank(Silent|Failure)", facts.get("/error", "")))
+        own = None if has_waited else f"{facts.get('/step')} {'/error' in facts}"
+        progress = [None]
+        with suppress(localsgd.RankFailure):
+            progress = world.collect(own)
+        if None in progress:
+            # Only some ranks had an error. The messages of the others depend on timing.
+            outcomes[-1] = {"/call": facts["/call"], "/error": "the ranks waited for each other"}
+            break
         if program.training is None or len(set(progress)) > 1:
             break
     if program.telemetry is not None:
