@@ -6,10 +6,11 @@ On the interpreters that are installed, by their names on the path or under pyen
 without torch, and the conformance suites on 3 ranks of Open MPI. The first has the oldest
 release that is claimed of every package it needs, the others the newest that pip finds. `torch` and
 `frameworks` are the suites of the adapter and of the frameworks, with the oldest of these, on that
-interpreter. `newest-torch` is the adapter, also on the simulated accelerator, with the release that
-`pip install '.[torch]'` gives this Python; on Linux it needs about 6 GB. With `--quick` one process
-runs what versions have most to do with, and only the oldest runs on ranks. Two environments are
-tested at a time, and each suite writes its output to out/versions while it runs.
+interpreter. `newest-torch` is the adapter, with sharded models, the simulated accelerator and the
+GPU kernels, on the release that `pip install '.[torch]'` gives this Python; on Linux it needs about
+6 GB. With `--quick` one process runs what versions have most to do with, and only the oldest runs
+on ranks. Two environments are tested at a time, and each suite writes its output to out/versions
+while it runs.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ ON_RANKS = [
     for path in sorted(ROOT.glob("tests/frameworks/*_on_*ranks.py"))
     if "libraries" not in path.name
 ]
+SHARDED = ("tests/with_torch/test_sharded_models.py", "tests/with_torch/test_sharded_programs.py")
 AT_ONCE, NOT_INSTALLED = 2, "not installed"
 QUICK = ("arrays", "comm/reduction", "optim", "outer", "test_packaging.py", "test_pages.py")
 
@@ -88,6 +90,9 @@ def cases(*, quick: bool) -> dict[str, Case]:
     on_devices = (
         *adapter,
         ("-m", "not faults", "tests/devices", "tests/auto/devices", "tests/wrap/devices"),
+        ("-m", "long and not faults", *SHARDED),
+        # With the Triton that this torch installs.
+        ("tests/kernels",),
     )
     found.append(Case("newest-torch", here, (), on_devices, ("torch", "numpy"), WITH_TORCH))
     found.append(

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 # type: torch does not say what it exports
 _DIST: Any = dist
-NEWEST_TORCH = "2.14"
+NEWEST_TORCH = "2.16"
 _MODULE = "torch.nn.parallel.distributed"
 _REDUCER = "torch.distributed:Reducer"
 
