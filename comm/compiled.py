@@ -1,10 +1,10 @@
 """Compiles loops with numba, if it is installed (the extra ``compiled``).
 
-Without it, numpy computes the same bits, since neither reorders or fuses operations. Loading and
-compiling take some seconds, so it is done only for much work, and in the background while numpy
+Without it, numpy computes the same bits, since neither reorders or fuses operations. Compiling
+takes some seconds, so it is done only for much work, and in the background while numpy
 continues; a caller that knows of much work ahead can ``request`` its loops.
 ``LOCALSGD_COMPILE=first`` compiles before the first use, for measurements. Later processes read
-the loops from the files of ``loop_cache.py``.
+the loops from the files of ``loop_cache.py``, which pays off for far less work: see ``load``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache, wraps
 from importlib.util import find_spec
 from typing import Any, Generic, TypeVar
@@ -23,7 +24,7 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 
 from .log import log
-from .loop_cache import LoopCache, UnknownValueError, digest_of, renamed
+from .loop_cache import LoopCache, UnknownValueError, digest_of, has_files, renamed
 from .patches import Feature, patched, resolve
 
 LARGE_BYTES = 1 << 20
@@ -33,6 +34,8 @@ _WANTED_S = 5.0
 _LONG = 4096
 # For this many values numpy loses about as much time as compiling takes.
 _WORTH_COMPILING = 1_500_000_000
+# Importing numba and reading loops from disk takes this share of that time.
+_LOADING_SHARE = 1 / 24
 # The name of the threads that compile.
 _THREAD = "localsgd-compile"
 _FILTERS = Feature(
@@ -146,6 +149,15 @@ def _load_numba() -> Any:
         def on_end(self, event: object) -> None:
             Compiler.ended += 1
 
+    class Veto(event.Listener):
+        def on_start(self, event: object) -> None:
+            if _ONLY_LOADS.get():
+                raise LookupError("the loop is not on disk")
+
+        def on_end(self, event: object) -> None:
+            pass
+
+    event.register("numba:compile", Veto())  # type: ignore[no-untyped-call]
     # It holds this lock also while it reads a loop from disk.
     event.register("numba:compiler_lock", Listener())  # type: ignore[no-untyped-call]
     return numba
@@ -168,6 +180,8 @@ def is_ready(use: Hashable, count: int, rehearse: Callable[[], object]) -> bool:
     """
     if count < _LONG or not _has_numba():
         return False
+    if _IS_LOADED.get(use):
+        return True
     _VALUES[use] += count
     if use not in _REHEARSALS:
         if _VALUES[use] < _WORTH_COMPILING and os.environ.get("LOCALSGD_COMPILE") != "first":
@@ -183,6 +197,29 @@ def request(use: Hashable, rehearse: Callable[[], object], *, waits: bool = Fals
         if waits:
             _REHEARSALS[use].compile()
     return _has_numba()
+
+
+def is_worth_loading(use: Hashable, ahead: int = 0) -> bool:
+    """Whether the values that ``is_ready`` has counted, and so many more, justify ``load``."""
+    return _VALUES[use] + ahead >= _LOADING_SHARE * _WORTH_COMPILING
+
+
+def load(use: Hashable, rehearse: Callable[[], object]) -> None:
+    """Starts reading the loops of a use from disk, once. It compiles nothing."""
+    if use in _IS_LOADED or use in _REHEARSALS:
+        return
+    _IS_LOADED[use] = False
+
+    def read() -> None:
+        _ONLY_LOADS.set(True)
+        # numpy continues. Any error other than a missing file appears when the loops are compiled.
+        with _compiling(), suppress(Exception):
+            if _numba():
+                rehearse()
+                _IS_LOADED[use] = True
+
+    if _has_numba() and has_files():
+        threading.Thread(target=read, name=_THREAD).start()
 
 
 def _begin(use: Hashable, rehearse: Callable[[], object]) -> None:
@@ -286,6 +323,9 @@ _COMPILING = threading.RLock()
 _VALUES: Counter[Hashable] = Counter()
 _COMPILED: dict[Hashable, Any] = {}
 _REHEARSALS: dict[Hashable, Later[Any]] = {}
+# The uses for which ``load`` was called, and whether it has succeeded.
+_IS_LOADED: dict[Hashable, bool] = {}
+_ONLY_LOADS = ContextVar("only loads", default=False)
 # Loops that are not being compiled yet.
 _WANTED: set[Later[Any]] = set()
 # ``logging`` holds its lock during a fork, and the compiler needs that lock. Fork hooks run in

@@ -143,6 +143,16 @@ class LoopCache:
         return folder / f"{sha256(repr(key).encode()).hexdigest()[:40]}.loop"
 
 
+def has_files() -> bool:
+    """Whether any loop is on disk. Finding a certain one needs numba, whose import is slow."""
+    try:
+        folder = _folder()
+        return folder is not None and any(folder.glob("*.loop"))
+    # A user without a home folder gets a RuntimeError.
+    except (OSError, RuntimeError):
+        return False
+
+
 def _folder() -> Path | None:
     """None if the user has turned the cache off."""
     if (given := os.environ.get(FOLDER)) == "0":

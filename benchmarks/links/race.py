@@ -57,8 +57,9 @@ def race(task: Task, results: Results) -> None:
         )
 
     if any(first.side == wrap and first not in results.stored for first, *_ in launches):
-        # It leaves the compiled kernels on disk.
-        results.measure([Training(task.name, wrap, task.steps, TUNING_SEED, task.ratios[0])])
+        # They leave the compiled kernels on disk; each link may need others.
+        for ratio in task.ratios:
+            results.measure([Training(task.name, wrap, task.steps, TUNING_SEED, ratio)])
     for trainings in launches:
         results.runs(trainings)
     for ratio in task.ratios:

@@ -35,7 +35,7 @@ from typing import Any
 
 import numpy as np
 
-from ..compiled import is_ready, request
+from ..compiled import is_ready, load, request
 from . import levels_loops as loops
 from .codec import Array
 from .levels_loops import (
@@ -87,6 +87,10 @@ class Levels:
     def compile(self, *, waits: bool = False) -> bool:
         """Starts compiling the loops, which then replace numpy; False without numba."""
         return request(Levels, _rehearse, waits=waits)
+
+    def load(self) -> None:
+        """As ``compile``, but only if an earlier job has left the loops on disk."""
+        load(Levels, _rehearse)
 
     def encode(self, matrix: Array, record: Array) -> None:
         """Writes a contiguous matrix of floats to ``record_bytes`` bytes."""

@@ -16,7 +16,7 @@ import numpy as np
 
 from ..codecs import Changes, Codec, PlacedCodec, Scaled, Way, is_direct, is_placed
 from ..codecs.scaled import Loops
-from ..compiled import compiled_once, is_ready, request
+from ..compiled import compiled_once, is_ready, is_worth_loading, load, request
 from ..contract import Array, Communicator, ScalarRule, Update
 from ..cores import LEAST_VALUES, elementwise, in_threads
 from ..dtypes import FLOATS, address_of
@@ -29,9 +29,12 @@ from .transfers import Batch, offsets_of
 
 # Shorter tiles take more calls, and longer ones leave the cache.
 _TILE = 8192
-# From this size of a model, numpy loses as much time in some dozens of means as loading the
-# compiled loops takes.
+# From this size of a model, numpy loses as much time in some hundreds of means as compiling takes.
 LARGE_MODEL = 1 << 20
+# For a value of a compressed mean, numpy loses about 30 ns: as much as in this many simple loops.
+_LOOPS_PER_MEAN = 4
+# Even a short training has this many means.
+_MEANS_AHEAD = 32
 _BFLOAT16, _FLOAT32 = FLOATS[1:3]
 _NONE, _NO_MESSAGE = np.empty(0, np.float32), np.empty(0, np.uint8)
 
@@ -55,16 +58,22 @@ def prepare(
 ) -> None:
     """Starts compiling for means with these options, if a model of ``count`` values is large.
 
-    Means use numpy until that is done, unless this call ``waits`` for it. Without numba, one
-    rank of the host says what it would gain. Not collective.
+    For a model of medium size, it only loads the loops that an earlier job has compiled. Means use
+    numpy until that is done, unless this call ``waits`` for a large one. Without numba, one rank of
+    the host says what it would gain. Not collective.
     """
     job = Job("mean", (), codec=codec, update=update)
     scaled, topology, rank = scaled_codec(job, dtype), comm.topology, comm.rank
-    if scaled is None or count < LARGE_MODEL or len(topology.hosts) == 1 or comm.simulated:
+    if scaled is None or len(topology.hosts) == 1 or comm.simulated:
         return
     if (kind := _Kind.of(job, scaled, dtype, topology, rank)) is None:
         return
-    if not request(kind, partial(_rehearse, scaled, kind), waits=waits):
+    rehearse = partial(_rehearse, scaled, kind)
+    if count < LARGE_MODEL:
+        # A caller that waits is about to measure, which the loading would disturb.
+        if not waits and is_worth_loading(kind, _MEANS_AHEAD * _LOOPS_PER_MEAN * count):
+            load(kind, rehearse)
+    elif not request(kind, rehearse, waits=waits):
         if rank == topology.neighbours(rank)[0]:
             recommend_numba()
     elif dtype == _BFLOAT16 and is_placed(codec):
@@ -213,8 +222,12 @@ class Fused:
         codec = scaled_codec(job, dtype) if count >= LEAST_VALUES else None
         if codec is None or (kind := _Kind.of(job, codec, dtype, topology, rank)) is None:
             return None
-        is_compiled = is_ready(kind, count, partial(_rehearse, codec, kind))
-        return cls(job, codec, kind, _rule_of(job.update)) if is_compiled else None
+        rehearse = partial(_rehearse, codec, kind)
+        if is_ready(kind, _LOOPS_PER_MEAN * count, rehearse):
+            return cls(job, codec, kind, _rule_of(job.update))
+        if is_worth_loading(kind):
+            load(kind, rehearse)
+        return None
 
     def is_finite(self, buffer: Array) -> bool:
         check = loops.checking(self._halves.buffer)
