@@ -126,6 +126,24 @@ def with_numbers(
     return _stabilized(outer_only, trainee)
 
 
+def keeping_speed(setting: Setting, current: Setting | None, trainee: Trainee) -> Setting:
+    """The setting that follows ``current``, without raising Adam's speed up to a period of 16.
+
+    A training that begins with that period gains from the higher speed, but a jump by two thirds in
+    the middle can ruin a fine-tuning.
+    """
+    if current is None or setting.period != _LONG_PERIOD:
+        return setting
+    if not (trainee.workers == 2 and _is_adam(trainee) and setting.lr_factor < 1):
+        return setting
+    rounds = replace(setting.plain, mixing=0.0)
+    slower = _at_lower_speed(with_best_numbers(rounds, "adam", 2), 2)
+    if current.lr_factor != slower.lr_factor or current.lr_recovery:
+        return setting
+    kept = replace(_stabilized(slower, trainee), compensated=True)
+    return kept if _speed(kept) >= _LEAST_SPEED else setting
+
+
 def _is_adam(trainee: Trainee) -> bool:
     """RMSprop is of the same kind, but has no momentum."""
     return trainee.inner == "adam" and trainee.momentum > BETA1

@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 from localsgd.auto import rule
 from localsgd.auto.efficiency import efficiency
-from localsgd.auto.local_numbers import SHORTEST_PERIOD
+from localsgd.auto.local_numbers import SHORTEST_PERIOD, keeping_speed
 from localsgd.auto.rule import Costs, Trainee
 from localsgd.auto.setting import Setting
 from localsgd.auto.timing import Timing
@@ -248,7 +248,10 @@ def _local_steps(
     forecast: Forecast, current: Setting | None = None, shortest: int = 1
 ) -> Setting | None:
     """The mildest that should wait little enough, and fit into memory."""
-    variants = _variants(forecast, current, shortest)
+    variants = (
+        keeping_speed(variant, current, forecast.trainee)
+        for variant in _variants(forecast, current, shortest)
+    )
     return next((each for each in variants if each not in forecast.unfit), None)
 
 

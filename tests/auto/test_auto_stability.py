@@ -14,7 +14,7 @@ import pytest
 from localsgd import Arena, AutoSGD, optim, run_threads, solo
 from localsgd.auto import AutoAverager
 from localsgd.auto.inner import trainee_of
-from localsgd.auto.local_numbers import caution, shortest_period, with_numbers
+from localsgd.auto.local_numbers import caution, keeping_speed, shortest_period, with_numbers
 from localsgd.auto.rule import best_local
 from localsgd.tuning import Costs, Setting, Trainee
 
@@ -66,9 +66,11 @@ def unstable_shares(setting, trainee, own):
 
 
 def all_settings(trainee, longest):
+    first = with_numbers(Setting(8, delay=1), trainee)
     for delay in range(longest // 4 + 1):
         for period in range(max(4 * delay, shortest_period(trainee, delay)), longest + 1):
-            yield with_numbers(Setting(period, delay=delay), trainee)
+            setting = with_numbers(Setting(period, delay=delay), trainee)
+            yield from {setting, keeping_speed(setting, first, trainee)}
 
 
 def test_the_analysis_finds_what_is_known_to_diverge():

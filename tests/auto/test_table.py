@@ -7,6 +7,7 @@ import pytest
 from localsgd.auto import Costs, Setting, Trainee
 from localsgd.auto.choice import Choice
 from localsgd.auto.efficiency import efficiency
+from localsgd.auto.local_numbers import keeping_speed, with_numbers
 from localsgd.auto.table import EXACT, Forecast, hinges_on_host, next_setting
 from localsgd.auto.timing import Lap, Timing, kept_steps, summary
 
@@ -120,6 +121,23 @@ def test_late_rounds_get_a_longer_period_and_delay_unless_that_has_not_helped():
     for wait_s in (0.0, 1.0):
         table = {SLOW: timed(SLOW, 1.0), longer: timed(longer, wait_s)}
         assert next_setting(table, longer, forecast(1000)) == longer
+
+
+def test_adam_on_two_hosts_keeps_its_numbers_when_its_period_grows_to_16_but_no_further():
+    expected = forecast(12, replace(TWO, has_safeguards=True))
+    first = next_setting({}, None, forecast(16, expected.trainee))
+    assert (first.period, first.lr_factor) == (8, 0.421)
+    doubled = after(first, expected, wait_s=0.12)
+    assert doubled.period == 16
+    rounds = {name: getattr(doubled, name) for name in ("period", "bits", "fragments", "delay")}
+    assert doubled == replace(first, **rounds)
+    again = after(doubled, expected, wait_s=0.12)
+    assert again.period == 32 and again.lr_factor > 0.6
+
+
+def test_a_period_that_shrinks_to_16_keeps_its_higher_rate():
+    shorter, longer = (with_numbers(Setting(period, 2, delay=1), TWO) for period in (16, 32))
+    assert keeping_speed(shorter, longer, TWO) == shorter == keeping_speed(shorter, None, TWO)
 
 
 @pytest.mark.parametrize(("fragments", "kept"), [(4, 4), (1, 8)])
