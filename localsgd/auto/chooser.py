@@ -36,6 +36,10 @@ SLOW_LINK = "LOCALSGD_SLOW_LINK"
 # step so far. That may be only its forward pass, a third of it.
 _HOPELESS_S = 0.1
 _HOPELESS_STEPS = 4
+# A guess of quantized gradients is checked up to its third step, since the first two may be cold.
+_DOUBTFUL_STEPS = 3
+# A step may take this much longer than its forward passes suggest, as with gradient checkpointing.
+_STEP_MARGIN = 4 / 3
 # The pace does not show a faster link, so it is probed this often, or for 1 % of the time.
 _PROBE_INTERVAL_S = 30.0
 
@@ -63,6 +67,9 @@ class Chooser:
         accumulates: whether a step has averaged its gradients more than once.
     """
 
+    # How many of these are left, with the current one. Pickles of earlier releases do not have it.
+    _doubtful_steps = 0
+
     def __init__(
         self, comm: Communicator, stopwatch: Stopwatch, trainee: Trainee, waiting: float
     ) -> None:
@@ -89,8 +96,7 @@ class Chooser:
         self._last_review = 0
         self._last_untimed = 0
         self._message: Message | None = None
-        # For the first guess: the model, and when the current step began, if it is one of the first
-        # two of this process.
+        # For the first guess: the model, and when the current step began, if it looks ahead.
         self._arenas: Sequence[Arena] = ()
         self._began_s: float | None = comm.now() - comm.traffic.seconds
         self._looks_again = True
@@ -118,16 +124,16 @@ class Chooser:
 
     def count(self, step: int) -> None:
         """Records the end of a step."""
-        self._stopwatch.stop()
+        self._stopwatch.stop(restarts=step >= self._last_untimed)
         self._registration.count_step()
-        if self._looks_again:
+        if self._doubtful_steps:
+            self._doubtful_steps -= 1
+        if self._looks_again or self._doubtful_steps:
             self._began_s = self._computed_s()
         else:
             self._began_s = None
             self._arenas = ()
         self._looks_again = False
-        if step >= self._last_untimed:
-            self._stopwatch.start()
 
     # The first guess
 
@@ -150,23 +156,59 @@ class Chooser:
 
     def look_ahead(self) -> Setting | None:
         """A setting for the current step, if exact gradients are hopeless. Collective."""
-        assert self._began_s is not None
-        own = [self._computed_s() - self._began_s, self._step_factor, self._job(self._size)]
+        computed_s, factor = self._compare_step()
         with self._stopwatch.preparing():
-            computed, factors, jobs = zip(*self._comm.collect_ranks(own, label=LABEL), strict=True)
-            self._agree_on(jobs)
-            computed_s = max(1e-6, *computed)
             self._link = self._link or self._probe()
             exact_s = self._link.gradients_s(None, self._trainee.value_bytes)
             self._looks_again &= exact_s >= _HOPELESS_S
             if exact_s < max(_HOPELESS_S, _HOPELESS_STEPS * computed_s):
                 return None
             self.choice = Choice()
-            costs = self._costs(computed_s * min(factors))
+            costs = self._costs(computed_s * factor)
             forecast = self._forecast(costs, self.guesses_gradients)
             guess = self._fitting(None, forecast, self._arenas)
         self._costs_at_choice = forecast.costs
+        may_go_local = not (self.guesses_gradients or self._trainee.synchronous)
+        # Without a factor, it is unknown how much of a step is still to come.
+        if guess.gradient_codec and may_go_local and factor > 1:
+            self._doubtful_steps = _DOUBTFUL_STEPS
         return None if guess == EXACT else guess
+
+    @property
+    def doubts_guess(self) -> bool:
+        """Whether ``check_guess`` takes the place of ``look_ahead``."""
+        return self._doubtful_steps > 0
+
+    def check_guess(self) -> Setting | None:
+        """Local steps for the current step, if it rules out the guessed gradients. Collective.
+
+        The first step is often slow, so that it seems long enough to hide their transfer.
+        """
+        computed_s, factor = self._compare_step()
+        step_s = factor * computed_s
+        with self._stopwatch.preparing():
+            # Leaving local steps is expensive, so they must also win if this step takes longer.
+            longest = self._forecast(self._costs(_STEP_MARGIN * step_s), synchronous=False)
+            if next_setting({}, None, longest).period is None:
+                return None
+            forecast = self._forecast(self._costs(step_s), synchronous=False)
+            guess = self._fitting(None, forecast, self._arenas)
+        if guess.period is None:
+            return None
+        self._costs_at_choice = forecast.costs
+        self._doubtful_steps = 0
+        return guess
+
+    def _compare_step(self) -> tuple[float, float]:
+        """How long the slowest rank has computed in this step, and its ``factor``. Collective."""
+        assert self._began_s is not None
+        own = [self._computed_s() - self._began_s, self._step_factor, self._job(self._size)]
+        with self._stopwatch.preparing():
+            computed, factors, jobs = zip(*self._comm.collect_ranks(own, label=LABEL), strict=True)
+        self._agree_on(jobs)
+        computed_s = max(1e-6, *computed)
+        self.reasons.debug(f"the current step has computed for {computed_s:.3g} s so far")
+        return computed_s, min(factors)
 
     def end_look(self) -> None:
         """Records that all ranks have completed ``look_ahead`` in this step."""
@@ -429,6 +471,7 @@ class Chooser:
         is_settled = (self.has_chosen or setting != EXACT) and not is_ruled_out
         self.choice = Choice(is_settled=is_settled, pace_s=self.choice.pace_s)
         self._link = None
+        self._doubtful_steps = 0
         self._time_from(step, setting)
 
     @property

@@ -41,17 +41,19 @@ class AutoPolicy:
         engine.state.declare("last betas", Value(self.bias_correction, "last", missing=None))
 
     def before_gradients(self, hold: Hold) -> None:
-        """In the first steps of a process, avoids exact gradients that would take far too long."""
+        """In the first steps of a process, avoids gradients that would take far too long."""
         self._stopwatch.begin_pass()
         chooser, counting = self._plan.chooser, self._counting
         if chooser is None:
             return
         chooser.accumulates |= self._last_averaged == counting.step
         self._last_averaged = counting.step
-        if not chooser.looks_ahead or self._plan.was_local or self._plan.setting.bits:
+        if not chooser.looks_ahead or self._plan.was_local:
+            return
+        if self._plan.setting.bits and not chooser.doubts_guess:
             return
         counting.comm.progress[0] = counting.step + 1 - counting.jumped
-        setting = hold(chooser.look_ahead)
+        setting = hold(chooser.check_guess if self._plan.setting.bits else chooser.look_ahead)
         chooser.end_look()
         if setting is not None:
             self._switch_now(setting)

@@ -32,7 +32,9 @@ _ENOUGH_S, _ENOUGH_LATENCIES = 0.02, 4
 # A pause of a busy machine counts as often as the model is larger than the probe. So a probe of
 # less than this share must take this long.
 _SMALL_SHARE, _ENOUGH_IF_SMALL_S = 1 / 8, 0.1
-_GROWTH = 4
+# A probe grows by the least of these factors that is enough, even if it was timed so much too long.
+_GROWTHS = (4, 8, 16)
+_NOISE = 1.25
 # If the smallest takes this long, noise matters little, and repeating probes costs much.
 _SLOW_S = 0.25
 # A link that needs this long for an exact value limits a compressed round more than any codec.
@@ -269,8 +271,11 @@ class Prober:
 
         while not is_last(size, seconds):
             # Each size costs several latencies, so one that would be too small is left out.
-            skips = not is_last(_GROWTH * size, first_s + _GROWTH * (seconds - first_s))
-            size = min(count, _MOST_VALUES, size * _GROWTH ** (1 + (skips and not is_slow)))
+            for growth in _GROWTHS:
+                expected_s = first_s + growth * (seconds - first_s)
+                if is_slow or is_last(growth * size, expected_s / _NOISE):
+                    break
+            size = min(count, _MOST_VALUES, growth * size)
             work = task(size)
             seconds = self._time_of(work, runs=1)
             if not is_slow and is_last(size, seconds):

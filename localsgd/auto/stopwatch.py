@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
-
-import numpy as np
+from operator import sub
+from typing import Any, TypeAlias
 
 from localsgd.auto.setting import Setting
 from localsgd.auto.timeline import Activity, Timeline, Totals, timeline_of
 from localsgd.auto.timing import HISTORY_STEPS, Lap, kept_steps, summary
 from localsgd.comm.compiled import Compiler
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.contract import Communicator
+
+_Clocks: TypeAlias = Sequence[float]
 
 
 @dataclass
@@ -31,7 +33,7 @@ class _Lap:
     """
 
     compiled: int
-    contention_s: Array
+    contention_s: _Clocks
     begin_s: float
     pass_s: float | None = None
     before: Totals = field(default_factory=Totals)
@@ -67,7 +69,10 @@ class Stopwatch:
         self._lap = None
 
     def start(self) -> None:
-        self._lap = _Lap(Compiler.ended, self._contention(), self._comm.now())
+        self._start(self._contention())
+
+    def _start(self, contention_s: _Clocks) -> None:
+        self._lap = _Lap(Compiler.ended, contention_s, self._comm.now())
         self.timeline.read_later(self._lap.before.update)
 
     def begin_pass(self) -> None:
@@ -75,16 +80,23 @@ class Stopwatch:
         if self._lap is not None and self._lap.pass_s is None:
             self._lap.pass_s = self._comm.now()
 
-    def stop(self) -> None:
-        """Records the step, if it was started and no loop was compiled meanwhile."""
+    def stop(self, *, restarts: bool = False) -> None:
+        """Records the step, if it was started and no loop was compiled meanwhile.
+
+        Args:
+            restarts: whether to start the next step, with the same reading of the clocks.
+        """
         lap = self._lap
+        contention_s = self._contention()
         if lap is not None and not self.timeline.has_compiled_since(lap.compiled):
-            displaced_s = max(0.0, float((self._contention() - lap.contention_s).min()))
-            lost_s = np.inf if self.is_idle else displaced_s
+            displaced_s = max(0.0, min(_since(lap.contention_s, contention_s)))
+            lost_s = math.inf if self.is_idle else displaced_s
             add = partial(self._add_lap, self.laps, lap.before, lost_s, self._stalled_s(lap))
             self.timeline.read_later(add)
         self._lap = None
         self.is_idle = False
+        if restarts:
+            self._start(contention_s)
 
     def summary(self) -> list[Any]:
         """What this rank contributes to a ``Timing``; waits for the device."""
@@ -125,11 +137,11 @@ class Stopwatch:
             with self.timeline.doing(activity):
                 yield
             return
-        contention_s = self._contention() - lap.contention_s
+        contention_s = _since(lap.contention_s, self._contention())
         host_s = self._comm.now() - lap.begin_s
         with self.timeline.doing(activity):
             yield
-        lap.contention_s = self._contention() - contention_s
+        lap.contention_s = _since(contention_s, self._contention())
         if lap.pass_s is None:
             lap.begin_s = self._comm.now() - host_s
 
@@ -139,18 +151,22 @@ class Stopwatch:
             return 0.0
         return max(0.0, lap.pass_s - lap.begin_s)
 
-    def _contention(self) -> Array:
+    def _contention(self) -> _Clocks:
         """Three clocks that all run while a codec takes the core from a step.
 
         They count while this thread waits for a core, others compute, and collectives run.
         """
         if self.setting.bits and not (self._comm.simulated or self.timeline.has_device):
             others_s = time.process_time() - time.thread_time()
-            return np.array([_queued_s(), others_s, self._comm.traffic.seconds])
-        return np.zeros(3)
+            return _queued_s(), others_s, self._comm.traffic.seconds
+        return 0.0, 0.0, 0.0
+
+
+def _since(before: _Clocks, now: _Clocks) -> _Clocks:
+    return [*map(sub, now, before)]
 
 
 def _queued_s() -> float:
     with suppress(OSError, IndexError), open("/proc/thread-self/schedstat", "rb", 0) as file:
-        return 1e-9 * int(file.read().split()[1])
+        return 1e-9 * int(file.read(128).split()[1])
     return 0.0

@@ -159,7 +159,7 @@ class Training:
         self.averager.stopwatch.begin_pass()
 
     def look_ahead(self, computed_s: float = 0.0, forward_passes: int = 0) -> None:
-        """Call it before gradients are averaged; collective in the first two steps.
+        """Call it before gradients are averaged; collective in the first few steps.
 
         Args:
             computed_s: how long the current step had taken before this training was made.
