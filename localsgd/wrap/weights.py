@@ -77,6 +77,11 @@ class _Span(NamedTuple):
     in_tensor: slice
     in_buffer: slice
 
+    def of(self, flats: Mapping[str, Tensor]) -> Tensor:
+        flat = flats[self.name]
+        # Even a view takes torch several microseconds.
+        return flat if self.in_tensor == slice(0, flat.numel()) else flat[self.in_tensor]
+
 
 class Weights(Arena):
     """Tensors of one dtype, which fragments read and write wherever they are."""
@@ -142,10 +147,14 @@ class Weights(Arena):
         entries = self._filled(into)
         flats = {name: flat_of(it.memory, it.host) for name, it in entries.items()}
         spans = self._spans(into, self.comm.rank)
-        sources = [flats[it.name][it.in_tensor] for it in spans]
-        arrays = [into.flat[it.in_buffer] for it in spans]
+        sources = [span.of(flats) for span in spans]
         if not spans:
             return None
+        if not into.is_divided and all(source.is_cpu for source in sources):
+            # One call, which also copies large tensors faster than ``copy_`` does.
+            torch.cat(sources, out=tensor_on(into.flat))
+            return self._protection.mark(into.flat, None)
+        arrays = [into.flat[it.in_buffer] for it in spans]
         if not self._copying.overlaps() or _device_of(entries.values()) is None:
             host = tensor_on(into.flat)
             Download(zip(sources, (host[span.in_buffer] for span in spans), strict=True)).wait()
@@ -170,10 +179,7 @@ class Weights(Arena):
                     for name, entry in entries.items()
                 }
                 host = tensor_on(result)
-                own = [
-                    (span.name, flats[span.name][span.in_tensor], host[span.in_buffer])
-                    for span in spans
-                ]
+                own = [(span.name, span.of(flats), host[span.in_buffer]) for span in spans]
                 if adds:
                     self._add(own, incoming, mixing)
                 else:
@@ -201,7 +207,7 @@ class Weights(Arena):
             group = self._copying.host_group()
             for rank in ranks:
                 for span in self._spans(part, rank):
-                    dist.broadcast(flats[span.name][span.in_tensor], rank, group)
+                    dist.broadcast(span.of(flats), rank, group)
 
     def _add(
         self, own: Sequence[tuple[str, Tensor, Tensor]], incoming: Incoming | None, mixing: float

@@ -1,10 +1,11 @@
 """Counts the operations of torch that ``optimizer.step()`` has beyond those of a plain optimizer.
 
 On a GPU each is a kernel that the training thread must launch. The arguments are the steps before
-counting, and those that are counted.
+counting, and those that are counted. With a third, the safeguards treat the CPU like a GPU.
 """
 
 import sys
+from importlib import import_module
 
 import torch
 import torch.distributed as dist
@@ -51,8 +52,10 @@ def mean_operations(wrap, skipped, counted):
     return count / counted
 
 
+if sys.argv[3:]:
+    import_module("localsgd.torch.device.writes").is_readable = lambda tensor: False
 dist.init_process_group("gloo")
 plain = mean_operations(lambda model: model, 1, 1)
-wrapped = mean_operations(nn.parallel.DistributedDataParallel, *map(int, sys.argv[1:]))
+wrapped = mean_operations(nn.parallel.DistributedDataParallel, *map(int, sys.argv[1:3]))
 torch.save(wrapped - plain, f"result-{dist.get_rank()}.pt")
 dist.barrier()

@@ -35,9 +35,18 @@ _STEPS_IF_PARTIAL, _STEPS_IF_WHOLE, _NEARLY_ALL, _ENOUGH_VALUES = 2.0, 0.5, 0.9,
 _STEPS_IF_CLAMPED = 16.0
 # What the program does after every step is a part of that step, up to these multiples.
 _USUAL_WRITES, _RARE_WRITES = 4.0, 64.0
+# The usual write fades by this factor in each step.
+_WRITE_MEMORY = 0.5
 # A change that is undone, as in SAM, leaves less than these shares of the weights and of a step.
 _TRACE_OF_WEIGHTS = 1e-7
 _TRACE_OF_STEP = 1e-4
+# Steps are measured at a write, or so many at once, while that code is in the processor's caches.
+_MOST_UNMEASURED = 16
+
+
+def is_readable(tensor: Tensor) -> bool:
+    """Whether the host can read a tensor without waiting for a device."""
+    return tensor.is_cpu
 
 
 class _Bounds(NamedTuple):
@@ -82,7 +91,10 @@ class WriteWatch:
             (self._has_max_norm,) = to_device([torch.tensor(has_max_norm, device="cpu")], [device])
         self._fewest = _ENOUGH_VALUES * self.sampler.repeats
         self._step = self._write = self._moved = torch.zeros(len(first), device=device)
+        self._no_write = torch.zeros((), dtype=torch.bool, device=device)
         self._checks = 0
+        # The samples around the steps that ``_step`` and ``_moved`` do not include yet.
+        self._unmeasured: list[tuple[Tensor, Tensor]] = []
         self.sample = self.read()
         self.history = WriteHistory(self.sample)
 
@@ -90,16 +102,29 @@ class WriteWatch:
         """The current values, without recording them."""
         return self.sampler(self._tensors())
 
-    def before_step(self, step: int, period: int) -> Tensor:
+    def before_step(self, step: int, period: int) -> Tensor | None:
         """Returns whether there was a harmful write or NaN, as a boolean on the device.
+
+        None means that no value has changed, which is known without a wait only on the CPU.
 
         Args:
             step: the number of steps so far.
             period: the steps per round.
         """
-        history = self.history
         before = self.sample
-        change = self._change()
+        self.sample = self.read()
+        change = self.sample - before
+        # NaN and infinity count as a change.
+        if not is_readable(change) or change.count_nonzero():
+            return self._judge(before, change, step, period)
+        self._checks += 1
+        self._write = self._write * _WRITE_MEMORY
+        self.history.count_step(self._no_write)
+        return None
+
+    def _judge(self, before: Tensor, change: Tensor, step: int, period: int) -> Tensor:
+        self._measure_steps()
+        history = self.history
         changed = change.count_nonzero(1)
         # On a GPU each operation is a launch, so those of one kind are taken together.
         vectors = torch.stack([change, self.sample, before, before - history.values])
@@ -125,7 +150,7 @@ class WriteWatch:
             (self._step, _TRACE_OF_STEP),
             (self._write, _USUAL_WRITES),
             (self._write, _RARE_WRITES),
-            (self._write, 0.5),
+            (self._write, _WRITE_MEMORY),
             (self._moved, _NEARLY_ALL),
             strict=True,
         )
@@ -161,13 +186,17 @@ class WriteWatch:
 
     def after_step(self) -> None:
         """Call it after the step's round, if there is one."""
-        change = self._change()
-        length = vector_norm(change, dim=1).nan_to_num(0, 0)
-        self._step = torch.maximum(length, self._step / 2)
-        moved = change.count_nonzero(1)
-        self._moved = torch.where(moved > 0, moved, self._moved)
-
-    def _change(self) -> Tensor:
         before = self.sample
         self.sample = self.read()
-        return self.sample - before
+        self._unmeasured.append((before, self.sample))
+        if len(self._unmeasured) >= _MOST_UNMEASURED:
+            self._measure_steps()
+
+    def _measure_steps(self) -> None:
+        for before, after in self._unmeasured:
+            change = after - before
+            length = vector_norm(change, dim=1).nan_to_num(0, 0)
+            self._step = torch.maximum(length, self._step / 2)
+            moved = change.count_nonzero(1)
+            self._moved = torch.where(moved > 0, moved, self._moved)
+        self._unmeasured.clear()

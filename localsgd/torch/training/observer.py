@@ -85,7 +85,8 @@ class Observer:
     def before_step(self, *, counts_nan: bool) -> None:
         self._start = self.sample
         is_written = self._watch.before_step(self._averager.step, self._averager.plan.period)
-        self.is_stale |= is_written if counts_nan else is_written & self.sample.isfinite().all()
+        if is_written is not None:
+            self.is_stale |= is_written if counts_nan else is_written & self.sample.isfinite().all()
         self._before = self.sample
 
     def before_meeting(self, copied: Collection[int], resting: Collection[int]) -> None:
