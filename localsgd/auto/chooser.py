@@ -38,8 +38,6 @@ _HOPELESS_S = 0.1
 _HOPELESS_STEPS = 4
 # A guess of quantized gradients is checked up to its third step, since the first two may be cold.
 _DOUBTFUL_STEPS = 3
-# A step may take this much longer than its forward passes suggest, as with gradient checkpointing.
-_STEP_MARGIN = 4 / 3
 # The pace does not show a faster link, so it is probed this often, or for 1 % of the time.
 _PROBE_INTERVAL_S = 30.0
 
@@ -179,19 +177,21 @@ class Chooser:
         """Whether ``check_guess`` takes the place of ``look_ahead``."""
         return self._doubtful_steps > 0
 
+    def leave_out(self, seconds: float) -> None:
+        """Tells ``check_guess`` of work in the current step that later steps will not have."""
+        if self.doubts_guess and self._began_s is not None:
+            self._began_s += seconds
+
     def check_guess(self) -> Setting | None:
         """Local steps for the current step, if it rules out the guessed gradients. Collective.
 
         The first step is often slow, so that it seems long enough to hide their transfer.
         """
         computed_s, factor = self._compare_step()
-        step_s = factor * computed_s
         with self._stopwatch.preparing():
-            # Leaving local steps is expensive, so they must also win if this step takes longer.
-            longest = self._forecast(self._costs(_STEP_MARGIN * step_s), synchronous=False)
-            if next_setting({}, None, longest).period is None:
+            forecast = self._forecast(self._costs(factor * computed_s), synchronous=False)
+            if next_setting({}, None, forecast).period is None:
                 return None
-            forecast = self._forecast(self._costs(step_s), synchronous=False)
             guess = self._fitting(None, forecast, self._arenas)
         if guess.period is None:
             return None

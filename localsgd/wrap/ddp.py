@@ -427,6 +427,13 @@ def _pre_forward(original: Any, ddp: Any, /, *inputs: Any, **named: Any) -> Any:
         wrapper.join_count = None
         if wrapper.passes is not None:
             wrapper.passes.training.begin_forward()
+            chooser = wrapper.passes.training.averager.plan.chooser
+            if chooser is not None and chooser.doubts_guess and wrapper.forward_passes == 1:
+                # A new reducer arranges its buckets here once, and waits for the other ranks.
+                begin_s = time.monotonic()
+                prepared = original(ddp, *inputs, **named)
+                chooser.leave_out(time.monotonic() - begin_s)
+                return prepared
     return original(ddp, *inputs, **named)
 
 

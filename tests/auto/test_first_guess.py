@@ -38,7 +38,7 @@ def test_the_first_warm_step_is_local_and_the_settings_repeat_the_run(cold_steps
     assert train(seconds, exact_s=80, settings=settings)[1] == weights
 
 
-@pytest.mark.parametrize(("exact_s", "options"), [(45, {}), (80, {"synchronous": True})])
+@pytest.mark.parametrize(("exact_s", "options"), [(25, {}), (80, {"synchronous": True})])
 def test_gradients_keep_their_trial_if_they_could_win_or_must_stay(exact_s, options):
     settings, _ = train([4.0, 1.0, 1.0], exact_s, **options)
     assert [*settings] == [0]
