@@ -148,13 +148,17 @@ class SavedStates:
         for value in (value for rank, value in self.mine() if rank not in left_out):
             count += 1
             theirs = np.asarray(value).astype(wide.dtype)
-            moved = (theirs - wide) / wide.dtype.type(count)
-            # Adding zero would change the sign of a negative zero.
-            wide = theirs if count == 1 else np.where(moved == 0, wide, wide + moved)
+            with np.errstate(invalid="ignore"):
+                moved = (theirs - wide) / wide.dtype.type(count)
+                # Adding zero would change the sign of a negative zero.
+                wide = theirs if count == 1 else np.where(moved == 0, wide, wide + moved)
         flat = wide.astype(own.dtype).reshape(-1)
         if flat.size:
             self.comm.allreduce(flat, "mean", weight=float(count), label="a resized state")
-        return flat.reshape(own.shape)
+        mean = flat.reshape(own.shape)
+        # A mean of differences gives NaN for the infinities of a mask.
+        np.copyto(mean, own, where=np.isnan(mean) & np.isinf(own))
+        return mean
 
     def sum(self, count: int, parts_of: PartsOf, share_of: Callable[[int], float]) -> Array:
         """The sum of arrays of which every rank had parts, weighted by ``share_of``. Collective."""

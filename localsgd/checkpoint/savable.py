@@ -200,7 +200,10 @@ def _resized_dict(current: Mapping[Any, Any], saved: SavedStates) -> Any:
     shapes = _model_shapes(current)
     # Data that each rank collects have other shapes than at the start.
     fits = bool(shapes) and all(_model_shapes(state) == shapes for _, state in saved.mine())
-    return _mean(saved) if all(saved.comm.collect_ranks(fits)) else saved.own
+    outline = sorted(map(repr, _model_shapes(saved.own).items()))
+    of_ranks = saved.comm.collect_ranks(outline if fits else None)
+    is_model = fits and of_ranks.count(of_ranks[0]) == len(of_ranks)
+    return _mean(saved) if is_model else saved.own
 
 
 def _model_shapes(tree: object) -> dict[tuple[Any, ...], tuple[int, ...]]:

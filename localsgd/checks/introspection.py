@@ -49,6 +49,9 @@ def is_accessed_by_own_method(owner: object) -> bool:
     for frame in _callers():
         code = frame.f_code
         if not _is_ours(frame) and code.co_name not in ("__getattr__", "__setattr__"):
+            methods = (vars(base).get(code.co_name) for base in type(owner).__mro__)
+            if any(getattr(method, "__code__", None) is code for method in methods):
+                return True
             names = (*code.co_varnames, *code.co_freevars)
             return "self" in names and frame.f_locals.get("self") is owner
     return False

@@ -414,14 +414,14 @@ def simulate(
     Workers are threads of this process. With --replay, the number of workers is that of the
     recorded run, and --network is optional.
     """
-    from localsgd.cli.mpi_ranks import refusing_mpi_ranks
+    from localsgd.cli.mpi_ranks import warning_of_mpi_ranks
     from localsgd.cli.planning import function_of, show_simulated
     from localsgd.cli.replay import Verdict, again
 
     try:
         verdict = Verdict(replay)
         asked = verdict.simulated(workers, hosts, network)
-        with again(verdict), refusing_mpi_ranks():
+        with again(verdict), warning_of_mpi_ranks():
             found = simulated(
                 function_of(script, arguments),
                 **asked,

@@ -1,4 +1,4 @@
-"""Keeps simulated workers from asking mpi4py for their rank, which would be 0 on all of them."""
+"""Warns if simulated workers ask mpi4py for their rank, which is 0 on all of them."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from contextlib import ExitStack, contextmanager
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-from localsgd.comm.conversion import MpiInThreadsError
+from localsgd.comm.log import log
 from localsgd.comm.patches import Feature, patched
 from localsgd.comm.transports import current_group
 
 _MODULE = "mpi4py.MPI"
 _RANKS = Feature(
-    "localsgd simulate: refusing the ranks of mpi4py",
-    lost="all simulated workers may train on the data of rank 0",
+    "localsgd simulate: warning of the ranks of mpi4py",
+    lost="all simulated workers may train on the data of rank 0 without a warning",
     overrides={_MODULE: ["COMM_WORLD"]},
 )
 
 
 @contextmanager
-def refusing_mpi_ranks() -> Iterator[None]:
-    """A block in which ``COMM_WORLD.rank`` raises on workers that are threads. It starts no MPI."""
+def warning_of_mpi_ranks() -> Iterator[None]:
+    """A block in which ``COMM_WORLD.rank`` warns on workers that are threads. It starts no MPI."""
     with ExitStack() as stack:
         if _MODULE in sys.modules:
             _guard(sys.modules[_MODULE], stack)
@@ -58,10 +58,17 @@ class _AfterImport:
 
 
 def _guard(mpi: Any, stack: ExitStack) -> None:
+    has_warned = False
+
     def rank(comm: Any) -> int:
+        nonlocal has_warned
         workers = current_group()
-        if workers is not None and workers.size > 1:
-            raise MpiInThreadsError("simulated workers have no rank in mpi4py: use world().rank")
+        if workers is not None and workers.size > 1 and not has_warned:
+            has_warned = True
+            log.warning(
+                "MPI.COMM_WORLD.rank is 0 on all simulated workers, since they are threads of one "
+                "process: if it selects their data or seeds, use localsgd.world().rank instead"
+            )
         return int(mpi.Intracomm.Get_rank(comm))
 
     guarded = type("Intracomm", (mpi.Intracomm,), {"Get_rank": rank, "rank": property(rank)})

@@ -302,9 +302,8 @@ def function_of(script: Path, arguments: Sequence[str]) -> Callable[[Communicato
                 raise
         except MpiInThreadsError:
             raise ValueError(
-                f"{script} uses the ranks of mpi4py, but simulated workers are threads of one "
-                "process: use localsgd.world() instead of MPI.COMM_WORLD, which has rank and size "
-                "too, and also works under mpirun"
+                f"{script} passes a communicator of mpi4py, but simulated workers are threads of "
+                "one process: use localsgd.world() instead, which also works under mpirun"
             ) from None
         except Lost as error:
             raise ValueError(

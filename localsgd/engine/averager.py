@@ -731,5 +731,5 @@ class ModelAverager:
 
 def adjusts_optimizer(averager: ModelAverager) -> bool:
     """Whether its ``adjusting`` can change the inner optimizer, so that a step needs that block."""
-    is_overridden = type(averager).adjusting is not ModelAverager.adjusting
+    is_overridden = getattr(averager.adjusting, "__func__", None) is not ModelAverager.adjusting
     return is_overridden or type(averager._policy) is not WarmupPolicy

@@ -115,7 +115,9 @@ class CompressedRounds:
         """
         if self._codec is not None and self.acts:
             compares = not (are_equal or self.kept.is_loaded)
-            require_equal(buffers, self._codec, self._comm, compares=compares)
+            require_equal(
+                buffers, self._codec, self._comm, compares=compares, has_begun=self.kept.begun
+            )
         self.kept.begin(buffers)
 
     def use(self, codec: Codec) -> None:
@@ -142,7 +144,12 @@ class CompressedRounds:
 
 
 def require_equal(
-    buffers: Sequence[Flat], codec: Codec, comm: Communicator, *, compares: bool
+    buffers: Sequence[Flat],
+    codec: Codec,
+    comm: Communicator,
+    *,
+    compares: bool,
+    has_begun: bool = False,
 ) -> None:
     """Checks that the codec can encode the buffers, and compares them if asked. Collective."""
 
@@ -159,9 +166,13 @@ def require_equal(
     except MismatchError as error:
         if "with digest" not in str(error):
             raise
-        raise MismatchError(
-            f"{error}. To resume between two rounds, call load_state_dict() before begin()"
-        ) from None
+        advice = "To resume between two rounds, call load_state_dict() before begin()"
+        if has_begun:
+            advice = (
+                "This averager has already begun, so it needs no begin() after load_state_dict(). "
+                "To start again from the workers' mean, call reset() before begin()"
+            )
+        raise MismatchError(f"{error}. {advice}") from None
 
 
 class Compression:

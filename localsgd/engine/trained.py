@@ -94,6 +94,10 @@ class TrainedParameters:
             if arrays.begun:
                 arrays.counts.missed, self.order = {}, []
             order = parameters.checked_order(self.order)
+            if self.order and len(order) != len(self.order):
+                # The shards of some ranks may still have their saved lengths.
+                arrays.outer.kept.require_fit(parameters.arenas)
+                arrays.compressed.kept.require_fit(parameters.arenas)
             arrays.begin(parameters.arenas)
             self.known, self.order = parameters, order
 

@@ -149,6 +149,20 @@ class Kept:
         self._now, self._next, self._loaded, self.rounds = made, None, None, rounds
         self.make_room()
 
+    def require_fit(self, buffers: Sequence[Flat]) -> None:
+        """Raises ValueError on all ranks if one has loaded parts that do not fit. Collective."""
+        if not self._declared or not self.is_loaded or self.starts_from_mean:
+            return
+        made = Arrays.made(self._declared, buffers, self._comm, of_mean=False)
+        problem = ""
+        try:
+            made.check(self._form.read(self._loaded)[1])
+        except ValueError as error:
+            problem = str(error)
+        problems = self._comm.collect_ranks(problem, label="the loaded arrays")
+        if any(problems):
+            raise ValueError(problem or max(problems))
+
     def begin_alone(self, buffers: Sequence[Flat]) -> None:
         """Creates the arrays of a joining worker again, which then gets their values."""
         self._layouts, self._next = _layouts(buffers), None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from inspect import getattr_static
+from inspect import getattr_static, isfunction
 from typing import Any, Generic, TypeVar
 
 from localsgd.checks.introspection import is_accessed_by_own_method
@@ -48,6 +48,18 @@ def is_forwarded(training: object, name: str) -> bool:
     # A subclass may keep its own counter or rate under the same name.
     is_ours = type(training).__module__.startswith("localsgd.")
     return is_ours or not is_accessed_by_own_method(training)
+
+
+def set_forwarded(training: Any, name: str, value: object) -> bool:
+    """Sets an attribute of the program's optimizer, unless it is a method or read-only there."""
+    # A function that replaces a method may call the optimizer's.
+    if not is_forwarded(training, name) or isfunction(getattr(type(training.optim), name, None)):
+        return False
+    try:
+        setattr(training.optim, name, value)
+    except AttributeError:
+        return False
+    return True
 
 
 def stored_comm(owner: Any, default: object = None) -> object:

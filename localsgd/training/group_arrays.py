@@ -31,6 +31,8 @@ class GroupArrays:
     def __init__(self) -> None:
         # Empty if arrays are matched by position: in lists, or if the ranks have different keys.
         self._paths: Sequence[str] = ()
+        # The paths in the program's order, if all ranks have that one and outer state needs it.
+        self._positions: Sequence[str] = ()
 
     def agree(self, optim: Any, core: ModelAverager | None) -> None:
         """Checks the arrays, and chooses their order. Collective with an averager of localsgd."""
@@ -54,6 +56,7 @@ class GroupArrays:
             have_same_keys = all(sorted(theirs) == sorted(paths) for theirs in of_workers)
             paths = of_workers[0] if have_same_keys else []
         self._paths = paths
+        self._positions = paths if are_equal and core.keeps_arrays else ()
         self.share_with(core)
 
     def share_with(self, core: ModelAverager) -> None:
@@ -72,6 +75,9 @@ class GroupArrays:
         entries = entries_of(optim)
         if not self._paths:
             return list(entries.values())
+        if len(entries) == len(self._positions) and entries.keys() != set(self._positions):
+            # Arrays that were renamed or regrouped keep their anchors.
+            entries = dict(zip(self._positions, entries.values(), strict=True))
         known = [entries.pop(path) for path in self._paths if path in entries]
         return known + [entries[path] for path in sorted(entries)]
 

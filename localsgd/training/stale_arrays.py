@@ -120,7 +120,8 @@ def _children(value: Any) -> Iterable[tuple[str, Any]]:
         items = list(islice(dict.items(value), _MOST_CHILDREN))
         return [(f"[{key!r}]", item) for key, item in items if isinstance(key, str | int)]
     if kind is list or issubclass(kind, tuple):
-        return [(f"[{index}]", item) for index, item in enumerate(value[:_MOST_CHILDREN])]
+        entries = islice(value if kind is list else tuple.__iter__(value), _MOST_CHILDREN)
+        return [(f"[{index}]", item) for index, item in enumerate(entries)]
     if not issubclass(kind, _NOT_SEARCHED) and not str(kind.__module__).startswith("localsgd."):
         with suppress(AttributeError):
             attributes = dict(object.__getattribute__(value, "__dict__"))

@@ -21,7 +21,7 @@ from localsgd.engine import Companion
 from localsgd.gradients import GradientStage, divide
 from localsgd.lr import Rate, begin_rate
 from localsgd.resizing import SavedStates
-from localsgd.training.attributes import Shared, counter, is_forwarded
+from localsgd.training.attributes import Shared, counter, is_forwarded, set_forwarded
 from localsgd.training.combined import as_one, has_plain_arrays, optimizers_in
 from localsgd.training.metrics import metrics_of
 from localsgd.training.own_optimizer import ArraySynchronizer, passing_arguments
@@ -370,9 +370,7 @@ class PostLocalSGDOptimizer:
             return super().__getattribute__(name)
 
         def __setattr__(self, name: str, value: Any) -> None:
-            if is_forwarded(self, name):
-                setattr(self.optim, name, value)
-            else:
+            if not set_forwarded(self, name, value):
                 super().__setattr__(name, value)
 
     def __repr__(self) -> str:

@@ -141,3 +141,18 @@ def test_keep_spares_the_checkpoint_whose_models_were_mixed(tmp_path, size):
     for ranks in (3, size, size):
         run_threads(ranks, job)
     assert sorted(path.name[-1] for path in tmp_path.glob("step-*")) == ["2", "6"]
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_masks_and_data_of_unequal_lengths_survive_another_number_of_ranks(tmp_path, size):
+    def work(comm):
+        model = {"layers": [np.array([comm.rank, -np.inf])]}
+        data = {"scores": [np.ones(1 + comm.rank)]}
+        with Checkpoints(tmp_path, {"model": model, "data": data}, comm, when=every(1)) as saves:
+            if saves.load() is None:
+                saves.save(1)
+        return model["layers"][0].tolist(), len(data["scores"][0])
+
+    run_threads(3, work)
+    with pytest.warns(UserWarning, match="saved by 3 ranks"):
+        assert run_threads(size, work) == [([1, -np.inf], 1 + rank % 3) for rank in range(size)]

@@ -86,19 +86,19 @@ def test_what_the_script_raises_is_said_with_its_rank(script: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("line", "is_refused"),
+    ("line", "code", "count"),
     [
-        ("MPI.COMM_WORLD.rank", True),
-        ("MPI.COMM_WORLD.Get_rank()", True),
-        ("localsgd.PeriodicModelAverager(4, comm=MPI.COMM_WORLD)", True),
-        ("MPI.Wtime(), MPI.COMM_WORLD.Get_size()", False),
+        ("MPI.COMM_WORLD.rank", 0, 1),
+        ("MPI.COMM_WORLD.Get_rank()", 0, 1),
+        ("localsgd.PeriodicModelAverager(4, comm=MPI.COMM_WORLD)", 1, 1),
+        ("MPI.Wtime(), MPI.COMM_WORLD.Get_size()", 0, 0),
     ],
 )
-def test_the_ranks_of_mpi4py_get_one_message(script: str, line: str, is_refused: bool) -> None:
+def test_the_ranks_of_mpi4py_get_one_message(script: str, line: str, code: int, count: int) -> None:
     program = f"import localsgd\nfrom mpi4py import MPI\n{line}\nlocalsgd.world().barrier()"
     Path(script).write_text(program)
     words = ["simulate", "--workers", "2", *NETWORK, script]
     ended = run_program([sys.executable, "-m", "localsgd.cli", *words])
-    assert ended.returncode == is_refused, ended.stderr
+    assert ended.returncode == code, ended.stderr
     messages = ended.stderr.splitlines()
-    assert ["use localsgd.world()" in text for text in messages] == [True] * is_refused
+    assert ["use localsgd.world()" in text for text in messages] == [True] * count

@@ -99,6 +99,34 @@ def test_with_compression_the_error_names_the_order_for_resuming():
     run_threads(2, work, hosts="1+1")
 
 
+def test_with_compression_the_error_says_that_a_second_begin_is_needless():
+    def work(comm):
+        w = np.zeros(4)
+        averager = ModelAverager(every(2), compress=codecs.Int8())
+        averager.begin(w)
+        w += comm.rank
+        averager.load_state_dict(averager.state_dict())
+        with pytest.raises(MismatchError, match=r"needs no begin\(\) after load_state_dict"):
+            averager.begin(w)
+        averager.reset()
+        averager.begin(w)
+
+    run_threads(2, work, hosts="1+1")
+
+
+@pytest.mark.parametrize("options", [{"outer": outer.SGD(0.5)}, {"compress": codecs.Int8()}])
+def test_all_ranks_refuse_a_state_with_one_more_array_even_if_their_shard_fits(options):
+    def work(comm):
+        earlier = ModelAverager(every(2), **options)
+        earlier.begin([np.zeros(13), np.zeros(1)])
+        averager = ModelAverager(every(2), **options)
+        averager.load_state_dict(earlier.state_dict())
+        with pytest.raises(ValueError, match="or other parameters"):
+            averager.begin([np.zeros(13)])
+
+    run_threads(4, work, hosts="2+2")
+
+
 @pytest.mark.parametrize("steps", [3, 5, 9])
 def test_a_training_that_ends_in_its_warm_up_is_compared_in_the_flush(steps):
     def work(comm, drift):

@@ -2,12 +2,21 @@
 
 import copy
 import warnings
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from localsgd import Arena, PeriodicModelAverager, PostLocalSGDOptimizer, optim, run_threads, solo
+from localsgd import (
+    Arena,
+    PeriodicModelAverager,
+    PostLocalSGDOptimizer,
+    optim,
+    outer,
+    run_threads,
+    solo,
+)
 
 pytestmark = pytest.mark.main
 
@@ -63,6 +72,59 @@ def test_a_subclass_of_the_wrapper_keeps_its_own_attribute_of_the_same_name():
     optimizer.decay(0.5)
     optimizer.step()
     assert (optimizer.lr, optimizer.optim.lr) == (1, 0.25)
+
+
+def test_so_does_one_with_another_name_for_self():
+    def reset(this):
+        this.lr = 0
+
+    optimizer = wrapped(
+        Descent([np.zeros(1)]), type("Own", (PostLocalSGDOptimizer,), {"reset": reset})
+    )
+    optimizer.reset()
+    assert (optimizer.lr, optimizer.optim.lr) == (0, 0.5)
+
+
+def test_the_names_of_methods_and_read_only_attributes_are_set_on_the_wrapper():
+    class Named(Descent):
+        name = property(lambda self: "descent")
+
+    optimizer = wrapped(Named([np.zeros(1)]))
+    optimizer.name = "local descent"
+    optimizer.decay = lambda: optimizer.optim.decay(0.5)
+    optimizer.decay()
+    assert (optimizer.name, optimizer.lr) == ("local descent", 0.25)
+
+
+def test_a_step_enters_a_block_that_the_program_has_set_on_the_averager():
+    optimizer = wrapped(optim.SGD(Arena(np.zeros(1), solo()), lr=1))
+    adjusted = []
+    optimizer.averager.adjusting = lambda inner: nullcontext(adjusted.append(inner))
+    optimizer.step()
+    assert adjusted == [optimizer.optim]
+
+
+def test_arrays_that_move_to_another_group_keep_their_anchors():
+    head = {"w": np.full(1, 2.0), "b": np.full(1, 4.0)}
+    body = {"e": np.zeros(1)}
+    inner = SimpleNamespace(param_groups=[{"params": body | head}], step=lambda: None)
+    averager = PeriodicModelAverager(4, comm=solo(), outer=outer.SGD(0.5))
+    optimizer = PostLocalSGDOptimizer(inner, averager)
+    optimizer.step()
+    inner.param_groups = [{"params": body}, {"params": head}]
+    for _ in range(4):
+        optimizer.step()
+    assert (head["w"].item(), head["b"].item()) == (2, 4)
+
+
+def test_an_argument_may_be_a_tuple_that_cannot_be_sliced():
+    class Batch(tuple):
+        def __getitem__(self, name):
+            return getattr(self, name)
+
+    w = np.zeros(1)
+    wrapped(Descent([w])).step(Batch())
+    assert w.item() == 0.5
 
 
 class NewList(Descent):
