@@ -16,8 +16,8 @@ from itertools import islice
 from types import ModuleType
 from typing import Any
 
+import ml_dtypes
 import numpy as np
-from ml_dtypes import finfo
 
 from localsgd.arrays.layout import DTYPES
 from localsgd.checks import caller_level, digest_of
@@ -28,6 +28,8 @@ from localsgd.training.group_arrays import entries_of
 _MOST_OBJECTS = 2000
 _MOST_CHILDREN = 200
 _NOT_SEARCHED = type | ModuleType
+# Unlike numpy's, it knows bfloat16, but it has no types.
+_finfo: Any = ml_dtypes.finfo
 
 
 class StaleArrays:
@@ -65,7 +67,7 @@ class StaleArrays:
         with np.errstate(all="ignore"):
             distance = float(np.abs(array - listed).max(initial=0))
             # A moving average of a frozen array approaches it, up to rounding.
-            rounding = 16 * float(finfo(array.dtype).eps * np.abs(listed).max(initial=0))
+            rounding = 16 * float(_finfo(array.dtype).eps * np.abs(listed).max(initial=0))
         first_digest, first_distance = self._replaced.setdefault(variable, (digest, distance))
         if digest != first_digest:
             # The listed array trains, so the other one is a copy, such as the best so far.
@@ -120,7 +122,7 @@ def _children(value: Any) -> Iterable[tuple[str, Any]]:
         items = list(islice(dict.items(value), _MOST_CHILDREN))
         return [(f"[{key!r}]", item) for key, item in items if isinstance(key, str | int)]
     if kind is list or issubclass(kind, tuple):
-        entries = islice(value if kind is list else tuple.__iter__(value), _MOST_CHILDREN)
+        entries = islice(value if type(value) is list else tuple.__iter__(value), _MOST_CHILDREN)
         return [(f"[{index}]", item) for index, item in enumerate(entries)]
     if not issubclass(kind, _NOT_SEARCHED) and not str(kind.__module__).startswith("localsgd."):
         with suppress(AttributeError):
