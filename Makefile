@@ -103,7 +103,7 @@ test-versions: .venv/ready .venv-mpich/ready $(if $(VERSIONS),,test-released)
 	.venv/bin/python tests/versions.py $(QUICK) $(VERSIONS)
 
 # The main tests of the last release, or of RELEASE=commit, against today's source.
-test-released: $(TORCH)/torch .venv/ready .venv-mpich/ready
+test-released: $(TORCH)/ready .venv/ready .venv-mpich/ready
 	$(TORCH)/bin/python tests/released/own_tests.py $(RELEASE)
 	PYTHONPATH=tests .venv/bin/python -m released.random_calls $(RELEASE)
 
