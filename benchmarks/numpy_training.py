@@ -159,10 +159,12 @@ def worker(options: Mapping[str, Any]) -> dict[str, tuple[float, float]] | None:
     training = Training(model)
     by_hand = partial(_by_hand, lr=model.lr)
     trials = {
-        name: partial(training.run, name, partial(by_hand, period=1, packs=bool(name)), steps=2)
+        name: partial(
+            training.run, name, partial(by_hand, period=1, packs=bool(name)), model.steps // 32
+        )
         for name in ("", "packed")
     }
-    trial_times = in_turn_on_all_ranks(trials, 3)
+    trial_times = in_turn_on_all_ranks(trials, 3, warm_ups=1)
     packs = median(trial_times["packed"]) < median(trial_times[""])
     sides: dict[str, Side] = {
         SYNCHRONOUS: partial(by_hand, period=1, packs=packs),

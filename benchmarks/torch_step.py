@@ -21,7 +21,7 @@ PERIOD = 8
 BATCH = 32
 TORCH = "torch"
 # Layers, their width, and the periods in one repetition.
-MODELS = ((2, 64, 8), (3, 256, 4), (50, 64, 1), (3, 1024, 1))
+MODELS = ((2, 64, 2), (3, 256, 1), (50, 64, 1), (3, 1024, 1))
 SIDES: dict[str, Callable[[Any], Any]] = {
     "without communication": lambda inner: inner,
     TORCH: lambda inner: PostLocalSGDOptimizer(inner, PeriodicModelAverager(PERIOD)),
@@ -71,4 +71,4 @@ def measure(rounds: int) -> Report:
 
 
 if __name__ == "__main__":
-    script(measure, worker, rounds=25)
+    script(measure, worker, rounds=61)

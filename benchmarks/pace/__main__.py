@@ -44,7 +44,7 @@ def _measure(name: str, job: Job, report: Report) -> tuple[Run, list[str]]:
     ]
     least, *_, most = sorted(round(100 * run.late) for run in runs)
     choice = [briefly(ours.setting), f"{max(0, trials_s):.1f} s", f"{ratio:.2f}"]
-    return ours, [name, str(job.link), *choice, f"{_percent(ours.late)} [{least} - {most}]"]
+    return ours, [name, str(job.link), f"{_percent(ours.late)} [{least} - {most}]", *choice]
 
 
 def _streaming(row: Row, period: int) -> float:
@@ -57,17 +57,18 @@ def _streaming(row: Row, period: int) -> float:
     )
 
 
-def computing() -> Report:
+def computing() -> list[Report]:
     question = (
         "What share of the time do workers compute in the second half of a run? `wrap` has the "
         "median and the range of three runs."
     )
     report = Report("pace", question, command="make bench-pace")
-    report.columns = ["parameters, step", "link", "it chose", "probes and trials"]
-    report.columns += ["time ÷ best given", "localsgd wrap"]
-    report.columns += ["torchft's DiLoCo", "torch's post-local SGD"]
-    report.columns += ["period with equal bytes", "torchft there", "post-local SGD there"]
-    report.columns += ["limit without compression", "limit for DDP"]
+    report.columns = ["parameters, step", "link", "computing", "chosen setting"]
+    report.columns += ["probes and trials", "time ÷ best fixed setting"]
+    question = "What share of the time do their workers compute, at two periods?"
+    baselines = Report("pace_baselines", question, command=report.command)
+    baselines.columns = ["parameters, step", "link", "period", "torchft's DiLoCo", "post-local SGD"]
+    baselines.columns += ["limit without compression", "limit for DDP"]
     for row in ROWS:
         # It leaves the compiled loops on disk.
         row._replace(steps=_FIRST_STEPS).job().chosen(0)
@@ -79,8 +80,9 @@ def computing() -> Report:
         limits = min(1, period * row.step_s / row.sending_s), ddp
         long_period = row.period_with_bytes_of(ours.setting)
         with_equal_bytes = _streaming(row, long_period), row.of_peer("post-local", long_period)
-        cells += [*map(_percent, peers), str(long_period), *map(_percent, with_equal_bytes)]
-        report.rows.append([*cells, *map(_percent, limits)])
+        report.rows.append(cells)
+        baselines.rows.append([*cells[:2], str(period), *map(_percent, (*peers, *limits))])
+        baselines.rows.append(["", "", str(long_period), *map(_percent, with_equal_bytes), "", ""])
         if row.link.rate_mbit <= 1000:
             report.goals.append(Goal("peer", str(row), ours.late / max(peers), 1.5, True, "times"))
     with_collectives = ROWS[-1]._replace(steps=_SLOW_STEPS).job("--collectives", 3)
@@ -89,9 +91,9 @@ def computing() -> Report:
         others[f"TRL's {kind.upper()}, 0.5 s"] = Job("trl_defaults", DISTANT, _SLOW_STEPS, (kind,))
     for name, job in others.items():
         _, cells = _measure(name, job, report)
-        report.rows.append([*cells, *[""] * (len(report.columns) - len(cells))])
-    return report
+        report.rows.append(cells)
+    return [report, baselines]
 
 
 if __name__ == "__main__":
-    publish([computing()])
+    publish(computing())
