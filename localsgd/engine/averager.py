@@ -620,7 +620,8 @@ class ModelAverager:
         compares = is_shared and not is_loaded and not engine.arrays.compressed.acts
         with self._as_arenas(params, self.comm if self.keeps_arrays else None) as arenas:
             engine.trained.begin(arenas)
-            check = StartCheck.of(self.comm, engine.trained.of(arenas)) if compares else None
+            trained = engine.trained.of(arenas)
+            check = StartCheck.of(self.comm, self.outer, trained) if compares else None
         engine.rounds.start_check = check
 
     def continue_with(

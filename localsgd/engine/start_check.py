@@ -15,23 +15,27 @@ from localsgd.checks import caller_level
 from localsgd.comm.contract import Communicator
 from localsgd.comm.group import Group
 from localsgd.comm.meeting import Comparison
+from localsgd.outer.outer_optimizer import OuterOptimizer, sgd_step
 
 
 class StartCheck:
     """Compares the initial parameters in the header of the first round."""
 
-    def __init__(self, comm: Group, digest: str) -> None:
+    def __init__(self, comm: Group, outer: OuterOptimizer | None, digest: str) -> None:
+        self._outer = outer
         self._comm = comm
         self._digest = digest
         self._comparison: Comparison | None = None
 
     @classmethod
-    def of(cls, comm: Communicator, arenas: Sequence[Arena]) -> StartCheck | None:
+    def of(
+        cls, comm: Communicator, outer: OuterOptimizer | None, arenas: Sequence[Arena]
+    ) -> StartCheck | None:
         """None for a single worker, and for the arenas of torch, whose adapter compares them."""
         are_numpy = all(type(arena) in (Arena, BorrowedArena) for arena in arenas)
         if not are_numpy or not isinstance(comm, Group) or comm.size == 1:
             return None
-        return cls(comm, "".join(arena.digest() for arena in arenas))
+        return cls(comm, outer, "".join(arena.digest() for arena in arenas))
 
     def start(self) -> None:
         """Call it before a round with an outer step."""
@@ -40,7 +44,10 @@ class StartCheck:
 
     def finish(self) -> None:
         """Call it after a round of all workers; rank 0 warns."""
-        if self._comparison is not None and self._comparison.differs and self._comm.rank == 0:
+        if self._comparison is None or not self._comparison.differs or self._comm.rank:
+            return
+        # With a rate of 1 and no momentum, the result is the mean, whatever the anchor was.
+        if self._outer is not None and self._outer.scalar_step() != (sgd_step, (0,)):
             warnings.warn(
                 "the workers have begun with different parameters, but outer= needs equal ones: "
                 "use one seed on all ranks, or broadcast the parameters before begin(params) or "

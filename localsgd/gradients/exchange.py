@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeAlias, cast
-from weakref import WeakKeyDictionary
 
 from localsgd.comm.codecs import Codec
 from localsgd.comm.codecs.levels import Levels
@@ -26,11 +25,6 @@ from localsgd.comm.relay import Piece
 from localsgd.gradients.pieces import HostPiece, Layout, layouts_of
 
 MakePiece: TypeAlias = Callable[[Levels, Layout, dict[int, float]], Piece]
-
-# The auto-tuner may drop its first guess after so many steps, and times none of them.
-_PASSES_BEFORE_COMPILING = 2
-# The backward passes that each group has averaged; some callers make an exchange for each.
-_PASSES: WeakKeyDictionary[Communicator, int] = WeakKeyDictionary()
 
 
 def codec_among(comm: Communicator, codec: Codec | Levels | None) -> Codec | Levels | None:
@@ -92,11 +86,10 @@ class Exchange:
         self._comm.relay.start(prepare, on_end)
 
     def _prepare_loops(self) -> None:
-        is_large = self._started_values >= LARGE_MODEL
-        if is_large and _PASSES.get(self._comm, 0) >= _PASSES_BEFORE_COMPILING:
+        if self._started_values >= LARGE_MODEL:
             if not self._codec.compile() and self._comm.local_rank == 0:
                 recommend_numba()
-        elif is_large or is_worth_loading(Levels):
+        elif is_worth_loading(Levels):
             self._codec.load()
 
     def start_between_hosts(
@@ -116,8 +109,6 @@ class Exchange:
             NoWeight, MismatchError: on every rank, for the arguments of ``weigh``.
             RankFailure: if a rank is lost.
         """
-        if self._started_values:
-            _PASSES[self._comm] = _PASSES.get(self._comm, 0) + 1
         self._started_values = 0
         try:
             self._comm.relay.wait()

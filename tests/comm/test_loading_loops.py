@@ -8,7 +8,6 @@ import pytest
 
 from localsgd import Arena, AutoSGD, optim, run_threads
 from localsgd.comm import compiled
-from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.compiled import _WORTH_COMPILING
 from localsgd.comm.reduction import fused
 
@@ -67,11 +66,3 @@ def test_rounds_load_at_once_or_when_numpy_has_lost_as_much(rows, steps, loads, 
     monkeypatch.setattr(fused, "load", load := Mock())
     train(rows, {"period": 2, "bits": 8, "direct": True}, steps)
     assert load.called == loads and not compiled._REHEARSALS
-
-
-@pytest.mark.parametrize("steps", [2, 3])
-def test_quantized_gradients_of_a_large_model_compile_from_their_third_step(steps, monkeypatch):
-    monkeypatch.setattr(Levels, "load", Mock())
-    monkeypatch.setattr(Levels, "compile", Mock())
-    train(1024, {"bits": 4}, steps)
-    assert Levels.load.called and Levels.compile.called == (steps == 3)
