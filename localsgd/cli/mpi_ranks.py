@@ -66,7 +66,7 @@ def _guard(mpi: Any, stack: ExitStack) -> None:
         if workers is not None and workers.size > 1 and not has_warned:
             has_warned = True
             log.warning(
-                "MPI.COMM_WORLD.rank is 0 on all simulated workers, since they are threads of one "
+                "mpi4py's COMM_WORLD.rank is 0 on all simulated workers, which are threads of one "
                 "process: if it selects their data or seeds, use localsgd.world().rank instead"
             )
         return int(mpi.Intracomm.Get_rank(comm))

@@ -102,3 +102,4 @@ def test_the_ranks_of_mpi4py_get_one_message(script: str, line: str, code: int, 
     assert ended.returncode == code, ended.stderr
     messages = ended.stderr.splitlines()
     assert ["use localsgd.world()" in text for text in messages] == [True] * count
+    assert all("mpi4py" in text for text in messages)
