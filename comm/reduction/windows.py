@@ -77,7 +77,7 @@ def plan_windows(
     Args:
         chunks: the number of chunks in each atom.
         space: the number of elements that a staging block has for each atom.
-        in_place_owner: on one host, this rank; it stages only short pieces of its own atoms.
+        in_place_owner: the rank that reduces its long pieces in place; None between hosts.
     """
     starts = list(accumulate(sizes, initial=0))
     windows = []
