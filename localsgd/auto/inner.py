@@ -224,15 +224,20 @@ class Damping:
             self._undo()
 
     @contextmanager
-    def suspended(self) -> Iterator[None]:
-        """A block within ``applied`` in which it has the program's values, which may change."""
+    def suspended(self, setting_for: Callable[[Any], Setting] | None = None) -> Iterator[None]:
+        """A block within ``applied`` in which it has the program's values, which may change.
+
+        Args:
+            setting_for: returns the optimizer's setting after the block, if that may change too.
+        """
         applied = self._applied
         self._undo()
         try:
             yield
         finally:
             if applied is not None:
-                self._apply(*applied)
+                optim, setting = applied
+                self._apply(optim, setting if setting_for is None else setting_for(optim))
 
     def record_rates(self, optim: Any) -> list[tuple[Any, dict[str, Any], float]]:
         """Updates ``peaks``; returns each group with its optimizer and its rate."""

@@ -71,15 +71,21 @@ class AutoPolicy:
         return nullcontext() if self._plan.setting.period else self._stopwatch.waiting()
 
     def adjusting(self, optim: Any) -> AbstractContextManager[None]:
+        return self._damping.applied(optim, self._follow_setting(optim))
+
+    def _follow_setting(self, optim: Any) -> Setting:
         setting = self._plan.inner_setting(self._counting.step)
         self.bias_correction.follow(optim, setting)
-        return self._damping.applied(optim, setting)
+        return setting
 
     def record_rates(self, optim: Any) -> None:
         self._damping.record_rates(optim)
 
     def unadjusted(self) -> AbstractContextManager[None]:
-        return self._damping.suspended()
+        if self._plan.was_local:
+            return self._damping.suspended()
+        # The backward pass of a closure may begin the local steps.
+        return self._damping.suspended(self._follow_setting)
 
     def end_step(self, step: int) -> None:
         if self._plan.chooser is not None:

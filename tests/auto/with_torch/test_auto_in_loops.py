@@ -15,6 +15,7 @@ from torch.optim import LBFGS, SGD, AdamW
 
 import localsgd
 from localsgd import Guard, MismatchError, RankFailure, run_threads
+from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD, Survival, every
 from support.watchdog import WAIT_S
 
@@ -304,3 +305,18 @@ def test_a_worker_that_waits_in_vain_names_the_remedy(settings, remedy):
             has_ended.set()
 
     run_threads(2, work, deadline_s=5)
+
+
+def test_a_first_step_that_turns_local_within_its_closure_has_the_lower_rate():
+    def work(comm):
+        model = torch.nn.Linear(256, 256, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        optimizer = AutoSGD(torch.optim.Adam(model.parameters(), lr=1), model=model, comm=comm)
+        optimizer.step(lambda: model(torch.ones(256)).sum().backward())
+        return optimizer.setting.lr_factor, model.weight[0, 0].item()
+
+    run = simulate(work, workers=2, network="wan=1Mbit/s,1ms", step_time_s=0.02)
+    for factor, weight in run.results:
+        assert factor < 0.9
+        # Adam's first step has the length of its learning rate.
+        assert weight == pytest.approx(-factor)
