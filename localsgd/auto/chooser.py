@@ -177,6 +177,10 @@ class Chooser:
         """Whether ``check_guess`` takes the place of ``look_ahead``."""
         return self._doubtful_steps > 0
 
+    def is_tentative(self) -> bool:
+        """Whether the next step will check the guess. The current one is not timed then."""
+        return self._doubtful_steps > 1
+
     def leave_out(self, seconds: float) -> None:
         """Tells ``check_guess`` of work in the current step that later steps will not have."""
         if self.doubts_guess and self._began_s is not None:

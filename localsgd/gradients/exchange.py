@@ -39,10 +39,17 @@ class Exchange:
         host: the ranks of this host; None if this is the only one.
     """
 
-    def __init__(self, comm: Communicator, codec: Levels) -> None:
-        """The first one of a group is collective."""
+    def __init__(
+        self, comm: Communicator, codec: Levels, *, is_tentative: Callable[[], bool] = lambda: False
+    ) -> None:
+        """The first one of a group is collective.
+
+        Args:
+            is_tentative: whether the codec may be dropped too soon to be worth compiling.
+        """
         self._comm = cast(Group, comm)
         self._codec = codec
+        self._is_tentative = is_tentative
         # Empty while the ranks compare them, and if that has failed.
         self._weights: Sequence[float] = [1.0] * comm.size
         self._weighing: Request | None = None
@@ -86,10 +93,11 @@ class Exchange:
         self._comm.relay.start(prepare, on_end)
 
     def _prepare_loops(self) -> None:
-        if self._started_values >= LARGE_MODEL:
+        is_large = self._started_values >= LARGE_MODEL
+        if is_large and not self._is_tentative():
             if not self._codec.compile() and self._comm.local_rank == 0:
                 recommend_numba()
-        elif is_worth_loading(Levels):
+        elif is_large or is_worth_loading(Levels):
             self._codec.load()
 
     def start_between_hosts(

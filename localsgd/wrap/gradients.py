@@ -40,6 +40,7 @@ class Route:
         *,
         host_group: dist.ProcessGroup | None = None,
         overlaps_within_host: bool = True,
+        is_tentative: Callable[[], bool] = lambda: False,
     ) -> None:
         """Collective with ``Levels``.
 
@@ -48,13 +49,16 @@ class Route:
             comm: the same ranks, for a codec.
             host_group: for ``Levels``, connects this host's devices if it has several.
             overlaps_within_host: whether its collectives may run beside those of the program.
+            is_tentative: as for ``Exchange``.
         """
         self.group = group
         self.codec = codec
         self._comm = comm
         self._host_group = host_group
         self._overlaps_within_host = overlaps_within_host
-        self._exchange = Exchange(comm, codec) if isinstance(codec, Levels) else None
+        self._exchange = (
+            Exchange(comm, codec, is_tentative=is_tentative) if isinstance(codec, Levels) else None
+        )
         self._requests: list[Request] = []
         # In 8 bits, those of the current pass.
         self._reduced_values = 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -30,6 +30,7 @@ class Wrappers:
 
     Attributes:
         joining: follows the program's ``join()``; None outside of it.
+        is_tentative: whether the auto-tuner may drop the setting in the next step.
     """
 
     joining: Joining | None = None
@@ -43,6 +44,7 @@ class Wrappers:
             for name, param in wrapper.params.items()
         }
         self.has_levels = 1 < len(self.comm.topology.hosts) < self.comm.size
+        self.is_tentative: Callable[[], bool] = lambda: False
         self._buffered = [wrapper.buffered_module() for wrapper in wrappers]
         modules = (module for wrapper in wrappers for module in wrapper.ddp.modules())
         self._has_sync_norm = any(isinstance(it, nn.SyncBatchNorm) for it in modules)
@@ -78,9 +80,13 @@ class Wrappers:
             of_host = ranks.host_group(group, device)
             if of_host.size() > 1:
                 devices = ranks.connected(of_host, device)
-        overlaps = not self._has_sync_norm
         return Route(
-            lambda: group, self.comm, codec, host_group=devices, overlaps_within_host=overlaps
+            lambda: group,
+            self.comm,
+            codec,
+            host_group=devices,
+            overlaps_within_host=not self._has_sync_norm,
+            is_tentative=self.is_tentative,
         )
 
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
