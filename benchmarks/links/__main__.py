@@ -10,7 +10,7 @@ from benchmarks.links import sides, tables
 from benchmarks.links.picture import draw
 from benchmarks.links.race import outcomes, race
 from benchmarks.links.runs import Results
-from benchmarks.links.task import FINE_TUNING, FOLDER, SCRATCH, TASKS, Task
+from benchmarks.links.task import FOLDER, TASKS, Task
 from benchmarks.links.tuning import Tuning
 from benchmarks.readme import publish, show
 
@@ -56,9 +56,7 @@ def main() -> None:
         show(reports)
     else:
         publish(reports)
-        draw(
-            {task: races[task] for task in (SCRATCH, FINE_TUNING)}, ROOT / "docs/pictures/links.png"
-        )
+        draw(races, ROOT / "docs/pictures/links.png")
 
 
 if __name__ == "__main__":
