@@ -48,6 +48,7 @@ _STARTED: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
 # The number of sends and receives between devices in each group.
 _DEVICE_MESSAGES: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
 _COUNTING = threading.RLock()
+_CPU = torch.device("cpu")
 
 Result = TypeVar("Result")
 
@@ -146,17 +147,17 @@ class GlooTransport(Transport):
 
     def _send(self, data: Array, dest: int, tag: int) -> _Work:
         peer, number = self.ranks[dest], self._first_tag + tag
-        return _Work(self._group, lambda group, it: group.send([it], peer, number), data, dest)
+        return _Work(self._group, lambda gloo, it: gloo.send([it], peer, number), data, dest)
 
     def _receive(self, into: Array, source: int | None, tag: int) -> _Work:
         """Starts receiving from a rank, or from any rank."""
         number = self._first_tag + tag
         if source is None:
             return _Work(
-                self._group, lambda group, it: group.recv_anysource([it], number), into, self.rank
+                self._group, lambda gloo, it: gloo.recv_anysource([it], number), into, self.rank
             )
         peer = self.ranks[source]
-        return _Work(self._group, lambda group, it: group.recv([it], peer, number), into, source)
+        return _Work(self._group, lambda gloo, it: gloo.recv([it], peer, number), into, source)
 
 
 class _Work:
@@ -165,14 +166,14 @@ class _Work:
     def __init__(
         self,
         group: ref[dist.ProcessGroup],
-        start: Callable[[dist.ProcessGroup, torch.Tensor], dist.Work],
+        start: Callable[[Any, torch.Tensor], dist.Work],
         memory: Array,
         peer: int,
     ) -> None:
         self._group, self._peer = group, peer
         with outside_tensor_modes(), _COUNTING:
             tensor = torch.from_numpy(memory)
-            work = self._checked(partial(start, _alive(group), tensor))
+            work = self._checked(partial(start, _backend_of(_alive(group)), tensor))
             _STARTED[_alive(group)] = _STARTED.get(_alive(group), 0) + 1
         _TRANSFERS.setdefault(_alive(group), {})[self] = work, tensor
 
@@ -286,11 +287,20 @@ def _count_message(
 def _with_gloo(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
     """The group itself if it can send CPU tensors; otherwise a gloo group of the same ranks."""
     try:
-        process_group._get_backend(torch.device("cpu"))
+        process_group._get_backend(_CPU)
     except RuntimeError:
         if process_group not in _FOR_CPU:
             _FOR_CPU[process_group] = gloo_beside(process_group)
     return _FOR_CPU.get(process_group, process_group)
+
+
+def _backend_of(group: dist.ProcessGroup) -> Any:
+    """The object that sends CPU tensors; a subclass of the group may have its own way.
+
+    The group's own methods run its hooks. In torch 2.16, ``destroy_process_group`` frees these
+    without a lock, which would crash a round in the background.
+    """
+    return group._get_backend(_CPU) if type(group) is dist.ProcessGroup else group
 
 
 def _alive(group: ref[dist.ProcessGroup]) -> dist.ProcessGroup:

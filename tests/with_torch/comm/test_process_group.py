@@ -20,7 +20,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, RankFailure
-from localsgd.comm import cores
+from localsgd.comm import connect, cores
 from localsgd.comm.waiting import MEAN
 from localsgd.torch.comm import communicator
 from localsgd.torch.comm.process_group import GlooTransport
@@ -305,6 +305,28 @@ def test_a_destroyed_group_works_until_another_connects_and_then_says_why_not() 
         return [array.item() for array in found]
 
     assert run_ranks(2, body) == [[0, 1]] * 2
+
+
+@pytest.mark.long
+def test_a_group_may_be_destroyed_while_its_background_sends() -> None:
+    """As when a program ends during a round. torch 2.16 then frees hooks without a lock."""
+
+    def body(rank: int) -> Any:
+        received = []
+
+        def exchange(comm):
+            for _ in range(10):
+                received.append(comm.collect(rank))
+
+        for attempt in range(200):
+            group = dist.new_group([0, 1])
+            request = connect(GlooTransport.over(group), hosts="1+1").start(exchange)
+            time.sleep(1e-5 * attempt)
+            dist.destroy_process_group(group)
+            request.wait()
+        return received
+
+    assert run_ranks(2, body) == [[[0, 1]] * 2000] * 2
 
 
 def test_groups_without_gloo_connect_after_a_group_of_some_ranks() -> None:
