@@ -77,7 +77,7 @@ def timeout_of(group: Any) -> timedelta:
 
 
 def gloo_beside(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
-    """A gloo group with the ranks of a group that cannot send CPU tensors. Collective."""
+    """A gloo group with the ranks of another group. Collective."""
     _OWN_GROUPS.use()
     rank, size = process_group.rank(), process_group.size()
     shared = method_of(process_group, "get_group_store")()

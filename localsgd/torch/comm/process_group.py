@@ -41,7 +41,7 @@ _LENGTH_BYTES, _SHORT_BYTES = 8, 8192
 _TRANSFERS: WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.Work, torch.Tensor]]] = (
     WeakKeyDictionary()
 )
-# The gloo groups that were made for groups without gloo.
+# The gloo groups that were made for groups that cannot carry messages.
 _FOR_CPU: WeakKeyDictionary[dist.ProcessGroup, dist.ProcessGroup] = WeakKeyDictionary()
 # The number of transfers that transports have started in each group, in any thread.
 _STARTED: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
@@ -87,7 +87,7 @@ class GlooTransport(Transport):
 
     @classmethod
     def over(cls, process_group: dist.ProcessGroup) -> GlooTransport:
-        """A transport for a whole process group. Collective if it cannot send CPU tensors."""
+        """A transport for a whole process group. Collective if it needs another one."""
         group = _with_gloo(process_group)
         return cls(group, range(group.size()), 0, process_group)
 
@@ -285,13 +285,19 @@ def _count_message(
 
 
 def _with_gloo(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
-    """The group itself if it can send CPU tensors; otherwise a gloo group of the same ranks."""
-    try:
-        process_group._get_backend(_CPU)
-    except RuntimeError:
-        if process_group not in _FOR_CPU:
-            _FOR_CPU[process_group] = gloo_beside(process_group)
+    """The group itself if it can carry messages; otherwise a gloo group of the same ranks."""
+    if process_group not in _FOR_CPU and not _can_carry_messages(process_group):
+        _FOR_CPU[process_group] = gloo_beside(process_group)
     return _FOR_CPU.get(process_group, process_group)
+
+
+def _can_carry_messages(group: dist.ProcessGroup) -> bool:
+    try:
+        backend = group._get_backend(_CPU)
+    except RuntimeError:
+        return False
+    # TORCH_DISTRIBUTED_DEBUG=DETAIL requires that all ranks have started equally many transfers.
+    return type(backend).__name__ != "_ProcessGroupWrapper"
 
 
 def _backend_of(group: dist.ProcessGroup) -> Any:

@@ -329,6 +329,23 @@ def test_a_group_may_be_destroyed_while_its_background_sends() -> None:
     assert run_ranks(2, body) == [[[0, 1]] * 2000] * 2
 
 
+def test_torchs_detailed_debugging_does_not_take_our_messages_for_a_mismatch() -> None:
+    def body(rank: int) -> Any:
+        level = dist.get_debug_level()
+        dist.set_debug_level(dist.DebugLevel.DETAIL)
+        group = dist.new_group([0, 1])
+        dist.set_debug_level(level)
+        transport = GlooTransport.over(group)
+        # Only a rank that waits checks whether the other still runs.
+        transport.check([1])
+        dist.all_reduce(total := torch.ones(1), group=group)
+        ranks = connect(transport, hosts="1+1").collect(rank)
+        dist.barrier(group)
+        return total.item(), ranks
+
+    assert run_ranks(2, body) == [(2, [0, 1])] * 2
+
+
 def test_groups_without_gloo_connect_after_a_group_of_some_ranks() -> None:
     """As with NCCL. The program's later groups keep the names by which their ranks meet."""
 
