@@ -95,12 +95,17 @@ def fork_ranks(words, ranks, *, cwd=".", imports=TORCH, prefix=(), finalize=True
         codes, is_late = json.loads(answer)
         ended = [
             subprocess.CompletedProcess(
-                words, code, *(Path(outputs, f"{rank}.{it}").read_text() for it in (1, 2))
+                words, code, *(_output_in(Path(outputs, f"{rank}.{it}")) for it in (1, 2))
             )
             for rank, code in enumerate(codes)
         ]
     assert not is_late, f"{words} hung:\n" + "\n".join(it.stdout + it.stderr for it in ended)
     return ended
+
+
+def _output_in(path):
+    """Triton 3.9 ends with a report of the objects that the server's ``gc.freeze`` has kept."""
+    return path.read_text().partition("nanobind: leaked")[0]
 
 
 def run_job(words, hosts=None, *, variables=None, **options):
