@@ -140,6 +140,10 @@ bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits 
 bench-links: $(TORCH)/peers ## Measure the speedup over one machine on slow links, with peers (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links $(ALSO)
 
+# The time of wrap's runs in bench-links, against their steps alone; it continues from out/links too.
+bench-overhead: $(TORCH)/peers
+	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links.overhead
+
 # It continues from the results in out/pace.
 bench-pace: $(TORCH)/peers ## Compare wrap with its peers at the pace of a GPU (root)
 	$(TORCH)/bin/python -m benchmarks.pace

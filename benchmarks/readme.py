@@ -19,6 +19,7 @@ _TITLES = {
     "hosts_distant": "Distant hosts",
     "hosts_peers": "Compared with MPI and torch",
     "links": "Speedup over one machine",
+    "links_overhead": "The overhead of a whole run",
     "links_sizes": "What a second machine can gain",
     "links_variants": "Settings and seconds",
     "pace": "Time spent computing",

@@ -33,7 +33,6 @@ OF_LOSSES = (
     "tests/wrap/test_programs.py",
     "tests/wrap/test_stability.py",
     "tests/wrap/test_unusual_optimizers.py",
-    "tests/wrap/test_wrapped_training.py",
 )
 NO_TESTS = 5  # an exit code of pytest
 
