@@ -231,7 +231,8 @@ class Training:
             return loss
 
         own_closure = None if closure is None else preparing_closure
-        may_go_local = closure is not None and self._plan.chooser is not None
+        chooser = self._plan.chooser
+        may_go_local = closure is not None and chooser is not None and chooser.looks_ahead
         if not (self._plan.was_local or may_go_local):
             self.averager.record_rates(self._inner)
             return self.rounds.safeguards.take_step(step, own_closure)

@@ -321,6 +321,7 @@ def test_a_group_may_be_destroyed_while_its_background_sends() -> None:
         for attempt in range(200):
             group = dist.new_group([0, 1])
             request = connect(GlooTransport.over(group), hosts="1+1").start(exchange)
+            # Each attempt hits another moment of the transfers.
             time.sleep(1e-5 * attempt)
             dist.destroy_process_group(group)
             request.wait()
