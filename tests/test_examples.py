@@ -179,9 +179,12 @@ runpy.run_path(sys.argv[1])
 
 
 @pytest.mark.faults
-def test_plain_arrays_resume_bit_for_bit_after_kills(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "folder", [ROOT / "examples", *released_examples("plain_arrays.py")], ids=name_of
+)
+def test_plain_arrays_resume_bit_for_bit_after_kills(folder: Path, tmp_path: Path) -> None:
     """It resumes once in the warm-up, and once between rounds with recorded samples."""
-    example = ROOT / "examples/plain_arrays.py"
+    example = folder / "plain_arrays.py"
     (tmp_path / "killed.py").write_text(KILLED)
     (tmp_path / "whole").mkdir()
     launch = [sys.executable, "-m", "localsgd.cli", "run", "-n", "3", "--layout", "2+1"]
