@@ -39,6 +39,7 @@ _MAPPING_S, _NEW_S = 0.3, 1.0
 _TEMPORARY = ("PRTE_MCA_prte_tmpdir_base", "OMPI_MCA_orte_tmpdir_base", "TMPDIR", "TEMP", "TMP")
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
+_SYS_PIDFD_OPEN = 434
 
 
 def main() -> int:
@@ -80,6 +81,24 @@ def dying_with_parent(
             os._exit(1)
 
     return prepare
+
+
+def open_pidfd(pid: int) -> int:
+    """Returns a descriptor that becomes readable when a process ends.
+
+    It stands in for ``os.pidfd_open``, which conda's builds of Python lack.
+
+    Raises:
+        OSError: if there is no such process, or the system is not Linux 5.3 or later.
+    """
+    if sys.platform != "linux":
+        raise OSError(f"{sys.platform} has no descriptors for processes")
+    libc = ctypes.CDLL(None, use_errno=True)
+    descriptor = libc.syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return int(descriptor)
 
 
 def descendants(top: int | None = None) -> list[int]:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from localsgd.cli.messages import say
-from localsgd.cli.processes import descendants
+from localsgd.cli.processes import descendants, open_pidfd
 
 # The pauses between looks grow, since a job usually starts soon.
 _FIRST_PAUSE_S, _GROWTH, _LONGEST_PAUSE_S = 0.25, 1.1, 30.0
@@ -28,8 +28,8 @@ _LAUNCHERS = {"srun", "sbatch", "salloc", "mpirun", "mpiexec", "mpiexec.hydra", 
 def watch_for_unwrapped(marker: Path) -> None:
     """Starts watching this process and its descendants; wrapped ones have mapped ``marker``."""
     command = os.getpid()
-    with suppress(AttributeError, OSError):
-        ended = os.pidfd_open(command)
+    with suppress(OSError):
+        ended = open_pidfd(command)
         if child := os.fork():
             os.waitpid(child, 0)
             return

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 from click.testing import CliRunner
 
 from localsgd.cli.commands import localsgd
+from localsgd.cli.processes import kill, open_pidfd
 from support.watchdog import JOB_S, run_program
 
 SHARED = Path("/dev/shm")
@@ -114,14 +115,14 @@ def waiting_job(tmp_path: Path, before: str = "", last: str = "") -> Iterator[Wa
         guard = child_above(ranks[0], launcher.pid)
         mpirun = child_above(ranks[0], guard)
         segments = {path for path in SHARED.iterdir() for pid in ranks if maps(pid, path)}
-        handles = [os.pidfd_open(pid) for pid in (guard, *ranks)]
+        handles = [open_pidfd(pid) for pid in (guard, *ranks)]
         let_look(guard)
         try:
             yield WaitingJob(launcher, guard, mpirun, ranks, handles, temporary, segments)
         finally:
-            for handle in handles:
-                with suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(handle, signal.SIGKILL)
+            for pid, handle in zip((guard, *ranks), handles, strict=True):
+                if not select.select([handle], [], [], 0)[0]:
+                    kill([pid])
                 os.close(handle)
             for path in segments:
                 path.unlink(missing_ok=True)

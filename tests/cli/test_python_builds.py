@@ -11,7 +11,9 @@ from cli.jobs import run
 # What such builds lack of the modules that the launcher and the ranks use.
 WITHOUT = """
 import os, signal
-del os.memfd_create, os.pidfd_open, os.copy_file_range, signal.pidfd_send_signal
+for name in ("memfd_create", "pidfd_open", "copy_file_range"):
+    vars(os).pop(name, None)
+vars(signal).pop("pidfd_send_signal", None)
 """
 PROGRAM = """
 import os

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 import localsgd
 from cli.jobs import COMMAND, invoke, run
+from cli.test_python_builds import WITHOUT
 from localsgd.cli.wrapping import OPTIONS, settings_in
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
@@ -70,8 +71,11 @@ def test_a_python_that_cannot_be_wrapped_says_so_when_it_imports_torch(
     assert ended.returncode == 0 and reason in ended.stderr, ended.stderr
 
 
-def test_a_process_that_loads_torch_without_pythonpath_is_named(tmp_path):
+@pytest.mark.parametrize("startup", ["", WITHOUT], ids=["this python", "as conda builds it"])
+def test_a_process_that_loads_torch_without_pythonpath_is_named(tmp_path, monkeypatch, startup):
     """It maps a file with the name of torch's library, and ends when its input does."""
+    (tmp_path / "sitecustomize.py").write_text(startup)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     (library := tmp_path / "libtorch_python.so").write_text("values")
     program = f"import mmap, sys; f = open({str(library)!r}, 'r+'); m = mmap.mmap(f.fileno(), 0)"
     line = ["sh", "-c", 'PYTHONPATH=src "$0" -c "$1"', sys.executable, f"{program}; input()"]

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from integration.on_hosts import ROOT, hosts_up
+from localsgd.cli.processes import open_pidfd
 from support.watchdog import JOB_S, WAIT_S
 from testbed import Hosts
 
@@ -186,7 +187,7 @@ def test_a_killed_owner_leaves_nothing_behind() -> None:
     )
     assert owner.stdout is not None
     machine = int(owner.stdout.readline())
-    handles = [os.pidfd_open(pid) for pid in _processes_of(machine)]
+    handles = [open_pidfd(pid) for pid in _processes_of(machine)]
     assert handles
     owner.send_signal(signal.SIGKILL)
     owner.communicate()
