@@ -17,7 +17,7 @@ jobs:
       matrix:
         include:
           - {target: test, python: "3.10"}
-          - {target: test, python: "3.14"}
+          - {target: test, python: "3.15"}
           - {target: lint, python: "3.11"}
     steps:
       - uses: actions/checkout@v4
