@@ -46,7 +46,7 @@ Bytes: TypeAlias = NDArray[np.uint8]
 Params: TypeAlias = "Mapping[str, Array]"
 
 LIBRARY = Path(sysconfig.get_path("stdlib"))
-# Modules that are single files in every Python since 3.10.
+# Modules of every Python since 3.10.
 LEARNT = """
     _pydecimal _pyio argparse ast base64 bdb calendar cmd codecs compileall configparser contextlib
     copy csv dataclasses difflib dis doctest enum filecmp fractions ftplib functools gettext hashlib
@@ -68,9 +68,15 @@ HELD_OUT_SAMPLES = 51_200
 EVALUATIONS = 16
 
 
+def source_of(name: str, folder: Path) -> str:
+    """A module's source. Some become packages, as ``string`` does in Python 3.14."""
+    package = folder / name / "__init__.py"
+    return (package if package.exists() else folder / f"{name}.py").read_text("utf-8")
+
+
 def read_modules(names: str, folder: Path = LIBRARY) -> Bytes:
     """The concatenated source of these modules, as indices into ``ALPHABET``."""
-    text = "".join((folder / f"{name}.py").read_text("utf-8") for name in names.split())
+    text = "".join(source_of(name, folder) for name in names.split())
     codes = np.frombuffer(text.encode("utf-32-le"), np.uint32)
     number = np.full(128, len(ALPHABET) - 1, np.uint8)
     number[[ord(letter) for letter in ALPHABET[:-1]]] = range(len(ALPHABET) - 1)

@@ -76,6 +76,19 @@ def test_a_text_is_numbers_of_the_alphabet(tmp_path: Path) -> None:
     assert chars.read_modules("a b", tmp_path).tolist() == [95, 1, 0, 96, 96, 96, 96]
 
 
+@pytest.mark.main
+def test_the_text_of_the_demo_is_in_this_python() -> None:
+    assert len(chars.read_modules(chars.LEARNT)) > 2_000_000
+    assert len(chars.read_modules(chars.HELD_OUT)) > 50_000
+
+
+@pytest.mark.main
+def test_a_module_of_the_text_may_be_a_package(tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/__init__.py").write_text("~ \n", "utf-8")
+    assert chars.read_modules("a", tmp_path).tolist() == [95, 1, 0]
+
+
 def run(*arguments: str) -> str:
     ended = run_program([sys.executable, *arguments])
     assert ended.returncode == 0, ended.stderr
