@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -166,7 +166,8 @@ def placed(
     """Moves tensors to arenas, unless they are there already; their values do not change.
 
     Collective. Names, shapes, dtypes and order must be equal on all ranks. If positions in arenas
-    differ between ranks, for example after only some workers have averaged, all tensors are moved.
+    differ between ranks, for example after only some workers have averaged, all tensors are moved,
+    except those that are still where ``known`` has them on all ranks.
 
     Args:
         select: returns the tensors by name, or raises an error.
@@ -213,9 +214,26 @@ def placed(
     if alike and choice.known is not None:
         return choice.known
     new = [tensors[0] for tensors in choice.tied.values() if place_of(tensors[0]) is None]
+    staying = set() if alike or known is None else _unmoved(choice.tied, known, comm)
     with warning_of_kept_states(() if is_resumed else new):
-        give_places(choice.tied, comm, move_all=not alike)
+        give_places(choice.tied, comm, move_all=not alike, staying=staying)
     return Placed({name: same[0] for name, same in choice.tied.items()})
+
+
+def _unmoved(tied: Mapping[str, Sequence[Tensor]], known: Placed, comm: Communicator) -> set[str]:
+    """The names of tensors that have the same place of ``known`` on all ranks. Collective.
+
+    An averager recognizes parameters by their memory, so moving these would discard their state.
+    """
+    numbers = {id(t): number for number, (t, place) in enumerate(known) if place_of(t) is place}
+    mine = [numbers.get(id(tensors[0])) for tensors in tied.values()]
+    reports = comm.collect_ranks(mine)
+    of_workers = [reports[comm.ranks_of(worker)[comm.part]] for worker in range(comm.size)]
+    return {
+        name
+        for name, *found in zip(tied, *of_workers, strict=True)
+        if None not in found and len(set(found)) == 1
+    }
 
 
 @dataclass(frozen=True)
@@ -267,12 +285,22 @@ def _positions(tensors: Mapping[str, Tensor]) -> list[str]:
 
 
 def give_places(
-    tied: Mapping[str, Sequence[Tensor]], comm: Communicator, *, move_all: bool
+    tied: Mapping[str, Sequence[Tensor]],
+    comm: Communicator,
+    *,
+    move_all: bool,
+    staying: Container[str] = (),
 ) -> None:
-    """Moves the tensors that are in no arena, or all, to a new one for each dtype. Collective."""
+    """Moves the tensors that are in no arena to a new one for each dtype. Collective.
+
+    With ``move_all``, it also moves the others, except those whose names are in ``staying``.
+    """
     hand_back()
     by_dtype: dict[Any, dict[str, Form]] = {}
-    places = {name: None if move_all else place_of(tensors[0]) for name, tensors in tied.items()}
+    places = {
+        name: None if move_all and name not in staying else place_of(tensors[0])
+        for name, tensors in tied.items()
+    }
     taken, moved = {place.name for place in places.values() if place}, {}
     for name, tensors in tied.items():
         if places[name] is None:

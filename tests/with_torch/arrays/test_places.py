@@ -302,3 +302,26 @@ def test_parameters_that_are_tied_later_stay_tied() -> None:
         return embedding.tolist(), head.data_ptr() == embedding.data_ptr()
 
     assert run_threads(2, body) == [([2.0, 2.0], True)] * 2
+
+
+def test_outer_momentum_is_kept_if_only_some_workers_have_placed_an_unfrozen_parameter():
+    """That also happens if a lost worker interrupts the placing on some of the others."""
+
+    def body(comm, places_early):
+        trained = Parameter(torch.zeros(1))
+        frozen = Parameter(torch.zeros(1), requires_grad=False)
+        inner = torch.optim.SGD([trained, frozen], lr=1.0)
+        training = ours.DiLoCo(inner, period=1, outer_lr=1.0, outer_momentum=0.5, comm=comm)
+        trained.grad = torch.ones(1)
+        training.step()
+        frozen.requires_grad_(True)
+        if places_early and comm.rank == 0:
+            ours.average_parameters([frozen], solo())
+        trained.grad = torch.ones(1)
+        frozen.grad = torch.ones(1)
+        training.step()
+        return trained.item(), frozen.item()
+
+    # A first Nesterov step is 1 + 0.5, and a second one 1 + 0.5 * 1.5.
+    for places_early in (False, True):
+        assert run_threads(2, body, places_early) == [(-3.25, -1.5)] * 2
