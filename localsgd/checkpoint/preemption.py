@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from multiprocessing import get_start_method, resource_tracker
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from types import FrameType
@@ -128,6 +129,10 @@ def _signals(how: int) -> Iterator[None]:
 @_CHILDREN.patch(_PROCESS, "start")
 def _start_blocked(original: Function, process: BaseProcess) -> None:
     """Starts a child with blocked signals, which it inherits even through a fork server."""
+    method = getattr(process, "_start_method", None) or get_start_method(allow_none=True)
+    if method in ("spawn", "forkserver"):
+        # These need the tracker, and older Pythons unblock SIGTERM when they start it.
+        resource_tracker.ensure_running()
     vars(process)["run"] = partial(_run, process.run, os.getpid())
     with _signals(signal.SIG_BLOCK):
         original(process)

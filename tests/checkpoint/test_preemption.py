@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
 from support.watchdog import run_program
 
 PROGRAM = """
-import os, signal, subprocess
-from multiprocessing import Pipe, Pool, Process
+import os, signal, subprocess, sys
+from multiprocessing import Pipe, Pool, Process, set_start_method
 from threading import Timer
 from localsgd.checkpoint.preemption import Notice
 
@@ -24,56 +26,64 @@ def clean_up(calls):
     calls.send("begun")
     calls.recv()
 
-# There may be several Checkpoints.
-first, notice = Notice(), Notice()
-here, there = Pipe()
-reader = Process(target=answer, args=[there])
-reader.start()
-here.send("begun")
-assert here.recv() == "begun"
+if __name__ == "__main__":
+    set_start_method(sys.argv[1])
 
-# A batch system signals it, then its parent does.
-subprocess.run(["kill", "-TERM", str(reader.pid)], check=True)
-subprocess.run(["kill", "-USR1", str(reader.pid)], check=True)
-here.send("reads on")
-assert here.recv() == "reads on"
-# The next signals find it busy: its parent's must not be lost among them.
-os.kill(reader.pid, signal.SIGSTOP)
-subprocess.run(["kill", "-TERM", str(reader.pid)], check=True)
-Timer(0.2, os.kill, [reader.pid, signal.SIGCONT]).start()
-reader.terminate()
-reader.join()
-assert reader.exitcode == -signal.SIGTERM
+    # There may be several Checkpoints.
+    first, notice = Notice(), Notice()
+    here, there = Pipe()
+    reader = Process(target=answer, args=[there])
+    reader.start()
+    here.send("begun")
+    assert here.recv() == "begun"
 
-cleaner = Process(target=clean_up, args=[there])
-cleaner.start()
-assert here.recv() == "begun"
-cleaner.terminate()
-cleaner.join()
-assert cleaner.exitcode == 7
+    # A batch system signals it, then its parent does.
+    subprocess.run(["kill", "-TERM", str(reader.pid)], check=True)
+    subprocess.run(["kill", "-USR1", str(reader.pid)], check=True)
+    here.send("reads on")
+    assert here.recv() == "reads on"
+    # The next signals find it busy: its parent's must not be lost among them.
+    os.kill(reader.pid, signal.SIGSTOP)
+    subprocess.run(["kill", "-TERM", str(reader.pid)], check=True)
+    Timer(0.2, os.kill, [reader.pid, signal.SIGCONT]).start()
+    reader.terminate()
+    reader.join()
+    assert reader.exitcode == -signal.SIGTERM
 
-# Processes are signaled before they run, and just before they wait.
-for _ in range(20):
-    with Pool(3):
-        pass
+    cleaner = Process(target=clean_up, args=[there])
+    cleaner.start()
+    assert here.recv() == "begun"
+    cleaner.terminate()
+    cleaner.join()
+    assert cleaner.exitcode == 7
 
-forked = os.fork()
-if not forked:
-    signal.pause()
-    os._exit(0)
-os.kill(forked, signal.SIGTERM)
-assert os.waitstatus_to_exitcode(os.waitpid(forked, 0)[1]) == -signal.SIGTERM
+    # Processes are signaled before they run, and just before they wait.
+    for _ in range(20):
+        with Pool(3):
+            pass
 
-# Batch system and launcher both signal this process, and it ends by itself.
-os.kill(os.getpid(), signal.SIGTERM)
-os.kill(os.getpid(), signal.SIGTERM)
-notice.forget()
-first.forget()
-assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
-print("ended")
+    forked = os.fork()
+    if not forked:
+        signal.pause()
+        os._exit(0)
+    os.kill(forked, signal.SIGTERM)
+    assert os.waitstatus_to_exitcode(os.waitpid(forked, 0)[1]) == -signal.SIGTERM
+
+    # Batch system and launcher both signal this process, and it ends by itself.
+    os.kill(os.getpid(), signal.SIGTERM)
+    os.kill(os.getpid(), signal.SIGTERM)
+    notice.forget()
+    first.forget()
+    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    print("ended")
 """
 
 
-def test_children_end_when_their_parent_wants_it_and_not_before() -> None:
-    ended = run_program([sys.executable, "-c", PROGRAM])
+@pytest.mark.parametrize(
+    "method",
+    ["fork", *(pytest.param(way, marks=pytest.mark.long) for way in ("forkserver", "spawn"))],
+)
+def test_children_end_when_their_parent_wants_it_and_not_before(method, tmp_path) -> None:
+    (script := tmp_path / "job.py").write_text(PROGRAM)
+    ended = run_program([sys.executable, str(script), method])
     assert (ended.returncode, ended.stdout) == (0, "ended\n"), ended.stderr
