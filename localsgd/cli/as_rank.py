@@ -354,7 +354,8 @@ class _Discarding(io.TextIOBase):
 
 def _without_this_file(trace: TracebackType | None) -> TracebackType | None:
     """The traceback from the program's first frame on."""
-    while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
+    # Python 3.15 deletes ``__file__`` before it calls the exception hook.
+    while trace is not None and trace.tb_frame.f_globals is globals():
         trace = trace.tb_next
     return trace
 
