@@ -21,11 +21,14 @@ JOBS = {
     "mpi": (["-n", "2"], range(1000, 1080)),
     "mpi-hosts": (["-n", "3", "--layout", "2+1"], range(2000, 2020)),
 }
-# By the reason: a regular expression for intended differences, as this script prints them.
-INTENDED: dict[str, str] = {
-    "a state has the order of an own optimizer's dicts": r"/averager/paths/\d+: was absent",
-    "unequal anchors get a warning": r"begun with different parameters.*: was absent",
-    "a flush may warn of the warm-up first": r"^/warning .*not averaged in the warm-up",
+# By the release and the reason: a regular expression for intended differences from that release,
+# as this script prints them.
+INTENDED: dict[str, dict[str, str]] = {
+    "84882043": {
+        "a state has the order of an own optimizer's dicts": r"/averager/paths/\d+: was absent",
+        "unequal anchors get a warning": r"begun with different parameters.*: was absent",
+        "a flush may warn of the warm-up first": r"^/warning .*not averaged in the warm-up",
+    },
 }
 _SHOWN = 10
 
@@ -57,19 +60,20 @@ def record(source: Path, job: str, seeds: range) -> dict[int, list[Outcomes]]:
         return {seed: [json.loads(file.read_text()) for file in files[seed]] for seed in seeds}
 
 
-def differences(before: dict[str, str], now: dict[str, str]) -> Iterator[str]:
+def differences(before: dict[str, str], now: dict[str, str], release: str) -> Iterator[str]:
+    intended = INTENDED.get(release, {}).values()
     for key in before | now:
         if before.get(key) != now.get(key):
             line = f"{key}: was {before.get(key, 'absent')}, is {now.get(key, 'absent')}"
-            if not any(re.search(pattern, line) for pattern in INTENDED.values()):
+            if not any(re.search(pattern, line) for pattern in intended):
                 yield line
 
 
-def first_difference(before: list[Outcomes], now: list[Outcomes]) -> str | None:
+def first_difference(before: list[Outcomes], now: list[Outcomes], release: str) -> str | None:
     """Describes the first call of a sequence with another outcome on any rank."""
     for index in range(min(map(len, before + now))):
         for rank, (old, new) in enumerate(zip(before, now, strict=True)):
-            if lines := list(differences(old[index], new[index])):
+            if lines := list(differences(old[index], new[index], release)):
                 recipe, *calls = (facts["/call"].strip("'") for facts in old[: index + 1])
                 return "\n  ".join([recipe, f"rank {rank} after {', '.join(calls)}", *lines[:4]])
     return None
@@ -88,7 +92,9 @@ def main() -> int:
         for job in [args.job] if args.job else JOBS:
             seeds = JOBS[job][1] if args.seed is None else range(args.seed, args.seed + args.count)
             before, now = pool.map(record, [Path(release), ROOT], [job] * 2, [seeds] * 2)
-            texts = {seed: first_difference(before[seed], now[seed]) for seed in seeds}
+            texts = {
+                seed: first_difference(before[seed], now[seed], args.release) for seed in seeds
+            }
             differing = [seed for seed in seeds if texts[seed]]
             for seed in differing[:_SHOWN]:
                 print(f"--job {job} --seed {seed}: {texts[seed]}")
