@@ -277,6 +277,8 @@ def _report_and_abort(
         Ending.hook(kind, error, trace)
         return
     _abort(error, traceback.format_exception(kind, error, trace))
+    # MPICH returns from an abort, and a hook around this one would then show the error again.
+    os._exit(1)
 
 
 def _abort_after_other_hook() -> None:
