@@ -40,7 +40,9 @@ OF_FRAMEWORKS = ("torch", "transformers", "accelerate", "lightning", "jax", "opt
 WITH_TORCH = ("torch", "torchdata", "schedulefree")
 BESIDE_FRAMEWORKS = (
     # Beside the oldest transformers, pip would pick a datasets that fails with today's pyarrow.
-    *("peft", "datasets>=3", "torchdata", "tensorboard", "optuna", "jsonargparse[signatures]"),
+    *("peft", "datasets>=3", "torchdata", "tensorboard", "optuna"),
+    # The oldest Lightning calls a method that version 5 has removed.
+    "jsonargparse[signatures]<5",
     *("flax", "equinox"),
 )
 # The libraries on top of transformers are tested only with its pinned version.
