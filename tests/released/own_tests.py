@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE = "a2d8df71"
+LAST_RELEASE = "f481296f"
 MAIN = "main and not long and not faults"
 # Files whose other tests compare losses, or what the ranks have learned.
 OF_LOSSES = (
