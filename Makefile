@@ -11,9 +11,11 @@ NOT_SLOW := not long and not faults
 MARKS := $(NOT_SLOW)
 # Python compiles a module when it is first imported, which is a small part of what is installed.
 INSTALL := pip install --quiet --no-compile --editable
-# The one environment with torch grows as needed: its stamps are torch, tools, ready, ray and peers.
+# The one environment with torch grows as needed: each stamp below stands for some packages.
 TORCH := .venv-frameworks
 ADD := $(TORCH)/bin/python -m pip install --quiet --no-compile -c tests/requirements-torch.txt
+# An installation builds the kernels from these.
+PACKAGE := pyproject.toml setup.py $(wildcard comm/native/*.[ch])
 # That of torch 2.14.
 TRITON := 3.8.0
 
@@ -78,6 +80,10 @@ test-devices: $(TORCH)/torch
 test-kernels: triton
 	PYTHONPATH=$(CURDIR)/$(TORCH)/triton-$(TRITON) $(TORCH)/bin/pytest -q $(ALSO) tests/kernels
 
+# The C kernels with sanitizers, other compilers and flags, and on aarch64; BUILDS=clang chooses one.
+test-native: .venv/ready
+	.venv/bin/python tests/native_builds.py $(BUILDS)
+
 triton: $(TORCH)/triton-$(TRITON)/ready
 
 # SharedDiLoCo with a real S3 server on loopback (needs micromamba).
@@ -123,6 +129,7 @@ lint: $(TORCH)/tools ## Check style and types
 	$(TORCH)/bin/ruff check .
 	$(TORCH)/bin/ruff format --check .
 	$(TORCH)/bin/mypy
+	$(TORCH)/bin/clang-format --dry-run -Werror comm/native/*.[ch]
 
 check: lint docs test ## Run lint, docs and test
 
@@ -132,6 +139,11 @@ bench: $(TORCH)/torch .venv-bench-mpich/ready ## Measure the speed of rounds (ro
 # It continues from the results in out/two, and takes 45 minutes.
 bench-two: $(TORCH)/ready ## Measure the worked run of docs/two-machines.md (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.two
+
+# The kernels against the numba loops of 0.9.0, and a whole round against its least arithmetic.
+bench-kernels: $(TORCH)/numba
+	$(TORCH)/bin/python -m benchmarks.kernels
+	$(TORCH)/bin/python -m benchmarks.round_floor
 
 bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits (root)
 	$(TORCH)/bin/python -m benchmarks.gradients
@@ -165,33 +177,34 @@ docs: $(TORCH)/tools ## Build the website in out/site
 
 clean: ## Remove the environments and all output
 	rm -rf .venv .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis out
+	rm -f comm/native/*.so comm/native/failure.txt
 
-.venv/ready: pyproject.toml
+.venv/ready: $(PACKAGE)
 	$(PYTHON) -m venv .venv
-	.venv/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,test]'
+	.venv/bin/python -m $(INSTALL) '.[openmpi,examples,test]'
 	touch $@
 
-.venv-mpich/ready: pyproject.toml
+.venv-mpich/ready: $(PACKAGE)
 	$(PYTHON) -m venv .venv-mpich
 	.venv-mpich/bin/python -m $(INSTALL) '.[mpich,test]'
 	touch $@
 
 # What MPICH 5.0 sends through Slurm's PMI may be too long for it: docs/cluster.md.
-.venv-mpich4/ready: pyproject.toml
+.venv-mpich4/ready: $(PACKAGE)
 	$(PYTHON) -m venv .venv-mpich4
 	.venv-mpich4/bin/python -m $(INSTALL) '.[mpich,test]' 'mpich<5'
 	touch $@
 
-.venv-bench-mpich/ready: pyproject.toml
+.venv-bench-mpich/ready: $(PACKAGE)
 	$(PYTHON) -m venv .venv-bench-mpich
-	.venv-bench-mpich/bin/python -m $(INSTALL) '.[mpich,compiled,test]'
+	.venv-bench-mpich/bin/python -m $(INSTALL) '.[mpich,test]'
 	touch $@
 
 # GradientMail needs Python 3.12 or later.
 SITES_PYTHON ?= python3.12
-.venv-sites/ready: pyproject.toml tests/requirements-torch.txt
+.venv-sites/ready: $(PACKAGE) tests/requirements-torch.txt
 	$(SITES_PYTHON) -m venv .venv-sites
-	.venv-sites/bin/python -m $(INSTALL) '.[openmpi,compiled,examples,bucket,jax]' 'gradientmail[s3,zstd]==0.0.2' -r tests/requirements-torch.txt
+	.venv-sites/bin/python -m $(INSTALL) '.[openmpi,examples,bucket,jax]' 'gradientmail[s3,zstd]==0.0.2' -r tests/requirements-torch.txt
 	touch $@
 
 .venv-seaweedfs/ready:
@@ -199,9 +212,9 @@ SITES_PYTHON ?= python3.12
 	micromamba create --quiet --yes --prefix $(CURDIR)/.venv-seaweedfs --channel conda-forge 'seaweedfs>=4.18'
 	touch $@
 
-$(TORCH)/torch: pyproject.toml tests/requirements-torch.txt
+$(TORCH)/torch: $(PACKAGE) tests/requirements-torch.txt
 	$(PYTHON) -m venv $(TORCH)
-	$(ADD) --editable '.[openmpi,compiled,examples,test]' -r tests/requirements-torch.txt
+	$(ADD) --editable '.[openmpi,examples,test]' -r tests/requirements-torch.txt
 	touch $@
 
 $(TORCH)/tools: $(TORCH)/torch
@@ -209,7 +222,11 @@ $(TORCH)/tools: $(TORCH)/torch
 	touch $@
 
 $(TORCH)/ready: $(TORCH)/torch tests/requirements-frameworks.txt
-	$(ADD) --editable '.[compiled]' -r tests/requirements-frameworks.txt
+	$(ADD) -r tests/requirements-frameworks.txt
+	touch $@
+
+$(TORCH)/numba: $(TORCH)/torch
+	$(ADD) numba
 	touch $@
 
 $(TORCH)/ray: $(TORCH)/ready

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from statistics import median
 from typing import Any
@@ -14,6 +13,7 @@ from benchmarks import peers
 from benchmarks.jobs import pythons, run_here, script
 from benchmarks.measure import Times, in_turn_on_all_ranks
 from benchmarks.report import OURS, Report
+from localsgd.comm import native
 from localsgd.comm.contract import Array
 
 LARGEST = "100 MB in 100 arrays"
@@ -65,8 +65,8 @@ def _times(model: str, rounds: int) -> Times:
 
 
 def worker(options: Mapping[str, Any]) -> dict[str, Times] | None:
-    if not options["numba"]:
-        sys.modules["numba"] = None  # type: ignore[assignment]
+    if not options["kernels"]:
+        native.kernels = None
     times = {model: _times(model, options["rounds"]) for model in options["models"]}
     return times if localsgd.world().rank == 0 else None
 
@@ -81,11 +81,11 @@ def measure(rounds: int) -> Report:
     jobs = (
         ("", 2, True, list(MODELS)),
         (", 4 ranks", 4, True, [LARGEST]),
-        (", without numba", 2, False, [LARGEST]),
+        (", without kernels", 2, False, [LARGEST]),
     )
     for library in pythons():
-        for words, ranks, has_numba, models in jobs:
-            options = {"rounds": rounds, "numba": has_numba, "models": models}
+        for words, ranks, has_kernels, models in jobs:
+            options = {"rounds": rounds, "kernels": has_kernels, "models": models}
             for model, times in run_here("benchmarks.host_mpi", ranks, options, library).items():
                 setting = f"{library}, {model}{words}"
                 spreads = report.add_times(setting, times, baseline=LOOP)

@@ -86,8 +86,6 @@ def script(
     """
     words = sys.argv[1:]
     if words[:1] == [_WORKER]:
-        # The turns that warm up then compile the loops.
-        os.environ["LOCALSGD_COMPILE"] = "first"
         answer = worker(json.loads(words[1]))
         if answer is not None:
             print(json.dumps(answer), flush=True)

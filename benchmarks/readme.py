@@ -18,6 +18,7 @@ _TITLES = {
     "host_mpi": "Compared with MPI",
     "hosts_distant": "Distant hosts",
     "hosts_peers": "Compared with MPI and torch",
+    "kernels": "Kernels",
     "links": "Speedup over one machine",
     "links_overhead": "The overhead of a whole run",
     "links_sizes": "What a second machine can gain",

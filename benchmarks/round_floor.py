@@ -108,7 +108,7 @@ def main() -> None:
     parser.add_argument("--delays", nargs="+", type=int, default=[1], help="0 is blocking")
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
-    os.environ.update(LOCALSGD_COMPILE="first", LOCALSGD_THREADS="1")
+    os.environ.update(LOCALSGD_THREADS="1")
     os.sched_setaffinity(0, [max(cores := os.sched_getaffinity(0))])
     normal = np.resize(np.random.default_rng(0).standard_normal(1_000_003, np.float32), _COUNT)
     question = "How many nanoseconds of one core does a direct round take for each parameter?"

@@ -53,14 +53,15 @@ Turn: TypeAlias = "Callable[[float], float | None]"
 
 @dataclass(frozen=True)
 class ScalarRule:
-    """An update of one element, so that a compiled loop can compute the mean and update at once.
+    """An update of one element, so that a kernel can compute the mean and update at once.
 
     It must give the same bits as the update, since either may be used. The update holds it as its
     attribute ``rule``.
 
     Attributes:
         step: ``step(mean, *kept, *numbers)`` returns the new values of ``kept`` as a tuple; the
-            first is also the result. Numba must be able to compile it.
+            first is also the result. The kernels have those of ``reduction/formulas.py``; for any
+            other, the update is called.
         kept: the caller's state arrays, in the buffer's dtype, for the elements that this rank
             updates: its shard, or with a direct codec all that it holds. With a buffer in half
             precision, all but the first are float32, like the arithmetic.

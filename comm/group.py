@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeGuard, TypeVar
 
 import numpy as np
 
+from . import native
 from .chain import Chain
 from .changes import Change
 from .codecs import Codec, PlacedCodec
@@ -304,6 +305,10 @@ class Group(Messages):
             self._handshake.fail(error)
             raise
         self._count(job, work.held_bytes, work.held_bytes)
+        if native.kernels is None and job.op == "mean" and self.size > 1 and self.local_rank == 0:
+            is_exact = job.codec is None or self._one_host
+            loss_s = native.PLAIN_LOSS_S if is_exact else native.CODEC_LOSS_S
+            native.count_loss(loss_s * work.held_bytes / buffer.itemsize)
         # Each host writes the whole result, so its ranks know this without asking other hosts.
         has_neighbours = self.topology.most_neighbours > 1
         if not work.is_finite or (job.finite and has_neighbours and self._board.any_found()):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import math
 import os
 import shutil
 import signal
@@ -17,8 +16,9 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from localsgd.comm import compiled
+from localsgd.comm import native
 from support.backends import under_mpi
+from support.kernels import require_kernels
 from support.watchdog import TEST_S, watched
 
 # Tests of hosts and clusters use ``testbed``. Last on the path: ``import comm`` must not find the
@@ -28,30 +28,12 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 # Tests start many processes, each of which would compile all sources anew; `make` does the same.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-# Compiled loops are kept in the checkout instead of the user's home.
-os.environ["LOCALSGD_CACHE"] = str(Path(__file__).resolve().parents[1] / "out" / "loops")
-
 # With it, `print` writes each of its values by itself, and the lines of several ranks mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
 
 # Jobs that a shell script starts in the background ignore SIGINT, which tests send.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-# The tests of compiled loops, by the start of their names. Compiling takes a process up to 13 s, so
-# the others compute with numpy, which gives the same bits.
-COMPILED = (
-    "tests/averagers/test_moves.py::test_a_round_needs_memory",
-    "tests/comm/codecs/",
-    "tests/comm/reduction/",
-    "tests/comm/test_compiled.py",
-    "tests/conformance/test_finite.py",
-    "tests/conformance/test_reductions.py",
-    "tests/engine/test_fused_rounds.py",
-    "tests/optim/test_step_loops.py",
-    "tests/outer/test_scalar_steps.py",
-    "tests/sites/test_training.py::test_compiled_loops",
-)
 
 # How long an example takes says more of what else the machine does.
 settings.register_profile(
@@ -71,18 +53,13 @@ ERRORS = pytest.StashKey[int]()
 collect_ignore = [] if find_spec("torch") else ["with_torch", "auto/with_torch", "wrap"]
 
 
-@pytest.fixture(autouse=True)
-def _compiling(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Tests of loops wait for the compiler; in the others it does not start in the background."""
-    with pytest.MonkeyPatch.context() as patch:
-        if request.node.nodeid.startswith(COMPILED):
-            patch.setenv("LOCALSGD_COMPILE", "first")
-            # Loops that earlier tests have requested are cached without their code.
-            compiled.settle()
-        else:
-            patch.setattr(compiled, "_WANTED_S", math.inf)
-            patch.setattr(compiled, "_WORTH_COMPILING", math.inf)
-        yield
+@pytest.fixture(params=["kernels", "numpy"])
+def arithmetic(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs a test with the kernels and without them."""
+    if request.param == "numpy":
+        monkeypatch.setattr(native, "kernels", None)
+    else:
+        require_kernels()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

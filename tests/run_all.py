@@ -94,6 +94,9 @@ def plan(chosen):
     for suite in ("suite-numpy", "suite-torch"):
         tests.append(make(f"{suite} MARKS='not main and not {SLOW}'", *both, required=True))
     tests += [make(it, torch, required=True) for it in ("lint", "docs", "test-kernels")]
+    tests.append(make("test-native BUILDS=sanitizers", plain, required=True))
+    # After the other part that uses apt.
+    tests.append(make("test-native BUILDS='fast_math clang zig aarch64'", plain, tunnels))
     tests += of_files(["tests/conformance"], PYTEST, (plain,))
     versions = "test-versions QUICK=--quick VERSIONS='3.10 3.13'"
     tests += [make(it, plain) for it in ("test-4", "test-6", versions)]
@@ -189,8 +192,8 @@ def main():
     print(f"The slow files run in the order of --commit {commit}", flush=True)
     folder = Path("out", "ci" if asked.ci else "test-all")
     os.environ["LOCALSGD_TEST_TIMES"] = str(ROOT / folder / "tests.txt")
-    # Tests between hosts that cannot run must not count as passed.
-    os.environ["LOCALSGD_REQUIRE_HOSTS"] = "1"
+    # Tests between hosts, or of the kernels, that cannot run must not count as passed.
+    os.environ.update(LOCALSGD_REQUIRE_HOSTS="1", LOCALSGD_REQUIRE_KERNELS="1")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     limit_s = 60 * asked.minutes - asked.spent_s

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
+import sysconfig
 import zipfile
 from importlib import metadata
 from pathlib import Path
@@ -25,8 +27,11 @@ def run(*command: str, cwd: Path) -> str:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return built_wheel(tmp_path_factory.mktemp("dist"))
+
+
+def built_wheel(folder: Path) -> Path:
     """A wheel built from the source distribution, as PyPI's users get it."""
-    folder = tmp_path_factory.mktemp("dist")
 
     def build(what: str, source: Path) -> None:
         program = f"from setuptools import build_meta as its; its.build_{what}({str(folder)!r})"
@@ -75,3 +80,56 @@ def test_an_installed_wheel_is_light_and_stands_beside_jupyters_comm(
 
 def test_the_version_is_that_of_the_installed_package() -> None:
     assert localsgd.__version__ == metadata.version("localsgd")
+
+
+def kernels_of(wheel: Path, folder: Path) -> str:
+    """What ``localsgd info`` would say, after a mean with this wheel."""
+    zipfile.ZipFile(wheel).extractall(folder)
+    program = (
+        "import numpy, localsgd.comm.native\n"
+        f"assert localsgd.__file__.startswith({str(folder)!r})\n"
+        "def work(comm):\n"
+        "    comm.allreduce(values := numpy.full(50_000, 2.0 * comm.rank), 'mean')\n"
+        "    assert (values == 1).all()\n"
+        "localsgd.run_threads(2, work)\n"
+        "print(localsgd.comm.native.describe())\n"
+    )
+    return run(sys.executable, "-c", program, cwd=folder)
+
+
+@pytest.mark.long
+@pytest.mark.ci
+def test_a_wheel_has_the_kernels(wheel: Path, tmp_path: Path) -> None:
+    assert kernels_of(wheel, tmp_path).startswith("compiled, with vectors of")
+
+
+@pytest.mark.parametrize(
+    ("variables", "reason"),
+    [
+        ({"LOCALSGD_KERNELS": "0"}, "LOCALSGD_KERNELS was 0"),
+        (
+            {"CC": "cc", "CFLAGS": "--no-such-option"},
+            "the compiler cc failed with: .*no-such-option",
+        ),
+    ],
+)
+@pytest.mark.long
+@pytest.mark.ci
+def test_a_wheel_without_kernels_works_and_says_why(tmp_path, variables, reason):
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        wheel = built_wheel(tmp_path)
+    said = kernels_of(wheel, tmp_path / "installed")
+    assert re.match(f"numpy, because the compiled kernels were not built, since {reason}", said)
+
+
+def test_the_build_asks_for_zig_only_without_a_compiler(tmp_path, monkeypatch):
+    program = "import runpy; print(runpy.run_path('setup.py')['build_requirements']())"
+    monkeypatch.delenv("LOCALSGD_KERNELS", raising=False)
+    monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    has_header = Path(sysconfig.get_path("include"), "Python.h").exists()
+    assert ("ziglang" in run(sys.executable, "-c", program, cwd=ROOT)) == has_header
+    (tmp_path / "clang").touch(0o755)
+    assert run(sys.executable, "-c", program, cwd=ROOT) == "[]\n"

@@ -18,7 +18,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: pip install build && python -m build
+      - run: pip install build && python -m build --sdist
       - run: make docs
       - uses: actions/upload-artifact@v4
         with:
@@ -29,4 +29,22 @@ jobs:
         with:
           name: site
           path: out/site
+          if-no-files-found: error
+
+  wheels:
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    strategy:
+      matrix:
+        os: [ubuntu-latest, ubuntu-24.04-arm]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: pip install cibuildwheel && cibuildwheel --archs native --output-dir dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheels-${{ runner.arch }}
+          path: dist
           if-no-files-found: error

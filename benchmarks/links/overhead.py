@@ -21,8 +21,6 @@ def pairs(task: Task, results: Results) -> list[tuple[float, float]]:
     """The seconds without communication and with ``wrap``, for each seed."""
     lr = Tuning(task, results).whole_batch.lr
     wrapped = Training(task.name, Side(sides.WRAP, lr), task.steps, TUNING_SEED, _RATIO)
-    # It leaves the compiled kernels on disk.
-    results.measure([wrapped._replace(steps=sides.TIMED_STEPS)])
     half = Side(sides.ONE_MACHINE, lr, task.batch // 2)
     # Two trainings of one machine run at once, one on each host.
     bare = [Training(task.name, half, task.steps, seed) for seed in SEEDS[:2]]

@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeAlias
 from benchmarks.links import sides
 from benchmarks.links.curve import Curve, schedule
 from benchmarks.links.runs import Results, Run
-from benchmarks.links.sides import SEEDS, TIMED_STEPS, TUNING_SEED, Side, Training
+from benchmarks.links.sides import SEEDS, TIMED_STEPS, Side, Training
 from benchmarks.links.task import Task
 from benchmarks.links.tuning import Tuning
 
@@ -56,10 +56,6 @@ def race(task: Task, results: Results) -> None:
             among=of_seed,
         )
 
-    if any(first.side == wrap and first not in results.stored for first, *_ in launches):
-        # They leave the compiled kernels on disk; each link may need others.
-        for ratio in task.ratios:
-            results.measure([Training(task.name, wrap, task.steps, TUNING_SEED, ratio)])
     for trainings in launches:
         results.runs(trainings)
     for ratio in task.ratios:

@@ -69,9 +69,6 @@ class Results:
         result.unlink(missing_ok=True)
         command = ["env", f"GLIBC_TUNABLES={_MALLOC}"]
         if first.side.method == sides.WRAP:
-            if first.seed == sides.TUNING_SEED:
-                # This run fills the cache, for which that of a small model is too short otherwise.
-                command.append("LOCALSGD_COMPILE=first")
             command += WRAP
         command += [sys.executable, "-m", "benchmarks.links.train", str(result)]
         command.append(json.dumps([training.to_json() for training in trainings]))

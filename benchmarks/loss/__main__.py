@@ -6,7 +6,6 @@ Results are kept in out/loss.jsonl, so a second call continues.
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import product
@@ -82,7 +81,6 @@ def main() -> None:
         "--stored", action="store_true", help="print the file's local steps without training"
     )
     arguments = parser.parse_args()
-    os.environ["LOCALSGD_COMPILE"] = "first"
     torch.set_num_threads(1)
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()

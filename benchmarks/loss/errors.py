@@ -51,7 +51,6 @@ def norms_of(codec: Levels, exact: Tensor) -> list[float]:
 def main() -> None:
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
-    Levels(4).compile(waits=True)
     print("| model | 4 bits | norm | 2 bits | norm |\n|---|---|---|---|---|")
     for name, head in MODELS.items():
         kind: Any = getattr(transformers, f"AutoModelFor{head}")

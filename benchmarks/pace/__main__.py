@@ -13,7 +13,6 @@ from localsgd.tuning import Setting, with_momentum
 
 _RUNS = 3
 _SLOW_STEPS = 64
-_FIRST_STEPS = 12
 # Within 5 %, apart from the margin against switching.
 _WELL = 1.05 * MARGIN
 
@@ -70,8 +69,6 @@ def computing() -> list[Report]:
     baselines.columns = ["parameters, step", "link", "period", "torchft's DiLoCo", "post-local SGD"]
     baselines.columns += ["limit without compression", "limit for DDP"]
     for row in ROWS:
-        # It leaves the compiled loops on disk.
-        row._replace(steps=_FIRST_STEPS).job().chosen(0)
         ours, cells = _measure(str(row), row.job(), report)
         period = ours.setting.period or 8
         peers = _streaming(row, period), row.of_peer("post-local", period)

@@ -84,7 +84,7 @@ def _processor_seconds(folder: str) -> tuple[float, float]:
     for each in puppets:
         vars(each.averager)["exchange"] = partial(timed, "training", each.averager.exchange)
         vars(each.site)["turn"] = partial(timed, "beside", each.site.turn)
-    # The first rounds compile loops and touch memory.
+    # The first rounds touch memory.
     run_together(puppets, clock, lambda: min(it.training.rounds for it in puppets) >= 3)
     seconds.clear()
     run_together(puppets, clock, lambda: min(it.training.rounds for it in puppets) >= 7)

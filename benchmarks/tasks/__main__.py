@@ -35,7 +35,7 @@ def main() -> None:
     given = parser.parse_args()
     if unknown := set(given.parts) - {*OF_TASKS, *OTHERS}:
         parser.error(f"parts must be of {', '.join(OF_TASKS | OTHERS)}, got {', '.join(unknown)}")
-    os.environ.update(LOCALSGD_COMPILE="first", OMP_NUM_THREADS="1")
+    os.environ.update(OMP_NUM_THREADS="1")
     os.environ["XLA_FLAGS"] = "--xla_cpu_multi_thread_eigen=false"
     # The tasks kept aside take longest, so they start first.
     names = sorted(given.tasks, key=lambda it: it not in KEPT_ASIDE)

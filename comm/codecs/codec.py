@@ -58,7 +58,7 @@ class PlacedCodec(Protocol):
     reads and writes only the parts that it holds, and only in its own buffer.
 
     If it has the ``codec`` of its messages and a method ``changes(part)`` that returns ``Changes``,
-    compiled loops may take its place.
+    the kernels may take its place.
     """
 
     name: str

@@ -23,7 +23,7 @@ Zeros stay zero: in 2 bits, a row with a zero in a column that has other values 
 A row with NaN or infinity becomes NaN. No x is squared before it is divided, or it could underflow.
 
 Sums are in float64, and are then rounded to at most 8 bits. So their order, in which numpy, the
-compiled loops and devices differ, changes only about one size in 10^12.
+kernels and devices differ, changes only about one size in 10^12.
 """
 
 from __future__ import annotations
@@ -35,22 +35,24 @@ from typing import Any
 
 import numpy as np
 
-from ..compiled import is_ready, load, request
-from . import levels_loops as loops
+from .. import native
 from .codec import Array
-from .levels_loops import (
-    COLUMN_BIAS,
-    COLUMN_SHIFT,
-    GAINS,
-    MANTISSA,
-    NOISE_UNIT,
-    PEAKED,
-    SPACINGS,
-    TINY,
-    Rows,
-    hashed,
-)
 
+# Added to a divisor that may be zero; unlike a maximum, this keeps NaN everywhere.
+TINY = np.float32(2.0**-120)
+# A column's byte is these bits of its size in float32, counted from 2^-43; 0 stands for zero.
+COLUMN_SHIFT = 21
+COLUMN_BIAS = 127 - 43 << 23
+# The distance of 4 levels and of 3, in mean magnitudes.
+SPACINGS = (1.35, 1.7)
+# The limits of a factor, in steps. One large column must not scale the rest of its row further.
+GAINS = (0.5, 1.5)
+# A row has peaks if its large values have more than so many mean magnitudes.
+PEAKED = 5.0
+MANTISSA = 0x7F_FFFF
+# Turns an int32 into a number from -1/2 to 1/2.
+NOISE_UNIT = 2.0**-32
+HASH_FACTORS = (0x7FEB_352D, 0x2C1B_3C6D, 0x297A_2D39)
 _ONE = np.float32(1)
 _row_sums = partial(np.sum, axis=1, dtype=np.float64, keepdims=True)
 
@@ -84,59 +86,49 @@ class Levels:
         codes = records[..., start : start + height * self.row_bytes(width)]
         return records[..., : 2 * height], records[..., 2 * height : start], codes
 
-    def compile(self, *, waits: bool = False) -> bool:
-        """Starts compiling the loops, which then replace numpy; False without numba."""
-        return request(Levels, _rehearse, waits=waits)
-
-    def load(self) -> None:
-        """As ``compile``, but only if an earlier job has left the loops on disk."""
-        load(Levels, _rehearse)
-
     def encode(self, matrix: Array, record: Array) -> None:
         """Writes a contiguous matrix of floats to ``record_bytes`` bytes."""
-        encode = loops.encoder() if _is_compiled(matrix) else _encode
         with np.errstate(all="ignore"):
             values = matrix.astype(np.float32, copy=False)
-            encode(values, *self._arrays(record, matrix), self.bits)
+            if native.kernels:
+                native.kernels.encode_levels(values, matrix.shape[1], self.bits, record)
+            else:
+                _encode(values, *self._arrays(record, matrix), self.bits)
 
     def decode_sum(self, records: Sequence[Array], shares: Sequence[float], matrix: Array) -> None:
         """Sets a contiguous matrix to ``Σ share · decoded record``, added in order in float32."""
-        is_compiled = _is_compiled(matrix)
-        add = loops.decoder() if is_compiled else _add_decoded
         total = matrix if matrix.dtype == np.float32 else np.empty(matrix.shape, np.float32)
         with np.errstate(all="ignore"):
-            terms = [
-                self._rows(record, share, matrix, is_compiled)
-                for record, share in zip(records, shares, strict=True)
-            ]
-            for index in range(0, len(terms), 2):
-                pair = terms[index : index + 2]
-                add(total, pair[0], pair[-1], self.bits, index == 0, len(pair) == 2)
+            if native.kernels:
+                native.kernels.decode_levels(records, shares, matrix.shape[1], self.bits, total)
+            else:
+                total[...] = self._decoded(records[0], shares[0], matrix)
+                for record, share in zip(records[1:], shares[1:], strict=True):
+                    total += self._decoded(record, share, matrix)
             if total is not matrix:
                 matrix[...] = total
 
-    def _rows(self, record: Array, share: float, matrix: Array, is_compiled: bool) -> Rows:
+    def _decoded(self, record: Array, share: float, matrix: Array) -> Array:
         signed, columns, codes = self._arrays(record, matrix)
-        read = loops.scales_reader() if is_compiled else _scales
-        return codes, *read(signed, columns, float(share), self.tops)
+        middles = np.where(signed >> 15, self.tops[1], self.tops[0]).astype(np.float32) / 2
+        factors = ((signed & 0x7FFF).astype(np.int32) << 16).view(np.float32) * np.float32(share)
+        parts = [codes >> shift & (1 << self.bits) - 1 for shift in range(0, 8, self.bits)]
+        values: Array = np.concatenate(parts, axis=1)[:, : columns.size] - middles[:, None]
+        values *= factors[:, None]
+        values *= _sizes_of(columns)
+        return values
 
     def _arrays(self, record: Array, matrix: Array) -> tuple[Array, Array, Array]:
         factors, columns, codes = self.fields(record, *matrix.shape)
         return factors.view(np.uint16), columns, codes.reshape(len(matrix), -1)
 
 
-def _is_compiled(matrix: Array) -> bool:
-    # numpy loses about four times as much time per value as with other codecs.
-    return is_ready(Levels, 4 * matrix.size, _rehearse)
-
-
-def _rehearse() -> None:
-    codec = Levels(4)
-    matrix = np.zeros((2, 4), np.float32)
-    record = np.zeros(codec.record_bytes(2, 4), np.uint8)
-    loops.encoder()(matrix, *codec._arrays(record, matrix), codec.bits)
-    rows = codec._rows(record, 1.0, matrix, is_compiled=True)
-    loops.decoder()(matrix, rows, rows, codec.bits, True, True)
+def hashed(numbers: Any) -> Any:
+    """Mixes the bits of an array or a tensor of int32; of a wider integer, the lowest 32."""
+    for factor in HASH_FACTORS:
+        numbers = (numbers + 1) * factor
+        numbers ^= numbers >> 16 & 0xFFFF
+    return numbers
 
 
 def _encode(matrix: Array, factors: Array, columns: Array, codes: Array, bits: int) -> None:
@@ -202,31 +194,6 @@ def _seed_of(matrix: Array) -> int:
     """A hash of the mantissas, which a ``GradScaler`` does not change."""
     checksums = (matrix.view(np.int32) & MANTISSA).sum(1, np.int32)
     return int(hashed(checksums + np.arange(len(matrix), dtype=np.int32)).sum(dtype=np.int32))
-
-
-def _scales(
-    signed: Array, columns: Array, share: float, tops: tuple[float, float]
-) -> tuple[Array, Array, Array]:
-    middles = np.where(signed >> 15, tops[1], tops[0]).astype(np.float32) / 2
-    factors = ((signed & 0x7FFF).astype(np.int32) << 16).view(np.float32)
-    return middles, factors * np.float32(share), _sizes_of(columns)
-
-
-def _add_decoded(
-    total: Array, one: Rows, two: Rows, bits: int, is_first: bool, is_pair: bool
-) -> None:
-    total[...] = _decoded(one, bits) if is_first else total + _decoded(one, bits)
-    if is_pair:
-        total += _decoded(two, bits)
-
-
-def _decoded(rows: Rows, bits: int) -> Array:
-    codes, middles, factors, sizes = rows
-    parts = [codes >> shift & (1 << bits) - 1 for shift in range(0, 8, bits)]
-    values: Array = np.concatenate(parts, axis=1)[:, : sizes.size] - middles[:, None]
-    values *= factors[:, None]
-    values *= sizes
-    return values
 
 
 def _sizes_of(columns: Array) -> Array:

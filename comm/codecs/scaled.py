@@ -13,21 +13,32 @@ the scaled sign of Karimireddy et al. (arXiv 1901.09847).
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from copy import copy
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
-from ..compiled import loop_for
+from .. import native
 from ..dtypes import require_integer
-from . import scaled_loops
 from .codec import Array, Message, as_float32, require_floats
-from .scaled_loops import BORDER, E5M2_BIAS, E5M2_VALUES, LEAST, PACK, POWERS, SMALLEST
 
 _BLOCK = 256
-# Blocks per call of a loop or of numpy, which bounds their temporary arrays.
+# Blocks per call of a kernel or of numpy, which bounds the temporary arrays.
 _AT_ONCE = 512
+# The smallest normal number.
+LEAST = np.float32(np.finfo(np.float32).tiny)
+# Below 2^-7, zero is nearer than 2^-6.
+SMALLEST = int(np.float32(2.0**-7).view(np.int32))
+# The exponent and the first two mantissa bits of the float32 1.0, less its code 127.
+E5M2_BIAS = 4 * 127 - 127
+# The optimal threshold between small and large magnitudes for normal numbers of variance 1.
+BORDER = 0.9816
+# The values of the codes of E3M0 and E5M2, relative to the scale.
+POWERS = np.array([sign * power for sign in (1, -1) for power in (*2.0 ** -np.arange(7), 0)], "f4")
+_MAGNITUDES = np.array([0, *(np.arange(1, 128) + E5M2_BIAS << 21)], np.int32).view(np.float32)
+E5M2_VALUES = np.concatenate([_MAGNITUDES, -_MAGNITUDES])
+# This factor moves the codes of 2 bits in all bytes of an integer to its highest byte.
+PACK = np.uint32(0x0104_1040)
 _SIGN = np.uint32(1 << 31)
 # For each byte, a row with the meaning of its codes: two factors, eight signs, or four masks that
 # have the sign bit of a negative value, and all other bits of a large one.
@@ -35,14 +46,6 @@ _BYTES = np.arange(256)[:, None]
 _PAIRS = POWERS[_BYTES >> np.arange(0, 8, 4) & 15]
 _SIGNS = np.array([1, -1], np.float32)[_BYTES >> np.arange(8) & 1]
 _MASKS = np.array([0, _SIGN, ~_SIGN, 0xFFFF_FFFF], np.uint32)[_BYTES >> np.arange(0, 8, 2) & 3]
-
-
-class Loops(NamedTuple):
-    """A codec's functions in ``scaled_loops.py``, and whether its encoder may reorder sums."""
-
-    encode: Callable[[Array, Array, Array, int], bool]
-    decode: Callable[[Array, Array, Array, int], None]
-    any_order: bool = False
 
 
 class Scaled(ABC):
@@ -56,7 +59,8 @@ class Scaled(ABC):
 
     bits: int
     scales: int = 1
-    _loops: Loops | None = None
+    # The codec's ``Format`` in ``comm/native/codecs.h``.
+    _kernel: int | None = None
 
     def __init__(self, block: int = _BLOCK) -> None:
         """
@@ -69,10 +73,10 @@ class Scaled(ABC):
         self.name = f"{type(self).__name__.lower()}({block})"
 
     @property
-    def loops(self) -> Loops | None:
-        """The same codec for numba; None in a subclass, which may encode in another way."""
-        found: Loops | None = vars(type(self)).get("_loops")
-        return found
+    def loops(self) -> int | None:
+        """The number of this codec's kernels; None in a subclass, which may encode otherwise."""
+        number: int | None = vars(type(self)).get("_kernel")
+        return number
 
     def check(self, dtype: np.dtype[Any], count: int) -> None:
         require_floats(self.name, dtype)
@@ -81,21 +85,23 @@ class Scaled(ABC):
         return self._scale_bytes(count) + -(-count * self.bits // 8)
 
     def encode(self, values: Array, message: Message) -> None:
-        own = self.loops
         for part, scales, codes in self._runs(values, message):
-            arrays = as_float32(part), scales, codes
-            loop = own and loop_for(own.encode, *arrays, self.block, any_order=own.any_order)
-            if loop is None or loop(*arrays, self.block):
-                self._encode(*arrays)
+            wide = as_float32(part)
+            is_encoded = False
+            if native.kernels and (number := self.loops):
+                wide = np.ascontiguousarray(wide)
+                is_encoded = native.kernels.encode_scaled((number, self.block), wide, scales, codes)
+            if not is_encoded:
+                self._encode(wide, scales, codes)
 
     def decode(self, message: Message, values: Array) -> None:
         for part, scales, codes in self._runs(values, message):
-            wide = part if part.dtype == np.float32 else np.empty(part.size, np.float32)
-            loop = self.loops and loop_for(self.loops.decode, scales, codes, wide, self.block)
-            if loop is None:
-                self._decode(scales, codes, wide)
+            is_usable = part.dtype == np.float32 and part.flags.c_contiguous
+            wide = part if is_usable else np.empty(part.size, np.float32)
+            if native.kernels and (number := self.loops):
+                native.kernels.decode_scaled((number, self.block), scales, codes, wide)
             else:
-                loop(scales, codes, wide, self.block)
+                self._decode(scales, codes, wide)
             if wide is not part:
                 part[...] = wide
 
@@ -181,7 +187,7 @@ class Int8(Scaled):
     """
 
     bits = 8
-    _loops = Loops(scaled_loops.encode_int8, scaled_loops.decode_int8)
+    _kernel = 1
 
     def __init__(self, block: int = _BLOCK, *, stochastic: bool = False, seed: int = 0) -> None:
         super().__init__(block)
@@ -190,7 +196,7 @@ class Int8(Scaled):
             self.name = f"int8({block}, stochastic, seed {seed})"
 
     @property
-    def loops(self) -> Loops | None:
+    def loops(self) -> int | None:
         return None if self._stochastic else super().loops
 
     def keyed(self, key: int) -> Int8:
@@ -229,7 +235,7 @@ class E5M2(Scaled):
     """
 
     bits = 8
-    _loops = Loops(scaled_loops.encode_e5m2, scaled_loops.decode_e5m2)
+    _kernel = 2
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """``scale = max |x|``; the code is 128 · sign + k, where k = 127 is 1 and k = 0 is 0."""
@@ -250,7 +256,7 @@ class E3M0(Scaled):
     """
 
     bits = 4
-    _loops = Loops(scaled_loops.encode_e3m0, scaled_loops.decode_e3m0)
+    _kernel = 3
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         """``scale = max |x|``; the code is 8 · sign + k for ``scale / 2^k``, and k = 7 for 0.
@@ -287,7 +293,7 @@ class TwoBit(Scaled):
 
     bits = 2
     scales = 2
-    _loops = Loops(scaled_loops.encode_two_bits, scaled_loops.decode_two_bits, any_order=True)
+    _kernel = 4
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         with np.errstate(all="ignore"):
@@ -323,7 +329,7 @@ class Sign(Scaled):
     """1 bit per value: its sign, with the mean magnitude of each block; zero counts as positive."""
 
     bits = 1
-    _loops = Loops(scaled_loops.encode_sign, scaled_loops.decode_sign, any_order=True)
+    _kernel = 5
 
     def _encode(self, values: Array, scales: Array, codes: Message) -> None:
         with np.errstate(all="ignore"):

@@ -3,8 +3,7 @@
 It holds barrier counters, the headers and data of small collectives, and the reason if the rank has
 failed. Only its rank writes to it. Headers and data alternate between two slots, since other ranks
 may still read those of the previous collective. Counters are aligned 64-bit words in separate cache
-lines, stored after the data that they announce. x86-64 keeps this order; on other processors, the
-interpreter's atomic operations do.
+lines, and are published after the data that they announce (``memory/ordering.py``).
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ import numpy as np
 from ..contract import Array
 from ..errors import RankFailure
 from ..memory import Bytes
+from ..memory.ordering import all_reached, publish
 
 SMALL_BYTES = 16_384
 PAGE_BYTES = 4096 + 2 * SMALL_BYTES
@@ -79,6 +79,8 @@ class Board:
             [view[begin : begin + HEADER_BYTES] for view in self._bytes] for begin in _SLOTS
         ]
         self._words = [view.cast("q") for view in self._bytes]
+        self._counters = tuple(words[_ARRIVED : _ARRIVED + 1] for words in self._words)
+        self._states = [words[_STATE : _STATE + 1] for words in self._words]
         self._times = [view.cast("d") for view in self._bytes]
         self.moments = self._times[self._index][_ENTERED : _LEFT_AT + 1]
         slot_bytes = (pages[0].size - _DATA) // 2
@@ -92,15 +94,10 @@ class Board:
     def arrive(self) -> None:
         """Enters a barrier; ``all_here`` tells whether all ranks have."""
         self._arrivals += 1
-        self._words[self._index][_ARRIVED] = self._arrivals
+        publish(self._counters[self._index], self._arrivals)
 
     def all_here(self) -> bool:
-        arrivals = self._arrivals
-        # A loop, because waiting ranks call this all the time and a generator is 3 times slower.
-        for words in self._words:  # noqa: SIM110
-            if words[_ARRIVED] < arrivals:
-                return False
-        return True
+        return all_reached(self._counters, self._arrivals)
 
     def absent(self) -> list[int]:
         """The ranks that have not entered the barrier."""
@@ -177,11 +174,11 @@ class Board:
     def fail(self, reason: str) -> None:
         """Tells the ranks of this host that this one has failed."""
         self.write(reason)
-        self._words[self._index][_STATE] = _FAILED
+        publish(self._states[self._index], _FAILED)
 
     def leave(self) -> None:
         """Tells the ranks of this host that this one has closed the group."""
-        self._words[self._index][_STATE] = _LEFT
+        publish(self._states[self._index], _LEFT)
 
     def beat(self) -> None:
         """Writes a heartbeat: this rank is alive and waiting for others."""
@@ -220,7 +217,8 @@ class Board:
             if rank not in self.ranks:
                 continue
             index = self.ranks.index(rank)
-            if self._words[index][_STATE] == _FAILED:
+            state = self._states[index]
+            if all_reached((state,), _FAILED) and state[0] == _FAILED:
                 name = self._world_ranks[rank]
                 raise RankFailure(f"rank {name} failed: {self.read(rank)}", [rank])
             # A rank that left or died after it entered the barrier is not missing.

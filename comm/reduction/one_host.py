@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from .. import native
 from ..chain import Chain
 from ..codecs import Codec, PlacedCodec, check, is_placed
-from ..compiled import LARGE_BYTES
-from ..contract import Array, Op, Update
+from ..contract import Array, Op, ScalarRule, Update
 from ..dtypes import (
     FLOATS,
     OPS,
@@ -37,7 +37,7 @@ from ..dtypes import (
 )
 from ..errors import NotFiniteError, NoWeight
 from ..topology import Atom, Topology, atoms
-from .mean_loop import compiled_mean
+from .kernel_arguments import KERNEL_DTYPES, built_in_rule, fit_kernels, step_of, terms_of
 from .windows import plan_windows
 
 # The most elements and bytes of a block, which fits the cache.
@@ -147,16 +147,19 @@ class Scratch:
         work = work_dtype(dtype)
         if out is None:
             out = self.result(count, dtype)
-        if count * work.itemsize > BLOCK_BYTES:
-            for start in range(0, count, BLOCK):
-                here = slice(start, start + BLOCK)
-                self.combine(op, [part[here] for part in parts], weights, out[here])
-            return out
         if min(weights) <= 0:
             used = [i for i, weight in enumerate(weights) if weight > 0]
             parts, weights = [parts[i] for i in used], [weights[i] for i in used]
         if len(parts) == 1:
             out[...] = parts[0]
+            return out
+        if native.kernels and op == "mean" and fit_kernels([out, *parts], work):
+            native.kernels.mean((parts, weights, sum(weights)), None, ([out], False, False))
+            return out
+        if count * work.itemsize > BLOCK_BYTES:
+            for start in range(0, count, BLOCK):
+                here = slice(start, start + BLOCK)
+                self.combine(op, [part[here] for part in parts], weights, out[here])
             return out
         _, totals, differences = self._blocks(work)
         total = totals[:count]
@@ -250,17 +253,19 @@ class Pass:
         # The dtype of the mean until the update has changed it.
         self._wide = work_dtype(dtype) if job.op == "mean" and job.update is not None else dtype
         # A loop that reduces, updates and writes back the whole shard.
-        self._loop = None
-        # Whether every rank has such a loop; they finish compiling at different times.
+        self._loop: Callable[[slice, Sequence[Array]], bool] | None = None
+        # Whether every rank has such a loop, with or without kernels.
         self._takes_any_length = False
         is_plain = job.op == "mean" and job.spread and not job.mix
         if is_plain and self._is_one_host:
-            rule = getattr(job.update, "rule", None)
-            if count * dtype.itemsize >= LARGE_BYTES and (rule or job.update is None):
-                self._loop = compiled_mean(dtype, job.weights, rule, finite=job.finite)
+            rule = built_in_rule(job.update, dtype)
+            # A single term is copied, with the payloads of its NaN.
+            is_mean = job.update is None and sum(weight > 0 for weight in job.weights) > 1
             is_ordinary = dtype.itemsize > 2 and len(job.weights) > 1 and min(job.weights) > 0
             self._takes_any_length = is_ordinary and job.update is None and job.codec is None
-            if self._loop is None and self._takes_any_length:
+            if native.kernels and dtype in KERNEL_DTYPES and (is_mean or rule is not None):
+                self._loop = partial(_mean_in_kernel, job, rule)
+            elif self._takes_any_length:
                 self._loop = partial(_mean_in_numpy, job, scratch, self._me)
 
     def run(self, local: Sequence[Array]) -> None:
@@ -382,8 +387,15 @@ def _division(
     return all_atoms, held, longest, sum(atom.stop - atom.start for _, atom in held)
 
 
+def _mean_in_kernel(job: Job, rule: ScalarRule | None, here: slice, parts: Sequence[Array]) -> bool:
+    """Reduces, updates and writes back in one pass; ``here`` is a part of the rule's arrays."""
+    assert native.kernels
+    targets = parts, bool(job.finite), job.is_relative
+    return native.kernels.mean(terms_of(parts, job.weights), step_of(rule, here), targets)
+
+
 def _mean_in_numpy(job: Job, scratch: Scratch, own: int, _: slice, parts: Sequence[Array]) -> bool:
-    """Stands in for the compiled loop of a mean without an update."""
+    """Stands in for the kernel of a mean without an update."""
     is_finite = True
     for start in range(scratch.average(parts, job.weights, own), parts[0].size, BLOCK):
         blocks = [part[start : start + BLOCK] for part in parts]

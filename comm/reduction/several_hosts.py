@@ -15,8 +15,8 @@ Two hosts *swap* their values of a short plain reduction, and both combine all c
 one step instead of two, and twice the arithmetic. With a direct codec, any number of hosts swap.
 
 A message costs more than a chunk's arithmetic, so a batch of chunks takes each of these stages
-together. Compressed ones use compiled passes if that pays off (``fused.py``). Exact ones have no
-batches under MPI, where their length would cost a round trip.
+together. Compressed ones use the kernels (``fused.py``). Exact ones have no batches under MPI,
+where their length would cost a round trip.
 
 Where nothing has to be converted, a rank sends from the memory of the buffers and receives into it.
 """
@@ -90,7 +90,7 @@ class PassBetweenHosts(Pass):
         # In chunks: the most in transit, those offered early, a batch, and the end of a window.
         self._most_under_way, self._offered, self._batch, self._end = 0, 0, 1, 0
         self._scaled = scaled_codec(job, dtype)
-        self._fused = Fused.of(job, count, dtype, topology, rank)
+        self._fused = Fused.of(job, dtype)
         # For each owned atom, how far its elements are from their place in the rule's arrays.
         places = accumulate((atom.stop - atom.start for _, atom in self._owned), initial=0)
         self._shifts = {i: at - a.start for (i, a), at in zip(self._owned, places, strict=False)}
@@ -271,7 +271,7 @@ class PassBetweenHosts(Pass):
 
     def _of_host(self, parts: Sequence[Array]) -> Array:
         """This host's reduced values, without a copy if only one rank has a weight."""
-        if self._fused is not None and min(self._weights) > 0:
+        if self._fused is not None and (len(parts) == 1 or self._alone is None):
             return self._fused.mean_of(parts, self._weights)
         dtype = self._dtype_from(self._home)
         if self._is_direct and len(parts) == 1:
@@ -299,7 +299,7 @@ class PassBetweenHosts(Pass):
             batch = self._batch_of(atom, index)
             parts = self._parts(local, where(i, index), batch)
             own, messages = self._of_hosts(parts, batch, i, atom, index)
-            if self._fused is not None and self._fused.can_combine(batch, messages.values()):
+            if self._fused is not None:
                 message = self._combine_fused(self._fused, parts, batch, own, messages, i)
             elif job.codec is not None and len(batch.lengths) > 1:
                 message = self._combine_by_chunk(parts, batch, own, messages)
@@ -396,13 +396,13 @@ class PassBetweenHosts(Pass):
         received = Received([*messages.values()], self._counted, home, own)
         kept_start = batch.part.start + self._shifts[i]
         if self._is_direct:
-            self._record(fused.exchange(batch, received, kept_start, parts))
+            self.is_finite &= fused.exchange(batch, received, kept_start, parts)
             return parts[self._me]
         result = fused.combine(batch, received, kept_start)
         if own is not None and (sent := messages[self._home]) is not None:
             fused.apply(batch, (own, sent), "values")
         message = self._encoded(result, batch, "result")
-        self._record(fused.apply(batch, (result, message), "result", message, parts))
+        self.is_finite &= fused.apply(batch, (result, message), "result", message, parts)
         return message
 
     def _accept(self, local: Sequence[Array], where: Where, index: int) -> None:
@@ -414,7 +414,7 @@ class PassBetweenHosts(Pass):
                 self._accept_in_numpy(parts, batch, message)
             else:
                 sent = self._sums.pop((i, index), None)
-                self._record(self._fused.apply(batch, sent, "values", message, parts))
+                self.is_finite &= self._fused.apply(batch, sent, "values", message, parts)
 
     def _accept_in_numpy(self, parts: Sequence[Array], batch: Batch, message: Array) -> None:
         if self._job.codec is None:
@@ -423,10 +423,6 @@ class PassBetweenHosts(Pass):
         for chunk, elements, place in self._transfers.chunks(batch):
             result = self._transfers.decoded(message[place], chunk, "result")
             self._write(result, [part[elements] for part in parts])
-
-    def _record(self, is_finite: bool) -> None:
-        """Notes whether the results of a compiled pass were finite."""
-        self.is_finite &= is_finite or not self._job.finite
 
 
 def _gives_the_same(weights: Sequence[float]) -> bool:

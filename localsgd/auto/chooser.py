@@ -177,10 +177,6 @@ class Chooser:
         """Whether ``check_guess`` takes the place of ``look_ahead``."""
         return self._doubtful_steps > 0
 
-    def is_tentative(self) -> bool:
-        """Whether the next step will check the guess. The current one is not timed then."""
-        return self._doubtful_steps > 1
-
     def leave_out(self, seconds: float) -> None:
         """Tells ``check_guess`` of work in the current step that later steps will not have."""
         if self.doubts_guess and self._began_s is not None:
@@ -413,7 +409,7 @@ class Chooser:
     def _fitting(
         self, current: Setting | None, forecast: Forecast, arenas: Sequence[Arena]
     ) -> Setting:
-        """The next setting for which all hosts have the memory; its loops start to compile."""
+        """The next setting for which all hosts have the memory."""
         room = Room.of(arenas, accumulates=self.accumulates)
         memory = Memory(self._comm, self._size, room, current or EXACT)
         lacks: dict[Setting, str] = {}
@@ -426,7 +422,6 @@ class Chooser:
             first, *_ = lacks.values()
             message = f"workers continue with {wanted.in_words}, since {first}"
             self.reasons.warn_once("memory", message)
-        self.prober.prepare_for(wanted, self._size)
         return wanted
 
     @property

@@ -12,13 +12,12 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.auto.rule import Costs, fewest_bits
-from localsgd.auto.setting import CODECS, Setting
+from localsgd.auto.setting import CODECS
 from localsgd.comm import tcp_advice
 from localsgd.comm.codecs import PlacedCodec
 from localsgd.comm.contract import Array, Communicator, Update
 from localsgd.comm.cores import thread_count
 from localsgd.comm.log import log
-from localsgd.comm.reduction.fused import LARGE_MODEL, prepare
 from localsgd.engine import Companion, is_buffers
 from localsgd.engine.trial_rounds import trial_round
 from localsgd.gradients.pieces import Shape, matrix_shape
@@ -27,6 +26,8 @@ from localsgd.outer.ramped import Ramped
 _LABEL = "a measurement of the link"
 _FEWEST_VALUES = 64
 _MOST_VALUES = 1 << 24
+# From this many values on, the time of a compressed round is estimated at first.
+LARGE_MODEL = 1 << 20
 # A probe grows until it takes this long, and several times as long as the smallest.
 _ENOUGH_S, _ENOUGH_LATENCIES = 0.02, 4
 # A pause of a busy machine counts as often as the model is larger than the probe. So a probe of
@@ -164,7 +165,7 @@ class Prober:
     def completed(self, costs: Costs, size: Size) -> Costs:
         """Adds the costs of compression to those from ``exact``, if they lack them. Collective.
 
-        For all but tiny models they are estimates, since a probe would compile for seconds.
+        For all but tiny models they are estimates, since a probe would delay the first step.
         """
         if costs.compressed_s is not None or len(self._comm.topology.hosts) == 1:
             return costs
@@ -174,18 +175,13 @@ class Prober:
         return self.with_estimate(costs, size, threads)
 
     def with_compression(self, costs: Costs, size: Size) -> Costs:
-        """Adds the time of a compressed round to the costs from ``exact``. Collective.
-
-        For a large model, the first call takes some seconds to compile the loops of such a round.
-        """
-        comm, hosts = self._comm, len(self._comm.topology.hosts)
-        if hosts == 1:
+        """Adds the time of a compressed round to the costs from ``exact``. Collective."""
+        if len(self._comm.topology.hosts) == 1:
             return costs
         self._find_advice(costs, size)
         is_slow = costs.exact_s > _SLOW_VALUE_S * size.values
         values = min(size.values, _FEWEST_VALUES) if is_slow else size.values
         dtype = _dtype_of(size)
-        prepare(comm, values, dtype, *self._round_options(dtype, 0), waits=True)
         name = f"a compressed round of {dtype}"
         latency_s, compressed_s = self._probe(name, values, partial(self._round, dtype))
         return _compressed(costs, compressed_s, latency_s)
@@ -217,11 +213,6 @@ class Prober:
             # Two hosts swap their values in one trip; more need two.
             ping_s = costs.latency_s * (2 if hosts == 2 else 1)
             self.advice = tcp_advice(ping_s, rate, peers=peers)
-
-    def prepare_for(self, setting: Setting, size: Size) -> None:
-        """Starts compiling for a large model's gradients in 8 bits; rounds do that themselves."""
-        if setting.period is None:
-            prepare(self._comm, size.values, _dtype_of(size), setting.codec)
 
     def _average(self, count: int) -> Callable[[], None]:
         # Without an update, few values go from all hosts to all, and a model's to their owners.

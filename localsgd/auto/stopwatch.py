@@ -15,7 +15,6 @@ from typing import Any, TypeAlias
 from localsgd.auto.setting import Setting
 from localsgd.auto.timeline import Activity, Timeline, Totals, timeline_of
 from localsgd.auto.timing import HISTORY_STEPS, Lap, kept_steps, summary
-from localsgd.comm.compiled import Compiler
 from localsgd.comm.contract import Communicator
 
 _Clocks: TypeAlias = Sequence[float]
@@ -26,13 +25,11 @@ class _Lap:
     """A step that is being timed.
 
     Attributes:
-        compiled: ``Compiler.ended`` at its beginning.
-        contention_s: the stopwatch's ``_contention`` then, moved by what it has shown in waits.
+        contention_s: the stopwatch's ``_contention`` at first, moved by what waits have shown.
         before: the totals at its beginning, once the device has got there.
         begin_s, pass_s: the host's times at its beginning, and at that of its first pass.
     """
 
-    compiled: int
     contention_s: _Clocks
     begin_s: float
     pass_s: float | None = None
@@ -72,7 +69,7 @@ class Stopwatch:
         self._start(self._contention())
 
     def _start(self, contention_s: _Clocks) -> None:
-        self._lap = _Lap(Compiler.ended, contention_s, self._comm.now())
+        self._lap = _Lap(contention_s, self._comm.now())
         self.timeline.read_later(self._lap.before.update)
 
     def begin_pass(self) -> None:
@@ -81,14 +78,14 @@ class Stopwatch:
             self._lap.pass_s = self._comm.now()
 
     def stop(self, *, restarts: bool = False) -> None:
-        """Records the step, if it was started and no loop was compiled meanwhile.
+        """Records the step, if it was started.
 
         Args:
             restarts: whether to start the next step, with the same reading of the clocks.
         """
         lap = self._lap
         contention_s = self._contention()
-        if lap is not None and not self.timeline.has_compiled_since(lap.compiled):
+        if lap is not None:
             displaced_s = max(0.0, min(_since(lap.contention_s, contention_s)))
             lost_s = math.inf if self.is_idle else displaced_s
             add = partial(self._add_lap, self.laps, lap.before, lost_s, self._stalled_s(lap))
@@ -127,7 +124,7 @@ class Stopwatch:
         return self._doing(Activity.PAUSED)
 
     def preparing(self) -> AbstractContextManager[None]:
-        """A block that connects, compiles or probes, which counts as no time at all."""
+        """A block that connects or probes, which counts as no time at all."""
         return self._doing(Activity.PREPARING)
 
     @contextmanager

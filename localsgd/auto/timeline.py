@@ -15,7 +15,6 @@ from itertools import pairwise, takewhile
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, ref
 
-from localsgd.comm.compiled import Compiler
 from localsgd.comm.contract import Communicator
 
 # Asking a device how far it is takes time, so this many moments gather first.
@@ -34,7 +33,7 @@ class Activity(IntEnum):
     WAITING = 2
     # Communication that few steps have, such as a switch.
     PAUSED = 3
-    # Connecting devices, compiling and probing.
+    # Connecting devices, compiling their kernels, and probing.
     PREPARING = 4
 
 
@@ -126,7 +125,7 @@ class Timeline:
     def doing(
         self, activity: Activity, then: Callable[[float], object] | None = None
     ) -> Iterator[None]:
-        """Counts a block for an activity. A wait during which loops are compiled is preparation.
+        """Counts a block for an activity.
 
         Args:
             then: gets the seconds of the block once they are known, unless another one covers it.
@@ -135,7 +134,6 @@ class Timeline:
         if activity <= outer:
             yield
             return
-        compiled = Compiler.ended
         before = Totals()
         self._add(outer, self.now(), before.update)
         self._activity = activity
@@ -143,9 +141,8 @@ class Timeline:
             yield
         finally:
             self._activity = outer
-        has_compiled = activity == Activity.WAITING and self.has_compiled_since(compiled)
         self._add(
-            Activity.PREPARING if has_compiled else activity,
+            activity,
             self.now(),
             then and (lambda after: then(after[activity] - before[activity])),
         )
@@ -161,11 +158,6 @@ class Timeline:
         begin_s = before[Activity.WAITING]
         ends = takewhile(lambda end_s: end_s > begin_s, reversed(self._waited))
         return [later - earlier for later, earlier in pairwise([*ends, begin_s])]
-
-    def has_compiled_since(self, ended: int) -> bool:
-        """Whether the compiler has taken time since ``Compiler.ended`` had this value."""
-        comm = self._comm()
-        return Compiler.begun > ended and comm is not None and not comm.simulated
 
     def read_later(self, then: Callable[[Totals], object]) -> None:
         """Calls a function with the totals until now, once the device has got as far."""

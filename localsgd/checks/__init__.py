@@ -28,6 +28,7 @@ from localsgd.checks.values import (
     from_npz,
     make_fields_plain,
     name_of,
+    overrides_only,
     refuse_options,
     words_of,
 )
@@ -61,6 +62,7 @@ __all__ = [
     "make_equal",
     "make_fields_plain",
     "name_of",
+    "overrides_only",
     "parse_json",
     "read_json_lines",
     "read_text",

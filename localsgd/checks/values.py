@@ -132,3 +132,13 @@ def name_of(function: object) -> str:
         return f"partial({name_of(function.func)})"
     name: str = getattr(function, "__qualname__", "")
     return name or words_of(function)
+
+
+def overrides_only(kind: type, method: str, shortcut: str) -> bool:
+    """Whether a class has overridden a method later than the shortcut that stands for it."""
+    for base in kind.__mro__:
+        if shortcut in vars(base):
+            return False
+        if method in vars(base):
+            return True
+    return False

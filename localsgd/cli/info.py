@@ -26,7 +26,7 @@ from localsgd.cli.hosts import Placement, hosts_of
 from localsgd.cli.launcher import find_mpirun
 from localsgd.cli.messages import LaunchError
 from localsgd.cli.processes import Leftovers
-from localsgd.comm import world
+from localsgd.comm import native, world
 from localsgd.comm.memory import available_bytes, why_not_shared
 from localsgd.comm.transports import set_defaults
 from localsgd.comm.units import seconds_in_words
@@ -143,6 +143,7 @@ def _machine() -> Iterator[tuple[str, str]]:
     yield "memory shared by ranks of a host", shared
     yield "memory available", f"{available_bytes() / 2**30:.1f} GiB"
     yield "cores", str(os.cpu_count())
+    yield "kernels", native.describe()
 
 
 def _versions() -> Iterator[tuple[str, str]]:

@@ -18,7 +18,6 @@ from functools import partial
 from localsgd.arrays import Arena
 from localsgd.comm import Codec
 from localsgd.comm.contract import Array, Communicator
-from localsgd.comm.reduction.fused import prepare
 from localsgd.engine.compressed_rounds import Compression
 from localsgd.engine.engine import Engine
 from localsgd.engine.fragment import can_divide
@@ -29,9 +28,6 @@ from localsgd.store import Value
 
 # A flush is frequent if it comes within so many periods of the last one.
 _FREQUENT_PERIODS = 4
-# There may be only one flush, so compiling pays off only for a model so many times as large as for
-# rounds.
-_LARGER_MODEL = 96
 
 
 @dataclass(frozen=True)
@@ -138,10 +134,6 @@ class CompressedFlushes:
             for part, arrays in zip(fragment.parts, kept["outer"].arrays, strict=True):
                 offset = _offset(comm, part.flat.size, is_direct=options.is_direct)
                 updates.append(partial(_add_momentum, arrays["momentum_buffer"], factor, offset))
-        else:
-            for part, compression in zip(fragment.parts, codecs, strict=True):
-                count = sum(it.layout.count for it in arenas if it.dtype == part.dtype)
-                prepare(comm, count // _LARGER_MODEL, part.dtype, compression, waits=True)
         label = self._rounds.due("flush", step, comm, (), index).label()
         weight = flush_weight(comm, self._counting.weight(index), label)
         self._rounds.average(comm, fragment.parts, weight, label, codecs=codecs, updates=updates)

@@ -15,7 +15,8 @@ from localsgd.checks import caller_level
 from localsgd.comm.contract import Communicator
 from localsgd.comm.group import Group
 from localsgd.comm.meeting import Comparison
-from localsgd.outer.outer_optimizer import OuterOptimizer, sgd_step
+from localsgd.comm.reduction.formulas import sgd_step
+from localsgd.outer.outer_optimizer import OuterOptimizer
 
 
 class StartCheck:

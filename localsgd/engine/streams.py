@@ -12,7 +12,6 @@ from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
 from localsgd.checks import agreed_among
 from localsgd.comm import Codec
 from localsgd.comm.changes import Change
-from localsgd.comm.reduction.fused import prepare
 from localsgd.engine.compressed_rounds import CompressedRounds
 from localsgd.engine.counting import Counting
 from localsgd.engine.direct_rounds import DirectRounds
@@ -21,7 +20,6 @@ from localsgd.engine.kept_arrays import KeptArrays, Use
 from localsgd.engine.merges import Merges
 from localsgd.engine.outer_steps import OuterSteps
 from localsgd.engine.stream import Stream
-from localsgd.engine.trial_rounds import trial_round
 from localsgd.schedules import Streaming
 from localsgd.store import Entries, Group, Parameter, Parameters, Pool
 
@@ -121,7 +119,6 @@ class Streams(KeptArrays):
             stream.begin(fragment, arenas, are_equal=self._are_equal)
         for stream in self.streams:
             stream.resume()
-        self._compile_for(arenas)
 
     @contextmanager
     def of_equal_workers(self) -> Iterator[None]:
@@ -143,26 +140,6 @@ class Streams(KeptArrays):
             fragments = self._shared(_names(self.plan, arenas), arenas)
         for stream, fragment in zip(self.streams, fragments, strict=True):
             stream.continue_with(fragment, codec, self.optimizer)
-        self._compile_for(arenas)
-
-    def _compile_for(self, arenas: Sequence[Arena]) -> None:
-        """Lets the loops of a large model compile during the steps before its first round."""
-        comm, codec, outer = self._comm, self._codec, self.optimizer
-        if codec is None:
-            return
-        outer = None if outer is None or outer.by_parameter else outer
-        for dtype in {arena.dtype for arena in arenas}:
-            count = sum(arena.layout.count for arena in arenas if arena.dtype == dtype)
-            options = trial_round(
-                comm,
-                0,
-                dtype,
-                codec,
-                outer,
-                is_direct=self._is_direct,
-                is_divided=can_divide(arenas),
-            )
-            prepare(comm, count, dtype, *options)
 
     @property
     def saves_memory(self) -> bool:

@@ -1,4 +1,4 @@
-"""The arguments of a compressed round without a model, to time it or to compile its loops."""
+"""The arguments of a compressed round without a model, to time it."""
 
 from __future__ import annotations
 

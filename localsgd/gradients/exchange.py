@@ -15,12 +15,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeAlias, cast
 
+from localsgd.comm import native
 from localsgd.comm.codecs import Codec
 from localsgd.comm.codecs.levels import Levels
-from localsgd.comm.compiled import is_worth_loading
 from localsgd.comm.contract import Array, Communicator, Request
 from localsgd.comm.group import Group
-from localsgd.comm.reduction.fused import LARGE_MODEL, recommend_numba
 from localsgd.comm.relay import Piece
 from localsgd.gradients.pieces import HostPiece, Layout, layouts_of
 
@@ -39,21 +38,13 @@ class Exchange:
         host: the ranks of this host; None if this is the only one.
     """
 
-    def __init__(
-        self, comm: Communicator, codec: Levels, *, is_tentative: Callable[[], bool] = lambda: False
-    ) -> None:
-        """The first one of a group is collective.
-
-        Args:
-            is_tentative: whether the codec may be dropped too soon to be worth compiling.
-        """
+    def __init__(self, comm: Communicator, codec: Levels) -> None:
+        """The first one of a group is collective."""
         self._comm = cast(Group, comm)
         self._codec = codec
-        self._is_tentative = is_tentative
         # Empty while the ranks compare them, and if that has failed.
         self._weights: Sequence[float] = [1.0] * comm.size
         self._weighing: Request | None = None
-        self._started_values = 0
         self.host = self._comm.host_group()
 
     def weigh(self, weight: float, label: str) -> None:
@@ -88,17 +79,9 @@ class Exchange:
                     self.host.allreduce(flat, "mean", weight=weight, label="gradients")
             return self._pieces(gradients, partial(HostPiece, gradients))
 
-        self._started_values += sum(grad.size for grad in gradients)
-        self._prepare_loops()
+        if native.kernels is None and self._comm.local_rank == 0:
+            native.count_loss(native.CODEC_LOSS_S * sum(grad.size for grad in gradients))
         self._comm.relay.start(prepare, on_end)
-
-    def _prepare_loops(self) -> None:
-        is_large = self._started_values >= LARGE_MODEL
-        if is_large and not self._is_tentative():
-            if not self._codec.compile() and self._comm.local_rank == 0:
-                recommend_numba()
-        elif is_large or is_worth_loading(Levels):
-            self._codec.load()
 
     def start_between_hosts(
         self,
@@ -117,7 +100,6 @@ class Exchange:
             NoWeight, MismatchError: on every rank, for the arguments of ``weigh``.
             RankFailure: if a rank is lost.
         """
-        self._started_values = 0
         try:
             self._comm.relay.wait()
         finally:

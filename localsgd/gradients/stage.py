@@ -33,7 +33,6 @@ from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.conversion import CommLike
 from localsgd.comm.dtypes import all_finite
 from localsgd.comm.log import log
-from localsgd.comm.reduction import fused
 from localsgd.engine import ModelAverager
 from localsgd.gradients.exchange import Exchange, codec_among
 
@@ -206,7 +205,6 @@ def _average(
 ) -> None:
     if not isinstance(codec, Levels):
         for arena in arenas:
-            fused.prepare(group, arena.grad.flat.size, arena.dtype, codec)
             group.allreduce(arena.grad.flat, "mean", weight=weight, codec=codec, label=label)
         return
     exchange = Exchange(group, codec)

@@ -7,15 +7,12 @@ Regularization (arXiv 1711.05101), Algorithm 2; the order of operations is that 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import lru_cache
 from math import sqrt
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 
-from localsgd.comm.compiled import Later, compiled
-from localsgd.comm.contract import Array
+from localsgd.comm import native
 from localsgd.optim.optimizer import Block, Optimizer
 from localsgd.optim.param_groups import Group, ParamsLike
 
@@ -81,13 +78,17 @@ class Adam(Optimizer):
         block.params -= scratch
 
     def update_long(self, group: Group, block: Block) -> bool:
-        adds_decay = bool(group["weight_decay"]) and not self.decoupled
-        loop = None if group["amsgrad"] else adam_loop(block.params.dtype, adds_decay).loop()
-        if loop is None:
+        if native.kernels is None or group["amsgrad"]:
             return False
-        (beta1, beta2), decay = group["betas"], group["weight_decay"]
-        numbers = (
-            decay if adds_decay else 1 - group["lr"] * decay,
+        beta1, beta2 = group["betas"]
+        decay = group["weight_decay"]
+        native.kernels.adam(
+            block.params,
+            block.grad,
+            block.state["exp_avg"],
+            block.state["exp_avg_sq"],
+            0.0 if self.decoupled else decay,
+            1 - group["lr"] * decay if self.decoupled else 1.0,
             1 - beta1,
             beta2,
             1 - beta2,
@@ -95,8 +96,6 @@ class Adam(Optimizer):
             group["eps"],
             group["lr"] / (1 - beta1**block.step),
         )
-        moments = block.state["exp_avg"], block.state["exp_avg_sq"]
-        loop(block.params, block.grad, *moments, *map(block.params.dtype.type, numbers))
         return True
 
 
@@ -122,41 +121,3 @@ class AdamW(Adam):
         maximize: bool = False,
     ) -> None:
         Optimizer.__init__(self, params, locals())
-
-
-@lru_cache
-def adam_loop(dtype: np.dtype[Any], l2: bool) -> Later[Callable[..., None]]:
-    """``Adam.update`` in one pass over memory, with the same bits; it also zeroes the gradient.
-
-    With ``l2``, ``decay`` times the parameters is added to the gradient; otherwise the parameters
-    are multiplied by it, as in AdamW. ``kept1`` and ``kept2`` are 1 - beta, ``root`` divides the
-    root of ``square``, and ``length`` is the step size. Arrays and numbers have this dtype.
-    """
-
-    def loop(
-        params: Array,
-        grad: Array,
-        mean: Array,
-        square: Array,
-        decay: Any,
-        kept1: Any,
-        beta2: Any,
-        kept2: Any,
-        root: Any,
-        eps: Any,
-        length: Any,
-    ) -> None:
-        for i in range(params.size):
-            slope, param = grad[i], params[i]
-            if l2:
-                slope += param * decay
-            else:
-                param *= decay
-            first = mean[i] + (slope - mean[i]) * kept1
-            second = square[i] * beta2 + slope * slope * kept2
-            mean[i], square[i] = first, second
-            params[i] = param - first / (sqrt(second) / root + eps) * length
-            grad[i] = 0
-
-    none, one = np.empty(0, dtype), dtype.type(1)
-    return Later(lambda: compiled(loop), *[none] * 4, *[one] * 7)

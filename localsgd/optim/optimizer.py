@@ -7,7 +7,7 @@ between steps.
 counts as zero.
 
 A subclass defines how one block of numbers is updated. A step applies that to the whole model:
-consecutive parameters are updated together, in one compiled pass or in blocks that fit into the
+consecutive parameters are updated together, in one pass of a kernel or in blocks that fit into the
 cache. Float16 and bfloat16 parameters are computed in float32, with state in float32.
 """
 
@@ -25,8 +25,7 @@ from weakref import ref
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.checks import agreed, from_npz
-from localsgd.comm.compiled import LARGE_BYTES
+from localsgd.checks import agreed, from_npz, overrides_only
 from localsgd.comm.contract import Array
 from localsgd.optim.param_groups import (
     CHECKS,
@@ -90,6 +89,12 @@ class Optimizer(ABC):
     dimensions: ClassVar[int | None] = None
     means_state: ClassVar[bool] = False
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if overrides_only(cls, "update", "update_long"):
+            # An inherited kernel computes another update.
+            cls.update_long = Optimizer.update_long  # type: ignore[method-assign]
+
     def __init__(self, params: ParamsLike, defaults: Mapping[str, Any]) -> None:
         """Collective: hyperparameters must be valid and equal on all ranks.
 
@@ -135,7 +140,7 @@ class Optimizer(ABC):
         """As ``update``, with the same bits, for any length; also zeroes ``block.grad``.
 
         Returns:
-            False if no loop is compiled for these hyperparameters; then nothing has changed.
+            False if there is no kernel for these hyperparameters; then nothing has changed.
         """
         return False
 
@@ -393,7 +398,8 @@ class Optimizer(ABC):
         params, grad = arena.flat[here], arena.grad.flat[here]
         state = {key: memory.buffers[key].flat[there] for key in self.kept(group)}
         is_narrow, maximize = dtype != arena.dtype, group.get("maximize")
-        if params.nbytes >= LARGE_BYTES and not (is_narrow or maximize or self.by_parameter):
+        has_own_update = "update" in vars(self)
+        if not (is_narrow or maximize or self.by_parameter or has_own_update):
             whole = Block(params, grad, np.empty(0, dtype), state, fresh, step)
             if self.update_long(group, whole):
                 return

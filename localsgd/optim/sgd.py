@@ -5,14 +5,12 @@ Source: torch.optim.SGD. The momentum buffer starts as the first gradient, witho
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import lru_cache
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
-from localsgd.comm.compiled import Later, compiled
-from localsgd.comm.contract import Array
+from localsgd.comm import native
 from localsgd.optim.optimizer import Block, Optimizer
 from localsgd.optim.param_groups import Group, ParamsLike
 
@@ -75,49 +73,17 @@ class SGD(Optimizer):
         params -= np.multiply(direction, group["lr"], out=scratch)
 
     def update_long(self, group: Group, block: Block) -> bool:
-        momentum, decay = group["momentum"], group["weight_decay"]
-        loop = sgd_loop(
-            block.params.dtype, bool(momentum), bool(group["nesterov"]), bool(decay)
-        ).loop()
-        if loop is None:
+        if native.kernels is None:
             return False
-        buffer = block.state["momentum_buffer"] if momentum else block.grad
-        numbers = (group["lr"], momentum, 1 - group["dampening"], decay)
-        arrays = block.params, block.grad, buffer
-        loop(*arrays, bool(block.fresh), *map(block.params.dtype.type, numbers))
+        native.kernels.sgd(
+            block.params,
+            block.grad,
+            block.state["momentum_buffer"] if group["momentum"] else None,
+            group["lr"],
+            group["momentum"],
+            1 - group["dampening"],
+            group["weight_decay"],
+            group["nesterov"],
+            "momentum_buffer" in block.fresh,
+        )
         return True
-
-
-@lru_cache
-def sgd_loop(
-    dtype: np.dtype[Any], momentum: bool, nesterov: bool, weight_decay: bool
-) -> Later[Callable[..., None]]:
-    """``SGD.update`` in one pass over memory, with the same bits; it also zeroes the gradient.
-
-    ``fresh`` says that the buffer is new, and ``kept`` is 1 - dampening. All arrays have shape
-    ``(n,)``; they and the numbers have this dtype, float32 or float64.
-    """
-
-    def loop(
-        params: Array,
-        grad: Array,
-        buffer: Array,
-        fresh: bool,
-        lr: Any,
-        mu: Any,
-        kept: Any,
-        decay: Any,
-    ) -> None:
-        for i in range(params.size):
-            direction = grad[i]
-            if weight_decay:
-                direction += params[i] * decay
-            if momentum:
-                average = direction if fresh else buffer[i] * mu + direction * kept
-                buffer[i] = average
-                direction = direction + average * mu if nesterov else average
-            params[i] -= direction * lr
-            grad[i] = 0
-
-    none, one = np.empty(0, dtype), dtype.type(1)
-    return Later(lambda: compiled(loop), *[none] * 3, False, *[one] * 4)

@@ -17,6 +17,7 @@ import numpy as np
 
 from localsgd.comm.contract import Array, ScalarRule
 from localsgd.comm.dtypes import work_dtype
+from localsgd.comm.reduction.formulas import sgd_step
 from localsgd.outer.outer_optimizer import Block, OuterOptimizer
 
 ANCHOR = "anchor"
@@ -102,7 +103,12 @@ class Anchor:
     def rule(self) -> ScalarRule | None:
         """The step for single numbers, if the optimizer has one and the anchor is not wider."""
         scalar = self.scalar_step
-        if self._outer is not None and len(self._numbers) == 1:
+        if self._outer is None:
+            scalar = sgd_step, (0.0,)
+        elif "update" in vars(self._outer):
+            # The program has replaced the method of this object.
+            return None
+        elif len(self._numbers) == 1:
             scalar = self._outer.scalar_step_in(self._numbers[0][1])
         if scalar is None or self.arrays[ANCHOR].dtype != self._dtype:
             return None

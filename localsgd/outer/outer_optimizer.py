@@ -27,8 +27,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from localsgd.checks import checked_count, checked_flag, checked_number
+from localsgd.checks import checked_count, checked_flag, checked_number, overrides_only
 from localsgd.comm.contract import Array
+from localsgd.comm.reduction.formulas import heavy_ball_step, nesterov_step, sgd_step
 
 
 @dataclass
@@ -68,9 +69,10 @@ class OuterOptimizer(ABC):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        if "update" in vars(cls) and "scalar_step" not in vars(cls):
-            # An inherited formula describes another update.
-            cls.scalar_step = OuterOptimizer.scalar_step  # type: ignore[method-assign]
+        for name in ("scalar_step", "scalar_step_in"):
+            if overrides_only(cls, "update", name):
+                # An inherited formula describes another update.
+                setattr(cls, name, getattr(OuterOptimizer, name))
 
     @property
     def kept(self) -> tuple[str, ...]:
@@ -89,12 +91,13 @@ class OuterOptimizer(ABC):
         return ""
 
     def scalar_step(self) -> tuple[Callable[..., tuple[Any, ...]], Sequence[float]] | None:
-        """``update`` for a single number, to be compiled; None if there is none.
+        """``update`` for a single number; None if there is none.
 
         Returns a function ``step(mean, anchor, *state, *numbers)`` and its ``numbers``, which are
         converted to the dtype of the arithmetic. The function returns a tuple of the new anchor and
         the new state. It must do the same operations as ``update``, so that it gives the same bits.
-        Return functions of a module, since each is compiled only once.
+        Rounds on a device call it with tensors. On the host, the kernels have the built-in
+        functions, and any other optimizer runs through ``update``.
         """
         return None
 
@@ -176,7 +179,7 @@ class SGD(WithRate):
         rest, pull = 1 - self.lr, self.lr * self.momentum
         if not self.momentum:
             return sgd_step, (rest,)
-        step = nesterov_step if self.nesterov else _heavy_ball_step
+        step = nesterov_step if self.nesterov else heavy_ball_step
         return step, (rest, self.momentum, pull)
 
     def update(self, block: Block) -> None:
@@ -230,30 +233,3 @@ class BMUF(SGD):
         count = checked_count("workers", workers, at_least=1)
         chosen = 1 - 1 / count if momentum is None else momentum
         super().__init__(lr, momentum=chosen, nesterov=nesterov)
-
-
-# The steps for a single number; ``rest`` is 1 - lr. If it is 0, the mean is used without rounding.
-
-
-def sgd_step(mean: Any, anchor: Any, rest: Any) -> tuple[Any]:
-    """A step without momentum."""
-    return (mean + (anchor - mean) * rest if rest != 0 else mean,)
-
-
-def _heavy_ball_step(
-    mean: Any, anchor: Any, old: Any, rest: Any, momentum: Any, pull: Any
-) -> tuple[Any, Any]:
-    """SGD with momentum; ``old`` is the momentum buffer, and ``pull`` is lr · momentum."""
-    delta = anchor - mean
-    value = mean + delta * rest if rest != 0 else mean
-    return value - old * pull, old * momentum + delta
-
-
-def nesterov_step(
-    mean: Any, anchor: Any, old: Any, rest: Any, momentum: Any, pull: Any
-) -> tuple[Any, Any]:
-    """SGD with Nesterov momentum."""
-    delta = anchor - mean
-    new = old * momentum + delta
-    value = mean + delta * rest if rest != 0 else mean
-    return value - new * pull, new

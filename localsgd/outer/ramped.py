@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from localsgd.comm.reduction.formulas import nesterov_step
 from localsgd.outer.outer_optimizer import Block, OuterOptimizer
 
 
@@ -26,7 +27,8 @@ class Ramped(OuterOptimizer):
         return min(self.momentum, number / (number + self._ramp))
 
     def scalar_step_in(self, number: int) -> tuple[Callable[..., tuple[Any, ...]], Sequence[float]]:
-        return _step, (self._momentum_in(number),)
+        momentum = self._momentum_in(number)
+        return nesterov_step, (0.0, momentum, momentum)
 
     def update(self, block: Block) -> None:
         momentum = self._momentum_in(block.round)
@@ -37,8 +39,3 @@ class Ramped(OuterOptimizer):
 
     def __repr__(self) -> str:
         return f"outer.Ramped({self.momentum}, {self._ramp})"
-
-
-def _step(mean: Any, anchor: Any, old: Any, momentum: Any) -> tuple[Any, Any]:
-    new = old * momentum + (anchor - mean)
-    return mean - new * momentum, new

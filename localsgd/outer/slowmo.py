@@ -11,7 +11,8 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 import numpy as np
 
 from localsgd.checks import checked_number
-from localsgd.outer.outer_optimizer import Block, OuterOptimizer, add, sgd_step
+from localsgd.comm.reduction.formulas import sgd_step, slowmo_step
+from localsgd.outer.outer_optimizer import Block, OuterOptimizer, add
 
 
 @runtime_checkable
@@ -93,7 +94,7 @@ class SlowMo(OuterOptimizer):
         if not self.beta:
             return sgd_step, (rest,)
         pull = self.alpha * gamma * self.beta
-        return _slowmo_step, (rest, gamma, self.beta, pull)
+        return slowmo_step, (rest, self.beta, pull, gamma)
 
     def update(self, block: Block) -> None:
         gamma = self._gamma
@@ -118,12 +119,3 @@ class SlowMo(OuterOptimizer):
     def __repr__(self) -> str:
         inner = type(self._inner).__name__ if isinstance(self._inner, HasGroups) else "function"
         return f"outer.SlowMo({inner}, alpha={self.alpha}, beta={self.beta})"
-
-
-def _slowmo_step(
-    mean: Any, anchor: Any, old: Any, rest: Any, gamma: Any, beta: Any, pull: Any
-) -> tuple[Any, Any]:
-    """The step for a single number, with ``rest`` 1 - alpha and ``pull`` alpha · gamma · beta."""
-    delta = anchor - mean
-    value = mean + delta * rest if rest != 0 else mean
-    return value - old * pull, old * beta + delta / gamma

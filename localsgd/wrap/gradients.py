@@ -17,7 +17,6 @@ from torch.futures import Future
 from localsgd.comm import Codec, Communicator, Topology
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Request
-from localsgd.comm.reduction.fused import prepare
 from localsgd.gradients.exchange import Exchange
 from localsgd.torch.arrays import Form
 from localsgd.torch.arrays.forms import array_on
@@ -40,7 +39,6 @@ class Route:
         *,
         host_group: dist.ProcessGroup | None = None,
         overlaps_within_host: bool = True,
-        is_tentative: Callable[[], bool] = lambda: False,
     ) -> None:
         """Collective with ``Levels``.
 
@@ -49,19 +47,14 @@ class Route:
             comm: the same ranks, for a codec.
             host_group: for ``Levels``, connects this host's devices if it has several.
             overlaps_within_host: whether its collectives may run beside those of the program.
-            is_tentative: as for ``Exchange``.
         """
         self.group = group
         self.codec = codec
         self._comm = comm
         self._host_group = host_group
         self._overlaps_within_host = overlaps_within_host
-        self._exchange = (
-            Exchange(comm, codec, is_tentative=is_tentative) if isinstance(codec, Levels) else None
-        )
+        self._exchange = Exchange(comm, codec) if isinstance(codec, Levels) else None
         self._requests: list[Request] = []
-        # In 8 bits, those of the current pass.
-        self._reduced_values = 0
 
     @outside_modes()
     def average(self, gradients: Sequence[Tensor]) -> None:
@@ -123,7 +116,6 @@ class Route:
         """Raises the errors of the hook."""
         while self._requests:
             self._requests.pop(0).wait()
-        self._reduced_values = 0
         if self._exchange is not None:
             self._exchange.wait()
 
@@ -179,8 +171,6 @@ class Route:
         assert not isinstance(self.codec, Levels)
         (host,) = to_host([values])
         array = Form.of(host).array(host)
-        self._reduced_values += array.size
-        prepare(self._comm, self._reduced_values, array.dtype, self.codec)
         self._comm.allreduce(array, "mean", codec=self.codec, label="gradients")
         if not values.is_cpu:
             upload([(values, host)])

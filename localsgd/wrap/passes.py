@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from localsgd.store import weakly
 from localsgd.torch.device import is_capturing
 from localsgd.wrap.ddp import Wrapper
 from localsgd.wrap.replica import Wrappers
@@ -23,8 +22,6 @@ class Passes:
         self._timeline = training.averager.stopwatch.timeline
         self._is_on_device = training.device.type != "cpu"
         self._is_captured = False
-        if (chooser := training.averager.plan.chooser) is not None:
-            replica.is_tentative = weakly(chooser.is_tentative)
 
     def begin(self, wrappers: Sequence[Wrapper]) -> None:
         """Call it before each backward pass of the program."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -30,7 +30,6 @@ class Wrappers:
 
     Attributes:
         joining: follows the program's ``join()``; None outside of it.
-        is_tentative: whether the auto-tuner may drop the setting in the next step.
     """
 
     joining: Joining | None = None
@@ -44,7 +43,6 @@ class Wrappers:
             for name, param in wrapper.params.items()
         }
         self.has_levels = 1 < len(self.comm.topology.hosts) < self.comm.size
-        self.is_tentative: Callable[[], bool] = lambda: False
         self._buffered = [wrapper.buffered_module() for wrapper in wrappers]
         modules = (module for wrapper in wrappers for module in wrapper.ddp.modules())
         self._has_sync_norm = any(isinstance(it, nn.SyncBatchNorm) for it in modules)
@@ -86,7 +84,6 @@ class Wrappers:
             codec,
             host_group=devices,
             overlaps_within_host=not self._has_sync_norm,
-            is_tentative=self.is_tentative,
         )
 
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:

@@ -15,7 +15,7 @@ from support.backends import Workers
 from support.oracle import every, same_bits, some_values, two_level_mean
 
 FLOATS = [np.float16, ml_dtypes.bfloat16, np.float32, np.float64]
-# Shown with the headers; several chunks of every rank, and compiled loops.
+# Shown with the headers; several chunks of every rank.
 LENGTHS = [7, 300_003]
 
 

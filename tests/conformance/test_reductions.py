@@ -23,7 +23,7 @@ from support.oracle import (
 )
 
 FLOATS = [np.float16, ml_dtypes.bfloat16, np.float32, np.float64]
-# Empty; fewer than ranks; not divisible; large: several chunks a rank, and compiled loops.
+# Empty; fewer than ranks; not divisible; large: several chunks a rank.
 LENGTHS = [0, 1, 5, 1001, 300_003]
 
 

@@ -15,7 +15,6 @@ from torch.utils.checkpoint import checkpoint
 
 from localsgd.auto.chooser import Chooser
 from localsgd.auto.probes import Prober
-from localsgd.comm.codecs.levels import Levels
 
 COLD_STEPS = int(sys.argv[1])
 # The first review of local steps comes later.
@@ -27,7 +26,6 @@ OPTIONS = {
     "bucket_views": {"gradient_as_bucket_view": True},
 }
 weights = []
-compiling_steps = set()
 probe = Prober.exact
 compare_step = Chooser._compare_step
 
@@ -39,7 +37,6 @@ def invented_step(chooser):
 
 Prober.exact = lambda prober, size: replace(probe(prober, size), exact_s=80, latency_s=1e-3)
 Chooser._compare_step = invented_step
-Levels.compile = lambda codec: compiling_steps.add(len(weights) + 1) or True
 
 
 class Net(nn.Module):
@@ -76,7 +73,6 @@ def train(situation):
         return loss
 
     weights.clear()
-    compiling_steps.clear()
     for _ in range(STEPS):
         optimizer.zero_grad(set_to_none=situation != "bucket_views")
         if situation in ("no_sync", "accumulation"):
@@ -94,7 +90,7 @@ def train(situation):
             if situation == "clamping":
                 net.body[0].weight.clamp_(-0.03, 0.03)
             weights.append(nn.utils.parameters_to_vector(net.parameters())[::97].clone())
-    return {"weights": torch.stack(weights), "compiling_steps": sorted(compiling_steps)}
+    return {"weights": torch.stack(weights)}
 
 
 dist.init_process_group("gloo")

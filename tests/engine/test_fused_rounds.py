@@ -1,8 +1,7 @@
-"""Compressed rounds in compiled passes: the bits of numpy, little memory, idle cores."""
+"""Compressed rounds in the kernels: the bits of numpy, little memory, idle cores."""
 
 import threading
 import tracemalloc
-from functools import partial
 
 import numpy as np
 import pytest
@@ -19,56 +18,36 @@ from localsgd import (
     outer,
     run_threads,
 )
-from localsgd.auto.probes import Prober, Size
-from localsgd.auto.rule import Costs
-from localsgd.auto.stopwatch import Stopwatch
-from localsgd.comm import compiled, cores, solo
+from localsgd.comm import cores, native
 from localsgd.comm.codecs import Scaled
 from localsgd.comm.reduction import fused, several_hosts
 from localsgd.comm.waiting import Background
+from support.kernels import require_kernels
 from support.marked import long
 
 pytestmark = pytest.mark.main
 
-# Large enough for compiled loops and several chunks, none of which has whole blocks.
+# Large enough for several chunks, none of which has whole blocks.
 SIZE = 600_011
 SETTING = {"period": 1, "bits": 2, "outer_momentum": 0.6, "outer_ramp": 2}
 STREAMING = {**SETTING, "period": 4, "fragments": 4, "delay": 1}
-
-
-@pytest.fixture(autouse=True)
-def only_rehearsals_compile():
-    """A loop that a round compiles for other types would stall it, and could hang a fork."""
-    event, late = pytest.importorskip("numba.core.event"), []
-
-    class Listener(event.Listener):
-        def on_start(self, event):
-            function = event.data["dispatcher"].py_func
-            if function.__module__ != __name__ and not compiled._COMPILING._is_owned():
-                late.append(function)
-
-        def on_end(self, event):
-            pass
-
-    with event.install_listener("numba:compile", Listener()):
-        yield
-    assert not late
 
 
 def on(hosts, work):
     return run_threads(sum(map(int, hosts.split("+"))), work, hosts=hosts)
 
 
-def assert_same_in_all_ways(monkeypatch, hosts, work, *, needs_numpy=False):
-    """Compiled on three threads in batches, numpy in batches, and numpy chunk by chunk."""
+def assert_same_in_all_ways(monkeypatch, hosts, work):
+    """Kernels on three threads in batches, numpy in batches, and numpy chunk by chunk."""
+    require_kernels()
     calls, decode = [], Scaled.decode
     monkeypatch.setattr(Scaled, "decode", lambda *given: calls.append(1) or decode(*given))
     monkeypatch.setattr(several_hosts, "_FEWEST_BATCHES", 2)
     monkeypatch.setattr(fused, "LEAST_VALUES", 4096)
     monkeypatch.setenv("LOCALSGD_THREADS", "3")
     found = on(hosts, work)
-    assert bool(calls) == needs_numpy
-    monkeypatch.setattr(fused, "is_ready", lambda *_: False)
+    assert not calls
+    monkeypatch.setattr(native, "kernels", None)
     assert on(hosts, work) == found and calls
     monkeypatch.setattr(several_hosts, "_BATCH_VALUES", 0)
     assert on(hosts, work) == found
@@ -111,7 +90,7 @@ def test_the_passes_give_the_bits_of_numpy(monkeypatch, hosts, dtype, setting, d
         samples = int(comm.rank not in comm.topology.hosts[-1])
         return train(training, params, range(20, 22 + period), samples)
 
-    assert_same_in_all_ways(monkeypatch, hosts, work, needs_numpy=direct)
+    assert_same_in_all_ways(monkeypatch, hosts, work)
 
 
 @pytest.mark.parametrize(
@@ -135,43 +114,8 @@ def test_every_bfloat16_is_added_as_in_numpy():
     np.testing.assert_array_equal(values.astype(np.float32), expected)
 
 
-@pytest.fixture
-def large(monkeypatch):
-    """Models of these tests count as large, and no loops are ready."""
-    monkeypatch.delenv("LOCALSGD_COMPILE")
-    monkeypatch.setattr(fused, "LARGE_MODEL", SIZE // 2)
-    for name in ("_REHEARSALS", "_VALUES"):
-        monkeypatch.setattr(compiled, name, type(getattr(compiled, name))())
-
-
-def two_periods(comm, setting, dtype="bfloat16"):
-    params = model(comm, dtype=dtype)
-    train(AutoSGD(optim.SGD(params, 1.0), settings={0: setting}), params, range(9))
-
-
-@pytest.mark.parametrize("direct", [True, False])
 @pytest.mark.long
-def test_a_large_model_trains_while_its_loops_compile_and_then_uses_them(
-    large, monkeypatch, direct
-):
-    has_trained = threading.Event()
-    rehearse = fused._rehearse
-
-    def slow_compiler(*arguments):
-        assert has_trained.wait(60)
-        rehearse(*arguments)
-
-    monkeypatch.setattr(fused, "_rehearse", slow_compiler)
-    on("2+1", lambda comm: two_periods(comm, {**STREAMING, "direct": direct}))
-    has_trained.set()
-    compiled.settle()
-    monkeypatch.delattr(Scaled, "decode")
-    on("2+1", lambda comm: two_periods(comm, {**STREAMING, "direct": direct}))
-
-
-@pytest.mark.long
-def test_a_huge_model_changes_its_setting_with_compiled_loops(large, monkeypatch):
-    monkeypatch.setattr(fused, "LARGE_MODEL", SIZE // 160)
+def test_a_change_of_the_setting_gives_the_bits_of_numpy(monkeypatch):
     first = {**SETTING, "direct": True, "short_flush": True}
 
     def work(comm):
@@ -182,43 +126,17 @@ def test_a_huge_model_changes_its_setting_with_compiled_loops(large, monkeypatch
     assert_same_in_all_ways(monkeypatch, "1+1", work)
 
 
-def test_exact_gradients_and_their_probe_compile_nothing(large):
+def test_the_first_round_of_a_tiny_model_uses_the_kernels(monkeypatch):
+    require_kernels()
+    monkeypatch.delattr(Scaled, "decode")
+    monkeypatch.setattr(outer.Anchor, "__call__", None)
+
     def work(comm):
-        two_periods(comm, {})
-        Prober(comm).exact(Size(4 * SIZE, SIZE, SIZE))
+        params = model(comm, 40)
+        return train(AutoSGD(optim.SGD(params, 1.0), settings={0: SETTING}), params, range(2))
 
-    on("1+1", work)
-    assert not compiled._REHEARSALS
-
-
-@pytest.mark.long
-def test_a_probe_times_the_loops_that_the_rounds_of_the_model_use(large, monkeypatch):
-    used, exchange = set(), fused.Fused.exchange
-    monkeypatch.setattr(
-        fused.Fused, "exchange", lambda self, *given: used.add(self._kind) or exchange(self, *given)
-    )
-    # The probe grows to the whole model, also on a busy machine.
-    monkeypatch.setattr(Prober, "_time_of", lambda self, work, **_: work() or 0.0)
-
-    def probe(comm):
-        Prober(comm).with_compression(Costs(1, 0.01), Size.of([model(comm, dtype="bfloat16")]))
-
-    on("1+1", probe)
-    (probed,) = used
-    used.clear()
-    on("1+1", lambda comm: two_periods(comm, {**SETTING, "bits": 1, "direct": True}))
-    assert used == {probed}
-
-
-def test_one_message_recommends_numba_for_a_large_model(large, monkeypatch, capsys):
-    monkeypatch.setattr(compiled, "_has_numba", lambda: False)
-    fused.recommend_numba.cache_clear()
-    counts = []
-    for setting in ({}, STREAMING, STREAMING):
-        on("1+1", partial(two_periods, setting=setting))
-        counts.append(capsys.readouterr().err.count("pip install numba"))
-    # The two hosts are threads here, which may say it at the same time.
-    assert counts in ([0, 1, 0], [0, 2, 0])
+    first, second = on("1+1", work)
+    assert first == second and any(first)
 
 
 def test_scales_that_depend_on_the_order_of_a_sum_are_those_of_numpy(monkeypatch):
@@ -247,7 +165,7 @@ def test_a_mean_that_overflows_is_an_error_in_all_ways(monkeypatch, dtype, direc
         assert np.isfinite(params.flat).all()
         return params.flat.tobytes()
 
-    assert_same_in_all_ways(monkeypatch, "1+1", work, needs_numpy=direct)
+    assert_same_in_all_ways(monkeypatch, "1+1", work)
 
 
 @pytest.mark.parametrize(("dtype", "value"), [("float32", np.nan), *long(("bfloat16", -np.inf))])
@@ -348,23 +266,30 @@ def test_parts_run_side_by_side(monkeypatch):
     ]
 
 
-def test_a_step_in_which_a_loop_is_compiled_is_not_timed():
-    watch, loop = Stopwatch(solo()), compiled.compiled(lambda: 1)
-    for timed_steps in (0, 1):
-        watch.start()
-        loop()
-        watch.stop()
-        assert len(watch.laps) == timed_steps
+class Freezing:
+    def update(self, block):
+        block.mean[...] = block.anchor
 
 
-def test_a_subclass_with_its_own_update_does_not_inherit_the_formula():
-    class Frozen(outer.SGD):
-        def update(self, block):
-            block.mean[...] = block.anchor
+class Frozen(outer.SGD):
+    update = Freezing.update
 
+
+class FrozenByMixin(Freezing, outer.SGD):
+    pass
+
+
+def frozen_object(lr):
+    made = outer.SGD(lr)
+    made.update = Freezing().update
+    return made
+
+
+@pytest.mark.parametrize("make", [Frozen, FrozenByMixin, frozen_object])
+def test_an_outer_optimizer_with_its_own_update_does_not_inherit_the_formula(make):
     def work(comm):
         params = Arena({"w": np.zeros(SIZE, np.float32)}, comm)
-        averager = ModelAverager(every(1), comm, outer=Frozen(0.7))
+        averager = ModelAverager(every(1), comm, outer=make(0.7))
         averager.begin(params)
         params.flat[:] = 1.0
         averager.average_parameters(params)

@@ -10,7 +10,6 @@ import pytest
 from localsgd import Arena, AutoSGD, MismatchError, RankFailure, Survival, optim, run_threads
 from localsgd.comm import NoWeight, relay
 from localsgd.comm.codecs.levels import Levels
-from localsgd.comm.reduction import fused
 from localsgd.comm.reduction.transfers import Transfers
 from localsgd.gradients.exchange import Exchange
 from localsgd.gradients.pieces import layouts_of, matrix_shape, message_bytes
@@ -73,27 +72,7 @@ def test_buckets_change_no_bit_and_a_host_sends_one_message_to_each_other(hosts)
     assert sum(sent) == 2 * len(sizes) * (len(sizes) - 1) * message_bytes(Levels(2), shapes, 4)
 
 
-@pytest.mark.parametrize(("buckets", "passes", "compiles"), [(16, 1, True), (8, 3, False)])
-def test_the_size_of_a_pass_decides_whether_the_codec_is_compiled(
-    buckets, passes, compiles, monkeypatch
-):
-    """Adapters have many small buckets, and a trial must not time numpy's codec for them."""
-    requests = []
-    monkeypatch.setattr(Levels, "compile", lambda codec: requests.append(codec) or True)
-
-    def work(comm):
-        exchange = Exchange(comm, Levels(4))
-        for _ in range(passes):
-            for _ in range(buckets):
-                exchange.start([np.ones((16, 4096), np.float32)])
-            exchange.wait()
-
-    run_threads(2, work, hosts="1+1", deadline_s=WAIT_S)
-    assert bool(requests) == compiles
-
-
-def test_a_large_model_in_8_bits_asks_for_compiled_loops_and_sends_few_messages(monkeypatch):
-    requests = []
+def test_a_large_model_in_8_bits_sends_few_messages(monkeypatch):
     lengths = []
     send = Transfers.send
 
@@ -108,11 +87,10 @@ def test_a_large_model_in_8_bits_asks_for_compiled_loops_and_sends_few_messages(
         optimizer.step()
         assert (params.flat == -2).all()
 
-    monkeypatch.setattr(fused, "request", lambda kind, *_, **__: requests.append(kind) or True)
     monkeypatch.setattr(Transfers, "send", counted)
     run_threads(2, work, hosts="1+1", deadline_s=WAIT_S)
     # Each host sends two batches of values and two of results, with a scale for every 256.
-    assert requests and lengths.count(2**18 + 4 * 2**10) == 8
+    assert lengths.count(2**18 + 4 * 2**10) == 8
 
 
 def test_twenty_buckets_travel_during_the_pass_and_share_one_latency():

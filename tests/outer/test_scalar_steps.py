@@ -1,4 +1,4 @@
-"""A round in one compiled loop has the bits of mean and update one after the other."""
+"""A round in one kernel has the bits of mean and update one after the other."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, ModelAverager, every, outer, run_threads
+from support.kernels import require_kernels
 from support.marked import long
 
 pytestmark = pytest.mark.main
 
-# Enough for compiled loops, and shards of different lengths.
+# Shards of different lengths.
 COUNT = 300_001
 MAKE: dict[str, Callable[[], outer.OuterOptimizer]] = {
     "sgd": lambda: outer.SGD(0.7),
@@ -75,6 +76,7 @@ def test_one_loop_has_the_bits_of_mean_and_update(
     monkeypatch: pytest.MonkeyPatch, name: str, size: int, dtype: Any, weighted: bool
 ) -> None:
     """And is taken where ranks share their memory: no block is updated by itself."""
+    require_kernels()
 
     def train() -> list[list[bytes]]:
         return run_threads(

@@ -37,7 +37,23 @@ OF_LOSSES = (
 NO_TESTS = 5  # an exit code of pytest
 
 # By the reason: parts of the ids of the last release's tests that may fail.
-EXCUSED: dict[str, list[str]] = {}
+EXCUSED: dict[str, list[str]] = {
+    "it tests how numba compiles, or when numpy takes its place": [
+        "tests/comm/test_compiled.py",
+        "tests/comm/test_loading_loops.py",
+        "tests/comm/test_loop_cache.py",
+        "test_loops_are_compiled_once_that_pays_off_and_no_caller_waits",
+    ],
+}
+# Changes to the release's files: what they import from the removed compiler, and a fixture that
+# would skip a whole file without numba.
+REPLACED = {
+    "tests/conftest.py": (
+        "from localsgd.comm import compiled",
+        "from without_numba import compiled",
+    ),
+    "tests/engine/test_fused_rounds.py": ("@pytest.fixture(autouse=True)\ndef only_", "def only_"),
+}
 
 
 def unpack(commit: str, folder: Path) -> None:
@@ -47,6 +63,12 @@ def unpack(commit: str, folder: Path) -> None:
     for path in (ROOT / "localsgd", ROOT / "comm", *ROOT.glob(".venv*")):
         shutil.rmtree(folder / path.name, ignore_errors=True)
         (folder / path.name).symlink_to(path)
+    for name in ("pyproject.toml", "setup.py"):
+        shutil.copy(ROOT / name, folder)
+    shutil.copy(Path(__file__).with_name("without_numba.py"), folder / "tests")
+    for name, (old, new) in REPLACED.items():
+        if (path := folder / name).exists():
+            path.write_text(path.read_text().replace(old, new))
 
 
 def failures(folder: Path, marks: str, paths: Sequence[str]) -> list[str]:

@@ -24,9 +24,10 @@ from localsgd import (
     run_threads,
     solo,
 )
-from localsgd.comm import compiled
+from localsgd.comm import native
 from localsgd.outer import Anchor
 from localsgd.sites import Data, averager, lot, site
+from support.kernels import builds
 from support.site_jobs import (
     PLAIN,
     assert_once_per_epoch,
@@ -153,10 +154,10 @@ def test_a_model_of_several_dtypes_travels_in_pieces_and_frozen_parameters_stay(
 @pytest.mark.parametrize("period", [4, "auto"])
 @pytest.mark.long
 @simulated
-def test_compiled_loops_and_threads_give_the_bits_of_numpy(period, monkeypatch):
-    def model(threads, compiles):
+def test_kernels_and_threads_give_the_bits_of_numpy(period, monkeypatch):
+    def model(threads, kernels):
         monkeypatch.setenv("LOCALSGD_THREADS", threads)
-        monkeypatch.setattr(compiled, "_has_numba", lambda: compiles)
+        monkeypatch.setattr(native, "kernels", kernels)
         store, clock, sites = Memory(), Clock(), []
         for seed in range(2):
             params, draw = Arena({"w": np.zeros(400_003, np.float32)}, solo()), default_rng(seed)
@@ -166,11 +167,9 @@ def test_compiled_loops_and_threads_give_the_bits_of_numpy(period, monkeypatch):
         finish(sites, clock)
         return params.flat.tobytes()
 
-    pytest.importorskip("numba")
-    monkeypatch.setenv("LOCALSGD_COMPILE", "first")
-    wanted = model("1", False)
+    wanted = model("1", None)
     monkeypatch.setattr(Anchor, "__call__", only_without_outer_step(Anchor.__call__))
-    assert model("3", True) == wanted
+    assert model("3", builds()[-1]) == wanted
 
 
 def only_without_outer_step(call):

@@ -28,9 +28,7 @@ def run(folder, cold_steps, situations, variables=None, hosts="2"):
         (2, "2+1", ["closure", *OF_DDP]),
     ],
 )
-def test_logged_settings_repeat_the_run_and_a_dropped_guess_compiles_nothing(
-    cold_steps, hosts, situations, tmp_path
-):
+def test_logged_settings_repeat_the_run(cold_steps, hosts, situations, tmp_path):
     tuned, said = run(tmp_path / "tuned", cold_steps, situations, hosts=hosts)
     settings = eval(re.findall(r"--settings '(\{.*\})'", said)[-1])
     assert {*settings} == {0, cold_steps}
@@ -41,9 +39,3 @@ def test_logged_settings_repeat_the_run_and_a_dropped_guess_compiles_nothing(
     for first, second in zip(tuned, repeated, strict=True):
         for name in situations:
             assert first[name]["weights"].equal(second[name]["weights"]), name
-            assert first[name]["compiling_steps"] == [], name
-
-
-def test_a_guess_that_stays_is_compiled_in_its_first_timed_step(tmp_path):
-    results, _ = run(tmp_path, 3, ["plain"])
-    assert [result["plain"]["compiling_steps"] for result in results] == [[3], [3]]

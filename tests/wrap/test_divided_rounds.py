@@ -20,13 +20,13 @@ SETTINGS = {
     [
         ("2+2", "float32", 31),
         pytest.param("3+1", "bfloat16", 31, marks=pytest.mark.main),
-        pytest.param("2+1", "bfloat16", 401, marks=pytest.mark.long, id="compiled"),
+        pytest.param("2+1", "bfloat16", 401, marks=pytest.mark.long, id="large"),
     ],
 )
 def test_divided_rounds_have_the_bits_of_whole_ones_and_repair_nan(tmp_path, hosts, dtype, width):
     variables = {"LOCALSGD_WRAP": json.dumps({"settings": SETTINGS})}
     if width > 400:
-        variables = {**fixed(**SETTINGS[1]), "LOCALSGD_COMPILE": "first"}
+        variables = fixed(**SETTINGS[1])
     job = Job(["divided.py", dtype, str(width)], tmp_path, variables, hosts)
     run_forked([job], wrapped=True)
     ranks = [job.result(f"weights-{it}.pt") for it in range(len(job.codes))]

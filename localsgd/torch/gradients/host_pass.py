@@ -8,7 +8,6 @@ from functools import partial
 from localsgd.comm import Codec
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Communicator, Request
-from localsgd.comm.reduction.fused import prepare
 from localsgd.gradients.exchange import Exchange, codec_among
 from localsgd.torch.gradients.blocks import Block
 
@@ -23,7 +22,6 @@ class HostPass:
         self._weight = weight
         self._label = label
         self._requests: list[Request] = []
-        self._reduced_values = 0
         self._codec: Codec | None = None
         self._exchange: Exchange | None = None
         if isinstance(codec := codec_among(comm, codec), Levels):
@@ -52,8 +50,6 @@ class HostPass:
             self._reduce(block, self._comm)
 
     def _reduce(self, block: Block, comm: Communicator) -> None:
-        self._reduced_values += block.memory.size
-        prepare(comm, self._reduced_values, block.memory.dtype, self._codec)
         comm.allreduce(
             block.memory, "mean", weight=self._weight, codec=self._codec, label=self._label
         )

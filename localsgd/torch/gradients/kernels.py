@@ -17,7 +17,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from localsgd.comm.codecs import levels_loops
+from localsgd.comm.codecs import levels
 from localsgd.comm.codecs.levels import Levels
 from localsgd.torch.device import to_device
 
@@ -36,15 +36,15 @@ _STORED_AS = {
 }
 
 # Kernels can read only globals of this type.
-TINY = tl.constexpr(float(levels_loops.TINY))
-COLUMN_BIAS = tl.constexpr(levels_loops.COLUMN_BIAS)
-COLUMN_SHIFT = tl.constexpr(levels_loops.COLUMN_SHIFT)
-MANTISSA = tl.constexpr(levels_loops.MANTISSA)
-NOISE_UNIT = tl.constexpr(levels_loops.NOISE_UNIT)
-PEAKED = tl.constexpr(levels_loops.PEAKED)
-SPACING_OF_4, SPACING_OF_3 = map(tl.constexpr, levels_loops.SPACINGS)
-LOWEST_GAIN, HIGHEST_GAIN = map(tl.constexpr, levels_loops.GAINS)
-HASH_1, HASH_2, HASH_3 = map(tl.constexpr, levels_loops.HASH_FACTORS)
+TINY = tl.constexpr(float(levels.TINY))
+COLUMN_BIAS = tl.constexpr(levels.COLUMN_BIAS)
+COLUMN_SHIFT = tl.constexpr(levels.COLUMN_SHIFT)
+MANTISSA = tl.constexpr(levels.MANTISSA)
+NOISE_UNIT = tl.constexpr(levels.NOISE_UNIT)
+PEAKED = tl.constexpr(levels.PEAKED)
+SPACING_OF_4, SPACING_OF_3 = map(tl.constexpr, levels.SPACINGS)
+LOWEST_GAIN, HIGHEST_GAIN = map(tl.constexpr, levels.GAINS)
+HASH_1, HASH_2, HASH_3 = map(tl.constexpr, levels.HASH_FACTORS)
 # Adding and subtracting it rounds to the nearest integer, and to the even one in a tie.
 ROUNDER = tl.constexpr(1.5 * 2**23)
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from localsgd.comm.codecs.levels import Levels
-from localsgd.comm.codecs.levels_loops import (
+from localsgd.comm.codecs.levels import (
     COLUMN_BIAS,
     COLUMN_SHIFT,
     GAINS,
@@ -19,6 +18,7 @@ from localsgd.comm.codecs.levels_loops import (
     PEAKED,
     SPACINGS,
     TINY,
+    Levels,
     hashed,
 )
 

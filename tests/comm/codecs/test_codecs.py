@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from itertools import product
 from typing import Any
 
@@ -25,9 +24,8 @@ from localsgd.comm.codecs import (
     check,
     keyed,
 )
-from localsgd.comm.compiled import is_ready, settle
+from support.kernels import builds, using
 from support.oracle import same_bits
-from support.watchdog import WAIT_S
 
 pytestmark = pytest.mark.main
 
@@ -238,7 +236,6 @@ def test_top_k_takes_no_codec_that_leaves_numbers_out(values: Any) -> None:
 
 @pytest.mark.parametrize("count", [8, 20_000])
 def test_of_equal_magnitudes_the_first_are_sent(count: int) -> None:
-    """In short buffers and, by the compiled loop, in long ones."""
     found = sent(TopK(2, 8), np.resize(np.array([1, 2, -2, 2, 0, 2, 1, 2], np.float32), count))
     assert found[:8].tolist() == [0, 2, -2, 0, 0, 0, 0, 0]
     assert same_bits(found, np.resize(found[:8], count))
@@ -271,7 +268,7 @@ def test_an_unbiased_random_k_is_right_on_average() -> None:
 @pytest.mark.parametrize(
     "name", ["int8", "E5M2", "E3M0", "2 bits", "sign", "top-k", "top-k, float16"]
 )
-def test_compiled_loops_have_the_bits_of_numpy(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_kernels_have_the_bits_of_numpy(name: str) -> None:
     values = normal(20_001)
     values[130:200] = 0
     values[300] = np.inf
@@ -284,33 +281,15 @@ def test_compiled_loops_have_the_bits_of_numpy(name: str, monkeypatch: pytest.Mo
     ties[50:, 32:] = 4
     np.random.default_rng(0).permuted(ties, axis=1, out=ties)
     codec = CODECS[name][0]
-    messages = []
-    for shortest in (1, 1 << 30):
-        monkeypatch.setattr("localsgd.comm.compiled._LONG", shortest)
+
+    def coded() -> bytes:
         message = np.empty(codec.encoded_bytes(values.size), np.uint8)
         codec.encode(values, message)
         found = np.empty_like(values)
         codec.decode(message, found)
-        messages.append(message.tobytes() + found.tobytes())
-    assert messages[0] == messages[1]
+        return message.tobytes() + found.tobytes()
 
-
-def test_loops_are_compiled_once_that_pays_off_and_no_caller_waits(monkeypatch):
-    pytest.importorskip("numba")
-    monkeypatch.delenv("LOCALSGD_COMPILE")
-    has_begun, may_end = threading.Event(), threading.Event()
-
-    def rehearse():
-        has_begun.set()
-        assert may_end.wait(WAIT_S)
-
-    assert not any(is_ready(rehearse, 600_000_000, rehearse) for _ in range(2))
-    settle()
-    assert not has_begun.is_set()
-    assert not is_ready(rehearse, 600_000_000, rehearse) and has_begun.wait(WAIT_S)
-    may_end.set()
-    settle()
-    assert is_ready(rehearse, 600_000_000, rehearse)
+    assert {using(kernels, coded) for kernels in builds()} == {using(None, coded)}
 
 
 @pytest.mark.parametrize(

@@ -1,16 +1,15 @@
-"""Where the largest magnitudes are: numpy and the compiled loop, against a sort."""
+"""Where the largest magnitudes are: numpy and the kernel, against a sort."""
 
 from __future__ import annotations
 
 import numpy as np
 import pytest
 
-from localsgd.comm import compiled
 from localsgd.comm.codecs import TopK
 from localsgd.comm.codecs.sparse import largest
 from support.oracle import same_bits
 
-pytestmark = pytest.mark.main
+pytestmark = [pytest.mark.main, pytest.mark.usefixtures("arithmetic")]
 
 RNG = np.random.default_rng(0)
 NORMAL = RNG.normal(size=40_000).astype(np.float32)
@@ -28,12 +27,6 @@ VALUES: dict[str, np.ndarray] = {
     "of many sizes": NORMAL * np.repeat(10.0 ** RNG.integers(-30, 30, 400), 100).astype("f4"),
 }
 VALUES["infinite and NaN"][::97] = -np.nan
-
-
-@pytest.fixture(autouse=True, params=["always", "never"])
-def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When there is a loop: without numba both are numpy."""
-    monkeypatch.setattr(compiled, "_LONG", {"always": 1, "never": 1 << 60}[request.param])
 
 
 def sorted_out(blocks: np.ndarray, k: int) -> np.ndarray:

@@ -1,11 +1,12 @@
-"""A matrix in 4 or 2 bits: the formula, in numpy and in the compiled loops."""
+"""A matrix in 4 or 2 bits: the formula, in numpy and in the kernels."""
 
 import numpy as np
 import pytest
 
-from localsgd.comm.codecs import levels
+from localsgd.comm import native
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.dtypes import FLOATS
+from support.kernels import builds
 from support.rounded_gradients import assert_formula, gradient_of, rounded
 
 
@@ -16,7 +17,7 @@ def codec(request):
 
 @pytest.fixture(autouse=True)
 def in_numpy(monkeypatch):
-    monkeypatch.setattr(levels, "_is_compiled", lambda matrix: False)
+    monkeypatch.setattr(native, "kernels", None)
 
 
 def sent(codec, matrix, shares=(1.0,)):
@@ -132,8 +133,7 @@ def test_only_rows_with_nan_or_infinity_become_nan(codec):
         assert [*np.flatnonzero(~np.isfinite(sent(codec, matrix)[1]).all(axis=1))] == [1, 20]
 
 
-def test_the_compiled_loops_have_the_bits_of_numpy(codec, monkeypatch):
-    pytest.importorskip("numba")
+def test_the_kernels_have_the_bits_of_numpy(codec, monkeypatch):
     matrices = [gradient_of(1, shape) for shape in ((400, 768), (33, 1001), (700, 10), (10, 9000))]
     matrices += [matrices[1] * scale for scale in (0, 1e-41, 1e-36, 1e33)]
     matrices += [np.sign(matrices[1]), matrices[2][:, :5].copy(), matrices[0].round()]
@@ -142,5 +142,7 @@ def test_the_compiled_loops_have_the_bits_of_numpy(codec, monkeypatch):
         matrices.append(gradient_of(2))
         matrices[-1][20, 3] = value
     wanted = [sent(codec, matrix, (0.3, 0.6, 0.1)) for matrix in matrices]
-    monkeypatch.setattr(levels, "_is_compiled", lambda matrix: True)
-    np.testing.assert_equal([sent(codec, matrix, (0.3, 0.6, 0.1)) for matrix in matrices], wanted)
+    for kernels in builds():
+        monkeypatch.setattr(native, "kernels", kernels)
+        found = [sent(codec, matrix, (0.3, 0.6, 0.1)) for matrix in matrices]
+        np.testing.assert_equal(found, wanted)

@@ -1,23 +1,15 @@
-"""Float16 by the compiled loops has numpy's bits, with numpy's own conversion as the oracle."""
+"""Float16 by the kernels has numpy's bits, with numpy's own conversion as the oracle."""
 
 from __future__ import annotations
 
 import numpy as np
 import pytest
 
-from localsgd.comm import compiled
 from localsgd.comm.codecs import FLOAT16
 
-pytestmark = pytest.mark.main
+pytestmark = [pytest.mark.main, pytest.mark.usefixtures("arithmetic")]
 
 EVERY_CODE = np.arange(1 << 16, dtype=np.uint16).view(np.float16)
-
-
-@pytest.fixture(autouse=True, params=["for long buffers", "always", "never"])
-def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When there are loops: without numba all three are numpy."""
-    shortest = {"for long buffers": compiled._LONG, "always": 1, "never": 1 << 60}
-    monkeypatch.setattr(compiled, "_LONG", shortest[request.param])
 
 
 def quiet(values: np.ndarray) -> bytes:

@@ -1,15 +1,14 @@
-"""Compiled steps against the numpy formula, to the bit."""
+"""Steps in the kernels against the numpy formula, to the bit."""
 
 from __future__ import annotations
 
-from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
 import pytest
 
 from localsgd import Arena, optim, solo
-from localsgd.comm.compiled import LARGE_BYTES
+from localsgd.comm import native
 from localsgd.optim import Block
 from support.marked import long
 
@@ -24,11 +23,11 @@ RULES: list[tuple[type[optim.Optimizer], dict[str, Any]]] = [
     (optim.AdamW, {"weight_decay": 0.0}),
     (optim.AdamW, {"weight_decay": 0.1, "amsgrad": True}),
 ]
-COUNT = LARGE_BYTES // 4 + 5
+COUNT = (1 << 18) + 5
 
 
 def by_the_formula(kind: type[optim.Optimizer]) -> type[optim.Optimizer]:
-    """The optimizer without its compiled loops."""
+    """The optimizer without its kernels."""
 
     class Formula(kind):  # type: ignore[misc, valid-type]
         def update_long(self, group: dict[str, Any], block: Block) -> bool:
@@ -125,9 +124,7 @@ def test_an_invalid_learning_rate_is_refused_and_no_group_steps() -> None:
         (optim.Lion, {}, False),
     ],
 )
-def test_common_rules_have_a_loop_where_numba_is(
-    kind: Any, options: dict[str, Any], has_loop: bool
-) -> None:
+def test_common_rules_have_a_kernel(kind: Any, options: dict[str, Any], has_loop: bool) -> None:
     """A block that no loop was there for is as it was."""
     arena = Arena({"x": np.ones(3)}, solo())
     optimizer = kind(arena, lr=0.5, **options)
@@ -140,5 +137,26 @@ def test_common_rules_have_a_loop_where_numba_is(
         1,
     )
     found = optimizer.update_long(optimizer.param_groups[0], block)
-    assert found == (has_loop and find_spec("numba") is not None)
+    assert found == (has_loop and native.kernels is not None)
     assert set(block.grad.tolist()) == {0.0 if found else 1.0}
+
+
+@pytest.mark.parametrize("kind", [optim.SGD, optim.AdamW])
+def test_an_update_that_replaces_the_inherited_one_is_used(kind):
+    class Halving:
+        def update(self, group, block):
+            block.params /= 2
+
+    class Subclass(kind):
+        update = Halving.update
+
+    class Mixed(Halving, kind):
+        pass
+
+    for make in (Subclass, Mixed, kind):
+        arena = Arena({"x": np.ones(COUNT, np.float32)}, solo())
+        optimizer = make(arena, lr=0.1)
+        if make is kind:
+            optimizer.update = Halving().update
+        optimizer.step()
+        assert (arena.flat == 0.5).all()

@@ -1,0 +1,191 @@
+"""One side of the comparison: reads the name of a case from each line, and prints its CPU time.
+
+It runs with either version of localsgd on its path.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterator
+from functools import cache, partial
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any
+
+import numpy as np
+
+from localsgd import Arena, codecs, optim, outer, run_threads, solo
+from localsgd.comm.codecs import Codec
+from localsgd.comm.codecs.levels import Levels
+from localsgd.comm.codecs.sparse import largest
+from localsgd.comm.contract import Array, Communicator, ScalarRule
+from localsgd.comm.reduction.fused import add
+from localsgd.engine.trial_rounds import trial_round
+from localsgd.outer.ramped import Ramped
+
+# Returns the CPU seconds of one run.
+Timer = Callable[[], float]
+
+# Values that fit the second-level cache, and values that come from memory.
+SIZES = (1 << 17, 1 << 23)
+SCALED = (codecs.Int8(), codecs.E5M2(), codecs.E3M0(), codecs.TwoBit(), codecs.Sign())
+OUTER = {
+    "SGD": outer.SGD(0.7),
+    "heavy ball": outer.SGD(0.7, momentum=0.9),
+    "Nesterov": outer.SGD(0.7, momentum=0.9, nesterov=True),
+    "SlowMo": outer.SlowMo(lambda: 0.1),
+}
+
+
+def normal(count: int, dtype: Any = np.float32, seed: int = 0) -> Array:
+    return np.random.default_rng(seed).standard_normal(count, np.float32).astype(dtype)
+
+
+def timer(work: Callable[[], object], count: int, reset: Callable[[], object] = list) -> Timer:
+    def seconds() -> float:
+        total = 0.0
+        repeats = max(1, SIZES[-1] // count // 4)
+        for _ in range(repeats):
+            reset()
+            begin = time.thread_time()
+            work()
+            total += time.thread_time() - begin
+        return total / repeats
+
+    return seconds
+
+
+def mean(ranks: int, dtype: Any, step: outer.OuterOptimizer | None, count: int) -> Timer:
+    parts = [normal(count, dtype, rank) for rank in range(ranks)]
+    weights = [1.0] * ranks
+    rule = None
+    if step is not None:
+        step.begin_round()
+        formula = step.scalar_step()
+        assert formula is not None
+        rule = ScalarRule(formula[0], [normal(count, dtype) for _ in (0, *step.kept)], formula[1])
+
+    def reset() -> None:
+        # A momentum that decays for ever would become subnormal.
+        for array in rule.kept[1:] if rule else ():
+            array[...] = parts[0]
+
+    everything = slice(0, count)
+    if find_spec("localsgd.comm.native") is None:
+        loops = import_module("localsgd.comm.reduction.mean_loop")
+        loop = loops.compiled_mean(np.dtype(dtype), weights, rule, finite=True)
+        return timer(partial(loop, everything, parts), count, reset)
+    kernels = import_module("localsgd.comm.native").kernels
+    given = import_module("localsgd.comm.reduction.kernel_arguments").step_of(rule, everything)
+    work = partial(kernels.mean, (parts, weights, ranks), given, (parts, True, False))
+    return timer(work, count, reset)
+
+
+def inner_step(kind: Any, options: dict[str, Any], dtype: Any, count: int) -> Timer:
+    optimizer = kind(Arena({"x": np.zeros(1, dtype)}, solo()), lr=0.01, **options)
+    group = optimizer.checked_groups()[0]
+    state = {key: np.ones(count, dtype) for key in optimizer.kept(group)}
+    params, grad = normal(count, dtype), normal(count, dtype, 1)
+    block = optim.Block(params, grad.copy(), np.empty(0), state, frozenset(), 5)
+    reset = partial(np.copyto, block.grad, grad)
+    return timer(partial(optimizer.update_long, group, block), count, reset)
+
+
+def coding(codec: Codec, *, decodes: bool, count: int) -> Timer:
+    values = normal(count)
+    message = np.empty(codec.encoded_bytes(count), np.uint8)
+    codec.encode(values, message)
+    if decodes:
+        return timer(partial(codec.decode, message, values), count)
+    return timer(partial(codec.encode, values, message), count)
+
+
+def levels(bits: int, width: int, *, decodes: bool, count: int) -> Timer:
+    codec = Levels(bits)
+    matrix = normal(count // width * width).reshape(-1, width)
+    record = np.empty(codec.record_bytes(*matrix.shape), np.uint8)
+    codec.encode(matrix, record)
+    if decodes:
+        return timer(partial(codec.decode_sum, [record, record.copy()], [0.5, 0.5], matrix), count)
+    return timer(partial(codec.encode, matrix, record), count)
+
+
+def top_k(count: int) -> Timer:
+    return timer(partial(largest, normal(count).reshape(-1, 4096), 41), count)
+
+
+def addition(count: int) -> Timer:
+    return timer(partial(add, normal(count, "bfloat16"), normal(count, "bfloat16", 1)), count)
+
+
+def compressed_round(codec: Codec, dtype: str, hosts: str, is_direct: bool, count: int) -> Timer:
+    """All passes, with the messages between threads; the time is that of one rank."""
+    values = normal(count + 8, dtype)
+    size = sum(map(int, hosts.split("+")))
+
+    def work(comm: Communicator) -> float:
+        buffer = comm.allocate(count, dtype)
+        placed, update = trial_round(
+            comm, count, buffer.dtype, codec, Ramped(0.5, 1), is_direct=is_direct
+        )
+        # The first round has the page faults.
+        for shift in (0, 4):
+            buffer[:] = values[shift + comm.rank :][:count]
+            comm.barrier()
+            begin = time.process_time()
+            comm.allreduce(buffer, "mean", codec=placed, update=update, finite=True)
+            comm.barrier()
+            seconds = time.process_time() - begin
+            comm.barrier()
+        return seconds / size
+
+    return lambda: run_threads(size, work, hosts=hosts)[0]
+
+
+def kinds() -> Iterator[tuple[str, str, Callable[..., Timer]]]:
+    """The row of the table, the name, and the case for any ``count``."""
+    for dtype in ("float32", "float64"):
+        for ranks in (2, 3, 8):
+            yield "mean", f"{ranks} ranks, {dtype}", partial(mean, ranks, dtype, None)
+        for name, step in OUTER.items():
+            yield "mean with an outer step", f"{name}, {dtype}", partial(mean, 2, dtype, step)
+        yield "SGD", f"plain, {dtype}", partial(inner_step, optim.SGD, {}, dtype)
+        options = {"momentum": 0.9, "weight_decay": 0.01}
+        yield "SGD", f"momentum, {dtype}", partial(inner_step, optim.SGD, options, dtype)
+        yield "Adam", f"AdamW, {dtype}", partial(inner_step, optim.AdamW, {}, dtype)
+    for verb, decodes in (("encode", False), ("decode", True)):
+        for codec in (*SCALED, codecs.FLOAT16):
+            yield f"{verb} with a codec", codec.name, partial(coding, codec, decodes=decodes)
+        for bits, width in ((4, 768), (2, 768), (2, 64)):
+            case = partial(levels, bits, width, decodes=decodes)
+            yield f"{verb} gradients", f"{bits} bits, {width} columns", case
+    yield "top-k", "41 of 4096", top_k
+    yield "addition", "bfloat16", addition
+    for row, is_direct in (("direct round", True), ("round through owners", False)):
+        for dtype, hosts in (("float32", "1+1"), ("bfloat16", "1+1"), ("bfloat16", "2+2")):
+            for codec in SCALED:
+                case = partial(compressed_round, codec, dtype, hosts, is_direct)
+                yield row, f"{codec.name}, {dtype}, {hosts}", case
+
+
+CASES = {
+    f"{row}: {name}, {count} values": partial(case, count=count)
+    for row, name, case in kinds()
+    # A short round between threads consists mostly of waiting.
+    for count in (SIZES[1:] if "round" in row else SIZES)
+}
+
+
+def main() -> None:
+    prepared = cache(lambda name: CASES[name]())
+    last = None
+    for line in sys.stdin:
+        if line != last:
+            prepared.cache_clear()
+        last = line
+        print(prepared(line.strip())(), flush=True)
+
+
+if __name__ == "__main__":
+    main()
