@@ -30,6 +30,7 @@ from .transports.mpi_ending import (
     wait_at_the_end,
 )
 from .transports.mpi_library import FAULT_TOLERANT, MPI, Program
+from .transports.tcp import allow_connections
 from .waiting import Patience, UnknownRanks, Waiter, launcher, take_rank
 from .waiting.leaving import open_groups
 
@@ -97,6 +98,7 @@ def _guard_the_job() -> None:
 
 def _connect(original: MPI.Intracomm) -> _Duplicate:
     free_unused()
+    allow_connections(original.Get_size())
     ranks = range(original.Get_size())
     others = [rank for rank in ranks if rank != original.Get_rank()]
     unknown = UnknownRanks(original.Get_rank(), "has not passed comm to localsgd", lambda _: None)

@@ -67,6 +67,8 @@ class Transport(ABC):
         sends_on_request: whether a message leaves only when its receiver has asked for it, as in
             gloo. That request queues behind the receiver's own messages, so a rank must start to
             receive before it sends. Otherwise the link carries one direction after the other.
+        opens_connections: whether the first message between two ranks may open a connection, which
+            costs both an open file. It must be equal on all ranks.
     """
 
     rank: int
@@ -79,6 +81,7 @@ class Transport(ABC):
     next_number = 1
     delays_long_messages = False
     sends_on_request = False
+    opens_connections = False
 
     @abstractmethod
     def send(self, data: Array, dest: int, tag: int) -> Pending:

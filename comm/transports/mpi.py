@@ -20,7 +20,7 @@ from .mpi_library import ANNOUNCED, FAULT_TOLERANT, GIVEN_UP, MPI, RESPAWN, Prog
 from .parent import end_when_stopped
 from .replacing import SUMMONS, WAITING, Waiting, joined
 from .start_watch import has_other_hosts, watched_connections
-from .tcp import Connections
+from .tcp import Connections, allow_connections
 
 T = TypeVar("T")
 
@@ -45,6 +45,7 @@ class MpiTransport(Transport):
 
     fault_tolerant = FAULT_TOLERANT
     delays_long_messages = True
+    opens_connections = True
 
     def __init__(
         self,
@@ -90,6 +91,7 @@ class MpiTransport(Transport):
         waiter = Waiter(patience, unknown)
         if not _ALL:
             everyone = MPI.COMM_WORLD
+            allow_connections(everyone.Get_size())
             others = [rank for rank in range(everyone.Get_size()) if rank != everyone.Get_rank()]
             with watched_connections():
                 if Connections.per_peer > 1:

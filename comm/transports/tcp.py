@@ -1,11 +1,14 @@
 """What limits TCP between distant hosts, and the kernel settings that lift the limit.
 
 A connection carries at most one buffer of data per round trip. Only root can enlarge the buffers,
-but with Open MPI any user can spread the messages over several connections.
+but with Open MPI any user can spread the messages over several connections. Each connection also
+counts toward the limit of open files.
 """
 
 from __future__ import annotations
 
+import resource
+from contextlib import suppress
 from pathlib import Path
 
 from ..units import rate_in_words, seconds_in_words
@@ -26,6 +29,8 @@ _FULL = 0.45
 # After a pause, a connection sends 10 packets and doubles that in each round trip. Four such
 # round trips are worth avoiding, unless they are short.
 _SLOW_START_BYTES, _SLOW_START_S = 10 * 1448 << 4, 0.01
+# The most connections that Open MPI opens to a rank with our settings, unless the user wants more.
+_USUAL_LINKS = 4
 
 
 class Connections:
@@ -38,6 +43,22 @@ class Connections:
 
     per_peer = 1
     can_be_more = False
+
+
+def allow_connections(ranks: int) -> None:
+    """Raises the soft limit of open files if connections to all ranks would take over half of it.
+
+    The start needs few connections, but ``gather`` and the messages about late or failed ranks may
+    reach every rank. MPI hangs if it cannot accept a connection.
+    """
+    wanted = 2 * ranks * max(Connections.per_peer, _USUAL_LINKS)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        # The system may allow less than the hard limit, and most jobs need far fewer files.
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def tcp_advice(round_trip_s: float, bandwidth_bit_s: float, *, peers: int = 1) -> str | None:

@@ -1,7 +1,7 @@
 """``Mail``: messages of any length between ranks, and exchange of small JSON values.
 
 Long messages are sent in pieces that every MPI library accepts. JSON values go to rank 0 and back
-as text, and nothing is ever unpickled.
+as text, along a tree if each peer costs a connection. Nothing is ever unpickled.
 """
 
 from __future__ import annotations
@@ -12,12 +12,15 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from ..contract import Array, Arrival, Json, Pending, Transport, as_bytes
+from .tree import Node
 from .waiter import MESSAGE_SPIN_S, Missing, Waiter
 
 CONTROL, MEAN, RESULT, DIRECT, GATHERED = range(5)
 # The transports use the tags between.
 RELAYED = 7
 _PIECE_BYTES = 1 << 30
+# Among 1,024 ranks, rank 0 then has 15 children, and a value takes at most 5 hops to reach it.
+_TREE_BASE = 4
 
 
 class Mail:
@@ -91,27 +94,46 @@ class Mail:
         size, rank = self._transport.size, self._transport.rank
         if size == 1:
             return [json.loads(own)]
-        if rank == 0:
-            others = range(1, size)
-            texts = [own, *self._read(others)]
-            answer = b"[" + b",".join(texts) + b"]"
-            self._write(answer, others)
+        node = Node.of(rank, size, _TREE_BASE if self._transport.opens_connections else size)
+        lengths = {other: np.empty(1, np.int64) for other in node.routes}
+        self._pass_up(node, np.array([len(own)], np.int64), lengths)
+        texts = {other: np.empty(int(length[0]), np.uint8) for other, length in lengths.items()}
+        self._pass_up(node, np.frombuffer(own, np.uint8), texts)
+        if node.parent is None:
+            answer = b"[" + b",".join([own, *(text.tobytes() for text in texts.values())]) + b"]"
         else:
-            self._write(own, [0])
-            (answer,) = self._read([0])
+            answer = self._read(node.parent)
+        self._write(answer, node.children)
         values: list[Json] = json.loads(answer)
         return values
+
+    def _pass_up(self, node: Node, own: Array, descendants: Mapping[int, Array]) -> None:
+        """Receives an array from each descendant, and sends the parent ``own`` and then these.
+
+        Each is forwarded as soon as it arrives, in rank order. So the first array that is missing
+        belongs to a rank that is late itself, and messages about the wait name that rank.
+        """
+        incoming = {
+            rank: self.receive(into, node.routes[rank], CONTROL)
+            for rank, into in descendants.items()
+        }
+        if node.parent is not None:
+            self.exchange({node.parent: own}, {}, CONTROL)
+        for rank, pieces in incoming.items():
+            self.wait(pieces, rank)
+            if node.parent is not None:
+                self.exchange({node.parent: descendants[rank]}, {}, CONTROL)
 
     def _write(self, text: bytes, peers: Sequence[int]) -> None:
         for data in (np.array([len(text)], np.int64), np.frombuffer(text, np.uint8)):
             self.exchange(dict.fromkeys(peers, data), {}, CONTROL)
 
-    def _read(self, peers: Sequence[int]) -> list[bytes]:
-        lengths = {peer: np.empty(1, np.int64) for peer in peers}
-        self.exchange({}, lengths, CONTROL)
-        texts = {peer: np.empty(int(length[0]), np.uint8) for peer, length in lengths.items()}
-        self.exchange({}, texts, CONTROL)
-        return [text.tobytes() for text in texts.values()]
+    def _read(self, peer: int) -> bytes:
+        length = np.empty(1, np.int64)
+        self.exchange({}, {peer: length}, CONTROL)
+        text = np.empty(int(length[0]), np.uint8)
+        self.exchange({}, {peer: text}, CONTROL)
+        return text.tobytes()
 
 
 def _pieces(content: Array) -> list[Array]:
