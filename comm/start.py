@@ -14,9 +14,24 @@ from .group import Group
 from .log import log
 from .topology import HostsLike
 from .transports import alone, current_group
-from .waiting import OnLate, Patience, is_in_pool, launcher, started_by_rank, take_rank, unconnected
+from .waiting import (
+    OnLate,
+    Patience,
+    is_in_pool,
+    launcher,
+    started_by_rank,
+    take_rank,
+    unconnected,
+    unknown_launcher,
+)
 
 _WORLDS: dict[tuple[object, ...], Group] = {}
+
+
+class _Warned:
+    """``alone``: whether this process has warned that it trains alone."""
+
+    alone = False
 
 
 def world(
@@ -78,13 +93,14 @@ def world(
     if hosts is None and not (started_by_rank() or in_pool):
         hosts = os.environ.get("LOCALSGD_HOSTS") or None
     key = (str(hosts), deadline_s, on_late, in_pool)
+    is_first = not _WORLDS
     if key not in _WORLDS or _WORLDS[key].closed:
         transport: Transport
         if launcher() == "MPI":
             take_rank()
             patience = Patience.of(deadline_s, on_late)
             # If the program has started MPI, the ranks wait for each other's preparations only now.
-            if "mpi4py.MPI" in sys.modules and not _WORLDS and patience.deadline_s is None:
+            if "mpi4py.MPI" in sys.modules and is_first and patience.deadline_s is None:
                 patience = replace(patience, on_late="wait")
             from .transports.mpi import MpiTransport
 
@@ -94,10 +110,6 @@ def world(
         if in_pool:
             # So that processes that a task starts do not take themselves for this MPI process.
             take_rank()
-        elif transport.size == 1 and hosts is None and not _WORLDS:
-            is_joining = transport.joins or transport.called is not None
-            if not is_joining and (warning := unconnected()):
-                log.warning(warning)
         group = connect(
             transport,
             # A worker that joins a job gets its host from the others.
@@ -107,4 +119,18 @@ def world(
         )
         share_cores(len(group.topology.neighbours(group.rank)))
         _WORLDS[key] = shown(group, int(os.environ.get("LOCALSGD_RESPAWN", "0")))
-    return _WORLDS[key]
+    group = _WORLDS[key]
+    if hosts is None and not in_pool and group.size == 1 and not group.joining:
+        _warn_if_alone(is_first=is_first)
+    return group
+
+
+def _warn_if_alone(*, is_first: bool) -> None:
+    """Warns once if this process, which is a group of one, was started with other processes."""
+    if _Warned.alone and not is_first:
+        return
+    # The program may start MPI after its first call of ``world``, so that is checked in each.
+    warning = unknown_launcher() or (unconnected() if is_first else "")
+    if warning:
+        _Warned.alone = True
+        log.warning(warning)

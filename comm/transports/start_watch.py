@@ -28,7 +28,11 @@ _LOOK_EVERY_S = 0.5
 # The state of a socket that waits for an answer, and the first port that MPI may use.
 _SYN_SENT, _FIRST_PORT = "02", 1024
 # The launchers' variables for the number of ranks, and for those of this host.
-_SIZES = {"OMPI_COMM_WORLD_SIZE": "OMPI_COMM_WORLD_LOCAL_SIZE", "PMI_SIZE": "MPI_LOCALNRANKS"}
+_SIZES = {
+    "OMPI_COMM_WORLD_SIZE": "OMPI_COMM_WORLD_LOCAL_SIZE",
+    "PMI_SIZE": "MPI_LOCALNRANKS",
+    "MV2_COMM_WORLD_SIZE": "MV2_COMM_WORLD_LOCAL_SIZE",
+}
 
 
 def has_other_hosts() -> bool:
@@ -52,7 +56,7 @@ def watched_connections() -> AbstractContextManager[None]:
 
 
 def _rank() -> str:
-    return os.environ.get("PMIX_RANK") or os.environ.get("PMI_RANK") or ""
+    return os.environ.get("PMIX_RANK") or os.environ.get("PMI_RANK") or os.environ.get("PMI_ID", "")
 
 
 @contextmanager

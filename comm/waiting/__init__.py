@@ -1,7 +1,15 @@
 """How a rank waits for others, and what it can find out about them."""
 
 from .background import Background, Beside
-from .launched import is_in_pool, launcher, mark_copy, started_by_rank, take_rank, unconnected
+from .launched import (
+    is_in_pool,
+    launcher,
+    mark_copy,
+    started_by_rank,
+    take_rank,
+    unconnected,
+    unknown_launcher,
+)
 from .leaving import check_all, end_copy_early, fail_all, leave_all, leave_at_exit
 from .mail import CONTROL, DIRECT, GATHERED, MEAN, RELAYED, RESULT, Mail
 from .patience import OnLate, Patience
@@ -38,4 +46,5 @@ __all__ = [
     "started_by_rank",
     "take_rank",
     "unconnected",
+    "unknown_launcher",
 ]

@@ -27,6 +27,8 @@ _TORCHRUN = (
     "RANK",
 )
 _PMI = ("PMI_RANK", "PMI_JOBID", "PMI_PORT")
+# MVAPICH's mpirun_rsh and MPICH's ``mpiexec -pmi-port`` pass on no connection, but an address.
+_PMI_BY_PORT = ("PMI_PORT", "PMI_ID")
 # The modules that run the tasks of mpi4py's pools, and the program that hands them out.
 _POOLS = {f"mpi4py.futures.{name}" for name in ("_core", "server", "__main__")}
 # The variables in which launchers say how many processes they have started, the nearest launcher
@@ -36,10 +38,13 @@ _TOGETHER = {
     "OMPI_COMM_WORLD_SIZE": _SAME_MPI,
     "PMI_SIZE": f"{_SAME_MPI}, or srun --mpi=pmix with Open MPI",
     "WORLD_SIZE": "use localsgd.torch.world(), without torchrun after init_process_group",
+    "MV2_COMM_WORLD_SIZE": _SAME_MPI,
     "SLURM_STEP_NUM_TASKS": (
         "use srun --mpi=pmix with Open MPI or --mpi=pmi2 with MPICH (in submitit: slurm_srun_args)"
     ),
     "SUBMITIT_LOCAL_NTASKS": "start them with localsgd run, since submitit's local executor cannot",
+    # It counts only this host, but ``mpiexec -pmi-port`` sets no other.
+    "MPI_LOCALNRANKS": _SAME_MPI,
 }
 _SPAWNED = (
     "this process trains alone: multiprocessing has started it as one of several, but they are not "
@@ -62,6 +67,9 @@ def launcher() -> Literal["torchrun", "MPI"] | None:
     name = "" if is_in_pool() else _own_job()[0]
     if name == "torchrun":
         return "torchrun"
+    # Programs that use such a launcher only to start torch.distributed may have no MPI library.
+    if name == "PMI by port" and _has_torch_group() and "mpi4py.MPI" not in sys.modules:
+        return None
     return "MPI" if name else None
 
 
@@ -102,10 +110,31 @@ def unconnected() -> str:
     )
 
 
+def unknown_launcher() -> str:
+    """A warning for a group of one, if the program's own MPI has connected it to other ranks."""
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
+        return ""
+    size = mpi.COMM_WORLD.Get_size()
+    is_child = _read_mark()[0] != os.getpid()
+    if size == 1 or is_child or launcher() is not None:
+        return ""
+    return (
+        f"this process trains alone: MPI.COMM_WORLD has {size} ranks, but localsgd does not "
+        "recognize their launcher. To train one model, pass comm=MPI.COMM_WORLD wherever localsgd "
+        "takes a communicator. If each is meant to train its own, set LOCALSGD_HOSTS=1"
+    )
+
+
+def _has_torch_group() -> bool:
+    """Whether the program has started torch.distributed."""
+    distributed = sys.modules.get("torch.distributed")
+    return distributed is not None and distributed.is_available() and distributed.is_initialized()
+
+
 def _expects_others() -> bool:
     """Whether a process of ``multiprocessing`` was prepared for a group that it has not joined."""
-    distributed = sys.modules.get("torch.distributed")
-    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+    if _has_torch_group():
         return False
     if "WORLD_SIZE" in os.environ:
         return os.environ["WORLD_SIZE"] != "1"
@@ -166,6 +195,8 @@ def _jobs() -> dict[str, str]:
         found["PMIx"] = _values(("PMIX_NAMESPACE", "PMIX_RANK"))
     if "PMI_RANK" in os.environ:
         found["PMI"] = f"{_values(_PMI)} {_connection(os.environ.get('PMI_FD', ''))}"
+    if all(name in os.environ for name in _PMI_BY_PORT):
+        found["PMI by port"] = _values(_PMI_BY_PORT)
     return found
 
 
@@ -177,13 +208,19 @@ def _mark(process: int) -> str:
     return json.dumps([process, _jobs()])
 
 
-def _inherited() -> dict[str, str]:
-    """The jobs of the rank that has started this process; empty if none has."""
+def _read_mark() -> tuple[int, dict[str, str]]:
+    """The process number and the jobs of the rank; this process and none if there is no mark."""
     try:
         process, jobs = json.loads(os.environ.get(MARK, ""))
     except ValueError:
-        return {}
-    return {} if process == os.getpid() else dict(jobs)
+        return os.getpid(), {}
+    return process, dict(jobs)
+
+
+def _inherited() -> dict[str, str]:
+    """The jobs of the rank that has started this process; empty if none has."""
+    process, jobs = _read_mark()
+    return {} if process == os.getpid() else jobs
 
 
 def _is_open(descriptor: str) -> bool:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from integration.on_hosts import interpreter
 from support.watchdog import run_program
 
 pytestmark = pytest.mark.long
@@ -42,3 +43,25 @@ def test_under_torchrun() -> None:
 def test_under_torchrun_that_a_launcher_of_mpi_has_started() -> None:
     """``srun torchrun``: the variables are those of the process of torchrun itself."""
     passes([*TORCHRUN, "2"], 2, PMIX_RANK="0", PMI_RANK="0", PMI_SIZE="1")
+
+
+OWN_GROUP = """
+import os, sys
+import torch.distributed as dist
+import localsgd.torch
+
+rank = int(os.environ["PMI_ID"])
+dist.init_process_group("gloo", init_method=sys.argv[1], rank=rank, world_size=2)
+assert localsgd.torch.world().collect(rank) == [0, 1]
+assert "mpi4py.MPI" not in sys.modules
+"""
+
+
+def test_a_group_of_torch_needs_no_mpi_under_a_launcher_that_gives_a_port(tmp_path: Path) -> None:
+    mpiexec = Path(interpreter("mpich")).with_name("mpiexec")
+    launch = [mpiexec, "-pmi-port", "-hosts", "127.0.0.1", "-n", "2"]
+    ended = run_program(
+        [*launch, sys.executable, "-c", OWN_GROUP, (tmp_path / "store").as_uri()],
+        env={**os.environ, "GLOO_SOCKET_IFNAME": "lo"},
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
