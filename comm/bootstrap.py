@@ -1,24 +1,23 @@
 """Makes the first group of a job, and finds out which of its ranks share a host.
 
 Ranks with the same host name, boot id and process namespace are assumed to share a host. If they
-then cannot map each other's memory, each is treated as its own host.
+then cannot map each other's memory, each is treated as its own host. Hosts that the user gives are
+refused if they span machines or process namespaces.
 """
 
 from __future__ import annotations
 
 import hashlib
-import os
-import socket
 from collections.abc import Sequence
-from pathlib import Path
+from dataclasses import replace
 from typing import Any, cast
 
 from .contract import Transport
 from .group import Group
 from .log import log
 from .members import Setting
-from .memory import CannotMap, Regions, why_not_shared
-from .placement import Placement
+from .memory import ONE_CONTAINER, CannotMap, Regions, why_not_shared
+from .placement import Placement, host_identity, sees_same_processes
 from .topology import HostsLike, Topology
 from .waiting import Mail, OnLate, Pace, Patience, UnknownRanks
 
@@ -42,7 +41,7 @@ def connect(
         pace: a simulated clock; None for real time.
         world_ranks: the numbers of these ranks in their job, if it has others or another order.
     """
-    identity = _identity()
+    identity = host_identity()
     setting = Setting(
         Patience.of(deadline_s, on_late),
         Regions(),
@@ -52,7 +51,8 @@ def connect(
     )
     unknown = UnknownRanks(transport.rank, "no response yet", transport.check)
     mail = Mail(transport, setting.waiter(unknown))
-    placement = _placement(mail, hosts, transport.size, identity)
+    # Simulated times must not depend on the length of this machine's name.
+    placement = _placement(mail, hosts, transport.size, identity if pace is None else "")
     world = world_ranks or range(transport.size)
     try:
         return Group(transport, placement.topology, world, 0, setting, placement)
@@ -60,23 +60,16 @@ def connect(
         if transport.rank == 0:
             log.warning(f"each rank is treated as its own host: {error}")
         alone = Topology.of([[rank] for rank in range(transport.size)])
-        return Group(transport, alone, world, 0, setting, Placement.of(alone))
-
-
-def _identity() -> str:
-    """Identifies the host: equal only for processes that can map each other's memory."""
-    reason = why_not_shared()
-    if reason is not None:
-        return f"{reason}; process {socket.gethostname()}:{os.getpid()}"
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    return f"{socket.gethostname()} {boot} {os.readlink('/proc/self/ns/pid')}"
+        placement = replace(Placement.of(alone), identities=placement.identities)
+        return Group(transport, alone, world, 0, setting, placement)
 
 
 def _placement(mail: Mail, hosts: HostsLike | None, size: int, identity: str) -> Placement:
     """Finds the host of each rank; collective.
 
     Raises:
-        ValueError: on every rank, if one was given other or invalid hosts.
+        ValueError: on every rank, if one was given other or invalid hosts, or if ranks of a given
+            host cannot share memory.
     """
     requested, problem = None, ""
     try:
@@ -85,7 +78,7 @@ def _placement(mail: Mail, hosts: HostsLike | None, size: int, identity: str) ->
         problem = str(error)
     # Every rank gets the names of all, perhaps a thousand, so they must be short.
     name = "" if requested is None else _shortened(str(requested))
-    answers = mail.collect([identity if requested is None else "", name, problem])
+    answers = mail.collect([identity, name, problem])
     for rank, (_, theirs, wrong) in enumerate(answers):
         if wrong:
             raise ValueError(f"rank {rank}: {wrong}")
@@ -94,9 +87,31 @@ def _placement(mail: Mail, hosts: HostsLike | None, size: int, identity: str) ->
                 f"hosts must be equal on all ranks, got {answers[0][1] or None} on rank 0 and "
                 f"{theirs or None} on rank {rank}"
             )
-    if requested is not None:
+    identities = tuple(answer[0] for answer in answers)
+    if requested is None:
+        return Placement(identities, False, identities=identities)
+    # Simulated workers have none, and thousands of them use the same placement.
+    if not identity:
         return Placement.of(requested)
-    return Placement(tuple(answer[0] for answer in answers), False)
+    _require_shared_memory(requested, identities)
+    return replace(Placement.of(requested), identities=identities)
+
+
+def _require_shared_memory(hosts: Topology, identities: Sequence[str]) -> None:
+    """Raises ValueError if a given host has ranks that cannot find each other's memory."""
+    for first, *others in hosts.hosts:
+        for rank in others:
+            if not sees_same_processes(identities[first], identities[rank]):
+                cause = why_not_shared() or (
+                    f"ranks {first} and {rank} run on different machines or in different process "
+                    "namespaces"
+                )
+                raise ValueError(
+                    "the ranks of a host must be able to share memory, got the hosts "
+                    f"{_shortened(str(hosts))} (from LOCALSGD_HOSTS, --layout or hosts=), but "
+                    f"{cause}. Remove that setting, so that the hosts are detected, or "
+                    f"{ONE_CONTAINER}"
+                )
 
 
 def _shortened(text: str) -> str:

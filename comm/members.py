@@ -326,7 +326,7 @@ class Members(Communicator):
         try:
             self._meet(transport, self.placement.topology, world_ranks)
         except CannotMap:
-            self.placement = placement.with_one_apart()
+            self.placement = placement.with_one_apart(facts["identity"])
             self._meet(transport, self.placement.topology, world_ranks)
         self.progress[0] = steps
         self.barrier()

@@ -29,6 +29,11 @@ from .memfd import Bytes, create_block, open_block
 _STEP_BYTES, _STEPS = 256, 16
 # A cache line. Other libraries need this alignment to read arrays without a copy.
 _LINE_BYTES = 64
+# Advice for ranks of one machine that cannot map each other's memory.
+ONE_CONTAINER = (
+    "run the ranks of each machine in one container; rootless Apptainer does that with "
+    "`apptainer exec --sharens`"
+)
 
 # Gives every rank's JSON value to all ranks.
 Collect: TypeAlias = Callable[[Json], list[Json]]
@@ -148,6 +153,9 @@ def _map_others(
                     others[neighbour] = _within(block, nth, nbytes)
         except OSError as error:
             problem = f"cannot map the memory of rank {neighbour}: {error}"
+            # As between the user namespaces of rootless containers.
+            if isinstance(error, PermissionError):
+                problem += f". If each rank has its own container, {ONE_CONTAINER}"
         _raise_if_any(CannotMap, collect(problem))
     return others, {r: place.pid for r, place in places.items()}
 
