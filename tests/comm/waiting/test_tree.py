@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from cli.jobs import run
 from localsgd import Communicator, RankFailure, run_threads
 from localsgd.comm.transports import ThreadTransport
 from localsgd.comm.waiting import Mail, Patience, UnknownRanks, Waiter
@@ -78,3 +79,30 @@ def test_rank_0_names_the_late_rank_and_not_one_that_forwards_its_value(late: in
         return raised.value.ranks
 
     assert run_threads(23, work)[0] == (late,)
+
+
+LOSES_A_PARENT = """
+import os, signal
+import localsgd
+from localsgd.comm.waiting import Mail
+
+comm = localsgd.world(deadline_s=100)
+if comm.rank == 4:
+    Mail._write = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+try:
+    comm.collect("long" * 10_000)
+    comm.barrier()
+except localsgd.RankFailure:
+    comm.shrink()
+found = comm.collect(str(comm.started_as[comm.rank]) * 10_000)
+os.write(1, "".join(text[0] for text in found).encode() + b"\\n")
+"""
+
+
+@pytest.mark.faults
+@pytest.mark.parametrize("layout", ["7", "5+2"])
+def test_ranks_continue_if_their_parent_dies_before_it_forwards_the_answer(tmp_path, layout):
+    script = tmp_path / "job.py"
+    script.write_text(LOSES_A_PARENT)
+    ended = run("run", "-n", "7", "--layout", layout, "--fault-tolerant", str(script))
+    assert ended.stdout.split() == ["012356"] * 6, ended.stderr
