@@ -24,6 +24,7 @@ from localsgd import (
     Guard,
     LocalSGD,
     MismatchError,
+    ModelAverager,
     NotFiniteError,
     Quorum,
     RankFailure,
@@ -365,3 +366,15 @@ def test_outer_state_costs_a_rank_its_part() -> None:
 
     # The anchor and a momentum of 1000 parameters, divided between the two workers.
     assert outcomes(4, body) == [1000] * 4
+
+
+def test_the_traffic_of_rounds_includes_the_calls_within_a_worker() -> None:
+    def work(comm: Communicator) -> None:
+        workers = Workers.of(2, comm)
+        params = Arena({"w": np.zeros(3)}, workers)
+        averager = ModelAverager(every(1), workers)
+        before = workers.traffic
+        averager.average_parameters(params)
+        assert averager.traffic.calls == (workers.traffic - before).calls
+
+    run_threads(4, work, hosts="2+2")

@@ -29,6 +29,7 @@ from localsgd.checkpoint.newest import Found, newest
 from localsgd.checkpoint.preemption import Notice, Preempted, require_signals
 from localsgd.checkpoint.replaced import ReplacedArrays
 from localsgd.checkpoint.savable import (
+    Averaged,
     Part,
     has_unaveraged_floats,
     loading_steps,
@@ -216,6 +217,10 @@ class Checkpoints:
                 is none of this step, if the newest needs a later release of localsgd, or if the
                 disks of the hosts have different runs.
             TypeError, ValueError, MismatchError: if a saved part does not fit; nothing has changed.
+
+        Warns:
+            UserWarning: on rank 0, if ``in_place`` is True but a dict gets a new array for one of
+                floats that the program still refers to.
         """
         if self._comm.joining:
             return None if self._saver is None else self._saver.averager.step
@@ -237,6 +242,7 @@ class Checkpoints:
         wanted, names = agreed(
             self._comm, "steps", prepare, lambda w: [f"step {w[0]}", f"parts {sorted(w[1])}"]
         )
+        averaged: list[str] = []
         found = newest(self._folder, self._comm, wanted, names, self._workers)
         if found is not None:
             saved = found.manifest.parts
@@ -249,14 +255,14 @@ class Checkpoints:
             takes_mean = found.saved is not None and not found.saved.same_size
             if takes_mean:
                 require_all_workers(self._groups, self._comm, "Checkpoints")
-            with self._loaded.loading(names):
-                self._take_over(found, names, in_place=in_place)
+            with self._loaded.loading(names, in_place=in_place):
+                averaged = self._take_over(found, names, in_place=in_place)
             self._reached = found.manifest.step
             # The mean of what may be several models begins a new run, so ``keep`` spares them.
             if not (takes_mean and self._has_split_arenas):
                 self._folder.continue_from(found.manifest, is_whole=len(both) == len(saved))
         if self._comm.rank == 0:
-            for text in self._warnings(found, names):
+            for text in self._warnings(found, names, averaged):
                 warnings.warn(text, stacklevel=caller_level())
         if found is None:
             return None
@@ -477,8 +483,8 @@ class Checkpoints:
             self._room[name] = own
         return dict(self._room)
 
-    def _take_over(self, found: Found, names: Sequence[str], *, in_place: bool) -> None:
-        """Loads these parts, or none of them if one fails on any rank."""
+    def _take_over(self, found: Found, names: Sequence[str], *, in_place: bool) -> list[str]:
+        """Loads these parts, or none if one fails on any rank; returns the averaged dicts."""
         saved, states, before = found.saved, dict(found.states), list[tuple[Part, Any]]()
         parts = {name: part for name, part in self._parts.items() if name in names}
         if not in_place:
@@ -499,8 +505,11 @@ class Checkpoints:
             for part, previous in before:
                 part.load(previous)
             raise
+        return [name for name in parts if isinstance(states[name], Averaged)]
 
-    def _warnings(self, found: Found | None, names: Sequence[str]) -> Iterator[str]:
+    def _warnings(
+        self, found: Found | None, names: Sequence[str], averaged: Sequence[str]
+    ) -> Iterator[str]:
         """What to say of misnamed and damaged checkpoints, other settings, and other ranks."""
         if found is None:
             if misnamed := self._folder.misnamed():
@@ -532,10 +541,15 @@ class Checkpoints:
                 "hosts"
             )
         elif found.saved is not None:
+            changes = "" if found.saved.same_size else self._unaveraged(names)
+            if averaged:
+                changes += (
+                    f". Floats in {', '.join(map(repr, averaged))} get the mean of the saved ranks"
+                )
             yield (
                 f"the checkpoint was saved by {len(manifest.files)} ranks on hosts "
                 f"{manifest.hosts}; {self._comm.size} continue with it on hosts "
-                f"{self._comm.topology}{'' if found.saved.same_size else self._unaveraged(names)}"
+                f"{self._comm.topology}{changes}"
             )
 
     def _unaveraged(self, names: Sequence[str]) -> str:

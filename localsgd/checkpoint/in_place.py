@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from localsgd.arrays.layout import byte_range
-from localsgd.checkpoint.trees import array_pairs, checksum, nodes
+from localsgd.checkpoint.trees import array_pairs, checksum, memory_of, nodes
 from localsgd.comm.contract import Array
 
 
@@ -151,9 +151,7 @@ def _fits(current: object, saved: Array) -> bool:
 
 def _is_in_file(array: Array) -> bool:
     """Whether it is a slice of a mapped file, which may be a data set."""
-    whole = array
-    while isinstance(whole.base, np.ndarray):
-        whole = whole.base
+    whole = memory_of(array)
     # A copy of a mapped array has the same class, but no base.
     return isinstance(whole, np.memmap) and whole.base is not None and array.nbytes < whole.nbytes
 

@@ -19,9 +19,13 @@ import numpy as np
 from localsgd.checkpoint.identity import weak_reference
 from localsgd.checkpoint.in_place import shared
 from localsgd.checkpoint.savable import Part
-from localsgd.checkpoint.trees import arrays_in, checksum, nodes
+from localsgd.checkpoint.trees import arrays_in, checksum, memory_of, nodes
 from localsgd.checks import caller_level
 from localsgd.comm.contract import Array
+from localsgd.comm.dtypes import FLOATS
+
+# A warning lists at most so many arrays.
+_MOST_NAMED = 4
 
 
 class _Copy(NamedTuple):
@@ -42,7 +46,8 @@ class _Record:
         copies: by key, the entries that it got when another dict was loaded.
     """
 
-    def __init__(self, part: Part, earlier_arrays: list[ref[Array]]) -> None:
+    def __init__(self, name: str, part: Part, earlier_arrays: list[ref[Array]]) -> None:
+        self.name = name
         self.values = weak_reference(part.values)
         self.thread = threading.current_thread()
         self.is_mixed = part.is_mixed
@@ -99,10 +104,12 @@ class LoadedDicts:
         self._parts = parts
         self._warns = warns
         self._earlier_arrays: dict[str, list[ref[Array]]] = {}
+        # The memory of the arrays that the last load has taken out of dicts, by their entries.
+        self._replaced: dict[str, ref[Array]] = {}
 
     @contextmanager
-    def loading(self, names: list[str]) -> Iterator[None]:
-        """A block that loads these parts; dicts that were loaded before keep their values."""
+    def loading(self, names: list[str], *, in_place: bool) -> Iterator[None]:
+        """A block that loads these parts; mixed dicts that were loaded before keep their values."""
         parts = {name: self._parts[name] for name in names if _is_dict(self._parts[name])}
         arrays = {name: [*map(ref, arrays_in(parts[name].values).values())] for name in parts}
         records = {name: record for name in parts if (record := _take_record(parts[name]))}
@@ -110,9 +117,19 @@ class LoadedDicts:
         for record in records.values():
             record.share_again(only_trained=False)
         others = list(_endangered(list(parts.values())))
+        dicts = {f"parts[{name!r}]": part.values for name, part in parts.items()}
+        for record, _ in others:
+            dicts[f"the earlier loaded parts[{record.name!r}]"] = record.values()
+        trainable = _trainable_in(dicts) if in_place and self._warns else {}
         yield
         for record, earlier in others:
             record.restore(earlier)
+        current = _trainable_in(dicts) if trainable else {}
+        self._replaced = {
+            entry: ref(memory_of(array))
+            for entry, array in trainable.items()
+            if current.get(entry) is not array
+        }
         for name, taken in kept.items():
             self._warn_if_overwritten(name, taken, records[name])
         self._earlier_arrays = arrays
@@ -122,7 +139,11 @@ class LoadedDicts:
         while self._earlier_arrays:
             name, arrays = self._earlier_arrays.popitem()
             part = self._parts[name]
-            _RECORDS[id(part.values)] = _Record(part, arrays)
+            _RECORDS[id(part.values)] = _Record(name, part, arrays)
+        in_use = [entry for entry, memory in self._replaced.items() if memory() is not None]
+        self._replaced = {}
+        if in_use:
+            _warn_of_new_arrays(in_use)
 
     def before_save(self) -> None:
         """Reacts to what the training has done with the loaded objects."""
@@ -178,12 +199,26 @@ def _endangered(loading: list[Part]) -> Iterator[tuple[_Record, dict[Any, Any]]]
         # Other threads may be other workers.
         if values is None or record.thread is not threading.current_thread():
             continue
-        # Two dicts of only arrays are two views of one model.
-        targets = [part.values for part in loading if part.is_mixed or record.is_mixed]
+        # A flat dict always keeps its arrays, so it follows the last load.
+        if not record.is_mixed:
+            continue
+        targets = [part.values for part in loading]
         common = shared(targets, among=values)
         is_nested = any(node is whole for node in common for whole in (values, *targets))
         if common and not is_nested and all(map(record.is_unchanged, common)):
             yield record, deepcopy(dict(values))
+
+
+def _trainable_in(dicts: Mapping[str, object]) -> dict[str, Array]:
+    """The writeable arrays of floats, by names such as ``parts['state']['w']``."""
+    return {
+        name + "".join(f"[{key!r}]" for key in path): array
+        for name, values in dicts.items()
+        for path, array in arrays_in(values).items()
+        if array.size
+        and array.flags.writeable
+        and (array.dtype in FLOATS or array.dtype.kind in "fc")
+    }
 
 
 def _checksums(values: object) -> dict[int, int]:
@@ -198,6 +233,18 @@ def _references(values: object) -> dict[int, int]:
         for node in nodes(values)
         if node is not values and isinstance(node, np.ndarray | Mapping | list | tuple)
     }
+
+
+def _warn_of_new_arrays(entries: list[str]) -> None:
+    names = ", ".join(entries[:_MOST_NAMED])
+    if len(entries) > _MOST_NAMED:
+        names += f" and {len(entries) - _MOST_NAMED} more"
+    warnings.warn(
+        f"load() has replaced {names}, but the program still refers to the former array, which "
+        "may lack the saved values. If you train it, put it into a flat dict of only arrays, "
+        "which is always loaded in place. Otherwise begin that entry with a copy",
+        stacklevel=caller_level(),
+    )
 
 
 def _warn_of_reference(name: str, node: object) -> None:

@@ -9,15 +9,12 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import ref
 
-import numpy as np
-
 from localsgd.arrays import Arena
 from localsgd.arrays.borrowed import BorrowedArena
-from localsgd.checkpoint.trees import arrays_in, checksum, nodes
+from localsgd.checkpoint.trees import arrays_in, checksum, memory_of, nodes
 from localsgd.checks import caller_level
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import FLOATS
@@ -35,15 +32,15 @@ class _Seen(NamedTuple):
 
     @classmethod
     def of(cls, array: Array) -> _Seen:
-        return cls(ref(_memory_of(array)), array.shape, array.size, checksum(array))
+        return cls(ref(memory_of(array)), array.shape, array.size, checksum(array))
 
 
 class _TwoRounds:
     """An observer that notes the program's arrays in two rounds, and then removes itself."""
 
     def __init__(self, averager: ModelAverager) -> None:
-        self._averager = averager
-        averager.observers.append(self)
+        self._rounds = averager.engine.rounds
+        self._rounds.internal_observers += (self,)
         self._first: dict[str, _Seen] = {}
         self.arrays: dict[str, _Seen] = {}
 
@@ -63,8 +60,8 @@ class _TwoRounds:
         pass
 
     def stop(self) -> None:
-        with suppress(ValueError):
-            self._averager.observers.remove(self)
+        observers = self._rounds.internal_observers
+        self._rounds.internal_observers = tuple(other for other in observers if other is not self)
 
     def replaced(self) -> Iterator[_Seen]:
         """The arrays for which the loop makes new ones."""
@@ -106,7 +103,7 @@ class ReplacedArrays:
             path: seen
             for path, seen in self._unchanged.items()
             if path in arrays
-            and _memory_of(arrays[path]) is seen.memory()
+            and memory_of(arrays[path]) is seen.memory()
             and checksum(arrays[path]) == seen.checksum
         }
         if not self._unchanged:
@@ -154,10 +151,6 @@ class ReplacedArrays:
             for path, seen in self._unchanged.items()
             if seen.shape in shapes and seen.checksum not in untrained
         ]
-
-
-def _memory_of(array: Array) -> Array:
-    return array.base if isinstance(array.base, np.ndarray) else array
 
 
 def _warn(path: tuple[Any, ...]) -> None:

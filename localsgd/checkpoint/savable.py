@@ -46,6 +46,10 @@ class Part:
     owns_arrays: bool = False
 
 
+class Averaged(dict[Any, Any]):
+    """The state of a dict whose floats are the mean of another number of ranks."""
+
+
 def replacing(part: Part) -> Part:
     """The part for ``load(in_place=False)``."""
     if not part.is_mixed:
@@ -219,7 +223,14 @@ def _mean(saved: SavedStates) -> Any:
     arrays = arrays_in(saved.own)
     # The dicts of different ranks may have different orders.
     paths = sorted((path for path in arrays if has_mean(arrays[path])), key=repr)
-    return _with_arrays(saved.own, {path: finite.at(*path).mean() for path in paths}, ())
+    means = {path: finite.at(*path).mean() for path in paths}
+    for path, mean in means.items():
+        # If all ranks have NaN, none is left out. It may mark values that only one has filled in.
+        if (np.isnan(mean) & ~np.isnan(arrays[path])).any():
+            means[path] = arrays[path]
+    state = _with_arrays(saved.own, means, ())
+    is_averaged = any(means[path] is not arrays[path] for path in paths) and not saved.same_size
+    return Averaged(state) if is_averaged else state
 
 
 def _with_arrays(tree: Any, arrays: Mapping[tuple[Any, ...], Array], path: tuple[Any, ...]) -> Any:

@@ -44,6 +44,13 @@ def array_pairs(first: object, second: object) -> list[tuple[Array, Array]]:
     return [(array, others[path]) for path, array in arrays_in(first).items() if path in others]
 
 
+def memory_of(array: Array) -> Array:
+    """The array of which this one is a view, or else itself."""
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array
+
+
 def checksum(tree: object, by_id: dict[int, int] | None = None) -> int:
     """A hash of the values, which is valid in this process; ``by_id`` gets those of all parts."""
     if isinstance(tree, np.ndarray):

@@ -16,7 +16,7 @@ from localsgd.arrays import Arena
 from localsgd.comm import Codec, NotFiniteError, NoWeight
 from localsgd.comm.codecs import PlacedCodec
 from localsgd.comm.contract import Communicator, Traffic, Update
-from localsgd.comm.group import is_group
+from localsgd.comm.group import Group
 from localsgd.comm.log import log
 from localsgd.comm.traffic import fields_of
 from localsgd.engine.counting import Counting
@@ -108,12 +108,14 @@ class Rounds:
     Attributes:
         count: the number of rounds so far.
         observers: objects that are called for every round, in this order; they change nothing.
+        internal_observers: those that the program has not asked for, and does not see.
         watch: applies the guard.
         gradient_traffic: the bytes of the averages of gradients, which are no rounds.
         start_check: compares the workers' anchors; None after the first round of all.
     """
 
     gradient_traffic = Traffic()
+    internal_observers: tuple[Observer, ...] = ()
     start_check: StartCheck | None = None
     _traffic: tuple[Any, ...] = fields_of(Traffic())
 
@@ -159,7 +161,8 @@ class Rounds:
             return False
         level = counting.level_of(group) if due.fragment is None else due.fragment
         self.watch.left_out = False
-        counters = group.counters if is_group(group) else lambda: fields_of(group.traffic)
+        # The traffic of a subclass may include that of other groups.
+        counters = group.counters if type(group) is Group else lambda: fields_of(group.traffic)
         before = counters()
         weight = group.weight_of(ledger.weight(level, due.step))
         if counting.participation is not None and group is counting.comm and not due.takes_the_mean:
@@ -243,7 +246,7 @@ class Rounds:
 
     def announce(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
         """Tells the observers that a round may follow."""
-        for observer in tuple(self.observers):
+        for observer in (*self.observers, *self.internal_observers):
             observer.before(arenas, group, kind, step)
 
     def complete(
@@ -273,7 +276,7 @@ class Rounds:
                 f"{traffic.sent:,} bytes and received {traffic.received:,}, in "
                 f"{traffic.seconds:.3g} s, of which it waited {traffic.waited_s:.3g} s for others"
             )
-        for observer in tuple(self.observers):
+        for observer in (*self.observers, *self.internal_observers):
             observer.after(arenas, Round(kind, step, group, Traffic(*moved), self._equal))
 
     def _decide(self, due: Due) -> None:

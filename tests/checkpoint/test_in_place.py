@@ -1,8 +1,10 @@
 """A dict of arrays, lists and numbers is loaded into the objects that the program refers to."""
 
 import gc
+import re
 import tracemalloc
 import weakref
+from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
 
@@ -19,6 +21,10 @@ def transfer(folder, saved, current):
         saves.save(1)
     with Checkpoints(folder, current, solo(), when=every(1)) as saves:
         assert saves.load() == 1
+
+
+def replaces(names):
+    return pytest.warns(UserWarning, match=re.escape(f"load() has replaced {names}"))
 
 
 def test_arrays_and_lists_at_any_depth_keep_their_identity(tmp_path):
@@ -53,7 +59,8 @@ def test_entries_that_start_as_one_object_get_their_own_values(tmp_path):
     w = np.zeros(1)
     losses = []
     current = parts(model, model, w, w[:], losses, losses)
-    transfer(tmp_path, saved, current)
+    with replaces("parts['state']['best'], parts['other']['initial']"):
+        transfer(tmp_path, saved, current)
     assert current == saved and (model, w, losses) == (1, 3, [5])
 
 
@@ -66,7 +73,8 @@ def test_an_array_stays_with_a_model_whose_state_is_a_copy(tmp_path, order):
 
     w = np.zeros(1)
     current = parts(w, w)
-    transfer(tmp_path, parts(np.full(1, 2.0), np.ones(1)), current)
+    with replaces("parts['log']['best']"):
+        transfer(tmp_path, parts(np.full(1, 2.0), np.ones(1)), current)
     assert (w, current["log"]["best"]) == (2, 1)
 
 
@@ -150,11 +158,16 @@ def test_dicts_of_two_folders_that_begin_with_one_object_get_their_own(tmp_path,
     last = {"w": w, **others}
     best = {"w": w, "loss": 9}
     load(tmp_path / "last", last)
-    load(tmp_path / "best", best)
-    assert [last["w"], best["w"], w] == [values_of(kind, value) for value in (1, 2, 2)]
+    is_flat = kind == "array" and not others
+    keeps_arrays = is_flat or kind == "numbers"
+    with nullcontext() if keeps_arrays else replaces("the earlier loaded parts['state']['w']"):
+        load(tmp_path / "best", best)
+    expected = (2 if is_flat else 1, 2, 2)
+    assert [last["w"], best["w"], w] == [values_of(kind, value) for value in expected]
     save(tmp_path / "last", 2, state=last)
 
 
+@pytest.mark.filterwarnings("ignore:load.. has replaced the earlier loaded")
 @pytest.mark.parametrize("replaces", [False, True])
 def test_two_dicts_of_a_model_that_is_trained_in_place_both_follow_it(tmp_path, replaces):
     params = values_of("dict", 0)
@@ -169,6 +182,35 @@ def test_two_dicts_of_a_model_that_is_trained_in_place_both_follow_it(tmp_path, 
     for step, value in ((2, 1), (3, 3)):
         load(tmp_path / "best", dicts["best"], step)
         assert params["w"] == value
+
+
+def test_a_flat_model_with_pretrained_weights_resumes_its_own_run(tmp_path):
+    save(tmp_path / "pretrained", state={"w": np.ones(1)})
+    save(tmp_path / "run", state={"w": np.full(1, 7.0), "epoch": 3})
+    w = np.zeros(1)
+    model = {"w": w}
+    load(tmp_path / "pretrained", model)
+    load(tmp_path / "run", {**model, "epoch": 0})
+    assert model["w"] is w and w == 7
+
+
+def test_a_nested_model_that_keeps_its_pretrained_weights_is_named(tmp_path):
+    save(tmp_path / "pretrained", state={"layer": {"w": np.ones(1)}})
+    save(tmp_path / "run", state={"layer": {"w": np.full(1, 7.0)}, "epoch": 3})
+    model = {"layer": {"w": np.zeros(1)}}
+    load(tmp_path / "pretrained", model)
+    state = {**model, "epoch": 0}
+    with replaces("the earlier loaded parts['state']['layer']['w']"):
+        load(tmp_path / "run", state)
+
+
+@pytest.mark.parametrize("saved", [{"w": np.ones(2, np.float32)}, {"w": np.ones(3)}, {}])
+def test_an_array_that_does_not_fit_is_named_if_the_program_has_its_memory(tmp_path, saved):
+    save(tmp_path, state={**saved, "step": 1})
+    load(tmp_path, {"w": np.zeros(2), "step": 0})
+    flat = np.zeros(5)
+    with replaces("parts['state']['w'], but"):
+        load(tmp_path, {"w": flat[:2], "step": 0})
 
 
 def test_going_back_to_the_best_weights_after_training_keeps_them_shared(tmp_path):
@@ -193,7 +235,10 @@ def test_loading_one_part_leaves_the_array_of_another(tmp_path, state_of):
         "optimizer": SimpleNamespace(state_dict=lambda: b, load_state_dict=None, param_groups=[]),
         "best": best,
     }
-    with Checkpoints(tmp_path, parts, solo(), when=every(1)) as saves:
+    with (
+        Checkpoints(tmp_path, parts, solo(), when=every(1)) as saves,
+        replaces("parts['best']['w'],"),
+    ):
         saves.load(parts=["best"])
     assert (w, best["w"], b[0]) == (0, 1, 1)
 
@@ -204,7 +249,8 @@ def test_a_slice_of_a_mapped_file_is_replaced_and_a_whole_one_is_filled(tmp_path
     copied = data.copy()[:1]
     state = {"arrays": [data[:1], np.asarray(data)[2:][:1], buffer, copied]}
     saved = {"arrays": list(np.ones((4, 1)))}
-    transfer(tmp_path / "run", {"state": saved}, {"state": state})
+    with replaces("parts['state']['arrays'][0], parts['state']['arrays'][1], but"):
+        transfer(tmp_path / "run", {"state": saved}, {"state": state})
     assert state == saved and not data.any() and buffer == copied == 1
 
 

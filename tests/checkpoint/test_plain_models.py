@@ -57,11 +57,12 @@ def warnings_of(folder, model, parts, before_save=lambda: None, *, wraps=False, 
         saves.load()
         for _ in range(3):
             for _ in range(4):
+                assert not averager.observers
                 training.step()
-            assert not averager.observers
+            assert not averager.engine.rounds.internal_observers
             before_save()
             saves.save(averager.step)
-    assert not averager.observers
+    assert not averager.engine.rounds.internal_observers
     return [str(warning.message) for warning in caught]
 
 
@@ -156,3 +157,36 @@ def test_masks_and_data_of_unequal_lengths_survive_another_number_of_ranks(tmp_p
     run_threads(3, work)
     with pytest.warns(UserWarning, match="saved by 3 ranks"):
         assert run_threads(size, work) == [([1, -np.inf], 1 + rank % 3) for rank in range(size)]
+
+
+@pytest.mark.main
+def test_ranks_whose_dicts_have_different_orders_get_the_mean_of_each_entry(tmp_path):
+    def work(comm):
+        model = {"a": np.full(1, 2.0 * comm.rank), "b": np.full(1, 10.0 + 2 * comm.rank)}
+        if comm.rank == 1:
+            model = dict(reversed(model.items()))
+        with Checkpoints(tmp_path, {"model": model}, comm, when=every(1)) as saves:
+            if saves.load() is None:
+                saves.save(1)
+        return model["a"].item(), model["b"].item()
+
+    run_threads(2, work)
+    with pytest.warns(UserWarning, match="Floats in 'model' get the mean"):
+        assert run_threads(3, work) == [(1, 11)] * 3
+
+
+def test_a_mean_adds_no_nan_to_the_history_that_one_rank_has_filled_in(tmp_path):
+    def work(comm):
+        history = {"train": [np.zeros(2)], "valid": [np.full(2, np.nan)]}
+        data = {"scores": [np.ones(1 + comm.rank)]}
+        parts = {"history": history, "data": data}
+        with Checkpoints(tmp_path, parts, comm, when=every(1)) as saves:
+            if saves.load() is None:
+                if comm.rank == 0:
+                    history["train"][0][0] = history["valid"][0][0] = 4
+                saves.save(1)
+        return history["train"][0][0], history["valid"][0][0]
+
+    run_threads(2, work)
+    with pytest.warns(UserWarning, match="Floats in 'history' get the mean"):
+        assert run_threads(3, work)[0] == (2, 4)
