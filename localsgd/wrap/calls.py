@@ -36,7 +36,7 @@ from localsgd.wrap.handlers import DELIVERY, HANDLERS, delivering_on_error
 from localsgd.wrap.job import Job
 from localsgd.wrap.join import UNEVEN_INPUTS, Joining, joined_objects
 from localsgd.wrap.messages import say_once, show_line_as_flag
-from localsgd.wrap.optimizers import params_of
+from localsgd.wrap.optimizers import params_of, params_of_module
 from localsgd.wrap.passes import Passes
 from localsgd.wrap.sharded.zero import ZERO, Engines
 from localsgd.wrap.training import Training
@@ -276,7 +276,7 @@ def _zero_grad(original: Original, owner: Any, /, *arguments: Any, **named: Any)
     """That of an optimizer or a module."""
     for training in () if _Calls.failure else _JOB.trainings():
         if training.has_unused_gradients and dist.is_initialized() and not _JOB.is_stepping:
-            params = owner.parameters() if isinstance(owner, nn.Module) else params_of(owner)
+            params = params_of_module(owner) if isinstance(owner, nn.Module) else params_of(owner)
             if not training.params.isdisjoint(params):
                 training.discard()
                 _JOB.after_step()

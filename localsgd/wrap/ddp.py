@@ -34,6 +34,7 @@ from localsgd.wrap.features import DDP, STEPS, uncompiled
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.handlers import delivering_on_error
 from localsgd.wrap.messages import say_once
+from localsgd.wrap.optimizers import params_of_module
 
 if TYPE_CHECKING:
     from localsgd.wrap.passes import Passes
@@ -386,13 +387,13 @@ def obstacle(wrapper: Any) -> str:
         return "it has mixed_precision=: use torch.autocast instead"
     if wrapper._delay_all_reduce_params:
         return "it has delay_all_reduce_named_params=: leave that out"
-    if any(map(is_sharded, wrapper.module.parameters())):
+    if any(map(is_sharded, params_of_module(wrapper.module))):
         return "its parameters are sharded: give each worker a whole model"
     if wrapper._use_python_reducer:
         return "its gradients are averaged in compiled code: leave optimize_ddp at its default"
     if hasattr(wrapper, "buffer_hook"):
         return "it has a communication hook for buffers: leave that out"
-    if any(hasattr(param, "_in_backward_optimizers") for param in wrapper.module.parameters()):
+    if any(hasattr(param, "_in_backward_optimizers") for param in params_of_module(wrapper.module)):
         return "its optimizer steps during the backward pass: call optimizer.step() instead"
     return ""
 

@@ -21,7 +21,7 @@ from localsgd.wrap import ddp, ranks
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
 from localsgd.wrap.handlers import HANDLERS
 from localsgd.wrap.messages import announce_stages, say_once
-from localsgd.wrap.optimizers import obstacle_among, params_of
+from localsgd.wrap.optimizers import obstacle_among, params_of, params_of_module
 from localsgd.wrap.outcome import TRIAL_STEPS, Outcome
 from localsgd.wrap.passes import Passes
 from localsgd.wrap.preemption import check_trainers, follow_trainers
@@ -370,7 +370,7 @@ def _all_can_replace(wrapper: Wrapper) -> bool:
 
 def _each_param(owner: Optimizer | nn.Module) -> Iterator[Tensor]:
     """Lazy, since only gradients in 4 or 2 bits need them."""
-    yield from owner.parameters() if isinstance(owner, nn.Module) else params_of(owner)
+    yield from params_of_module(owner) if isinstance(owner, nn.Module) else params_of(owner)
 
 
 def _say_not_replaced(given: DistributedDataParallel, reason: str) -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import gc
 from collections import ChainMap
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from localsgd.torch.arrays import is_sharded
@@ -95,3 +95,8 @@ def is_shard(param: Tensor) -> bool:
 
 def params_of(optimizer: Optimizer) -> set[Tensor]:
     return {param for group in optimizer.param_groups for param in group["params"]}
+
+
+def params_of_module(module: nn.Module) -> Iterator[Tensor]:
+    """Does not call its ``parameters()``, which a program may override to return groups."""
+    return (param for _, param in nn.Module.named_parameters(module))

@@ -28,6 +28,7 @@ from localsgd.torch.training.skips import has_scaler
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
 from localsgd.wrap.features import STEPS
 from localsgd.wrap.messages import say_once
+from localsgd.wrap.optimizers import params_of_module
 from localsgd.wrap.weights import weights_of
 
 _SAMPLES = 16
@@ -94,7 +95,7 @@ def _load_weights(original: Function, module: nn.Module, /, *arguments: Any, **n
     result = original(module, *arguments, **named)
     for wrapper in [*WRAPPERS.values()]:
         if wrapper.passes is None:
-            loaded = {*module.parameters()}
+            loaded = {*params_of_module(module)}
             samples = _LOADED.setdefault(wrapper, {})
             for name, param in wrapper.params.items():
                 if param in loaded and type(param.data) is Tensor and param.layout is torch.strided:

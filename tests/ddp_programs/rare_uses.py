@@ -60,6 +60,17 @@ def plain(net=None, **options):
     return train(model, sgd(model))
 
 
+def parameters_in_groups():
+    class Grouped(Net):
+        def parameters(self, recurse=True):
+            return [{"params": [self.weight]}, {"params": [self.bias], "lr": 0.5}]
+
+    model = DistributedDataParallel(Grouped())
+    optimizer = sgd(model.module)
+    model.module.load_state_dict(Net().state_dict())
+    return train(model, optimizer)
+
+
 # Wrappers that are left to torch
 
 

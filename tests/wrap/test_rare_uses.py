@@ -16,7 +16,7 @@ HALF_RATE = fixed(period=4, lr_factor=0.5, compensated=True)
 LOCAL = [
     *("plain", "join_that_throws", "private_group", "disabled_scaler", "zero_after_local_pass"),
     *("closure_that_communicates", "nan_in_first_pass", "join_while_rounds_pause"),
-    "write_after_skipped_round",
+    *("write_after_skipped_round", "parameters_in_groups"),
 ]
 REASONS = {
     "mixed_precision": "it has mixed_precision=",
@@ -64,7 +64,7 @@ def test_an_optimizer_that_ends_local_steps_gets_the_mean_of_the_last_pass(job):
     assert of_ranks(job, "zero_after_local_pass") == pytest.approx([1 + 1 + 2] * 3)
 
 
-@pytest.mark.parametrize("name", ["plain", "join_that_throws"])
+@pytest.mark.parametrize("name", ["plain", "join_that_throws", "parameters_in_groups"])
 def test_local_steps_have_the_mean_gradient_of_a_host(job, name):
     assert of_ranks(job, name) == [2.25, 2.25, 4.5]
 
