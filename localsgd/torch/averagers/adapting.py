@@ -47,6 +47,7 @@ from localsgd.torch.arrays import (
 )
 from localsgd.torch.arrays.arrangement import restore_layout, saved_layout
 from localsgd.torch.averagers.distributed_states import (
+    HAS_OWN_STATE,
     follow_saved_keys,
     is_of_one_rank,
     mixes_ranks,
@@ -520,6 +521,8 @@ class CoreAverager(ModelAverager):
                 state["layout"] = saved_layout(self.arrangement, self._listed())
             elif self._layout is not None:
                 state["layout"] = self._layout[0]
+        if self._has_own_state is not None:
+            state[HAS_OWN_STATE] = self._has_own_state
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -534,10 +537,15 @@ class CoreAverager(ModelAverager):
         self._has_own_state = None
         self._before_loading = {}
         needs_own_state = self.averager.engine.state.arrange_for is None
-        if needs_own_state and (is_of_one_rank(state_dict) or mixes_ranks(state_dict)):
+        was_own = state_dict.get(HAS_OWN_STATE) if isinstance(state_dict, Mapping) else None
+        if needs_own_state and (was_own or is_of_one_rank(state_dict) or mixes_ranks(state_dict)):
             self._load_distributed(state_dict)
         else:
             self._load_whole(state_dict)
+            if was_own is not None:
+                # It begins again together with the ranks that must discard their state.
+                self.reset()
+                self._has_own_state = False
 
     def _load_distributed(self, state_dict: Mapping[str, Any]) -> None:
         """Loads a state of ``torch.distributed.checkpoint``; only its step, if it does not fit."""

@@ -19,12 +19,15 @@ import torch
 
 from localsgd.comm.patches import Feature, Function
 from localsgd.engine.state import SAVED_BY
+from localsgd.resizing import SavedStates
 
 Path = tuple[str | int, ...]
 
 # Keys by which the states of an averager and of a ``ShardSampler`` are recognized.
 _SIGNATURES = ({"schedule", "step", "settled"}, {"position", "order of epoch 0"})
 _WHOLE = "whole"
+# The entry of a state that is saved before the ranks have compared what torch has loaded.
+HAS_OWN_STATE = "has own state"
 _PACKAGE = "torch.distributed.checkpoint"
 _PLANNER = f"{_PACKAGE}.default_planner:DefaultLoadPlanner"
 
@@ -130,3 +133,12 @@ def mixes_ranks(state: object) -> bool:
     """Whether torch has loaded this state, with each array from any of several ranks."""
     saved_by = state.get(SAVED_BY) if isinstance(state, Mapping) else None
     return saved_by is not None and "rank" not in saved_by and saved_by["size"] > 1
+
+
+def without_incomplete_averager(saved: SavedStates) -> SavedStates:
+    """An optimizer's states; without "averager" unless all ranks had their own. Collective."""
+    if HAS_OWN_STATE not in saved.own.get("averager", ()):
+        return saved
+    if not saved.total(lambda rank, state: not state["averager"].get(HAS_OWN_STATE)):
+        return saved
+    return saved.converted(lambda state: {key: state[key] for key in state if key != "averager"})

@@ -22,8 +22,10 @@ from localsgd.checks import checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.engine import ModelAverager
 from localsgd.lr import Rate, begin_rate
+from localsgd.resizing import SavedStates
 from localsgd.torch.arrays import ModuleBuffers, check_no_masters, check_optimizer, check_workers
 from localsgd.torch.averagers import CoreAverager, params_in
+from localsgd.torch.averagers.distributed_states import without_incomplete_averager
 from localsgd.torch.gradients import GradientStage
 from localsgd.torch.training.checkpointing import makes_state, with_mark, without_mark
 from localsgd.torch.training.combined import as_one
@@ -296,6 +298,10 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             changed = post_hook(self, state)
             state = state if changed is None else changed
         return state
+
+    def resized_state(self, saved: SavedStates) -> dict[str, Any]:
+        """This rank's state, from one saved with another number or layout of ranks. Collective."""
+        return super().resized_state(without_incomplete_averager(saved))
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Loads a ``state_dict`` of this class or of a plain optimizer; not collective.

@@ -4,6 +4,7 @@ import inspect
 import os
 import tempfile
 import warnings
+from copy import deepcopy
 from unittest.mock import patch
 
 import pytest
@@ -11,8 +12,8 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
-from localsgd import codecs
-from localsgd.torch import DiLoCo, SlowMo
+from localsgd import codecs, every
+from localsgd.torch import Checkpoints, DiLoCo, SlowMo, world
 from released.distributed import STEPS, begin, train
 from support.torch_ranks import run_ranks
 
@@ -129,3 +130,49 @@ def test_outer_state_restarts_if_it_does_not_fit_or_only_some_ranks_have_it(way)
 
     (resumed, restarted, warned), (of_second, *_) = run_ranks(2, body)
     assert resumed == restarted == of_second and warned == 1
+
+
+def saved_again(rank, folder, has_stepped):
+    """Converts the state of rank 0; returns the weights of the job, and of one that resumes it."""
+
+    saved = begin("DiLoCo")
+    converted = begin("DiLoCo")
+    resumed = begin("DiLoCo")
+    train(**saved)
+    if has_stepped:
+        train(**resumed)
+    planner = dcp.DefaultSavePlanner(dedup_save_to_lowest_rank=True)
+    dcp.save(saved, checkpoint_id=f"{folder}/torch", planner=planner)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*these restart")
+        dcp.load(converted, checkpoint_id=f"{folder}/torch")
+        with Checkpoints(f"{folder}/ours", converted, when=every(1)) as saves:
+            saves.save(STEPS)
+        with Checkpoints(f"{folder}/ours", resumed, when=every(1)) as saves:
+            saves.load()
+        train(**converted)
+        train(**resumed)
+    alone = world().split(0 if rank == 0 else None)
+    if rank == 0:
+        model = deepcopy(saved["model"])
+        optimizer = DiLoCo(torch.optim.SGD(model.parameters(), 0.125), 4, comm=alone)
+        saves = Checkpoints(f"{folder}/ours", {"optimizer": optimizer}, alone, when=every(1))
+        with saves, pytest.warns(UserWarning, match="saved by 2 ranks"):
+            saves.load(parts=["optimizer"])
+        optimizer.step()
+        assert optimizer.steps == STEPS + 1
+    return converted["model"].weight.tolist(), resumed["model"].weight.tolist()
+
+
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_a_state_of_rank_0_that_is_saved_again_before_a_step_resumes(has_stepped):
+    def body(rank):
+        with tempfile.TemporaryDirectory() as own:
+            folders = [own]
+            dist.broadcast_object_list(folders)
+            weights = saved_again(rank, folders[0], has_stepped)
+            dist.barrier()
+        return weights
+
+    for converted, resumed in run_ranks(2, body):
+        assert resumed == converted
