@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 from inspect import getattr_static, isfunction
 from typing import Any, Generic, TypeVar
 
@@ -11,6 +12,8 @@ from localsgd.checks.introspection import is_accessed_by_own_method
 T = TypeVar("T")
 # By these, the library tells an inner optimizer from a training.
 _OF_ANY_OPTIMIZER = ("arenas", "frozen")
+# Where a training keeps the values that the program has assigned to its optimizer through it.
+_ASSIGNED = "_assigned_attributes"
 
 
 class Shared(Generic[T]):
@@ -37,6 +40,19 @@ class counter(Generic[T]):  # noqa: N801
         return self if training is None else self._read(training)  # type: ignore[return-value]
 
 
+class cached_without_lock(cached_property[T]):  # noqa: N801
+    """For a value whose computation may be collective.
+
+    Up to Python 3.11, ``cached_property`` has one lock for all objects, so a worker that is a
+    thread would keep the others from entering the collective.
+    """
+
+    def __get__(self, instance: Any, owner: type | None = None) -> Any:
+        if instance is None:
+            return self
+        return vars(instance).setdefault(self.attrname, self.func(instance))
+
+
 def is_forwarded(training: object, name: str) -> bool:
     """Whether an attribute is one that only the optimizer of the program has."""
     own = vars(training)
@@ -59,7 +75,15 @@ def set_forwarded(training: Any, name: str, value: object) -> bool:
         setattr(training.optim, name, value)
     except AttributeError:
         return False
+    if not type(training).__module__.startswith("localsgd."):
+        vars(training)[_ASSIGNED] = {**assigned_to(training), name: value}
     return True
+
+
+def assigned_to(training: object) -> dict[str, object]:
+    """The forwarded assignments, whose values the methods of a subclass read as their own."""
+    assigned: dict[str, object] = vars(training).get(_ASSIGNED, {})
+    return assigned
 
 
 def stored_comm(owner: Any, default: object = None) -> object:

@@ -44,7 +44,7 @@ class ArraySynchronizer(Synchronizer):
         self._arrays.agree(optim, self.core)
         if self.core is not None and self.core.comm.rank == 0:
             self._stale = StaleArrays()
-            self._stale.check(optim, (), {})
+            self._stale.check(optim, (), {}, step=0, rounds=0)
 
     @property
     def params(self) -> list[Any]:
@@ -65,7 +65,8 @@ class ArraySynchronizer(Synchronizer):
             self._steps += 1
             self._rounds += had_round
             if self._steps <= _WATCHED_STEPS or self._rounds.bit_count() == 1:
-                self._stale.check(self.optim, args, kwargs)
+                step = self.averager.step
+                self._stale.check(self.optim, args, kwargs, step=step, rounds=self._rounds)
         return result
 
     def _check_sharing(self, model: object) -> None:

@@ -2,7 +2,7 @@
 
 An array that never changes proves nothing, since it may be frozen, or the learning rate 0. So this
 looks for a variable that once held the array, and now holds another one that moves away while
-the first stays. The variables are those that the optimizer's ``step`` can reach.
+the first stays for several rounds. The variables are those that the optimizer's ``step`` can reach.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import warnings
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from inspect import getclosurevars
+from inspect import getclosurevars, unwrap
 from itertools import islice
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import ml_dtypes
 import numpy as np
@@ -27,9 +27,22 @@ from localsgd.training.group_arrays import entries_of
 # The search ends here, since an optimizer may refer to a whole data set.
 _MOST_OBJECTS = 2000
 _MOST_CHILDREN = 200
+# An optimizer such as Lookahead updates the listed array only every few steps.
+_LEAST_STEPS = 10
+_LEAST_ROUNDS = 2
 _NOT_SEARCHED = type | ModuleType
 # Unlike numpy's, it knows bfloat16, but it has no types.
 _finfo: Any = ml_dtypes.finfo
+
+
+class _Replacement(NamedTuple):
+    """The listed array's digest and its distance from the new one, when that was first seen."""
+
+    digest: str
+    distance: float
+    # Pickles of earlier releases have only the first two.
+    step: int = 0
+    rounds: int = 0
 
 
 class StaleArrays:
@@ -39,10 +52,12 @@ class StaleArrays:
         self._has_warned = False
         # For each variable that has held a listed array: that array's path and id.
         self._aliases: dict[str, tuple[str, int]] = {}
-        # For each one that now holds another: the listed array's digest, and their first distance.
-        self._replaced: dict[str, tuple[str, float]] = {}
+        # For each one that now holds another array.
+        self._replaced: dict[str, _Replacement] = {}
 
-    def check(self, optim: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def check(
+        self, optim: Any, args: Sequence[Any], kwargs: Mapping[str, Any], *, step: int, rounds: int
+    ) -> None:
         """Looks at the optimizer and the arguments of its ``step``; warns at most once."""
         if self._has_warned:
             return
@@ -55,11 +70,13 @@ class StaleArrays:
             elif variable in self._aliases:
                 path, identity = self._aliases[variable]
                 is_listed = listed.get(identity) == path
-                if is_listed and self._trains_instead(variable, array, entries[path]):
+                if is_listed and self._trains_instead(variable, array, entries[path], step, rounds):
                     self._warn(path, variable)
                     return
 
-    def _trains_instead(self, variable: str, array: Array, listed: Array) -> bool:
+    def _trains_instead(
+        self, variable: str, array: Array, listed: Array, step: int, rounds: int
+    ) -> bool:
         """Whether the variable's array has moved away from a listed one that has not changed."""
         if array.shape != listed.shape or array.dtype not in DTYPES:
             return False
@@ -68,12 +85,14 @@ class StaleArrays:
             distance = float(np.abs(array - listed).max(initial=0))
             # A moving average of a frozen array approaches it, up to rounding.
             rounding = 16 * float(_finfo(array.dtype).eps * np.abs(listed).max(initial=0))
-        first_digest, first_distance = self._replaced.setdefault(variable, (digest, distance))
-        if digest != first_digest:
+        now = _Replacement(digest, distance, step, rounds)
+        first = _Replacement(*self._replaced.setdefault(variable, now))
+        if digest != first.digest:
             # The listed array trains, so the other one is a copy, such as the best so far.
             del self._aliases[variable]
             return False
-        return distance > first_distance + rounding
+        has_lasted = step - first.step >= _LEAST_STEPS and rounds - first.rounds >= _LEAST_ROUNDS
+        return has_lasted and distance > first.distance + rounding
 
     def _warn(self, path: str, variable: str) -> None:
         self._has_warned = True
@@ -93,7 +112,7 @@ def _variables(optim: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> di
     for name, value in (*enumerate(args, 1), *kwargs.items()):
         variables[f"step()'s argument {name}"] = value
     with suppress(TypeError, ValueError):
-        used = getclosurevars(optim.step)
+        used = getclosurevars(unwrap(optim.step))
         variables = {**used.globals, **used.nonlocals, **variables}
     return variables
 

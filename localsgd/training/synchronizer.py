@@ -9,7 +9,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, TypeVar
 
 from localsgd.checks import Uses, caller_level, check_turns, later_uses
@@ -18,7 +18,7 @@ from localsgd.dependents import ACTIVITY
 from localsgd.engine import Companion, ModelAverager
 from localsgd.engine.averager import adjusts_optimizer
 from localsgd.lr import Rate, apply_rate
-from localsgd.training.attributes import stored_comm
+from localsgd.training.attributes import cached_without_lock, stored_comm
 from localsgd.training.parts import Correcting, Holder, InnerOptimizer, Stateful, trained_by
 from localsgd.training.state import MeanState
 from localsgd.training.uneven import Kind, UnevenEnds
@@ -51,11 +51,11 @@ class Synchronizer:
         for decided in ("core", "_adjusts", "_checked_sharing"):
             vars(self).pop(decided, None)
 
-    @cached_property
+    @cached_without_lock
     def _adjusts(self) -> bool:
         return self.core is not None and adjusts_optimizer(self.core)
 
-    @cached_property
+    @cached_without_lock
     def core(self) -> ModelAverager | None:
         """The averager of ``localsgd.averagers``; None if the program has its own."""
         return self.averager if isinstance(self.averager, ModelAverager) else None

@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays import Buffers
 from localsgd.checks import checked_count, from_npz
+from localsgd.checks.introspection import is_accessed_by_own_method
 from localsgd.comm import NON_MEMBER, Communicator, Traffic
 from localsgd.engine import Companion
 from localsgd.gradients import GradientStage, divide
 from localsgd.lr import Rate, begin_rate
 from localsgd.resizing import SavedStates
-from localsgd.training.attributes import Shared, counter, is_forwarded, set_forwarded
+from localsgd.training.attributes import Shared, assigned_to, counter, is_forwarded, set_forwarded
 from localsgd.training.combined import as_one, has_plain_arrays, optimizers_in
 from localsgd.training.metrics import metrics_of
 from localsgd.training.own_optimizer import ArraySynchronizer, passing_arguments
@@ -63,7 +64,8 @@ class PostLocalSGDOptimizer:
     (array([7., 7.]), {'step': 3})
 
     Attributes and methods that only your optimizer has can be used through the wrapper, as in
-    ``optimizer.lr = 0.01``. The methods of a subclass use ``self.optim`` for them.
+    ``optimizer.lr = 0.01``. The methods of a subclass use ``self.optim`` for them; under
+    ``self`` they find only what was assigned to the wrapper.
 
     Attributes:
         optim: the inner optimizer.
@@ -367,6 +369,8 @@ class PostLocalSGDOptimizer:
                 return super().__getattr__(name)
             if is_forwarded(self, name):
                 return getattr(self.optim, name)
+            if name in assigned_to(self) and is_accessed_by_own_method(self):
+                return assigned_to(self)[name]
             return super().__getattribute__(name)
 
         def __setattr__(self, name: str, value: Any) -> None:

@@ -85,6 +85,20 @@ def test_so_does_one_with_another_name_for_self():
     assert (optimizer.lr, optimizer.optim.lr) == (0, 0.5)
 
 
+def test_a_subclass_reads_the_value_that_the_program_has_assigned():
+    class WarmingUp(PostLocalSGDOptimizer):
+        def step(self):
+            self.optim.lr = self.lr * (self.steps + 1) / 4
+            super().step()
+
+    w = np.zeros(1)
+    optimizer = wrapped(Descent([w]), WarmingUp)
+    optimizer.lr = 8
+    for _ in range(3):
+        optimizer.step()
+    assert (w.item(), optimizer.lr) == (2 + 4 + 6, 6)
+
+
 def test_the_names_of_methods_and_read_only_attributes_are_set_on_the_wrapper():
     class Named(Descent):
         name = property(lambda self: "descent")
@@ -171,6 +185,21 @@ class KeepsCopies(Descent):
         self.smooth = [0.7 * old + 0.3 * new for old, new in zip(self.smooth, params, strict=True)]
 
 
+class Lookahead(Descent):
+    def __init__(self, params, period):
+        super().__init__(params)
+        self.fast = params[0]
+        self.period = period
+        self.count = 0
+
+    def step(self, params):
+        self.fast = self.fast + self.lr
+        self.count += 1
+        if self.count % self.period == 0:
+            self.params[0] += 0.5 * (self.fast - self.params[0])
+            self.fast = self.params[0]
+
+
 def warnings_of(make):
     def work(comm):
         params = [np.ones(2), np.linspace(0, 1, 50) + comm.rank]
@@ -204,3 +233,8 @@ def test_one_warning_names_an_array_that_the_optimizer_has_replaced(make, variab
 )
 def test_frozen_arrays_kept_copies_and_a_rate_of_zero_get_no_warning(make):
     assert not warnings_of(make)
+
+
+@pytest.mark.parametrize("period", [5, 10])
+def test_slow_weights_that_change_every_few_steps_get_no_warning(period):
+    assert not warnings_of(lambda params: Lookahead(params, period))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
@@ -20,6 +20,7 @@ from localsgd.torch.training.replicas import Replicas
 from localsgd.torch.training.scales import begin_with_equal_scales
 from localsgd.torch.training.state import reset_state
 from localsgd.training import Synchronizer, optimizers_in
+from localsgd.training.attributes import cached_without_lock
 
 T = TypeVar("T")
 
@@ -49,7 +50,7 @@ class TensorSynchronizer(Synchronizer):
             self._said.add(warning)
             warnings.warn(warning, stacklevel=caller_level())
 
-    @cached_property
+    @cached_without_lock
     def core(self) -> ModelAverager | None:
         return self.averager.averager if isinstance(self.averager, CoreAverager) else None
 

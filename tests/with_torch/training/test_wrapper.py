@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from typing import Any
 
 import pytest
@@ -309,3 +310,18 @@ def test_flush_averages_now() -> None:
     assert run_threads(3, body) == [(1.0, 1)] * 3
     with pytest.raises(TypeError, match="flush"):
         ours.PostLocalSGDOptimizer(torch.optim.SGD([Parameter(torch.ones(1))]), Counter()).flush()
+
+
+def test_workers_that_are_threads_continue_with_an_unpickled_optimizer() -> None:
+    def work(comm: Any, pickles: bool) -> list[float]:
+        w = torch.nn.Parameter(torch.zeros(3))
+        inner = torch.optim.SGD([w], 0.5)
+        optimizer = ours.PostLocalSGDOptimizer(inner, ours.PeriodicModelAverager(3))
+        for step in range(8):
+            if pickles and step == 4:
+                w, optimizer = pickle.loads(pickle.dumps((w, optimizer)))
+            w.grad = w.detach() - comm.rank
+            optimizer.step()
+        return w.tolist()
+
+    assert run_threads(2, work, True) == run_threads(2, work, False)
