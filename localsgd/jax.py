@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from types import FunctionType, ModuleType
 from typing import Any
 
 import jax
@@ -317,19 +318,58 @@ _RECORD = optax.GradientTransformation(
 
 
 def average(tree: Any, comm: CommLike | None = None) -> Any:
-    """A pytree whose floats are the workers' means, as for batch statistics. Collective."""
-    leaves, form = jax.tree_util.tree_flatten(tree)
-    arrays = [np.array(leaf) if _is_float(leaf) else None for leaf in leaves]
-    comm = workers_of(comm)
-    for array in (it for it in arrays if it is not None):
-        comm.allreduce(array.reshape(-1), "mean", label="a pytree")
-    pairs = zip(leaves, arrays, strict=True)
-    return form.unflatten([leaf if it is None else jax.numpy.asarray(it) for leaf, it in pairs])
+    """A pytree whose floats are the workers' means, as for batch statistics. Collective.
+
+    Real and complex arrays become arrays of JAX, and numbers keep their types. Integers, booleans,
+    random keys, and leaves without floats, such as strings and functions, stay as they are.
+
+    Raises:
+        TypeError: for a leaf that has floats but is no array of JAX or numpy, and no number.
+    """
+    paths, form = tree_flatten_with_path(tree)
+    for path, leaf in paths:
+        if not _is_float(leaf) and _has_floats(leaf, set()):
+            raise TypeError(
+                f"floats must be numbers or arrays of JAX or numpy, got a {type(leaf).__name__} in "
+                f"tree{keystr(path)}: convert it, register its class as a pytree, or leave it out"
+            )
+    workers = workers_of(comm)
+    return form.unflatten([_mean(leaf, workers) if _is_float(leaf) else leaf for _, leaf in paths])
+
+
+def _mean(leaf: Any, comm: Communicator) -> Any:
+    array = np.array(leaf, order="C")
+    flat = array.reshape(-1)
+    comm.allreduce(flat.view(flat.real.dtype), "mean", label="a pytree")
+    if isinstance(leaf, jax.Array | np.ndarray):
+        return jax.numpy.asarray(array)
+    # A setting may be infinite, and the mean of infinities is NaN.
+    return leaf if np.isinf(leaf) or array == leaf else type(leaf)(array[()])
 
 
 def _is_float(leaf: Any) -> bool:
-    is_array = isinstance(leaf, jax.Array | np.ndarray)
-    return is_array and jax.dtypes.issubdtype(leaf.dtype, np.floating)
+    """Whether it is an array or a number, real or complex."""
+    if isinstance(leaf, jax.Array | np.ndarray | np.generic):
+        return jax.dtypes.issubdtype(leaf.dtype, np.inexact)
+    return isinstance(leaf, float | complex)
+
+
+def _has_floats(leaf: Any, seen: set[int]) -> bool:
+    """Whether it is an array of floats of any library, or has one in its attributes or items."""
+    if id(leaf) in seen or isinstance(leaf, type | ModuleType | FunctionType) or _is_key(leaf):
+        return False
+    seen.add(id(leaf))
+    if isinstance(leaf, np.ndarray) and leaf.dtype.kind == "O":
+        return any(_is_float(item) or _has_floats(item, seen) for item in leaf.flat)
+    if hasattr(leaf, "__array__"):
+        # The dtypes of other libraries have only their names in common.
+        return any(
+            kind in str(getattr(leaf, "dtype", "float")) for kind in ("float", "complex", "<f")
+        )
+    parts = [*getattr(leaf, "__dict__", {}).values()]
+    if isinstance(leaf, Mapping | list | tuple):
+        parts += leaf.values() if isinstance(leaf, Mapping) else leaf
+    return any(_has_floats(part, seen) for part in parts)
 
 
 def _restored(what: str, tree: Any, saved: Mapping[str, Any]) -> Any:

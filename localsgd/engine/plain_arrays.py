@@ -11,7 +11,6 @@ the order, which is then that of a loaded state, or else that of the first rank.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -29,13 +28,11 @@ from localsgd.arrays.trees import (
     mapped,
     untied_arrays,
 )
-from localsgd.checks import agreed_beside, caller_level, difference
+from localsgd.checks import agreed_beside, difference
 from localsgd.comm import NON_MEMBER, MismatchError, RankFailure
 from localsgd.comm.contract import Array, Communicator
 from localsgd.engine.engine import Engine
-
-# A program that passes parts of its model in turn shows that within so many calls.
-_WATCHED_CALLS = 100
+from localsgd.engine.turns import Turns
 
 
 class LazyArrays(partial[object]):
@@ -48,7 +45,7 @@ class PlainArrays:
     Attributes:
         are_checked: whether a call has accepted the program's arrays.
         needs_begin: whether the averager may keep arrays, which ``begin`` creates.
-        calls_to_watch: how many more steps should call ``watch_turns``.
+        turns: says how many more steps should call ``watch_turns``.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -62,8 +59,7 @@ class PlainArrays:
         self._agreed: dict[Communicator, list[str]] = {}
         self.are_checked = False
         self.needs_begin = engine.arrays.are_needed or not engine.arrays.are_plain
-        self._outlines: list[object] = []
-        self.calls_to_watch = _WATCHED_CALLS if engine.counting.comm.rank == 0 else 0
+        self.turns = Turns(engine.counting.comm)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of the averager gets its arrays in its next call."""
@@ -71,18 +67,7 @@ class PlainArrays:
 
     def watch_turns(self, params: object) -> None:
         """Warns on rank 0 if steps alternate between different arrays."""
-        outline = _outline(params() if isinstance(params, LazyArrays) else params)
-        has_returned = outline in self._outlines and outline != self._outlines[-1]
-        if outline not in self._outlines:
-            self._outlines.append(outline)
-        self.calls_to_watch = 0 if has_returned else self.calls_to_watch - 1
-        if has_returned:
-            warnings.warn(
-                "average_parameters() gets different arrays in turn, but each call counts as a "
-                "step, so some of them may never be averaged: pass all arrays in one list, or make "
-                "an averager for each model",
-                stacklevel=caller_level(),
-            )
+        self.turns.watch(_outline(params() if isinstance(params, LazyArrays) else params))
 
     def as_arenas(self, params: object, group: Communicator | None) -> _Loan:
         """A block in which arenas stand for the arrays; collective in ``group`` if there is one."""

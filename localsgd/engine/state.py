@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from localsgd.checks import caller_level, words_of
+from localsgd.checks import caller_level, is_called_by, words_of
 from localsgd.comm import NON_MEMBER, Topology
 from localsgd.comm.changes import Change
 from localsgd.comm.log import log
@@ -32,6 +32,8 @@ from localsgd.store import (
 SAVED_BY = "saved by"
 # Marks a state that was resized without the parts of some ranks, so that its arrays start again.
 _PARTIAL = "partial"
+# The module that loads an optimizer's state, in which that of the averager is an entry.
+_LOADS_OPTIMIZERS = "localsgd.training.parts"
 # To compare the shards of two layouts, cut a buffer of this length.
 _LENGTH = 1 << 30
 
@@ -294,9 +296,12 @@ class State:
         if self.of_another_rank(state_dict):
             comm, saved = self._counting.comm, state_dict[SAVED_BY]
             rank, before = saved.get("rank", 0), Topology.parse(saved["hosts"], saved["size"])
+            remedy = f"set averager.step = {state_dict['step']} on all ranks instead of loading it"
+            if is_called_by(_LOADS_OPTIMIZERS):
+                remedy = "load it without its 'averager'"
             without = (
-                ". If there is only this file, load it without its 'averager': outer steps then "
-                "start again from the model"
+                f". If there is only this file, {remedy}: outer steps then start again from the "
+                "model"
             )
             raise ValueError(
                 "every rank must load the state that it has saved itself, since each has a part of "

@@ -19,6 +19,7 @@ from localsgd.engine import Companion, ModelAverager
 from localsgd.engine.averager import adjusts_optimizer
 from localsgd.lr import Rate, apply_rate
 from localsgd.training.attributes import cached_without_lock, stored_comm
+from localsgd.training.inner_steps import stop_watching
 from localsgd.training.parts import Correcting, Holder, InnerOptimizer, Stateful, trained_by
 from localsgd.training.state import MeanState
 from localsgd.training.uneven import Kind, UnevenEnds
@@ -256,6 +257,7 @@ class Synchronizer:
         if not self.is_closed and self.core is not None:
             self.core.end_background_work()
         self.is_closed = True
+        stop_watching(self)
 
     @contextmanager
     def uneven(self) -> Iterator[None]:

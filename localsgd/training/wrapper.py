@@ -24,6 +24,7 @@ from localsgd.lr import Rate, begin_rate
 from localsgd.resizing import SavedStates
 from localsgd.training.attributes import Shared, assigned_to, counter, is_forwarded, set_forwarded
 from localsgd.training.combined import as_one, has_plain_arrays, optimizers_in
+from localsgd.training.inner_steps import watch_inner_steps
 from localsgd.training.metrics import metrics_of
 from localsgd.training.own_optimizer import ArraySynchronizer, passing_arguments
 from localsgd.training.parts import (
@@ -146,6 +147,7 @@ class PostLocalSGDOptimizer:
                 begin_rate(inner.param_groups)
             if core.comes:
                 sync.begin()
+        watch_inner_steps(sync)
 
     @counter
     def comm(self) -> Communicator:

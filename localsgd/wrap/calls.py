@@ -37,6 +37,7 @@ from localsgd.wrap.job import Job
 from localsgd.wrap.join import UNEVEN_INPUTS, Joining, joined_objects
 from localsgd.wrap.messages import say_once, show_line_as_flag
 from localsgd.wrap.optimizers import params_of, params_of_module
+from localsgd.wrap.own_averagers import notice_own_averagers
 from localsgd.wrap.passes import Passes
 from localsgd.wrap.sharded.zero import ZERO, Engines
 from localsgd.wrap.training import Training
@@ -334,6 +335,7 @@ def _intercept() -> None:
         # The patch of ``register_comm_hook`` in this file must run first, so it comes last.
         for feature in (ddp.REDUCERS, ddp.EQUAL_WEIGHTS, UNEVEN_INPUTS, DELIVERY, STEPS):
             feature.install()
+        notice_own_averagers(_JOB.report)
     if _JOB.shards is not None:
         # These import much of torch.distributed.
         from localsgd.wrap.sharded.fsdp1 import FSDP1

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.join import Join
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.optim import ZeroRedundancyOptimizer, _apply_optimizer_in_backward
 from torch.distributed.tensor import DTensor, Shard
@@ -69,6 +70,27 @@ def parameters_in_groups():
     optimizer = sgd(model.module)
     model.module.load_state_dict(Net().state_dict())
     return train(model, optimizer)
+
+
+def post_local(averager):
+    model = DistributedDataParallel(Net())
+    optimizer = sgd(model)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(RANK + 1).backward()
+        optimizer.step()
+        averager.average_parameters(model.parameters())
+    return weight_of(model)
+
+
+def averager_of_torch():
+    return post_local(PeriodicModelAverager(2))
+
+
+def averager_of_localsgd():
+    import localsgd.torch
+
+    return post_local(localsgd.torch.PeriodicModelAverager(2))
 
 
 # Wrappers that are left to torch

@@ -1,11 +1,57 @@
-"""The averagers of numpy arrays refer users of JAX to its adapter."""
+"""The averagers of numpy arrays refer users of JAX to its adapter, which averages pytrees."""
 
+from types import SimpleNamespace
+
+import jax
 import jax.numpy as jnp
+import numpy as np
 import pytest
+import torch
 
-from localsgd import PeriodicModelAverager, solo
+from localsgd import PeriodicModelAverager, run_threads, solo
+from localsgd.jax import average
 
 
 def test_the_error_for_an_array_of_jax_names_the_adapter():
     with pytest.raises(TypeError, match=r"parameter 'w' must.*use localsgd\.jax"):
         PeriodicModelAverager(4, comm=solo()).average_parameters({"w": jnp.zeros(2)})
+
+
+@pytest.mark.parametrize(
+    "leaf_of",
+    [
+        lambda value: jnp.full(2, value, jnp.bfloat16),
+        lambda value: jnp.full(2, (1 + 2j) * value),
+        lambda value: np.arange(6, dtype=np.float32).reshape(2, 3).T * value,
+        lambda value: np.array(value, np.float32),
+        np.float32,
+        np.float64,
+        jnp.bfloat16,
+        float,
+        lambda value: 1j * value,
+    ],
+)
+def test_every_kind_of_float_is_averaged(leaf_of):
+    expected = leaf_of(1.0)
+    for (mean,) in run_threads(2, lambda comm: average([leaf_of(2.0 * comm.rank)], comm)):
+        assert np.array_equal(mean, expected)
+        assert type(mean) is type(expected) or isinstance(expected, np.ndarray)
+
+
+def test_integers_keys_and_settings_stay():
+    def work(comm):
+        counts = [comm.rank, np.int32(comm.rank), jnp.full(2, comm.rank), np.ones(2, bool)]
+        settings = ["relu", jax.nn.relu, jnp.tanh, jnp.float32, 0.1, np.inf, SimpleNamespace(p=0.5)]
+        leaves = [*counts, jax.random.key(comm.rank), *settings]
+        assert all(new is old for new, old in zip(average(leaves, comm), leaves, strict=True))
+
+    run_threads(3, work)
+
+
+@pytest.mark.parametrize(
+    "leaf",
+    [SimpleNamespace(layers=[np.ones(2)]), torch.ones(2), np.array([0.5, None]), np.ones(1, "f,i")],
+)
+def test_floats_that_cannot_be_averaged_are_refused(leaf):
+    with pytest.raises(TypeError, match=r"in tree\['stats'\]"):
+        average({"stats": leaf}, solo())

@@ -102,3 +102,25 @@ def test_shards_of_other_hosts_are_refused_unless_they_are_the_same() -> None:
     assert run_threads(4, load, in_order, hosts="4") == [1] * 4
     for outcome in outcomes(4, lambda comm: load(comm, crossed), hosts="2+2"):
         assert ADVICE in str(outcome) and "(hosts 0,2/1,3)" in str(outcome)
+
+
+def test_the_advice_for_a_bare_averager_gives_what_that_for_a_wrapper_does() -> None:
+    state, values = saved_by_rank_0("diloco")
+
+    def work(comm: Communicator, is_bare: bool) -> list[float]:
+        training, arena = made(comm, "diloco")
+        arena.flat[...] = values
+        if is_bare:
+            if comm.rank == 1:
+                with pytest.raises(ValueError, match=r"set averager\.step = 3 on all ranks"):
+                    training.averager.load_state_dict(state["averager"])
+            training.optim.load_state_dict(state)
+            training.averager.step = 3
+        else:
+            training.load_state_dict({key: state[key] for key in state.keys() - {"averager"}})
+        train(training, arena, 6)
+        return [training.steps, *arena.flat]
+
+    assert run_threads(2, work, True, hosts="1+1") == run_threads(2, work, False, hosts="1+1")
+    (_, error) = outcomes(2, lambda comm: made(comm, "diloco")[0].load_state_dict(state))
+    assert "load it without its 'averager'" in str(error)

@@ -55,6 +55,15 @@ def test_a_single_process_keeps_its_rate(tmp_path):
     assert of_ranks(run(tmp_path, HALF_RATE, "1", "plain"), "plain") == [3]
 
 
+@pytest.mark.parametrize("name", ["averager_of_torch", "averager_of_localsgd"])
+def test_the_log_says_once_that_the_programs_averager_still_runs(job, tmp_path, name):
+    message = "own model averager still runs"
+    averaging = run(tmp_path, HALF_RATE, "1+1", name)
+    # Three steps at half the rate, with the mean of 1 and 2.
+    assert of_ranks(averaging, name) == [2.25] * 2
+    assert averaging.said.count(message) == 1 and message not in job.said
+
+
 def test_a_hook_stays_if_there_is_no_optimizer(tmp_path):
     name = "hook_without_optimizer"
     assert of_ranks(run(tmp_path, fixed(bits=2), "1+1", name), name) == [3 * (1 + 2)] * 2

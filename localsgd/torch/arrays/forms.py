@@ -25,6 +25,7 @@ from torch import Tensor
 
 from localsgd.arrays import Arena
 from localsgd.comm.contract import Array
+from localsgd.torch.arrays.kept_states import warn_if_shared
 from localsgd.torch.arrays.quantized import CLASS_KEY, has_parts, put_together, taken_apart
 from localsgd.torch.arrays.shards import (
     handle_of,
@@ -244,6 +245,7 @@ def move_home(tensor: Tensor, home: Home) -> None:
     """Lets a CPU tensor use shared memory, with the values that it has."""
     memory = memory_of(tensor)
     if not home.holds(memory):
+        warn_if_shared([tensor])
         with outside_modes():
             home.tensor.copy_(memory.detach())
             move(tensor, home.tensor)

@@ -1,4 +1,4 @@
-"""Warns of a ``state_dict()`` that stays behind when parameters move to shared memory."""
+"""Warns of a ``state_dict()`` or a process that stays behind when parameters move."""
 
 from __future__ import annotations
 
@@ -31,6 +31,18 @@ def warning_of_kept_states(moved: Iterable[Tensor]) -> Iterator[None]:
             "localsgd has moved the parameters to shared memory, so a state_dict() from before no "
             f"longer follows training, starting with {name!r}. If you read it later, as for a "
             "moving average, call model.state_dict() each time instead",
+            stacklevel=caller_level(),
+        )
+
+
+def warn_if_shared(moving: Iterable[Tensor]) -> None:
+    """Warns if one of these tensors, which are about to move, is shared with other processes."""
+    if any(_is_plain(tensor) and tensor.is_shared() for tensor in moving):
+        warnings.warn(
+            "localsgd moves the parameters to its own memory, so processes that have them from "
+            "share_memory() keep the old values. Give those a copy, shared = "
+            "copy.deepcopy(model).share_memory(), and update it after a step by "
+            "shared.load_state_dict(model.state_dict())",
             stacklevel=caller_level(),
         )
 

@@ -24,7 +24,7 @@ from localsgd.torch.arrays.forms import (
     place_of,
     remember,
 )
-from localsgd.torch.arrays.kept_states import warning_of_kept_states
+from localsgd.torch.arrays.kept_states import warn_if_shared, warning_of_kept_states
 from localsgd.torch.arrays.sharded import check_tensor
 from localsgd.torch.arrays.shards import (
     find_managed,
@@ -313,6 +313,7 @@ def give_places(
             by_dtype.setdefault(form.array_dtype, {})[name] = form
             if tensors[0].device.type == "cpu":
                 keep_freed_memory()
+    warn_if_shared(tensors[0] for tensors in moved.values())
     for forms in by_dtype.values():
         copies = to_host([memory_of(moved[name][0]) for name in forms])
         values = {name: forms[name].array(copy) for name, copy in zip(forms, copies, strict=True)}

@@ -28,6 +28,7 @@ from localsgd.arrays import Arena
 from localsgd.checks import Uses, caller_level, check_turns, checked_flag
 from localsgd.comm import NON_MEMBER, Communicator, MismatchError
 from localsgd.engine import Companion
+from localsgd.engine.turns import Turns
 from localsgd.outer import OuterOptimizer, SlowMo
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import (
@@ -195,8 +196,9 @@ class CoreAverager(ModelAverager):
     # The layout of a loaded state, and the optimizer's parameters at that time.
     _layout: tuple[list[Any], list[Tensor]] | None = None
     _outer_on_device = False
-    # The ``Uses.version`` and the parameters with which ``check_turns`` has last passed.
+    # The ``Uses.version`` and the parameters with which ``_check_turns`` has nothing to do.
     _checked_turns: tuple[object, object] | None = None
+    _turns: Turns | None = None
     # The safeguards of ``AutoSGD``.
     guarded: Guarding | None = None
 
@@ -637,6 +639,8 @@ class CoreAverager(ModelAverager):
         memo[id(self)] = copied
         vars(copied).update(vars(self), _home=None, _known=None, _optim=None, _wanted=None)
         copied._layout = None
+        copied._turns = None
+        copied._checked_turns = None
         copied._averager = deepcopy(self._averager, memo)
         return copied
 
@@ -660,9 +664,10 @@ class CoreAverager(ModelAverager):
         if averager.comm is NON_MEMBER:
             averager.step += 1
             return False
-        if home is not None and self._checked_turns != (checked := (Uses.version, ref(home))):
-            check_turns(self, home.names, takes_means=self.takes_the_mean)
-            self._checked_turns = checked
+        if home is None or self._checked_turns != (Uses.version, ref(home)):
+            if isinstance(params, Iterator):
+                params = list(params)
+            self._check_turns(params, home)
         method = averager.sit_out if sits_out else averager.average_parameters
         due = averager.group_due(averager.step + 1)
         if due is None and home is not None and averager.meets:
@@ -676,6 +681,22 @@ class CoreAverager(ModelAverager):
             name = "localsgd.round" if averager.meets else "localsgd.exchange"
             with nullcontext() if due is None and averager.meets else _in_profile(name):
                 return self._call_core(method, home, arenas, along, is_due=due is not None)
+
+    def _check_turns(self, params: Params, home: Placed | None) -> None:
+        """Looks for other averagers of these parameters, and for other models of this averager."""
+        version = Uses.version
+        if home is not None:
+            check_turns(self, home.names, takes_means=self.takes_the_mean)
+        if self._turns is None:
+            self._turns = Turns(self.comm)
+        if self._turns.calls_left and self.averager.period != 1:
+            identities = set[int]()
+            # Invalid parameters are an error in the next round.
+            with suppress(NotImplementedError, KeyError, TypeError):
+                identities.update(map(id, tensors_in(params)))
+            self._turns.watch(identities)
+        elif home is not None:
+            self._checked_turns = version, ref(home)
 
     def _call_core(
         self,

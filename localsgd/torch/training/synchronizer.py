@@ -9,6 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
+import torch
+
 from localsgd.checks import caller_level, later_uses
 from localsgd.comm import NON_MEMBER
 from localsgd.data.feed import own_feed
@@ -16,11 +18,13 @@ from localsgd.engine import ModelAverager
 from localsgd.gradients import warmup_of
 from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.device import host_access, wait_for_devices
+from localsgd.torch.training.checkpointing import makes_state
 from localsgd.torch.training.replicas import Replicas
 from localsgd.torch.training.scales import begin_with_equal_scales
 from localsgd.torch.training.state import reset_state
 from localsgd.training import Synchronizer, optimizers_in
 from localsgd.training.attributes import cached_without_lock
+from localsgd.training.inner_steps import InnerSteps, optimizers_to_watch
 
 T = TypeVar("T")
 
@@ -39,6 +43,8 @@ class TensorSynchronizer(Synchronizer):
     guarded: GuardedRounds | None = None
     # As in torch, whose schedulers and scalers keep their own attributes on each optimizer.
     forwards_attributes = False
+    # Removes the hooks that notice steps of the inner optimizer by itself; None without them.
+    _hooks: ExitStack | None = None
 
     def __init__(self, optim: Any, averager: Any) -> None:
         super().__init__(optim, averager)
@@ -49,6 +55,21 @@ class TensorSynchronizer(Synchronizer):
         if warning not in self._said:
             self._said.add(warning)
             warnings.warn(warning, stacklevel=caller_level())
+
+    def watch_inner_steps(self) -> None:
+        """Warns if the inner optimizer steps by itself, until this training steps or closes."""
+        watch = InnerSteps(self)
+        # A hook cannot remove itself, since torch is iterating over the hooks.
+        self._hooks = ExitStack()
+        for index, optim in enumerate(optimizers_to_watch(self)):
+            if hasattr(optim, "_optimizer_step_pre_hooks"):
+                handle = optim.register_step_pre_hook(partial(_count_inner_step, watch, index))
+                self._hooks.callback(handle.remove)
+
+    def _remove_hooks(self) -> None:
+        if self._hooks is not None:
+            self._hooks.close()
+            self._hooks = None
 
     @cached_without_lock
     def core(self) -> ModelAverager | None:
@@ -97,6 +118,8 @@ class TensorSynchronizer(Synchronizer):
 
     def step_inner(self, closure: Callable[[], Any] | None = None) -> Any:
         """Also hides the averager's numbers from the inner optimizer's hooks."""
+        if self._hooks is not None:
+            self._remove_hooks()
         if not self._adjusts and self.guarded is None:
             return super().step_inner(closure)
         with ExitStack() as stack:
@@ -128,6 +151,7 @@ class TensorSynchronizer(Synchronizer):
 
     def close(self) -> None:
         super().close()
+        self._remove_hooks()
         if self.gradients is not None:
             self.gradients.close()
 
@@ -173,6 +197,13 @@ class TensorSynchronizer(Synchronizer):
     def _reset_state(self) -> None:
         for optim in optimizers_in(self.optim):
             reset_state(optim)
+
+
+# type: torch does not type it
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _count_inner_step(watch: InnerSteps, index: int, optim: Any, *arguments: object) -> None:
+    if watch.is_watching and not makes_state(optim.param_groups):
+        watch.count(index)
 
 
 def _wait_for_devices(training: ref[TensorSynchronizer]) -> None:

@@ -123,6 +123,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         if self._sync.core is not None and self._sync.core.comes:
             # A worker that joins gets the state and the step of the others before its first step.
             self._sync.begin()
+        self._sync.watch_inner_steps()
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:

@@ -50,7 +50,8 @@ def test_parameters_and_buffers_that_went_to_another_process_are_averaged_still(
         optimizer.flush()
         return [tensor.tolist() for tensor in tensors]
 
-    assert run_threads(2, body) == [[[2.0, 2.0]] * 2] * 2
+    with pytest.warns(UserWarning, match="keep the old values"):
+        assert run_threads(2, body) == [[[2.0, 2.0]] * 2] * 2
 
 
 @pytest.mark.parametrize("move", MOVES)

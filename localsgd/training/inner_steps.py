@@ -1,0 +1,180 @@
+"""Warns if a program steps the inner optimizer instead of its wrapper, and so has no rounds.
+
+torch's optimizers have hooks. For others, ``step`` is replaced until the wrapper first calls it. An
+optimizer that the program has written gets that replacement in its class, since its attributes may
+be copied, pickled or saved as its state.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial, wraps
+from inspect import getattr_static, isfunction
+from threading import RLock
+from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakKeyDictionary, finalize, ref
+
+from localsgd.checks import caller_level, is_called_by
+from localsgd.comm import NON_MEMBER
+from localsgd.optim import Optimizer
+from localsgd.training.combined import optimizers_in
+from localsgd.training.parts import Correcting
+
+if TYPE_CHECKING:
+    from localsgd.training.synchronizer import Synchronizer
+
+# A program may take a step or two to create the optimizer's state, or to compile it.
+_STEPS_TO_WARN = 3
+# The modules in which wrappers step their inner optimizers.
+_WRAPPERS = ("localsgd.training.synchronizer", "localsgd.training.own_optimizer")
+
+_WATCHES: WeakKeyDictionary[Synchronizer, InnerSteps] = WeakKeyDictionary()
+_REPLACED: dict[type, _Replacement] = {}
+# Workers that are threads share classes. The garbage collector may end a watch at any time.
+_LOCK = RLock()
+
+
+class _Replacement(NamedTuple):
+    """The replaced ``step`` of a class.
+
+    Attributes:
+        own_step: the method that the class had; None if it inherits one.
+        counters: what to call before a step, by the id of a watched optimizer.
+    """
+
+    step: object
+    own_step: object
+    counters: dict[int, Callable[[], None]]
+
+
+class InnerSteps:
+    """Counts the steps that the inner optimizers of one training take by themselves.
+
+    Attributes:
+        is_watching: False once it has warned, or knows that it need not.
+        undo: what ``stop`` calls.
+    """
+
+    def __init__(self, sync: Synchronizer) -> None:
+        self._sync = ref(sync)
+        self._counts = Counter[int]()
+        self._first_step: int | None = None
+        self.is_watching = True
+        self.undo = ExitStack()
+
+    def count(self, index: int) -> None:
+        """Call it before a step of the optimizer with this number."""
+        sync = self._sync()
+        if sync is None or not self.is_watching:
+            return
+        if self._first_step is None:
+            self._first_step = sync.averager.step
+        # A program may also call the averager itself.
+        if sync.averager.step != self._first_step or any(map(is_called_by, _WRAPPERS)):
+            self.stop()
+            return
+        self._counts[index] += 1
+        if self._counts[index] == _STEPS_TO_WARN:
+            self.stop()
+            warnings.warn(
+                f"the inner optimizer has taken {_STEPS_TO_WARN} steps and its wrapper none, so "
+                "workers never average: call step() of the wrapper instead, as in optimizer = "
+                "DiLoCo(inner, …) and optimizer.step(). If these steps are meant as a warm-up, "
+                "wrap the optimizer after them",
+                stacklevel=caller_level(),
+            )
+
+    def stop(self) -> None:
+        self.is_watching = False
+        self.undo.close()
+
+
+def optimizers_to_watch(sync: Synchronizer) -> list[Any]:
+    """The optimizers that the program has passed; none unless this is the first worker."""
+    if sync.core is not None and (sync.core.comm is NON_MEMBER or sync.core.comm.rank):
+        return []
+    if isinstance(sync.optim, Correcting):
+        return [getattr(sync.optim, "_optim", sync.optim)]
+    return list(optimizers_in(sync.optim))
+
+
+def watch_inner_steps(sync: Synchronizer) -> None:
+    """Watches optimizers without hooks, until the training steps, closes or is deleted."""
+    watch = _WATCHES[sync] = InnerSteps(sync)
+    finalize(sync, watch.stop)
+    for index, optim in enumerate(optimizers_to_watch(sync)):
+        replace = _replace_in_object if isinstance(optim, Optimizer) else _replace_in_class
+        replace(optim, partial(watch.count, index), watch.undo)
+
+
+def stop_watching(sync: Synchronizer) -> None:
+    if (watch := _WATCHES.pop(sync, None)) is not None:
+        watch.stop()
+
+
+def _replace_in_object(optim: Optimizer, count: Callable[[], None], undo: ExitStack) -> None:
+    # An earlier wrapper may still be watching, or the program may have replaced the method.
+    if "step" in vars(optim):
+        return
+    original = optim.step
+
+    @wraps(original)
+    def step(*args: Any, **kwargs: Any) -> Any:
+        count()
+        return original(*args, **kwargs)
+
+    def restore() -> None:
+        if vars(optim).get("step") is step:
+            del vars(optim)["step"]
+
+    vars(optim)["step"] = step
+    undo.callback(restore)
+
+
+def _replace_in_class(optim: object, count: Callable[[], None], undo: ExitStack) -> None:
+    kind: Any = type(optim)
+    with _LOCK:
+        original = getattr_static(optim, "step", None)
+        if not isfunction(original) or original is not getattr_static(kind, "step", None):
+            return
+        replacement = _REPLACED.get(kind)
+        if replacement is None:
+
+            @wraps(original)
+            def step(self: object, /, *args: Any, **kwargs: Any) -> Any:
+                _count_step(kind, self)
+                return original(self, *args, **kwargs)
+
+            own_step = vars(kind).get("step")
+            type.__setattr__(kind, "step", step)
+            replacement = _REPLACED[kind] = _Replacement(step, own_step, {})
+        replacement.counters[id(optim)] = count
+    undo.callback(_restore_class, kind, id(optim), count)
+
+
+def _count_step(kind: type, optim: object) -> None:
+    replacement = _REPLACED.get(kind)
+    if replacement is not None and (count := replacement.counters.get(id(optim))) is not None:
+        count()
+
+
+def _restore_class(kind: type, identity: int, count: Callable[[], None]) -> None:
+    """Ends one watch; the last one gives the class its method back."""
+    with _LOCK:
+        replacement = _REPLACED.get(kind)
+        # A later wrapper of the same optimizer takes over.
+        if replacement is None or replacement.counters.get(identity) is not count:
+            return
+        del replacement.counters[identity]
+        if replacement.counters:
+            return
+        del _REPLACED[kind]
+        if vars(kind).get("step") is not replacement.step:
+            return
+        if replacement.own_step is None:
+            type.__delattr__(kind, "step")
+        else:
+            type.__setattr__(kind, "step", replacement.own_step)

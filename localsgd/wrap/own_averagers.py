@@ -1,0 +1,62 @@
+"""Logs that a program with post-local SGD still holds its own rounds under ``wrap``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from localsgd.arrays import Arena
+from localsgd.averagers import HierarchicalModelAverager, PeriodicModelAverager
+from localsgd.comm import Communicator
+from localsgd.comm.patches import Feature, Function
+from localsgd.engine import Kind, ModelAverager, Round
+from localsgd.engine.hooks import WATCHERS
+from localsgd.wrap.messages import say_once
+from localsgd.wrap.report import Report
+
+_UTILS = "torch.distributed.algorithms.model_averaging.utils"
+
+_AVERAGERS = Feature(
+    "wrap: noticing torch's model averagers",
+    lost="the log does not say if the program's own averager still runs",
+)
+
+
+class _OwnRounds:
+    """Observes the averagers of torch, and those of localsgd with the same names."""
+
+    def __init__(self, report: Report) -> None:
+        self._report = report
+
+    def notice(self) -> None:
+        if self._report.trainings:
+            say_once(
+                "the program's own model averager still runs, in addition to AutoSGD. It sends the "
+                "whole model in its rounds, which the bytes in the last line may leave out: remove "
+                "the averager and PostLocalSGDOptimizer, or start the program without wrap"
+            )
+
+    def observe(self, averager: ModelAverager) -> None:
+        if isinstance(averager, PeriodicModelAverager | HierarchicalModelAverager):
+            averager.engine.rounds.internal_observers += (self,)
+
+    def before(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
+        self.notice()
+
+    def after(self, arenas: Sequence[Arena], held: Round) -> None:
+        pass
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _OwnRounds:
+        return self
+
+
+@_AVERAGERS.patch(_UTILS, "average_parameters_or_parameter_groups")
+def _average(rounds: _OwnRounds, original: Function, /, *arguments: Any, **named: Any) -> Any:
+    rounds.notice()
+    return original(*arguments, **named)
+
+
+def notice_own_averagers(report: Report) -> None:
+    rounds = _OwnRounds(report)
+    _AVERAGERS.install(rounds)
+    WATCHERS.append(rounds.observe)

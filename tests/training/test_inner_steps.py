@@ -1,0 +1,115 @@
+"""A loop that steps the inner optimizer instead of its wrapper gets one warning."""
+
+import copy
+import gc
+import pickle
+
+import numpy as np
+import pytest
+
+from localsgd import (
+    SCAFFOLD,
+    Arena,
+    DiLoCo,
+    LocalSGD,
+    PeriodicModelAverager,
+    PostLocalSGDOptimizer,
+    optim,
+    run_threads,
+    solo,
+)
+
+ADVICE = r"call step\(\) of the wrapper"
+
+
+class Descent:
+    def __init__(self):
+        self.param_groups = [{"params": [np.zeros(1)]}]
+
+    def step(self, change=1.0):
+        self.param_groups[0]["params"][0] += change
+        return self.param_groups[0]["params"][0].item()
+
+
+class Inheriting(Descent):
+    pass
+
+
+def sgd(comm=None, name="w"):
+    return optim.SGD(Arena({name: np.zeros(1)}, comm or solo()), lr=1.0)
+
+
+def wrapped(inner, comm=None):
+    return PostLocalSGDOptimizer(inner, PeriodicModelAverager(4, comm=comm or solo()))
+
+
+@pytest.mark.parametrize(
+    ("make", "wrap"),
+    [
+        pytest.param(sgd, lambda inner, comm: DiLoCo(inner, 8), marks=pytest.mark.main),
+        (sgd, lambda inner, comm: SCAFFOLD(inner, 8)),
+        (sgd, lambda inner, comm: LocalSGD([sgd(comm, "b"), inner], 8)),
+        (lambda comm: Descent(), wrapped),
+        (lambda comm: Inheriting(), wrapped),
+    ],
+)
+def test_one_warning_comes_in_the_third_step(make, wrap):
+    def work(comm):
+        inner = make(comm)
+        counts = []
+        with wrap(inner, comm):
+            for _ in range(6):
+                inner.step()
+                comm.barrier()
+                counts.append(len(caught))
+                comm.barrier()
+        return counts
+
+    with pytest.warns(UserWarning, match=ADVICE) as caught:
+        assert run_threads(2, work) == [[0, 0, 1, 1, 1, 1]] * 2
+    assert caught[0].filename == __file__
+
+
+@pytest.mark.parametrize("make", [sgd, Descent])
+@pytest.mark.parametrize("way", ["before", "after", "closed", "own calls", "unused wrapper"])
+def test_other_steps_of_the_inner_optimizer_get_no_warning(make, way, recwarn):
+    inner = make()
+    for _ in range(5 * (way == "before")):
+        inner.step()
+    training = wrapped(inner)
+    if way in ("before", "after"):
+        training.step()
+    elif way == "closed":
+        training.close()
+    other = wrapped(inner) if way == "unused wrapper" else inner
+    for _ in range(5):
+        other.step()
+        if way == "own calls":
+            params = getattr(inner, "arenas", inner.param_groups[0]["params"])
+            training.averager.average_parameters(params)
+    assert not recwarn
+
+
+@pytest.mark.parametrize("make", [sgd, Descent, Inheriting])
+@pytest.mark.parametrize("end", ["step", "close", "delete"])
+def test_the_optimizer_gets_its_method_back(make, end):
+    gc.collect()
+    inner = make()
+    before = inner.step, set(vars(type(inner)))
+    training = wrapped(inner)
+    assert inner.step != before[0]
+    if end == "delete":
+        del training
+        gc.collect()
+    else:
+        getattr(training, end)()
+    assert (inner.step, set(vars(type(inner)))) == before
+
+
+def test_a_watched_optimizer_has_no_new_attribute_and_its_copies_are_independent():
+    inner = Descent()
+    training = wrapped(inner)
+    assert list(vars(inner)) == ["param_groups"]
+    for copied in (copy.deepcopy(inner), pickle.loads(pickle.dumps(inner))):
+        assert [copied.step(change=2) for _ in range(4)] == [2, 4, 6, 8]
+    assert training.step() == 1

@@ -1,0 +1,121 @@
+"""Ported loops that would not train as their authors think get a warning."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+
+import localsgd.torch as ours
+from localsgd import run_threads, solo
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), 0.5)
+
+
+def step(model, optimizer):
+    for param in model.parameters():
+        param.grad = torch.ones_like(param)
+    optimizer.step()
+
+
+@pytest.mark.parametrize("method", [ours.DiLoCo, ours.SCAFFOLD, ours.AutoSGD])
+def test_stepping_the_inner_optimizer_as_in_torchft_gets_one_early_warning(method):
+    def work(comm):
+        model = nn.Linear(1, 1)
+        inner = sgd(model)
+        scheduler = torch.optim.lr_scheduler.StepLR(inner, 2)
+        options = {"settings": {}} if method is ours.AutoSGD else {"period": 100}
+        with method(inner, model=model, comm=comm, **options):
+            for _ in range(5):
+                step(model, inner)
+                scheduler.step()
+        assert not inner._optimizer_step_pre_hooks
+
+    with pytest.warns(UserWarning, match=r"call step\(\) of the wrapper") as caught:
+        run_threads(2, work)
+    assert len(caught) == 1
+
+
+def test_a_warm_up_and_steps_that_create_state_get_no_warning_and_leave_no_hook():
+    model = nn.Linear(1, 1)
+    inner = sgd(model)
+    for _ in range(5):
+        step(model, inner)
+    optimizer = ours.LocalSGD(inner, 4, model=model, comm=solo())
+    inner.zero_grad()
+    for _ in range(5):
+        get_optimizer_state_dict(model, inner)
+    step(model, optimizer)
+    assert not inner._optimizer_step_pre_hooks
+    for _ in range(5):
+        step(model, inner)
+
+
+@pytest.mark.parametrize("wraps", [False, True])
+def test_one_averager_for_an_actor_and_a_critic_gets_one_warning(wraps):
+    def work(comm):
+        averager = ours.PeriodicModelAverager(8, comm=comm)
+        nets = [nn.Linear(1, 1, bias=False) for _ in range(2)]
+        optimizers = [sgd(net) for net in nets]
+        for net in nets:
+            nn.init.zeros_(net.weight)
+        if wraps:
+            optimizers = [ours.PostLocalSGDOptimizer(inner, averager) for inner in optimizers]
+        for _ in range(6):
+            for net, optimizer in zip(nets, optimizers, strict=True):
+                step(net, optimizer)
+                if not wraps:
+                    averager.average_parameters(net.parameters())
+
+    with pytest.warns(UserWarning, match="an averager for each model") as caught:
+        run_threads(2, work)
+    assert len(caught) == 1
+
+
+def test_layers_that_are_frozen_in_turn_or_added_are_one_model():
+    model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
+    averager = ours.PeriodicModelAverager(4, comm=solo())
+    for index in range(12):
+        model[1].requires_grad_(index % 2 == 0)
+        if index == 6:
+            model.append(nn.Linear(1, 1))
+        averager.average_parameters(model.parameters())
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_moving_parameters_that_other_processes_share_warns(when):
+    def train():
+        model = nn.Linear(1, 1, bias=when == "before")
+        if when == "before":
+            model.share_memory()
+        optimizer = ours.LocalSGD(sgd(model), 2, model=model, comm=solo())
+        if when == "after":
+            model.share_memory()
+        for _ in range(6):
+            step(model, optimizer)
+
+    with pytest.warns(UserWarning, match=r"from share_memory\(\) keep the old values") as caught:
+        train()
+    assert len(caught) == 1
+
+
+def test_the_shared_copy_that_the_warning_advises_follows_the_training():
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    shared = copy.deepcopy(model).share_memory()
+    address = shared.weight.data_ptr()
+    optimizer = ours.LocalSGD(sgd(model), 2, model=model, comm=solo())
+    for _ in range(4):
+        step(model, optimizer)
+        shared.load_state_dict(model.state_dict())
+    assert (shared.weight.item(), shared.weight.data_ptr()) == (-2, address)
+
+
+def test_weights_from_a_mapped_checkpoint_get_no_warning(tmp_path):
+    model = nn.Linear(1, 1)
+    torch.save(model.state_dict(), tmp_path / "model.pt")
+    model.load_state_dict(torch.load(tmp_path / "model.pt", mmap=True), assign=True)
+    ours.adopt(model, solo())
