@@ -350,7 +350,7 @@ def _mean(leaf: Any, comm: Communicator) -> Any:
 def _is_float(leaf: Any) -> bool:
     """Whether it is an array or a number, real or complex."""
     if isinstance(leaf, jax.Array | np.ndarray | np.generic):
-        return jax.dtypes.issubdtype(leaf.dtype, np.inexact)
+        return bool(jax.dtypes.issubdtype(leaf.dtype, np.inexact))
     return isinstance(leaf, float | complex)
 
 

@@ -12,6 +12,7 @@ import digits
 import numpy as np
 import pytest
 import slow_link
+import unlike_data
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
@@ -174,6 +175,22 @@ def test_the_demo_shows_a_table_and_draws_a_picture(tmp_path: Path) -> None:
     picture = tmp_path / "made" / "link.png"
     output = run(str(ROOT / "examples/slow_link.py"), "--steps", "20", "--picture", str(picture))
     assert "simulated time" in output and picture.read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.long
+def test_local_sgd_ends_at_its_closed_form_on_unlike_data_and_scaffold_at_the_optimum(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The optimum is 11.5 / 7.5. Two steps cover 0.049375, 0.0975, 0.19 and 0.36 of the way."""
+    picture = tmp_path / "made" / "unlike.png"
+    monkeypatch.setattr(sys, "argv", ["unlike_data.py", "--picture", str(picture)])
+    unlike_data.main()
+    lines = capsys.readouterr().out.splitlines()
+    _, closed_form, local, scaffold = np.loadtxt(lines[2:7]).T
+    assert local.tolist() == closed_form.tolist()
+    assert local[:2].tolist() == [1.5333, round(1.024375 / 0.696875, 4)] and local[-1] < 0.9
+    assert scaffold.tolist() == [1.5333] * 5 and lines[7].endswith("reaches 1.5333.")
+    assert picture.read_bytes().startswith(b"\x89PNG")
 
 
 KILLED = """

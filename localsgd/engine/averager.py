@@ -7,14 +7,18 @@ subclass. Such a rule gets the mean of this rank's shard in small blocks, before
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cached_property
 from typing import Any, ClassVar, TypeAlias, TypedDict
 
+import numpy as np
+
 from localsgd.arrays import Arena, FlatArrays, as_arenas
 from localsgd.arrays.arena import are_arenas
+from localsgd.arrays.trees import arrays_to_average, leaves, mapped
 from localsgd.checks import (
     checked_count,
     from_npz,
@@ -339,6 +343,38 @@ class ModelAverager:
             mean.update({n: averaged[n] if n in averaged else arena[n].copy() for n in arena})
         return mean
 
+    def spread_of(self, params: Params) -> float:
+        """How far the workers are from their mean, as telemetry reports it. Collective.
+
+            spread = √(Σ ‖params − mean_of(params)‖² / workers)
+
+        It is equal on every rank, and changes nothing. It costs one more average, and memory for a
+        copy of the parameters. A worker outside of the group gets 0.
+
+        Raises:
+            ValueError: in asynchronous training.
+        """
+        if not self.meets:
+            raise ValueError(f"spread_of needs workers that meet in rounds, got {self!r}")
+        if self.comm is NON_MEMBER:
+            return 0.0
+        if self._are_plain(params):
+            # An iterator can be read only once.
+            params = mapped(lambda leaf: leaf, params)
+            mean = leaves(self.mean_of(params))
+            arrays = arrays_to_average(params)
+        else:
+            mean = self.mean_of(params)
+            views = (arena.layout.views(arena.read()) for arena in as_arenas(params))
+            arrays = {name: array for of_arena in views for name, array in of_arena.items()}
+        square = 0.0
+        for name, array in arrays.items():
+            difference = array.astype(np.float64) - mean[name].astype(np.float64)
+            square += float(np.vdot(difference, difference))
+        # As text, since JSON has no NaN or infinity.
+        squares = self.comm.collect_ranks(repr(square), label="the spread")
+        return math.sqrt(sum(map(float, squares)) / self.comm.size)
+
     def group_due(self, step: int) -> Communicator | None:
         """The workers that this one averages with after local step ``step``, or None.
 
@@ -432,6 +468,11 @@ class ModelAverager:
     def schedule(self) -> Schedule:
         """When rounds are due; you can replace it, equally on all ranks, as by ``every(8)``.
 
+        That counts from step 0, and ``every(8, after=averager.step)`` from now.
+
+        Warns:
+            UserWarning: once, if three new schedules in a row are due before their period.
+
         Raises:
             ValueError: on assignment, if this averager cannot follow it.
         """
@@ -441,7 +482,7 @@ class ModelAverager:
     def schedule(self, schedule: Schedule) -> None:
         self._check_schedule(schedule)
         self.supports.require("new_schedule", type(self).__name__, repr(schedule))
-        self.engine.counting.schedule = schedule
+        self.engine.counting.replace_schedule(schedule)
         self._rule.follow_schedule()
 
     def _check_schedule(self, schedule: object) -> None:
@@ -456,12 +497,16 @@ class ModelAverager:
 
     @period.setter
     def period(self, period: Any) -> None:
-        remedy = f"on all ranks, set schedule = every({period!r}) in the averager"
-        try:
-            self._check_schedule(every(period))
+        remedy = "call flush(), and continue with a new averager or method"
+        with suppress(TypeError, ValueError):
             self.supports.require("new_schedule", type(self).__name__)
-        except (TypeError, ValueError):
-            remedy = "call flush(), and continue with a new averager or method"
+            self._check_schedule(every(period))
+            remedy = f"on all ranks, set schedule = every({period!r}) in the averager"
+            self._check_schedule(every(period, after=1))
+            remedy = (
+                f"on all ranks, set schedule = every({period!r}, after=averager.step) in the "
+                "averager"
+            )
         raise AttributeError(f"the period cannot be set, got {period!r}: {remedy}")
 
     # Counting

@@ -28,6 +28,8 @@ class Turns:
         if model not in self._models:
             self._models.append(model)
         self.calls_left = 0 if has_returned else self.calls_left - 1
+        if not self.calls_left:
+            self._models.clear()
         if has_returned:
             warnings.warn(
                 "average_parameters() gets different arrays in turn, but each call counts as a "

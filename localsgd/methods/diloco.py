@@ -19,6 +19,7 @@ from localsgd.methods.front_door import (
     periodic,
     with_outer,
 )
+from localsgd.schedules import Schedule
 from localsgd.training import counter
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ class DiLoCo(FrontDoor):
     def __init__(
         self,
         optim: LocalOptimizer,
-        period: int = 500,
+        period: int | Schedule = 500,
         *,
         outer_lr: float = 0.7,
         outer_momentum: float = 0.9,
@@ -70,7 +71,7 @@ class DiLoCo(FrontDoor):
 
         Args:
             optim: takes the local steps.
-            period: steps from one outer step to the next.
+            period: steps from one outer step to the next, or a schedule.
             outer_lr, outer_momentum: learning rate and Nesterov momentum of the outer step. With 1
                 and 0 it is plain averaging.
             options: as in ``LocalSGD``.

@@ -24,9 +24,16 @@ from localsgd.averagers import Ahead, ElasticAverager
 from localsgd.checks import agreed_among, checked_flag
 from localsgd.comm.contract import Array, Communicator
 from localsgd.engine import ModelAverager, agreed_schedule
-from localsgd.methods.front_door import FrontDoor, Keywords, LocalOptimizer, Options, require_exact
+from localsgd.methods.front_door import (
+    FrontDoor,
+    Keywords,
+    LocalOptimizer,
+    Options,
+    require_exact,
+    schedule_of,
+)
 from localsgd.optim import SGD
-from localsgd.schedules import every
+from localsgd.schedules import Schedule
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -60,7 +67,7 @@ class EASGD(FrontDoor):
     def __init__(
         self,
         optim: LocalOptimizer,
-        period: int = 10,
+        period: int | Schedule = 10,
         *,
         beta: float = 0.9,
         alpha: float | None = None,
@@ -71,7 +78,7 @@ class EASGD(FrontDoor):
 
         Args:
             optim: takes the local steps; plain SGD in the paper.
-            period: steps per round; 1, 4, 16 and 64 in the paper.
+            period: steps per round, or a schedule; 1, 4, 16 and 64 in the paper.
             beta: how far the center moves to the workers' mean, in (0, 1].
             alpha: how far a worker moves to the center; None means ``beta`` divided by the number
                 of workers.
@@ -85,7 +92,7 @@ class EASGD(FrontDoor):
 
         def make(comm: Communicator, steps: Keywords, rounds: Keywords) -> ModelAverager:
             require_exact(comm, "EASGD", rounds["compress"])
-            schedule = agreed_schedule(comm, lambda: every(period, **steps))
+            schedule = agreed_schedule(comm, lambda: schedule_of(period, steps))
             ahead = agreed_among(comm, "look-aheads", prepare, lambda made: [str(made is not None)])
             return ElasticAverager(
                 schedule, comm, beta=beta, alpha=alpha, ahead=ahead, guard=rounds["guard"]

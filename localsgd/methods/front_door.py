@@ -9,7 +9,7 @@ from typing import Any, ClassVar, TypeAlias, TypedDict
 
 from localsgd.arrays import Buffers
 from localsgd.arrays.groups import workers_for
-from localsgd.checks import agreed_among, agreed_at_once, caller_level, refuse_options
+from localsgd.checks import agreed_among, agreed_at_once, caller_level, refuse_options, words_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 from localsgd.comm.conversion import CommLike
@@ -18,7 +18,8 @@ from localsgd.engine import RAISING, Guard, ModelAverager, Participation, agreed
 from localsgd.gradients import GradientStage
 from localsgd.lr import Rate
 from localsgd.outer import SGD, HasGroups, OuterOptimizer, using
-from localsgd.schedules import Schedule, every
+from localsgd.schedules import Schedule, every, is_fixed
+from localsgd.schedules.fixed import after_start, checked_start
 from localsgd.training import InnerOptimizer, PostLocalSGDOptimizer, Shared, Spread, State, as_one
 
 # An optimizer of localsgd or JAX. The classes of localsgd.torch, which derive from those here, take
@@ -102,7 +103,7 @@ class FrontDoor(PostLocalSGDOptimizer):
 
     @property
     def period(self) -> Any:
-        """Steps per round; to change it, set ``schedule = every(…)`` on all workers."""
+        """Steps per round; to change it, set ``schedule = every(…, after=steps)`` everywhere."""
         return self._sync.core_for("period").period
 
     @period.setter
@@ -179,11 +180,33 @@ def add_observers(
         survival(training)
 
 
-def periodic(period: int, outer: Callable[[], OuterOptimizer] | None = None) -> Recipe:
-    """Averages every ``period`` steps, possibly with an outer optimizer."""
+def schedule_of(period: int | Schedule, steps: Keywords) -> Schedule:
+    """The schedule for a method's ``period`` and its synchronous or warm-up steps."""
+    if not isinstance(period, Schedule):
+        return every(period, **steps)
+    names = ("synchronous_steps", "warmup_steps")
+    given = checked_start(*(steps.get(name, 0) for name in names))
+    own = tuple(getattr(period, name, 0) for name in names)
+    if not any(given) or given == own:
+        return period
+    if any(own):
+        raise ValueError(
+            f"the method's first {max(given)} steps differ from those of its schedule, "
+            f"{words_of(period)}: pass warmup_steps or synchronous_steps only to the method"
+        )
+    if not is_fixed(period):
+        raise ValueError(
+            "with warmup_steps or synchronous_steps, the schedule must depend only on the step, "
+            f"got {words_of(period)}: leave these options out"
+        )
+    return after_start(period, *given)
+
+
+def periodic(period: int | Schedule, outer: Callable[[], OuterOptimizer] | None = None) -> Recipe:
+    """Averages every ``period`` steps or by a schedule, possibly with an outer optimizer."""
 
     def make(comm: Communicator, steps: Keywords, rounds: Keywords) -> ModelAverager:
-        schedule = agreed_schedule(comm, lambda: every(period, **steps))
+        schedule = agreed_schedule(comm, lambda: schedule_of(period, steps))
         return ModelAverager(schedule, comm, **with_outer(comm, rounds, outer))
 
     return make

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from localsgd import outer
 from localsgd.averagers import OverlappedAverager
 from localsgd.methods.front_door import FrontDoor, LocalOptimizer, Options, periodic, with_outer
+from localsgd.schedules import Schedule
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -27,12 +28,15 @@ class LocalSGD(FrontDoor):
 
     _round_options = ("outer", "merge", "participation")
 
-    def __init__(self, optim: LocalOptimizer, period: int, **options: Unpack[Options]) -> None:
+    def __init__(
+        self, optim: LocalOptimizer, period: int | Schedule, **options: Unpack[Options]
+    ) -> None:
         """Collective: numbers and options must be equal on all ranks.
 
         Args:
             optim: takes the local steps; or a list of optimizers with different parameters.
-            period: steps per round, at least 1; rounds follow steps p, 2p, 3p, ….
+            period: steps per round, at least 1; rounds follow steps p, 2p, 3p, …. Or any schedule,
+                such as ``when(…)``, which also counts the steps of a warm-up.
             warmup_steps: the number of first steps in which workers average their gradients.
             comm: the workers that take part; None means those of the parameters.
             gradients, state, buffers, rate: as in ``PostLocalSGDOptimizer``.
@@ -101,7 +105,7 @@ class SlowMo(FrontDoor):
     def __init__(
         self,
         optim: LocalOptimizer,
-        period: int = 12,
+        period: int | Schedule = 12,
         *,
         alpha: float = 1.0,
         beta: float = 0.6,
@@ -111,7 +115,7 @@ class SlowMo(FrontDoor):
 
         Args:
             optim: takes the local steps, with the same learning rate in all groups.
-            period: steps per round.
+            period: steps per round, or a schedule.
             alpha: the slow learning rate, at least 0; 1 in the paper.
             beta: the slow momentum, in [0, 1); 0.4 to 0.8 in the paper.
             options: as in ``LocalSGD``.

@@ -22,6 +22,7 @@ from localsgd.methods.front_door import (
 )
 from localsgd.optim import SGD
 from localsgd.resizing import SavedStates
+from localsgd.schedules import Schedule
 from localsgd.store import current_entry
 from localsgd.training import InnerOptimizer, trained_by
 
@@ -140,13 +141,15 @@ class SCAFFOLD(FrontDoor):
 
     _controlled_by: ClassVar[type[Controlled]] = ControlledArrays
 
-    def __init__(self, optim: LocalOptimizer, period: int, **options: Unpack[Options]) -> None:
+    def __init__(
+        self, optim: LocalOptimizer, period: int | Schedule, **options: Unpack[Options]
+    ) -> None:
         """Collective.
 
         Args:
             optim: SGD without momentum and with one learning rate, which may change between steps;
                 weight decay may differ between groups.
-            period: steps per round.
+            period: steps per round, or a schedule.
             options: as in ``LocalSGD``; ``state`` must be "local".
 
         Raises:

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from threading import Lock
 from typing import Protocol, runtime_checkable
 
-from localsgd.checks import checked_count, checked_number, make_fields_plain, name_of
+from localsgd.checks import checked_count, checked_number, make_fields_plain, name_of, words_of
 
 # A period that never ends, for a learning rate of 0.
 _NEVER = 1 << 62
@@ -67,12 +67,34 @@ class _When:
         return f"when({name_of(self.function)}, warmup_steps={self.warmup_steps})"
 
 
-def every(period: int, *, synchronous_steps: int = 0, warmup_steps: int = 0) -> Schedule:
+@dataclass(frozen=True)
+class _AfterStart:
+    """Follows another schedule once the synchronous steps or the warm-up have ended."""
+
+    schedule: Schedule
+    synchronous_steps: int
+    warmup_steps: int
+
+    def due(self, step: int) -> bool:
+        if step <= self.synchronous_steps:
+            return step >= 1
+        return step > self.warmup_steps and self.schedule.due(step)
+
+    def __repr__(self) -> str:
+        name = "warmup_steps" if self.warmup_steps else "synchronous_steps"
+        return f"{words_of(self.schedule)} with {name}={getattr(self, name)}"
+
+
+def every(
+    period: int, *, synchronous_steps: int = 0, warmup_steps: int = 0, after: int = 0
+) -> Schedule:
     """Average after steps p, 2p, 3p, …, where p is the period.
 
     With ``synchronous_steps`` s the workers also average after each of steps 1 to s; then follow
     steps s+p, s+2p, …. ``every(1)`` is synchronous SGD. With ``warmup_steps`` w the first rounds
     are after steps w+p, w+2p, …; during the warm-up, use a gradient stage to average gradients.
+    With ``after`` a, rounds follow steps a+p, a+2p, …. Use it to change the period in training, as
+    in ``averager.schedule = every(8, after=averager.step)``.
 
     >>> [step for step in range(1, 13) if every(4).due(step)]
     [4, 8, 12]
@@ -80,14 +102,20 @@ def every(period: int, *, synchronous_steps: int = 0, warmup_steps: int = 0) -> 
     [1, 2, 3, 7, 11]
     >>> [step for step in range(1, 13) if every(4, warmup_steps=3).due(step)]
     [7, 11]
+    >>> [step for step in range(1, 13) if every(3, after=5).due(step)]
+    [8, 11]
 
-    ``period`` must be at least 1, and one of the others 0.
+    ``period`` must be at least 1, and at most one of the others may be above 0.
     """
     synchronous, warmup = checked_start(synchronous_steps, warmup_steps)
     period = checked_count("period", period, at_least=1)
     start = f", synchronous_steps={synchronous}" if synchronous else ""
     start += f", warmup_steps={warmup}" if warmup else ""
-    first = synchronous + warmup + period
+    after = checked_count("after", after, at_least=0)
+    if after and start:
+        raise ValueError(f"after must be 0 if there are first steps, got after={after}{start}")
+    start += f", after={after}" if after else ""
+    first = synchronous + warmup + after + period
     return _Periodic(f"every({period}{start})", period, first, synchronous, warmup)
 
 
@@ -100,6 +128,21 @@ def checked_start(synchronous_steps: int, warmup_steps: int) -> tuple[int, int]:
             f"one of synchronous_steps and warmup_steps must be 0, got {synchronous} and {warmup}"
         )
     return synchronous, warmup
+
+
+def after_start(schedule: Schedule, synchronous_steps: int, warmup_steps: int) -> Schedule:
+    """The schedule with these first steps, which it also counts."""
+    return _AfterStart(schedule, *checked_start(synchronous_steps, warmup_steps))
+
+
+def steps_too_early(schedule: Schedule, step: int, last_round: int) -> int | None:
+    """By how many steps the next round of ``every`` lacks its period; None for other schedules."""
+    if not isinstance(schedule, _Periodic) or not schedule.words.startswith("every("):
+        return None
+    if step < schedule.synchronous_steps:
+        return 0
+    next_round = max(schedule.first, step + 1 + (schedule.first - step - 1) % schedule.period)
+    return max(0, last_round + schedule.period - next_round)
 
 
 def post_local(period: int, warmup_steps: int = 0) -> Schedule:

@@ -130,7 +130,7 @@ def test_the_mean_of_a_stream_weighs_every_fragment_by_its_own_samples() -> None
 def test_all_give_in_synchronous_steps_whatever_the_sample_of_workers() -> None:
     def work(comm: Communicator) -> list[int]:
         schedule = every(2, synchronous_steps=3)
-        averager = ModelAverager(schedule, comm, participation=Participation(1))
+        averager = ModelAverager(schedule, comm, participation=Participation(count=1))
         return [sum(comm.collect(averager.gives_after(step))) for step in (1, 2, 3, 5)]
 
     assert run_threads(3, work) == [[3, 3, 3, 1]] * 3

@@ -99,7 +99,7 @@ def test_all_give_to_flushes_means_and_steps_together() -> None:
     def work(comm: Communicator) -> list[float]:
         arena = Arena({"x": np.zeros(1)}, comm, grad=False)
         averager = ModelAverager(
-            every(4, synchronous_steps=1), comm, participation=Participation(1)
+            every(4, synchronous_steps=1), comm, participation=Participation(count=1)
         )
         arena.flat[:] = comm.rank
         averager.average_parameters(arena)
@@ -114,7 +114,7 @@ def test_all_give_to_flushes_means_and_steps_together() -> None:
 
 def test_it_goes_with_outer_steps_as_in_federated_optimization() -> None:
     """Half of the way from the anchor to the mean of those that give."""
-    chosen = Participation(1, seed=2)
+    chosen = Participation(count=1, seed=2)
 
     def work(comm: Communicator) -> float:
         arena = Arena({"x": np.zeros(1)}, comm, grad=False)
@@ -134,6 +134,11 @@ def test_it_goes_with_outer_steps_as_in_federated_optimization() -> None:
         (lambda: Participation(0.0), "share must be above 0 and at most 1, or an integer, got 0.0"),
         (lambda: Participation(1.5), "share must be above 0 and at most 1, or an integer, got 1.5"),
         (lambda: Participation(0), "share must be at least 1, got 0"),
+        (lambda: Participation(count=0), "count must be at least 1, got 0"),
+        (
+            lambda: ModelAverager(every(1), solo(), participation=Participation(count=2)),
+            "count must be at most the 1 workers, got 2",
+        ),
         (lambda: Participation(0.5, seed=-1), "seed must be at least 0, got -1"),
     ],
 )
@@ -154,3 +159,21 @@ def test_what_is_wrong_on_one_rank_is_an_error_on_all() -> None:
 
 def test_a_number_of_workers_can_be_an_integer_of_numpy() -> None:
     assert Participation(np.int64(2)).members(4, 1) == Participation(2).members(4, 1)
+
+
+def test_a_count_and_a_share_draw_the_same_workers_as_the_bare_numbers() -> None:
+    bare = Participation(2, seed=5).members(8, 3)
+    assert Participation(count=2, seed=5).members(8, 3) == bare
+    assert Participation(share=0.25, seed=5).members(8, 3) == bare
+    assert Participation(share=1.0).members(3, 1) == [0, 1, 2]
+    assert repr(Participation(count=2)) == "Participation(count=2, seed=0)"
+    for options in ({}, {"share": 0.5, "count": 2}):
+        with pytest.raises(TypeError, match="pass one of share and count"):
+            Participation(**options)
+
+
+def test_the_integer_1_is_one_worker_and_warns() -> None:
+    with pytest.warns(UserWarning, match=r"share=1\.0 for all workers, or count=1") as caught:
+        members = Participation(1).members(8, 3)
+    assert members == Participation(count=1).members(8, 3) and len(members) == 1
+    assert caught[0].filename == __file__

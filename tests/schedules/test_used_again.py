@@ -145,7 +145,7 @@ def test_the_schedule_can_be_replaced_and_the_period_alone_cannot() -> None:
         arena = Arena({"x": np.zeros(1)}, comm, grad=False)
         for step in range(1, 25):
             if step == 9:
-                with pytest.raises(AttributeError, match=r"set schedule = every\(8\)"):
+                with pytest.raises(AttributeError, match=r"set schedule = every\(8, after="):
                     averager.period = 8
                 averager.schedule = every(8)
             if averager.average_parameters(arena):

@@ -37,7 +37,7 @@ def warning_of_kept_states(moved: Iterable[Tensor]) -> Iterator[None]:
 
 def warn_if_shared(moving: Iterable[Tensor]) -> None:
     """Warns if one of these tensors, which are about to move, is shared with other processes."""
-    if any(_is_plain(tensor) and tensor.is_shared() for tensor in moving):
+    if any(_is_plain(tensor) and tensor.untyped_storage().is_shared() for tensor in moving):
         warnings.warn(
             "localsgd moves the parameters to its own memory, so processes that have them from "
             "share_memory() keep the old values. Give those a copy, shared = "

@@ -22,6 +22,7 @@ from torch import Tensor
 from torch.autograd import profiler
 from torch.distributed.algorithms.model_averaging import averagers as of_torch
 from torch.profiler import record_function
+from torch.utils.weak import WeakIdRef
 
 from localsgd import averagers as core
 from localsgd.arrays import Arena
@@ -47,6 +48,7 @@ from localsgd.torch.arrays import (
     with_tensors,
 )
 from localsgd.torch.arrays.arrangement import restore_layout, saved_layout
+from localsgd.torch.arrays.shards import handle_of
 from localsgd.torch.averagers.distributed_states import (
     HAS_OWN_STATE,
     follow_saved_keys,
@@ -499,6 +501,17 @@ class CoreAverager(ModelAverager):
 
     mean_of = mean  # the name in ``localsgd.averagers``
 
+    def spread_of(self, params: Params) -> float:
+        """How far the workers are from their mean, as in ``localsgd.ModelAverager``. Collective."""
+        if isinstance(params, Iterator):
+            params = list(params)
+        if self.averager.meets:
+            self.begin(params)
+        with host_access():
+            spread = self.averager.spread_of(self.arenas())
+        self.reshard()
+        return spread
+
     def record_samples(self, count: int) -> None:
         """Adds ``count`` samples to this worker's weight in the next round."""
         self.averager.record_samples(count)
@@ -690,10 +703,11 @@ class CoreAverager(ModelAverager):
         if self._turns is None:
             self._turns = Turns(self.comm)
         if self._turns.calls_left and self.averager.period != 1:
-            identities = set[int]()
+            # Unlike ids, these tell a new tensor from one that has been freed.
+            identities = set[WeakIdRef]()
             # Invalid parameters are an error in the next round.
             with suppress(NotImplementedError, KeyError, TypeError):
-                identities.update(map(id, tensors_in(params)))
+                identities.update(WeakIdRef(handle_of(tensor)) for tensor in tensors_in(params))
             self._turns.watch(identities)
         elif home is not None:
             self._checked_turns = version, ref(home)

@@ -13,6 +13,7 @@ from localsgd.arrays import Plan
 from localsgd.comm.contract import Array
 from localsgd.methods import Momenta, Options, periodic
 from localsgd.methods.diloco import DecoupledOptions
+from localsgd.schedules import Schedule
 from localsgd.torch.arrays import place_of, with_padding
 from localsgd.torch.device import to_host
 from localsgd.torch.methods.adopted_buffers import AdoptedBuffers
@@ -28,13 +29,16 @@ class LocalSGD(FrontDoor):
     _round_options = ("outer", "merge", "participation")
 
     def __init__(
-        self, optim: Optimizer | Sequence[Optimizer], period: int, **options: Unpack[Options]
+        self,
+        optim: Optimizer | Sequence[Optimizer],
+        period: int | Schedule,
+        **options: Unpack[Options],
     ) -> None:
         """Collective. Numbers and options must be equal on all ranks.
 
         Args:
             optim: the torch optimizer that takes the local steps, or a list of them.
-            period: steps per round, at least 1; rounds follow steps p, 2p, 3p, ….
+            period: steps per round, at least 1; rounds follow steps p, 2p, 3p, …. Or any schedule.
             model: the whole model. All workers get its values from rank 0, rounds also average its
                 buffers, and the warm-up its gradients.
             warmup_steps: the number of first steps in which workers average gradients, as with DDP.

@@ -228,7 +228,7 @@ def test_period_and_warmup_can_be_set() -> None:
 def test_a_method_gets_another_period_by_another_schedule() -> None:
     weight = torch.nn.Parameter(torch.zeros(1))
     training = lt.LocalSGD(torch.optim.SGD([weight], lr=0.1), 2, process_group=solo())
-    with pytest.raises(AttributeError, match=r"set schedule = every\(4\)"):
+    with pytest.raises(AttributeError, match=r"set schedule = every\(4, after="):
         training.period = 4
     training.averager.schedule = every(4)
     assert training.period == 4
@@ -239,3 +239,22 @@ def test_a_method_gets_another_period_by_another_schedule() -> None:
         if training.averager.averager.rounds > rounds:
             found.append(step)
     assert found == [4, 8]
+
+
+def test_a_method_takes_a_schedule_with_a_warm_up_and_measures_its_spread() -> None:
+    """The gradients are 0 and 2, so each local step adds 1 to the spread."""
+
+    def work(comm: Any) -> list[float]:
+        model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        inner = torch.optim.SGD(model.parameters(), lr=1.0)
+        training = lt.LocalSGD(inner, every(5), model=model, warmup_steps=2, comm=comm)
+        spreads = []
+        for _ in range(6):
+            training.zero_grad()
+            model(torch.full((1,), 2.0 * comm.rank)).backward()
+            training.step()
+            spreads.append(training.averager.spread_of(model.parameters()))
+        return spreads
+
+    assert run_threads(2, work) == [[0, 0, 1, 2, 0, 1]] * 2
