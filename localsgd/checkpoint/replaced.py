@@ -9,6 +9,7 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import ref
 
@@ -39,8 +40,8 @@ class _TwoRounds:
     """An observer that notes the program's arrays in two rounds, and then removes itself."""
 
     def __init__(self, averager: ModelAverager) -> None:
-        self._rounds = averager.engine.rounds
-        self._rounds.internal_observers += (self,)
+        self._averager = averager
+        averager.engine.rounds.internal_observers += (self,)
         self._first: dict[str, _Seen] = {}
         self.arrays: dict[str, _Seen] = {}
 
@@ -60,8 +61,12 @@ class _TwoRounds:
         pass
 
     def stop(self) -> None:
-        observers = self._rounds.internal_observers
-        self._rounds.internal_observers = tuple(other for other in observers if other is not self)
+        rounds = self._averager.engine.rounds
+        others = (other for other in rounds.internal_observers if other is not self)
+        rounds.internal_observers = tuple(others)
+        # An averager that an earlier release has pickled has it here.
+        with suppress(ValueError):
+            rounds.observers.remove(self)
 
     def replaced(self) -> Iterator[_Seen]:
         """The arrays for which the loop makes new ones."""

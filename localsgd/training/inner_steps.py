@@ -1,8 +1,8 @@
 """Warns if a program steps the inner optimizer instead of its wrapper, and so has no rounds.
 
-torch's optimizers have hooks. For others, ``step`` is replaced until the wrapper first calls it. An
-optimizer that the program has written gets that replacement in its class, since its attributes may
-be copied, pickled or saved as its state.
+torch's optimizers have hooks. For others, ``step`` is replaced until the wrapper first calls it. A
+method that the program has written is replaced in its class, since a new attribute of the object
+might be copied, pickled or saved with its state.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial, wraps
 from inspect import getattr_static, isfunction
+from operator import getitem
 from threading import RLock
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, finalize, ref
@@ -106,7 +107,8 @@ def watch_inner_steps(sync: Synchronizer) -> None:
     watch = _WATCHES[sync] = InnerSteps(sync)
     finalize(sync, watch.stop)
     for index, optim in enumerate(optimizers_to_watch(sync)):
-        replace = _replace_in_object if isinstance(optim, Optimizer) else _replace_in_class
+        is_in_object = isinstance(optim, Optimizer) or "step" in getattr(optim, "__dict__", ())
+        replace = _replace_in_object if is_in_object else _replace_in_class
         replace(optim, partial(watch.count, index), watch.undo)
 
 
@@ -115,30 +117,43 @@ def stop_watching(sync: Synchronizer) -> None:
         watch.stop()
 
 
-def _replace_in_object(optim: Optimizer, count: Callable[[], None], undo: ExitStack) -> None:
-    # An earlier wrapper may still be watching, or the program may have replaced the method.
-    if "step" in vars(optim):
-        return
-    original = optim.step
+class _CountedStep:
+    """An object's ``step`` that is counted first; its copies and pickles are the original."""
 
-    @wraps(original)
-    def step(*args: Any, **kwargs: Any) -> Any:
-        count()
-        return original(*args, **kwargs)
+    def __init__(self, original: Callable[..., Any], count: Callable[[], None]) -> None:
+        self.__wrapped__ = original
+        self._count = count
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        self._count()
+        return self.__wrapped__(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getitem, ((self.__wrapped__,), 0)
+
+
+def _replace_in_object(optim: Any, count: Callable[[], None], undo: ExitStack) -> None:
+    attributes = vars(optim)
+    own_step = attributes.get("step")
+    step = attributes["step"] = _CountedStep(optim.step, count)
 
     def restore() -> None:
-        if vars(optim).get("step") is step:
-            del vars(optim)["step"]
+        # The program may have replaced it meanwhile.
+        if attributes.get("step") is not step:
+            return
+        if own_step is None:
+            del attributes["step"]
+        else:
+            attributes["step"] = own_step
 
-    vars(optim)["step"] = step
     undo.callback(restore)
 
 
 def _replace_in_class(optim: object, count: Callable[[], None], undo: ExitStack) -> None:
     kind: Any = type(optim)
     with _LOCK:
-        original = getattr_static(optim, "step", None)
-        if not isfunction(original) or original is not getattr_static(kind, "step", None):
+        original = getattr_static(kind, "step", None)
+        if not isfunction(original):
             return
         replacement = _REPLACED.get(kind)
         if replacement is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 from localsgd.arrays import Arena
 from localsgd.averagers import HierarchicalModelAverager, PeriodicModelAverager
@@ -25,11 +25,11 @@ _AVERAGERS = Feature(
 class _OwnRounds:
     """Observes the averagers of torch, and those of localsgd with the same names."""
 
-    def __init__(self, report: Report) -> None:
-        self._report = report
+    # Not an attribute of the object, which is copied and pickled with its averager.
+    report: ClassVar[Report] = Report()
 
     def notice(self) -> None:
-        if self._report.trainings:
+        if self.report.trainings:
             say_once(
                 "the program's own model averager still runs, in addition to AutoSGD. It sends the "
                 "whole model in its rounds, which the bytes in the last line may leave out: remove "
@@ -46,9 +46,6 @@ class _OwnRounds:
     def after(self, arenas: Sequence[Arena], held: Round) -> None:
         pass
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> _OwnRounds:
-        return self
-
 
 @_AVERAGERS.patch(_UTILS, "average_parameters_or_parameter_groups")
 def _average(rounds: _OwnRounds, original: Function, /, *arguments: Any, **named: Any) -> Any:
@@ -57,6 +54,7 @@ def _average(rounds: _OwnRounds, original: Function, /, *arguments: Any, **named
 
 
 def notice_own_averagers(report: Report) -> None:
-    rounds = _OwnRounds(report)
+    _OwnRounds.report = report
+    rounds = _OwnRounds()
     _AVERAGERS.install(rounds)
     WATCHERS.append(rounds.observe)

@@ -3,6 +3,7 @@
 import copy
 import gc
 import pickle
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -35,6 +36,11 @@ class Inheriting(Descent):
     pass
 
 
+def namespace():
+    inner = Descent()
+    return SimpleNamespace(param_groups=inner.param_groups, step=inner.step)
+
+
 def sgd(comm=None, name="w"):
     return optim.SGD(Arena({name: np.zeros(1)}, comm or solo()), lr=1.0)
 
@@ -51,6 +57,7 @@ def wrapped(inner, comm=None):
         (sgd, lambda inner, comm: LocalSGD([sgd(comm, "b"), inner], 8)),
         (lambda comm: Descent(), wrapped),
         (lambda comm: Inheriting(), wrapped),
+        (lambda comm: namespace(), wrapped),
     ],
 )
 def test_one_warning_comes_in_the_third_step(make, wrap):
@@ -90,9 +97,10 @@ def test_other_steps_of_the_inner_optimizer_get_no_warning(make, way, recwarn):
     assert not recwarn
 
 
-@pytest.mark.parametrize("make", [sgd, Descent, Inheriting])
+@pytest.mark.parametrize("make", [sgd, Descent, Inheriting, namespace])
 @pytest.mark.parametrize("end", ["step", "close", "delete"])
 def test_the_optimizer_gets_its_method_back(make, end):
+    # Wrappers of earlier tests may still watch the class.
     gc.collect()
     inner = make()
     before = inner.step, set(vars(type(inner)))
@@ -106,10 +114,11 @@ def test_the_optimizer_gets_its_method_back(make, end):
     assert (inner.step, set(vars(type(inner)))) == before
 
 
-def test_a_watched_optimizer_has_no_new_attribute_and_its_copies_are_independent():
-    inner = Descent()
+@pytest.mark.parametrize("make", [Descent, namespace])
+def test_a_watched_optimizer_has_no_new_attribute_and_its_copies_are_independent(make):
+    inner = make()
     training = wrapped(inner)
-    assert list(vars(inner)) == ["param_groups"]
+    assert list(vars(inner)) == list(vars(make()))
     for copied in (copy.deepcopy(inner), pickle.loads(pickle.dumps(inner))):
         assert [copied.step(change=2) for _ in range(4)] == [2, 4, 6, 8]
     assert training.step() == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import warnings
 from typing import Any
 
 import pytest
@@ -178,6 +179,11 @@ def test_an_averager_of_two_optimizers_counts_the_steps_of_both() -> None:
     """P7: period 2 is one step of either; the second one's parameter is never averaged."""
 
     def body(rank: int) -> Any:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*an averager for each model")
+            return with_both_classes(rank)
+
+    def with_both_classes(rank: int) -> Any:
         found = []
         for wrapper, kind in (
             (ours.PostLocalSGDOptimizer, ours.PeriodicModelAverager),
