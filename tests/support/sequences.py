@@ -503,4 +503,6 @@ def check_sequences(kind, count, *, twin=None, same=None, first_seed=0):
     with warnings.catch_warnings():
         for expected in ("the checkpoint was saved by", ".*NaN or infinity", "invalid value"):
             warnings.filterwarnings("ignore", expected)
+        # Random periods are counted from step 0.
+        warnings.filterwarnings("ignore", ".*new schedules in a row")
         run_state_machine_as_test(machine, settings=how)
