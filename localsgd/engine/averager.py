@@ -221,7 +221,7 @@ class ModelAverager:
         plain_arrays = self._plain_arrays
         if plain_arrays.needs_begin and not self.begun:
             self._begin_after_loading(params)
-        if plain_arrays.turns.calls_left and self.period != 1:
+        if plain_arrays.calls_to_watch and self.period != 1:
             plain_arrays.watch_turns(params)
         if group is None and not ends_warmup and plain_arrays.are_checked:
             return self._step_with_arenas((), None, along, ends_warmup)

@@ -45,7 +45,7 @@ class PlainArrays:
     Attributes:
         are_checked: whether a call has accepted the program's arrays.
         needs_begin: whether the averager may keep arrays, which ``begin`` creates.
-        turns: says how many more steps should call ``watch_turns``.
+        calls_to_watch: how many more steps should call ``watch_turns``.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -59,7 +59,8 @@ class PlainArrays:
         self._agreed: dict[Communicator, list[str]] = {}
         self.are_checked = False
         self.needs_begin = engine.arrays.are_needed or not engine.arrays.are_plain
-        self.turns = Turns(engine.counting.comm)
+        self._turns = Turns(engine.counting.comm)
+        self.calls_to_watch = self._turns.calls_left
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of the averager gets its arrays in its next call."""
@@ -67,7 +68,8 @@ class PlainArrays:
 
     def watch_turns(self, params: object) -> None:
         """Warns on rank 0 if steps alternate between different arrays."""
-        self.turns.watch(_outline(params() if isinstance(params, LazyArrays) else params))
+        self._turns.watch(_outline(params() if isinstance(params, LazyArrays) else params))
+        self.calls_to_watch = self._turns.calls_left
 
     def as_arenas(self, params: object, group: Communicator | None) -> _Loan:
         """A block in which arenas stand for the arrays; collective in ``group`` if there is one."""

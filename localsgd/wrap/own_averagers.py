@@ -33,7 +33,8 @@ class _OwnRounds:
             say_once(
                 "the program's own model averager still runs, in addition to AutoSGD. It sends the "
                 "whole model in its rounds, which the bytes in the last line may leave out: remove "
-                "the averager and PostLocalSGDOptimizer, or start the program without wrap"
+                "the averager, PostLocalSGDOptimizer and post_localSGD_hook, or start the program "
+                "without wrap"
             )
 
     def observe(self, averager: ModelAverager) -> None:
