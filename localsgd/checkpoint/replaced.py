@@ -13,11 +13,9 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import ref
 
-import numpy as np
-
 from localsgd.arrays import Arena
 from localsgd.arrays.borrowed import BorrowedArena
-from localsgd.checkpoint.trees import arrays_in, checksum, nodes
+from localsgd.checkpoint.trees import arrays_in, checksum, memory_of, nodes
 from localsgd.checks import caller_level
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.dtypes import FLOATS
@@ -35,7 +33,7 @@ class _Seen(NamedTuple):
 
     @classmethod
     def of(cls, array: Array) -> _Seen:
-        return cls(ref(_memory_of(array)), array.shape, array.size, checksum(array))
+        return cls(ref(memory_of(array)), array.shape, array.size, checksum(array))
 
 
 class _TwoRounds:
@@ -43,7 +41,7 @@ class _TwoRounds:
 
     def __init__(self, averager: ModelAverager) -> None:
         self._averager = averager
-        averager.observers.append(self)
+        averager.engine.rounds.internal_observers += (self,)
         self._first: dict[str, _Seen] = {}
         self.arrays: dict[str, _Seen] = {}
 
@@ -63,8 +61,12 @@ class _TwoRounds:
         pass
 
     def stop(self) -> None:
+        rounds = self._averager.engine.rounds
+        others = (other for other in rounds.internal_observers if other is not self)
+        rounds.internal_observers = tuple(others)
+        # An averager that an earlier release has pickled has it here.
         with suppress(ValueError):
-            self._averager.observers.remove(self)
+            rounds.observers.remove(self)
 
     def replaced(self) -> Iterator[_Seen]:
         """The arrays for which the loop makes new ones."""
@@ -106,7 +108,7 @@ class ReplacedArrays:
             path: seen
             for path, seen in self._unchanged.items()
             if path in arrays
-            and _memory_of(arrays[path]) is seen.memory()
+            and memory_of(arrays[path]) is seen.memory()
             and checksum(arrays[path]) == seen.checksum
         }
         if not self._unchanged:
@@ -154,10 +156,6 @@ class ReplacedArrays:
             for path, seen in self._unchanged.items()
             if seen.shape in shapes and seen.checksum not in untrained
         ]
-
-
-def _memory_of(array: Array) -> Array:
-    return array.base if isinstance(array.base, np.ndarray) else array
 
 
 def _warn(path: tuple[Any, ...]) -> None:

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.join import Join
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.optim import ZeroRedundancyOptimizer, _apply_optimizer_in_backward
 from torch.distributed.tensor import DTensor, Shard
@@ -58,6 +59,38 @@ def train(model, optimizer, steps=3):
 def plain(net=None, **options):
     model = DistributedDataParallel(net or Net(), **options)
     return train(model, sgd(model))
+
+
+def parameters_in_groups():
+    class Grouped(Net):
+        def parameters(self, recurse=True):
+            return [{"params": [self.weight]}, {"params": [self.bias], "lr": 0.5}]
+
+    model = DistributedDataParallel(Grouped())
+    optimizer = sgd(model.module)
+    model.module.load_state_dict(Net().state_dict())
+    return train(model, optimizer)
+
+
+def post_local(averager):
+    model = DistributedDataParallel(Net())
+    optimizer = sgd(model)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(RANK + 1).backward()
+        optimizer.step()
+        averager.average_parameters(model.parameters())
+    return weight_of(model)
+
+
+def averager_of_torch():
+    return post_local(PeriodicModelAverager(2))
+
+
+def averager_of_localsgd():
+    import localsgd.torch
+
+    return post_local(localsgd.torch.PeriodicModelAverager(2))
 
 
 # Wrappers that are left to torch

@@ -16,7 +16,7 @@ HALF_RATE = fixed(period=4, lr_factor=0.5, compensated=True)
 LOCAL = [
     *("plain", "join_that_throws", "private_group", "disabled_scaler", "zero_after_local_pass"),
     *("closure_that_communicates", "nan_in_first_pass", "join_while_rounds_pause"),
-    "write_after_skipped_round",
+    *("write_after_skipped_round", "parameters_in_groups"),
 ]
 REASONS = {
     "mixed_precision": "it has mixed_precision=",
@@ -55,6 +55,15 @@ def test_a_single_process_keeps_its_rate(tmp_path):
     assert of_ranks(run(tmp_path, HALF_RATE, "1", "plain"), "plain") == [3]
 
 
+@pytest.mark.parametrize("name", ["averager_of_torch", "averager_of_localsgd"])
+def test_the_log_says_once_that_the_programs_averager_still_runs(job, tmp_path, name):
+    message = "own model averager still runs"
+    averaging = run(tmp_path, HALF_RATE, "1+1", name)
+    # Three steps at half the rate, with the mean of 1 and 2.
+    assert of_ranks(averaging, name) == [2.25] * 2
+    assert averaging.said.count(message) == 1 and message not in job.said
+
+
 def test_a_hook_stays_if_there_is_no_optimizer(tmp_path):
     name = "hook_without_optimizer"
     assert of_ranks(run(tmp_path, fixed(bits=2), "1+1", name), name) == [3 * (1 + 2)] * 2
@@ -64,7 +73,7 @@ def test_an_optimizer_that_ends_local_steps_gets_the_mean_of_the_last_pass(job):
     assert of_ranks(job, "zero_after_local_pass") == pytest.approx([1 + 1 + 2] * 3)
 
 
-@pytest.mark.parametrize("name", ["plain", "join_that_throws"])
+@pytest.mark.parametrize("name", ["plain", "join_that_throws", "parameters_in_groups"])
 def test_local_steps_have_the_mean_gradient_of_a_host(job, name):
     assert of_ranks(job, name) == [2.25, 2.25, 4.5]
 

@@ -22,12 +22,14 @@ from torch import Tensor
 from torch.autograd import profiler
 from torch.distributed.algorithms.model_averaging import averagers as of_torch
 from torch.profiler import record_function
+from torch.utils.weak import WeakIdRef
 
 from localsgd import averagers as core
 from localsgd.arrays import Arena
 from localsgd.checks import Uses, caller_level, check_turns, checked_flag
 from localsgd.comm import NON_MEMBER, Communicator, MismatchError
 from localsgd.engine import Companion
+from localsgd.engine.turns import Turns
 from localsgd.outer import OuterOptimizer, SlowMo
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import (
@@ -46,7 +48,9 @@ from localsgd.torch.arrays import (
     with_tensors,
 )
 from localsgd.torch.arrays.arrangement import restore_layout, saved_layout
+from localsgd.torch.arrays.shards import handle_of
 from localsgd.torch.averagers.distributed_states import (
+    HAS_OWN_STATE,
     follow_saved_keys,
     is_of_one_rank,
     mixes_ranks,
@@ -194,8 +198,9 @@ class CoreAverager(ModelAverager):
     # The layout of a loaded state, and the optimizer's parameters at that time.
     _layout: tuple[list[Any], list[Tensor]] | None = None
     _outer_on_device = False
-    # The ``Uses.version`` and the parameters with which ``check_turns`` has last passed.
+    # The ``Uses.version`` and the parameters with which ``_check_turns`` has nothing to do.
     _checked_turns: tuple[object, object] | None = None
+    _turns: Turns | None = None
     # The safeguards of ``AutoSGD``.
     guarded: Guarding | None = None
 
@@ -496,6 +501,17 @@ class CoreAverager(ModelAverager):
 
     mean_of = mean  # the name in ``localsgd.averagers``
 
+    def spread_of(self, params: Params) -> float:
+        """How far the workers are from their mean, as in ``localsgd.ModelAverager``. Collective."""
+        if isinstance(params, Iterator):
+            params = list(params)
+        if self.averager.meets:
+            self.begin(params)
+        with host_access():
+            spread = self.averager.spread_of(self.arenas())
+        self.reshard()
+        return spread
+
     def record_samples(self, count: int) -> None:
         """Adds ``count`` samples to this worker's weight in the next round."""
         self.averager.record_samples(count)
@@ -520,6 +536,8 @@ class CoreAverager(ModelAverager):
                 state["layout"] = saved_layout(self.arrangement, self._listed())
             elif self._layout is not None:
                 state["layout"] = self._layout[0]
+        if self._has_own_state is not None:
+            state[HAS_OWN_STATE] = self._has_own_state
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -534,10 +552,15 @@ class CoreAverager(ModelAverager):
         self._has_own_state = None
         self._before_loading = {}
         needs_own_state = self.averager.engine.state.arrange_for is None
-        if needs_own_state and (is_of_one_rank(state_dict) or mixes_ranks(state_dict)):
+        was_own = state_dict.get(HAS_OWN_STATE) if isinstance(state_dict, Mapping) else None
+        if needs_own_state and (was_own or is_of_one_rank(state_dict) or mixes_ranks(state_dict)):
             self._load_distributed(state_dict)
         else:
             self._load_whole(state_dict)
+            if was_own is not None:
+                # It begins again together with the ranks that must discard their state.
+                self.reset()
+                self._has_own_state = False
 
     def _load_distributed(self, state_dict: Mapping[str, Any]) -> None:
         """Loads a state of ``torch.distributed.checkpoint``; only its step, if it does not fit."""
@@ -629,6 +652,8 @@ class CoreAverager(ModelAverager):
         memo[id(self)] = copied
         vars(copied).update(vars(self), _home=None, _known=None, _optim=None, _wanted=None)
         copied._layout = None
+        copied._turns = None
+        copied._checked_turns = None
         copied._averager = deepcopy(self._averager, memo)
         return copied
 
@@ -652,9 +677,10 @@ class CoreAverager(ModelAverager):
         if averager.comm is NON_MEMBER:
             averager.step += 1
             return False
-        if home is not None and self._checked_turns != (checked := (Uses.version, ref(home))):
-            check_turns(self, home.names, takes_means=self.takes_the_mean)
-            self._checked_turns = checked
+        if home is None or self._checked_turns != (Uses.version, ref(home)):
+            if isinstance(params, Iterator):
+                params = list(params)
+            self._check_turns(params, home)
         method = averager.sit_out if sits_out else averager.average_parameters
         due = averager.group_due(averager.step + 1)
         if due is None and home is not None and averager.meets:
@@ -668,6 +694,23 @@ class CoreAverager(ModelAverager):
             name = "localsgd.round" if averager.meets else "localsgd.exchange"
             with nullcontext() if due is None and averager.meets else _in_profile(name):
                 return self._call_core(method, home, arenas, along, is_due=due is not None)
+
+    def _check_turns(self, params: Params, home: Placed | None) -> None:
+        """Looks for other averagers of these parameters, and for other models of this averager."""
+        version = Uses.version
+        if home is not None:
+            check_turns(self, home.names, takes_means=self.takes_the_mean)
+        if self._turns is None:
+            self._turns = Turns(self.comm)
+        if self._turns.calls_left and self.averager.period != 1:
+            # Unlike ids, these tell a new tensor from one that has been freed.
+            identities = set[WeakIdRef]()
+            # Invalid parameters are an error in the next round.
+            with suppress(NotImplementedError, KeyError, TypeError):
+                identities.update(WeakIdRef(handle_of(tensor)) for tensor in tensors_in(params))
+            self._turns.watch(identities)
+        elif home is not None:
+            self._checked_turns = version, ref(home)
 
     def _call_core(
         self,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+import warnings
 from typing import Any
 
 import pytest
@@ -177,6 +179,11 @@ def test_an_averager_of_two_optimizers_counts_the_steps_of_both() -> None:
     """P7: period 2 is one step of either; the second one's parameter is never averaged."""
 
     def body(rank: int) -> Any:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*an averager for each model")
+            return with_both_classes(rank)
+
+    def with_both_classes(rank: int) -> Any:
         found = []
         for wrapper, kind in (
             (ours.PostLocalSGDOptimizer, ours.PeriodicModelAverager),
@@ -309,3 +316,18 @@ def test_flush_averages_now() -> None:
     assert run_threads(3, body) == [(1.0, 1)] * 3
     with pytest.raises(TypeError, match="flush"):
         ours.PostLocalSGDOptimizer(torch.optim.SGD([Parameter(torch.ones(1))]), Counter()).flush()
+
+
+def test_workers_that_are_threads_continue_with_an_unpickled_optimizer() -> None:
+    def work(comm: Any, pickles: bool) -> list[float]:
+        w = torch.nn.Parameter(torch.zeros(3))
+        inner = torch.optim.SGD([w], 0.5)
+        optimizer = ours.PostLocalSGDOptimizer(inner, ours.PeriodicModelAverager(3))
+        for step in range(8):
+            if pickles and step == 4:
+                w, optimizer = pickle.loads(pickle.dumps((w, optimizer)))
+            w.grad = w.detach() - comm.rank
+            optimizer.step()
+        return w.tolist()
+
+    assert run_threads(2, work, True) == run_threads(2, work, False)
