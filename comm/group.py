@@ -1,7 +1,7 @@
 """The operations of a communicator, for any transport: reductions, and what is not collective.
 
-Buffers are reduced in shared memory, or through staging blocks if they are private. The values of
-small ones are exchanged together with the headers. The bits are the same in all cases.
+On one host, a reduction runs a ``ReductionPlan``. Between hosts, the values of a small one travel
+with the headers, and a larger one is a ``PassBetweenHosts``. The bits are the same in all cases.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Any, NoReturn, TypeGuard, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeGuard, TypeVar
 
 import numpy as np
 
@@ -34,14 +34,17 @@ from .contract import (
 from .dtypes import not_finite, require_buffer, whole_number
 from .errors import RankFailure
 from .meeting import SMALL_BYTES, Comparison, Header, digest
-from .memory import CannotMap, share
 from .messages import Messages
 from .nonmember import NON_MEMBER
 from .reduction import (
+    Host,
     Job,
-    Pass,
     PassBetweenHosts,
+    Planner,
+    ReductionPlan,
+    Route,
     Scratch,
+    Staging,
     not_finite_error,
     scaled_weights,
 )
@@ -55,6 +58,22 @@ T = TypeVar("T")
 _NO_BLOCK = nullcontext()
 
 
+class PlannedMean(NamedTuple):
+    """An ``allreduce`` on one host whose arguments were checked once; see ``Group.plan_mean``.
+
+    Attributes:
+        words: as in ``Header``.
+        buffers: those of all ranks, if the plan reduces them in shared memory.
+        renewals: those of the regions at that time.
+    """
+
+    plan: ReductionPlan
+    job: Job
+    words: str
+    buffers: Sequence[Array] | None
+    renewals: int
+
+
 class Group(Messages):
     """A group of workers; made by ``bootstrap.connect`` and by ``split``.
 
@@ -64,6 +83,7 @@ class Group(Messages):
 
     is_local_split = False
     _host: Group | None = None
+    _planner: Planner | None = None
 
     def __repr__(self) -> str:
         return f"<Communicator: rank {self.rank} of {self.size}, workers by host {self.topology}>"
@@ -77,9 +97,15 @@ class Group(Messages):
 
     def _meet(self, transport: Transport, topology: Topology, world_ranks: Sequence[int]) -> None:
         self._scratch, self._host_read, self._host_written = Scratch(), 0, 0
-        self._staging: Sequence[Array] | None = None
         self._close_host_group()
+        self._discard_plans()
         super()._meet(transport, topology, world_ranks)
+        self._staging = Staging(self._mail.collect, topology, self.rank)
+        if self._one_host:
+            host = Host(
+                topology, self.rank, self._board, self._handshake, self._waiter, self._scratch
+            )
+            self._planner = Planner(host, self._staging, self._small_bytes)
         parts = self._board, self._handshake, self._scratch, topology, self.rank
         self._small_reduction = lru_cache(maxsize=16)(partial(SmallReduction, *parts))
         self._equal_weights = (1.0,) * self.size
@@ -98,8 +124,14 @@ class Group(Messages):
             self._host.close()
             self._host = None
 
+    def _discard_plans(self) -> None:
+        if self._planner is not None:
+            self._planner.discard_plans()
+            self._planner = None
+
     def close(self) -> None:
         super().close()
+        self._discard_plans()
         self._close_host_group()
 
     def fail(self, error: BaseException) -> None:
@@ -228,13 +260,70 @@ class Group(Messages):
             if flat is not buffer:
                 _write_back(flat, buffer)
 
+    def plan_mean(
+        self,
+        sizes: tuple[int, ...],
+        dtype: np.dtype[Any],
+        flat: Array | None = None,
+        *,
+        finite: bool,
+    ) -> PlannedMean | None:
+        """Plans more means like one that has just run; None unless the kernels took that one.
+
+        Not collective, and other ranks may call ``allreduce`` instead of ``run_planned``.
+
+        Args:
+            sizes, dtype: of the arrays of a chain, or of the buffer ``flat``.
+        """
+        if self._planner is None:
+            return None
+        job = Job("mean", self._equal_weights, finite=finite)
+        buffers, place = (None, None) if flat is None else self._find_buffers(job, flat)
+        layout = self._planner.layout_of(job, sizes, dtype, is_shared=buffers is not None)
+        plan = self._planner.existing(layout)
+        if plan is None or not plan.has_kernel:
+            return None
+        words = _words(sum(sizes), dtype, "mean", None, place, False, finite, 0.0, None)
+        buffers = buffers if plan.route is Route.SHARED else None
+        return PlannedMean(plan, job, words, buffers, self._setting.regions.renewals)
+
+    def can_run(self, mean: PlannedMean) -> bool:
+        """Whether the ranks and their shared memory are still those of ``plan_mean``."""
+        # Work in the background could replace the memory before this mean begins.
+        is_current = mean.plan.has_kernel and not self._background.issued
+        return is_current and mean.renewals == self._setting.regions.renewals
+
+    def run_planned(
+        self, mean: PlannedMean, arrays: Sequence[Array], label: str, weight: float | None
+    ) -> tuple[Any, ...]:
+        """As ``allreduce``, for valid arrays; returns what it has added to ``counters()``."""
+        plan, job, words, buffers, _ = mean
+        collective = self._collective
+        waited_s = self._waiter.waited_s
+        with collective:
+            plan.weights = job.weights
+            call = Header("allreduce", label, words, weight)
+            is_finite = plan.run_mean(call, buffers or arrays, job.finite)
+            read, written = self._count(job, plan.weights, plan.read_bytes, plan.written_bytes)
+            if not is_finite:
+                self._raise_not_finite(plan.weights, Chain(arrays))
+        return 1, read, written, 0, 0, 0, collective.last_s, self._waiter.waited_s - waited_s
+
+    def _find_buffers(
+        self, job: Job, buffer: Array
+    ) -> tuple[Sequence[Array] | None, tuple[int, int] | None]:
+        """The buffers of this host's ranks unless they are private; their allocation and offset."""
+        region = self._setting.regions.find(buffer, self._everyone)
+        place = None if region is None else (region.number, region.offset_of(buffer))
+        if self.topology.most_neighbours == 1 or job.is_divided:
+            return [buffer], place
+        return None if region is None else region.views(buffer, self._neighbours), place
+
     def _reduce(self, verb: str, job: Job, buffer: Array | Chain, root: int | None = None) -> None:
         """Runs a reduction with valid arguments."""
-        region = place = None
-        if not isinstance(buffer, Chain):
-            region = self._setting.regions.find(buffer, self._everyone)
-            if region is not None:
-                place = region.number, region.offset_of(buffer)
+        local, place = (
+            (None, None) if isinstance(buffer, Chain) else self._find_buffers(job, buffer)
+        )
         words = _words(
             buffer.size,
             buffer.dtype,
@@ -249,41 +338,54 @@ class Group(Messages):
         call = Header(verb, job.label, words, job.weight)
         is_small = job.update is None and buffer.nbytes <= self._small_bytes
         all_equal = job.weight is None and job.codec is None and root is None
-        if is_small and job.op is not None and (self._one_host or all_equal):
+        if self._planner is not None:
+            self._reduce_on_host(self._planner, call, job, buffer, local)
+        elif is_small and job.op is not None and all_equal:
             self._reduce_small(call, job, buffer)
-            return
-        local: Sequence[Array] | None = None
-        if not isinstance(buffer, Chain):
-            if self.topology.most_neighbours == 1 or job.is_divided:
-                local = [buffer]
-            elif region is not None:
-                local = region.views(buffer, self._neighbours)
-        of_buffer = self.topology, self.rank, buffer.size, buffer.dtype, self._scratch
-        if self._one_host:
-            job = weighted(job, self._handshake.enter(call))
-            work = Pass(job, *of_buffer)
         else:
-            work = between = PassBetweenHosts(job, *of_buffer, self._mail)
-            weights = between.enter(call, buffer, local, self._handshake, self._board)
-            job = weighted(job, weights)
-            between.weigh(job.weights)
-        self._run(work, job, buffer, local)
+            self._reduce_between_hosts(call, job, buffer, local)
+        if native.kernels is None and job.op == "mean" and self.size > 1 and self.local_rank == 0:
+            is_exact = job.codec is None or self._one_host
+            loss_s = native.PLAIN_LOSS_S if is_exact else native.CODEC_LOSS_S
+            native.count_loss(loss_s * buffer.size / len(self._neighbours))
+
+    def _reduce_on_host(
+        self,
+        planner: Planner,
+        call: Header,
+        job: Job,
+        buffer: Array | Chain,
+        local: Sequence[Array] | None,
+    ) -> None:
+        sizes = buffer.sizes if isinstance(buffer, Chain) else buffer.shape
+        plan = planner.plan(call, job, sizes, buffer.dtype, is_shared=local is not None)
+        self._warn_if_private()
+        if local is not None and plan.route is Route.SHARED:
+            is_finite = plan.run(call, job, local)
+        else:
+            arrays = buffer.arrays if isinstance(buffer, Chain) else [np.asarray(buffer)]
+            is_finite = plan.run(call, job, arrays)
+        self._count(job, plan.weights, plan.read_bytes, plan.written_bytes)
+        if not is_finite:
+            self._raise_not_finite(plan.weights, buffer)
 
     def _reduce_small(self, call: Header, job: Job, buffer: Array | Chain) -> None:
         if isinstance(buffer, Chain):
             reduction = self._small_reduction(buffer.sizes, buffer.dtype)
-            job, is_finite = reduction.run(call, job, buffer.arrays)
+            is_finite = reduction.run(call, job, buffer.arrays)
         else:
-            reduction = self._small_reduction(buffer.shape, buffer.dtype)
-            job, is_finite = reduction.run(call, job, [buffer])
-        self._count(job, buffer.nbytes, 0)
+            is_finite = self._small_reduction(buffer.shape, buffer.dtype).run(call, job, [buffer])
+        self._count(job, job.weights, buffer.nbytes, 0)
         if not is_finite:
-            self._raise_not_finite(job, buffer)
+            self._raise_not_finite(job.weights, buffer)
 
-    def _run(
-        self, work: Pass, job: Job, buffer: Array | Chain, local: Sequence[Array] | None
+    def _reduce_between_hosts(
+        self, call: Header, job: Job, buffer: Array | Chain, local: Sequence[Array] | None
     ) -> None:
-        """Runs a reduction that all ranks have entered; tells the others if it fails here."""
+        of_buffer = self.topology, self.rank, buffer.size, buffer.dtype, self._scratch
+        work = PassBetweenHosts(job, *of_buffer, self._mail)
+        job = weighted(job, work.enter(call, buffer, local, self._handshake, self._board))
+        work.weigh(job.weights)
 
         def barrier() -> None:
             self._board.show_found(not work.is_finite)
@@ -294,7 +396,7 @@ class Group(Messages):
                 if local is not None:
                     work.run(local)
                 else:
-                    staging = self._staging_blocks(buffer.dtype)
+                    staging = self._staging_blocks(work.staging_bytes(), buffer.dtype)
                     chain = buffer if isinstance(buffer, Chain) else Chain([np.asarray(buffer)])
                     with _NO_BLOCK if chain is buffer else chain:
                         work.run_staged(chain, staging, barrier)
@@ -304,52 +406,51 @@ class Group(Messages):
         except BaseException as error:
             self._handshake.fail(error)
             raise
-        self._count(job, work.held_bytes, work.held_bytes)
-        if native.kernels is None and job.op == "mean" and self.size > 1 and self.local_rank == 0:
-            is_exact = job.codec is None or self._one_host
-            loss_s = native.PLAIN_LOSS_S if is_exact else native.CODEC_LOSS_S
-            native.count_loss(loss_s * work.held_bytes / buffer.itemsize)
+        self._count(job, job.weights, work.held_bytes, work.held_bytes)
         # Each host writes the whole result, so its ranks know this without asking other hosts.
         has_neighbours = self.topology.most_neighbours > 1
         if not work.is_finite or (job.finite and has_neighbours and self._board.any_found()):
-            self._raise_not_finite(job, buffer)
+            self._raise_not_finite(job.weights, buffer)
 
-    def _count(self, job: Job, read: int, written: int) -> None:
-        """Counts bytes that were read and written in the memory of each other rank of this host."""
-        if job.is_divided:
-            return
-        for rank in self._board.ranks:
-            if rank == self.rank:
-                continue
-            if job.op is not None and job.weights[rank]:
-                self._host_read += read
-            if job.spread:
-                self._host_written += written
+    def _count(
+        self, job: Job, weights: Sequence[float], read: int, written: int
+    ) -> tuple[int, int]:
+        """Counts bytes in the memory of each other rank of this host; returns their totals."""
+        if job.codec is not None and job.is_divided:
+            return 0, 0
+        ranks = self._board.ranks
+        others = sources = len(ranks) - 1
+        if 0.0 in weights:
+            sources = sum(weights[rank] > 0 for rank in ranks if rank != self.rank)
+        read = 0 if job.op is None else read * sources
+        written = written * others if job.spread else 0
+        self._host_read += read
+        self._host_written += written
+        return read, written
 
-    def _raise_not_finite(self, job: Job, buffer: Array | Chain) -> NoReturn:
+    def _raise_not_finite(self, weights: Sequence[float], buffer: Array | Chain) -> NoReturn:
         """Raises NotFiniteError on every rank, after a reduction with results that are not finite.
 
         Each rank still has its own values where the result is not finite, and checks them.
         """
         if isinstance(buffer, Chain):
             buffer = buffer.joined()
-        is_read = job.weights[self.rank] > 0
+        is_read = weights[self.rank] > 0
         raise not_finite_error(self._mail.collect(not_finite(buffer) if is_read else (0, 0)))
 
-    def _staging_blocks(self, dtype: np.dtype[Any]) -> Sequence[Array]:
+    def _staging_blocks(self, nbytes: int, dtype: np.dtype[Any]) -> Sequence[Array]:
         """The staging blocks of this host's ranks; small ones if no memory can be shared."""
-        if self._staging is None:
-            try:
-                # Larger with several hosts, since each window costs latency.
-                nbytes = (4 << 20) if self._one_host else (32 << 20)
-                self._staging = share(self._mail.collect, self.topology, self.rank, nbytes).blocks
-            except (CannotMap, MemoryError) as error:
-                self._warn_of_private_memory(error)
-                self._staging = ()
-        if self._staging:
-            return [block.view(dtype) for block in self._staging]
+        if nbytes > self._staging.nbytes and self._staging.failure is None:
+            self._staging.grow(nbytes)
+            self._warn_if_private()
+        if self._staging.nbytes >= max(1, min(nbytes, SMALL_BYTES)):
+            return [block.view(dtype) for block in self._staging.blocks]
         # The board's memory for small collectives, which this collective does not use.
         return self._board.data(self._handshake.sequence, dtype, SMALL_BYTES // dtype.itemsize)
+
+    def _warn_if_private(self) -> None:
+        if self._staging.failure is not None:
+            self._warn_of_private_memory(self._staging.failure)
 
     @property
     def part(self) -> int:

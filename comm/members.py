@@ -244,7 +244,7 @@ class Members(Communicator):
     def local_rank(self) -> int:
         return self.topology.neighbours(self.rank).index(self.rank)
 
-    def _warn_of_private_memory(self, reason: Exception) -> None:
+    def _warn_of_private_memory(self, reason: Exception | str) -> None:
         if self.rank == 0 and not self._has_warned:
             self._has_warned = True
             words = "memory is not shared, which makes averaging slower"

@@ -57,10 +57,13 @@ class Board:
     """The pages of one host's ranks.
 
     Attributes:
-        ranks: the ranks on this host, in order.
+        ranks, pages: the ranks on this host, in order, and their memory.
+        fields: for the kernels, the offsets of ``PageFields`` in ``comm/native/plan.h``.
+        slots: their memory for the data of even and of odd collectives.
         moments: when this rank's last call began, and when a call last ended; for callers to write.
-        sequence: the number of this rank's last collective.
     """
+
+    fields = (8 * _ARRIVED, *_SLOTS, 8 * _NUMBER, 8 * _FOUND, _NAME, _REPORTED)
 
     def __init__(
         self,
@@ -73,6 +76,7 @@ class Board:
         """``world_ranks`` are the numbers by which people know the ranks of the group."""
         self._world_ranks = world_ranks
         self.ranks = tuple(ranks)
+        self.pages = pages
         self._index = self.ranks.index(rank)
         self._bytes = [page.data for page in pages]
         self._shown = [
@@ -84,32 +88,34 @@ class Board:
         self._times = [view.cast("d") for view in self._bytes]
         self.moments = self._times[self._index][_ENTERED : _LEFT_AT + 1]
         slot_bytes = (pages[0].size - _DATA) // 2
-        self._data = [
+        self.slots = [
             [page[begin : begin + slot_bytes] for page in pages]
             for begin in (_DATA, _DATA + slot_bytes)
         ]
         self._pids = tuple(pids)
-        self._arrivals, self.sequence, self._name = 0, 0, ""
+        self._own_counter = self._counters[self._index]
+
+    @property
+    def sequence(self) -> int:
+        """The number of this rank's last collective."""
+        return self._words[self._index][_NUMBER]
 
     def arrive(self) -> None:
         """Enters a barrier; ``all_here`` tells whether all ranks have."""
-        self._arrivals += 1
-        publish(self._counters[self._index], self._arrivals)
+        publish(self._own_counter, self._own_counter[0] + 1)
 
     def all_here(self) -> bool:
-        return all_reached(self._counters, self._arrivals)
+        return all_reached(self._counters, self._own_counter[0])
 
     def absent(self) -> list[int]:
         """The ranks that have not entered the barrier."""
         arrived = zip(self.ranks, self._words, strict=True)
-        return [rank for rank, words in arrived if words[_ARRIVED] < self._arrivals]
+        return [rank for rank, words in arrived if words[_ARRIVED] < self._own_counter[0]]
 
     def show(self, packed: bytes, name: str, sequence: int) -> None:
         """Writes this rank's header of collective number ``sequence``, and what it does."""
-        if name != self._name:
-            self._name = name
-            self._put(_NAME, name, _REPORTED)
-        self._words[self._index][_NUMBER] = self.sequence = sequence
+        self._put(_NAME, name, _REPORTED)
+        self._words[self._index][_NUMBER] = sequence
         self._shown[sequence % 2][self._index][:] = packed
 
     def headers(self, sequence: int) -> bytes:
@@ -124,18 +130,18 @@ class Board:
 
     def data(self, sequence: int, dtype: np.dtype[Any], count: int) -> list[Array]:
         """The data of all ranks for a collective, once all have entered it."""
-        return [slot[: count * dtype.itemsize].view(dtype) for slot in self._data[sequence % 2]]
+        return [slot[: count * dtype.itemsize].view(dtype) for slot in self.slots[sequence % 2]]
 
     def show_text(self, text: str, sequence: int) -> None:
         """Writes a text for a collective, which ends with a zero; nothing if it is too long."""
         data = f"{text}\0".encode()
         fits = len(data) <= SMALL_BYTES
         data = data if fits else b"\0"
-        self._data[sequence % 2][self._index].data[: len(data)] = data
+        self.slots[sequence % 2][self._index].data[: len(data)] = data
 
     def texts(self, sequence: int) -> list[str]:
         """The texts of all ranks for a collective; empty where one is too long."""
-        slots = self._data[sequence % 2]
+        slots = self.slots[sequence % 2]
         return [slot[:SMALL_BYTES].tobytes().partition(b"\0")[0].decode() for slot in slots]
 
     def sighting(self, rank: int) -> Sighting:
@@ -222,7 +228,7 @@ class Board:
                 name = self._world_ranks[rank]
                 raise RankFailure(f"rank {name} failed: {self.read(rank)}", [rank])
             # A rank that left or died after it entered the barrier is not missing.
-            if self._words[index][_ARRIVED] < self._arrivals and (reason := self.gone(rank)):
+            if self._words[index][_ARRIVED] < self._own_counter[0] and (reason := self.gone(rank)):
                 raise RankFailure(reason, [rank])
 
     def gone(self, rank: int) -> str:

@@ -152,6 +152,7 @@ class Handshake:
         *,
         is_payload: bool = True,
         send_early: Callable[[], Sent] | None = None,
+        has_arrived: bool = False,
     ) -> list[float]:
         """Waits until all ranks make the same call; returns their weights, if they have any.
 
@@ -163,6 +164,7 @@ class Handshake:
                 sent. It is called while the headers of other hosts are on their way, until it
                 returns nothing. If the calls differ, this data is discarded. It is not called if
                 the transport ``sends_on_request``.
+            has_arrived: whether a kernel has shown ``next_header`` and entered the barrier.
 
         Raises:
             MismatchError: on every rank, if their calls differ.
@@ -170,13 +172,22 @@ class Handshake:
         comparison = self.comparison
         self.comparison = None
         checksum = 0 if comparison is None else comparison.checksum
-        headers, are_same = self._compare(call, offer, is_payload, send_early, checksum)
+        headers, are_same = self._compare(
+            call, offer, is_payload, send_early, checksum, has_arrived
+        )
         if not are_same:
             self._raise_mismatch(headers, call)
         if comparison is not None:
             checksums = {_FORMAT.unpack(packed)[2] for packed in headers}
             comparison.differs = not checksums <= {0, checksum}
         return [] if call.weight is None else [_weight_of(each) for each in headers]
+
+    def next_header(self, call: Header) -> bytes:
+        """Begins a collective for a kernel, which calls ``enter`` unless all headers are equal."""
+        comparison = self.comparison
+        packed = call.pack(self.sequence + 1, 0 if comparison is None else comparison.checksum)
+        self.sequence += 1
+        return packed
 
     def enter_optional(self) -> bool:
         """Waits until all ranks make a call; returns whether they all make this one.
@@ -210,6 +221,10 @@ class Handshake:
     def host_barrier(self) -> None:
         """Waits until all ranks of this host have called it."""
         self._board.arrive()
+        self.wait_for_host()
+
+    def wait_for_host(self) -> None:
+        """Waits in the barrier that this rank has entered."""
         self._waiter.until(self._board.all_here, self._board.absent)
 
     def fail(self, error: BaseException) -> None:
@@ -241,11 +256,13 @@ class Handshake:
         is_payload: bool = True,
         send_early: Callable[[], Sent] | None = None,
         checksum: int = 0,
+        has_arrived: bool = False,
     ) -> tuple[list[bytes], bool]:
         """The headers of all ranks, and whether they make the same call; arguments as ``enter``."""
         self._exchange.sent_early.clear()
         while True:
-            packed, table = self._meet(call, checksum)
+            packed, table = self._meet(call, checksum, has_arrived)
+            has_arrived = False
             tables = [table]
             if self._elsewhere:
                 same = table == packed or _all_same(_rows(table))
@@ -265,13 +282,16 @@ class Handshake:
             if call is _OPTIONAL:
                 return headers, False
 
-    def _meet(self, call: Header, checksum: int) -> tuple[bytes, bytes]:
+    def _meet(self, call: Header, checksum: int, has_arrived: bool) -> tuple[bytes, bytes]:
         """This rank's header, and those of all ranks of this host once they have entered."""
-        packed = call.pack(self.sequence + 1, checksum)
-        self.sequence += 1
-        self._board.show(packed, call.name, self.sequence)
-        self.host_barrier()
-        return packed, self._board.headers(self.sequence)
+        sequence = self.sequence if has_arrived else self.sequence + 1
+        packed = call.pack(sequence, checksum)
+        if not has_arrived:
+            self.sequence = sequence
+            self._board.show(packed, call.name, sequence)
+            self._board.arrive()
+        self.wait_for_host()
+        return packed, self._board.headers(sequence)
 
     def _by_rank(self, tables: Sequence[bytes]) -> list[bytes]:
         """The headers of all ranks, in rank order."""
@@ -307,7 +327,7 @@ class Collective:
 
     Attributes:
         calls: the number of calls so far.
-        seconds: the time spent in them.
+        seconds, last_s: the time spent in them, and in the last one.
         closed: whether the group is closed.
         is_direct: whether only some ranks take part in the current call, so that the others are not
             told of invalid arguments.
@@ -329,17 +349,21 @@ class Collective:
             begins, ends: the clocks for these times.
         """
         self.calls, self.seconds, self.closed, self.forked_from = 0, 0.0, False, ""
+        self.last_s = 0.0
         self._background, self._handshake = background, handshake
         self._begins, self._ends = begins, ends
         self._begin, self._moments = 0.0, moments
         self.is_direct, self._before = False, 0
 
     def __enter__(self) -> None:
-        self.require_open()
+        if self.closed:
+            self.require_open()
         if self._background.issued:
             self._background.drain()
-        self._handshake.require_member()
-        self.is_direct, self._before = False, self._handshake.sequence
+        if self._handshake.failed:
+            self._handshake.require_member()
+        self.is_direct = False
+        self._before = self._handshake.sequence
         self._moments[0] = self._begin = self._begins()
 
     def require_open(self) -> None:
@@ -355,7 +379,8 @@ class Collective:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.calls += 1
         self._moments[1] = end = self._ends()
-        self.seconds += end - self._begin
+        self.last_s = end - self._begin
+        self.seconds += self.last_s
         if error is None:
             return
         if isinstance(error, RankFailure) or not isinstance(error, Exception):

@@ -2,12 +2,13 @@
 
 from .available import available_bytes
 from .memfd import Bytes, free_pages, inherited_bytes, use_huge_pages, why_not_shared
-from .sharing import ONE_CONTAINER, CannotMap, Regions, share, share_again
+from .sharing import ONE_CONTAINER, CannotMap, Collect, Regions, share, share_again
 
 __all__ = [
     "ONE_CONTAINER",
     "Bytes",
     "CannotMap",
+    "Collect",
     "Regions",
     "available_bytes",
     "free_pages",

@@ -209,9 +209,14 @@ class Region:
 
 
 class Regions:
-    """The regions of this rank."""
+    """The regions of this rank.
+
+    Attributes:
+        renewals: how often the ranks that share a region have changed.
+    """
 
     def __init__(self) -> None:
+        self.renewals = 0
         # A region is removed whenever Python frees its array, even while this table is searched.
         self._by_begin: dict[int, Region] = {}
         # The sorted addresses, perhaps with some of removed regions; empty after a change.
@@ -239,6 +244,7 @@ class Regions:
         """Updates which ranks share a region."""
         renewed = replace(region, number=number, others=others, ranks=ranks)
         self._by_begin[region.begin] = renewed
+        self.renewals += 1
 
     def forget(self, begin: int) -> None:
         """Removes the block that begins at this address."""

@@ -5,7 +5,7 @@ are bytes. A wrong length raises ValueError, and a wrong item size TypeError. Lo
 interpreter lock. The header files explain the groups of arguments.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeAlias
 
 from numpy.typing import NDArray
@@ -21,6 +21,8 @@ OuterStep: TypeAlias = tuple[int, Array, Array | None, Sequence[float]]
 Scaled: TypeAlias = tuple[int, int]
 # codec, tiles, length, base, rounds_decoded
 Batch: TypeAlias = tuple[Scaled, Array, int, Array | None, bool]
+# structure, array type, dtype, the string "dtype", order in memory
+Template: TypeAlias = tuple[object, type, object, str, Array]
 
 class Kernels(Protocol):
     SOURCE_DIGEST: str
@@ -120,6 +122,44 @@ class Kernels(Protocol):
         /,
     ) -> bool:
         """Keeps what ``sent`` has lost of ``values``, and decodes ``result``; as ``mean``."""
+
+    def make_plan(
+        self,
+        route: int,
+        rank: int,
+        pages: Sequence[Array],
+        fields: tuple[int, ...],
+        blocks: Sequence[Sequence[Array]],
+        itemsize: int,
+        sizes: tuple[int, ...],
+        windows: int,
+        /,
+    ) -> object:
+        """A ``ReductionPlan`` for ``run_plan``; it keeps the pages and the blocks."""
+
+    def run_plan(
+        self,
+        plan: object,
+        arrays: Sequence[Array],
+        step: OuterStep | None,
+        must_be_finite: bool,
+        header: bytes,
+        name: str,
+        number: int,
+        needs_enter: bool,
+        poll_s: float,
+        enter: Callable[[], tuple[Sequence[float], float]],
+        wait: Callable[[], None],
+        /,
+    ) -> tuple[bool, float]:
+        """Takes the mean; returns whether it is finite, and the seconds that it has polled.
+
+        After ``poll_s`` at a barrier, it calls ``enter`` at the first and ``wait`` at later ones.
+        It also calls ``enter`` if the headers differ; that returns the weights and their sum.
+        """
+
+    def matching_arrays(self, tree: object, template: Template, /) -> tuple[Array, ...] | None:
+        """The arrays of a tree, or None unless they fit and are contiguous, writeable and apart."""
 
     def publish(self, counter: memoryview, value: int, /) -> None:
         """Stores a 64-bit counter after all earlier reads and writes of this thread."""

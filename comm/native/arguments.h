@@ -37,3 +37,8 @@ OuterStep step_of(Call *call, PyObject *tuple, int kind, size_t length);
 Scaled scaled_of(PyObject *tuple);
 Levels levels_of(Array matrix, Py_ssize_t width, int bits);
 Batch batch_of(Call *call, PyObject *tuple, size_t *length, size_t *message_bytes);
+
+/* Functions of the module that have their own files. */
+PyObject *py_make_plan(PyObject *module, PyObject *args);
+PyObject *py_run_plan(PyObject *module, PyObject *args);
+PyObject *py_matching_arrays(PyObject *module, PyObject *args);

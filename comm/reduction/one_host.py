@@ -1,4 +1,4 @@
-"""Reductions on one host, and the arithmetic of all reductions.
+"""The arithmetic of all reductions, and one rank's share of it on one host.
 
     mean = x_f - sum_i w_i (x_f - x_i) / W        f: the first with weight above 0,  W = sum_i w_i
 
@@ -25,7 +25,7 @@ import numpy as np
 from .. import native
 from ..chain import Chain
 from ..codecs import Codec, PlacedCodec, check, is_placed
-from ..contract import Array, Op, ScalarRule, Update
+from ..contract import Array, Op, Update
 from ..dtypes import (
     FLOATS,
     OPS,
@@ -37,8 +37,7 @@ from ..dtypes import (
 )
 from ..errors import NotFiniteError, NoWeight
 from ..topology import Atom, Topology, atoms
-from .kernel_arguments import KERNEL_DTYPES, built_in_rule, fit_kernels, step_of, terms_of
-from .windows import plan_windows
+from .kernel_arguments import fit_kernels
 
 # The most elements and bytes of a block, which fits the cache.
 BLOCK, BLOCK_BYTES = 32_768, 256 << 10
@@ -245,80 +244,35 @@ class Pass:
         self._home = topology.host_of[rank]
         self._atoms, self._held, self._longest, held_count = _division(count, topology, rank)
         self.held_bytes = held_count * dtype.itemsize
-        self._rank = rank
-        self._is_one_host = len(topology.hosts) == 1
         self._me = 0 if job.is_divided else topology.hosts[self._home].index(rank)
         # Whether results stay apart from the buffer until they are written.
         self._apart = bool(job.mix) or job.finite or job.is_relative
         # The dtype of the mean until the update has changed it.
         self._wide = work_dtype(dtype) if job.op == "mean" and job.update is not None else dtype
-        # A loop that reduces, updates and writes back the whole shard.
-        self._loop: Callable[[slice, Sequence[Array]], bool] | None = None
-        # Whether every rank has such a loop, with or without kernels.
-        self._takes_any_length = False
-        is_plain = job.op == "mean" and job.spread and not job.mix
-        if is_plain and self._is_one_host:
-            rule = built_in_rule(job.update, dtype)
-            # A single term is copied, with the payloads of its NaN.
-            is_mean = job.update is None and sum(weight > 0 for weight in job.weights) > 1
-            is_ordinary = dtype.itemsize > 2 and len(job.weights) > 1 and min(job.weights) > 0
-            self._takes_any_length = is_ordinary and job.update is None and job.codec is None
-            if native.kernels and dtype in KERNEL_DTYPES and (is_mean or rule is not None):
-                self._loop = partial(_mean_in_kernel, job, rule)
-            elif self._takes_any_length:
-                self._loop = partial(_mean_in_numpy, job, scratch, self._me)
+        # Reduces and writes back a part of any length with few passes.
+        self._loop: Callable[[Sequence[Array]], bool] | None = None
+        is_plain = job.op == "mean" and job.spread and not job.mix and job.update is None
+        is_ordinary = dtype.itemsize > 2 and len(job.weights) > 1 and min(job.weights) > 0
+        if is_plain and is_ordinary and job.codec is None and len(topology.hosts) == 1:
+            self._loop = partial(_mean_in_numpy, job, scratch, self._me)
 
     def run(self, local: Sequence[Array]) -> None:
         """Reduces the whole buffer; ``local`` are the buffers of this host's ranks."""
         self._cut(self._length if self._loop is None else local[0].size)
         self._work(local, self._place, range(self.chunks))
 
-    def run_staged(
-        self, buffer: Chain, staging: Sequence[Array], barrier: Callable[[], None]
-    ) -> None:
-        """Reduces private memory through shared blocks of limited size, one window after another.
-
-        The order of summation and the blocks that an update gets are the same as in shared memory.
-        On one host, a rank reduces its own part where it is.
-
-        Args:
-            buffer: this rank's values; changed in place.
-            staging: the blocks of this host's ranks, as arrays of the buffer's dtype.
-            barrier: waits for all ranks of the host.
-        """
-        if not self._atoms:
+    def reduce_chunk(self, part: slice, parts: Sequence[Array]) -> None:
+        """Reduces and updates a part of the buffer, whose values on each rank are ``parts``."""
+        if self._loop is not None:
+            self.is_finite = self._loop(parts) and self.is_finite
             return
-        own = staging[self._me]
-        arrays = buffer.arrays
-        space = own.size // len(self._atoms)
-        length = max(1, space if self._takes_any_length else min(self._length, space))
-        self._cut(length)
-        windows = plan_windows(
-            buffer.sizes,
-            self._atoms,
-            chunks=self.chunks,
-            chunks_per_window=max(1, space // length),
-            space=space,
-            in_place_owner=self._rank if self._is_one_host else None,
-        )
-        for window in windows:
-            for piece in window.staged:
-                own[piece.in_block] = arrays[piece.array][piece.in_array]
-            barrier()
-            for task in window.tasks:
-                parts = [block[task.in_block] for block in staging]
-                if task.piece is not None:
-                    parts[self._me] = arrays[task.piece.array][task.piece.in_array]
-                self._reduce_chunk(task.atom, task.in_chain, parts)
-            if not self._is_one_host:
-                self._work(staging, partial(self._staged_place, window.shifts), window.chunks)
-            barrier()
-            for piece in window.staged:
-                arrays[piece.array][piece.in_array] = own[piece.in_block]
-
-    def _staged_place(self, shifts: Sequence[int], i: int, index: int) -> slice:
-        part = self._place(i, index)
-        return slice(part.start + shifts[i], part.stop + shifts[i])
+        job = self._job
+        result = parts[self._me]
+        if job.op is not None:
+            result = self._scratch.combine(job.op, parts, job.weights, self._room(result))
+        for update, here, values in self._updates(part, result):
+            update(here, values)
+        self._write(self._rounded(result, parts[self._me]), parts)
 
     def _cut(self, length: int) -> None:
         """Cuts the atoms into chunks of at most ``length`` elements."""
@@ -332,21 +286,7 @@ class Pass:
         for index in chunks:
             for i, atom in self._held:
                 place, part = where(i, index), atom.chunk(index, self.chunks)
-                self._reduce_chunk(atom, part, [memory[place] for memory in local])
-
-    def _reduce_chunk(self, atom: Atom, part: slice, parts: Sequence[Array]) -> None:
-        """Reduces and updates a part of the buffer, whose values on each rank are ``parts``."""
-        if self._loop is not None:
-            here = slice(part.start - atom.start, part.stop - atom.start)
-            self.is_finite = self._loop(here, parts) and self.is_finite
-            return
-        job = self._job
-        result = parts[self._me]
-        if job.op is not None:
-            result = self._scratch.combine(job.op, parts, job.weights, self._room(result))
-        for update, here, values in self._updates(part, result):
-            update(here, values)
-        self._write(self._rounded(result, parts[self._me]), parts)
+                self.reduce_chunk(part, [memory[place] for memory in local])
 
     def _room(self, own: Array) -> Array:
         """The memory in which a chunk is reduced; ``own`` is this rank's part of the buffer."""
@@ -387,15 +327,8 @@ def _division(
     return all_atoms, held, longest, sum(atom.stop - atom.start for _, atom in held)
 
 
-def _mean_in_kernel(job: Job, rule: ScalarRule | None, here: slice, parts: Sequence[Array]) -> bool:
-    """Reduces, updates and writes back in one pass; ``here`` is a part of the rule's arrays."""
-    assert native.kernels
-    targets = parts, bool(job.finite), job.is_relative
-    return native.kernels.mean(terms_of(parts, job.weights), step_of(rule, here), targets)
-
-
-def _mean_in_numpy(job: Job, scratch: Scratch, own: int, _: slice, parts: Sequence[Array]) -> bool:
-    """Stands in for the kernel of a mean without an update."""
+def _mean_in_numpy(job: Job, scratch: Scratch, own: int, parts: Sequence[Array]) -> bool:
+    """Sets all parts to their mean; returns whether it is finite, if it must be."""
     is_finite = True
     for start in range(scratch.average(parts, job.weights, own), parts[0].size, BLOCK):
         blocks = [part[start : start + BLOCK] for part in parts]

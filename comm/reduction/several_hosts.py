@@ -23,7 +23,8 @@ Where nothing has to be converted, a rank sends from the memory of the buffers a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -39,7 +40,9 @@ from ..topology import Atom, Topology
 from ..waiting import MEAN, RESULT, Mail
 from .fused import Fused, Received, scaled_codec
 from .one_host import BLOCK_BYTES, Job, Pass, Scratch, Where, not_finite_error
+from .plan import fetch, stage
 from .transfers import Batch, Transfers, batch_of
+from .windows import plan_windows
 
 # The most memory for values in transit. A link of 1 Gbit/s with a ping of 200 ms holds 25 MB.
 _UNDER_WAY_BYTES = 32 << 20
@@ -56,6 +59,8 @@ _EXACT_BATCH_BYTES = 2 << 20
 # From this length, processor time matters more than latency: batches of exact values are not
 # swapped, and are this long.
 _LONG_BYTES = 16 << 20
+# The largest staging block; each window costs a latency.
+_STAGING_BYTES = 32 << 20
 
 
 class PassBetweenHosts(Pass):
@@ -153,6 +158,43 @@ class PassBetweenHosts(Pass):
             handshake.discard_early()
             raise not_finite_error(everyone)
         return weights
+
+    def staging_bytes(self) -> int:
+        """The size of a staging block with which private memory needs the fewest windows."""
+        return min(len(self._atoms) * self._longest * self._dtype.itemsize, _STAGING_BYTES)
+
+    def run_staged(
+        self, buffer: Chain, staging: Sequence[Array], barrier: Callable[[], None]
+    ) -> None:
+        """Reduces private memory through shared blocks of limited size, one window after another.
+
+        The order of summation and the blocks that an update gets are the same as in shared memory.
+
+        Args:
+            buffer: this rank's values; changed in place.
+            staging: the blocks of this host's ranks, as arrays of the buffer's dtype.
+            barrier: waits for all ranks of the host.
+        """
+        if not self._atoms:
+            return
+        own = staging[self._me]
+        space = own.size // len(self._atoms)
+        has_room = space >= self._longest
+        length = self._length if has_room else max(1, min(self._length, space))
+        self._cut(length)
+        per_window = self.chunks if has_room else max(1, space // length)
+        for window in plan_windows(
+            buffer.sizes, self._atoms, chunks=self.chunks, per_window=per_window, space=space
+        ):
+            stage(window.staged, buffer.arrays, own)
+            barrier()
+            self._work(staging, partial(self._staged_place, window.shifts), window.chunks)
+            barrier()
+            fetch(window.staged, buffer.arrays, own)
+
+    def _staged_place(self, shifts: Sequence[int], i: int, index: int) -> slice:
+        part = self._place(i, index)
+        return slice(part.start + shifts[i], part.stop + shifts[i])
 
     def _not_finite(self, buffer: Array | Chain) -> tuple[int, int]:
         """``not_finite`` for the values that this rank gives, with idle cores."""

@@ -1,8 +1,8 @@
-"""``SmallReduction``: a reduction whose values the ranks exchange together with their headers.
+"""``SmallReduction``: a reduction whose values hosts exchange together with their headers.
 
-That saves two barriers on a host, and two messages between hosts: each host reduces its own values
-first, and then every rank those of all hosts. The order of summation, and so the bits, are those of
-any other reduction. Most of the time goes to Python, so an object keeps its views for later calls.
+That saves two messages. Each host reduces its own values first, and then every rank those of all
+hosts. The order of summation, and so the bits, are those of any other reduction. Most of the time
+goes to Python, so an object keeps its views for later calls.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ..contract import Array, Op
 from ..dtypes import all_finite
 from ..meeting import Board, Handshake, Header
 from ..topology import Topology
-from .one_host import Job, Scratch, weighted, write
+from .one_host import Job, Scratch, write
 
 
 class SmallReduction:
@@ -44,13 +44,13 @@ class SmallReduction:
         self._result = scratch.result(sum(sizes), dtype)
         self._outputs = [self._result[place] for place in places]
 
-    def run(self, call: Header, job: Job, arrays: Sequence[Array]) -> tuple[Job, bool]:
+    def run(self, call: Header, job: Job, arrays: Sequence[Array]) -> bool:
         """Enters the collective, and reduces flat arrays in place.
 
-        With several hosts, there must be no codec, and all weights must be equal.
+        There must be no codec, and all weights must be equal.
 
         Returns:
-            The job with the ranks' weights, and whether the result is finite, if it must be.
+            Whether the result is finite, if it must be.
         """
         op = job.op
         assert op is not None
@@ -62,11 +62,7 @@ class SmallReduction:
             view[...] = arrays[index]
         # Overflow and NaN in the user's data are no reason for a warning.
         with np.errstate(all="ignore"):
-            if len(self._host_sizes) == 1:
-                job = weighted(job, handshake.enter(call))
-                self._scratch.combine(op, parts, job.weights, result)
-            else:
-                self._combine_hosts(call, op, parts)
+            self._combine_hosts(call, op, parts)
             is_finite = not job.finite or all_finite(result)
             is_plain = is_finite and not job.mix and job.codec is None
             for index, view in enumerate(self._outputs):
@@ -74,7 +70,7 @@ class SmallReduction:
                     arrays[index][...] = view
                 else:
                     write(view, [arrays[index]], job)
-        return job, is_finite
+        return is_finite
 
     def _combine_hosts(self, call: Header, op: Op, parts: Sequence[Array]) -> None:
         def of_this_host() -> Array:

@@ -217,6 +217,12 @@ class Waiter:
         """How long a wait that begins now may last."""
         return self._patience.fail_after_s(self._usual.seconds(self._clock()))
 
+    def poll_s(self) -> float:
+        """How long a kernel may poll before it leaves a wait to ``until``."""
+        awaited = AWAITED.get()
+        is_in_foreground = awaited is None or awaited.is_set()
+        return _PROGRESS_AFTER_S if is_in_foreground and self._pause is None else 0.0
+
     def until(
         self,
         done: Callable[[], bool],

@@ -54,6 +54,11 @@ class Layout:
         }
 
     @cached_property
+    def sizes(self) -> tuple[int, ...]:
+        """The number of elements of each array."""
+        return tuple(map(prod, self.shapes))
+
+    @cached_property
     def numbers(self) -> Mapping[str, int]:
         """The position of each name in the order, from 0."""
         return {name: number for number, name in enumerate(self.names)}

@@ -26,6 +26,7 @@ from localsgd.engine.mean import Mean
 from localsgd.engine.supports import Supports
 from localsgd.engine.wiring import agreed_schedule
 from localsgd.schedules import post_local
+from localsgd.schedules.fixed import Foreseeable
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -93,7 +94,7 @@ class PeriodicModelAverager(ModelAverager):
 
 
 @dataclass(frozen=True)
-class Hierarchy:
+class Hierarchy(Foreseeable):
     """The levels as a schedule, which is due when one of them is.
 
     Attributes:
@@ -106,6 +107,10 @@ class Hierarchy:
 
     def due(self, step: int) -> bool:
         return self.level_due(step) is not None
+
+    def next_due(self, step: int) -> int:
+        last = max(step, self.warmup_steps)
+        return last + 1 + min([-last % period for period, _ in self.levels])
 
     def level_due(self, step: int) -> int | None:
         """The number of the level that has a round after this step, or None."""

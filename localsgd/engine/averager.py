@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cached_property
-from typing import Any, ClassVar, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, TypedDict
 
 import numpy as np
 
@@ -36,6 +36,7 @@ from localsgd.engine.mean import Mean
 from localsgd.engine.merges import Merge
 from localsgd.engine.participation import Participation
 from localsgd.engine.plain_arrays import PlainArrays
+from localsgd.engine.plan import StepPlan
 from localsgd.engine.policy import StepPolicy, WarmupPolicy
 from localsgd.engine.start_check import StartCheck
 from localsgd.engine.supports import Supports
@@ -47,6 +48,10 @@ from localsgd.schedules import DecidingSchedule, Schedule, every
 
 # Arenas or plain arrays. It is no union, since subclasses may accept only arenas.
 Params: TypeAlias = Any
+# If the program replaces one of these members, each step asks it; or each round does.
+_STEP_HOOKS = ("group_due", "schedule", "period", "begun", "takes_the_mean")
+_ROUND_HOOKS = ("update_of", "mix")
+_PLANNED_WITH = frozenset([*_STEP_HOOKS, *_ROUND_HOOKS, "comm", "engine"]) - {"schedule"}
 
 
 class Options(TypedDict, total=False):
@@ -174,6 +179,27 @@ class ModelAverager:
     def _plain_arrays(self) -> PlainArrays:
         return PlainArrays(self.engine)
 
+    @cached_property
+    def _step_plan(self) -> StepPlan:
+        engine = self.engine
+        outer = engine.arrays.optimizer
+        plans_steps = (
+            self.comm is engine.counting.comm is not NON_MEMBER
+            and self._rule.takes_plain_arrays
+            and self._policy.end_step is None
+            and not _has_replaced(self, _STEP_HOOKS)
+            and (outer is None or _ignores_steps(outer))
+        )
+        return StepPlan(engine, plans_steps, not _has_replaced(self, _ROUND_HOOKS))
+
+    if not TYPE_CHECKING:
+        # Hidden from type checkers, which would otherwise accept any misspelled attribute.
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            super().__setattr__(name, value)
+            if name in _PLANNED_WITH:
+                vars(self).pop("_step_plan", None)
+
     def _are_plain(self, params: Params) -> bool:
         return not are_arenas(params) and self._rule.takes_plain_arrays
 
@@ -209,24 +235,37 @@ class ModelAverager:
             NotFiniteError: on every rank, as ``guard`` says.
             RankFailure: if a worker died before the round.
         """
+        had_round = self._step_plan.take_step(params, along)
+        return self._take_unplanned_step(params, along) if had_round is None else had_round
+
+    def _take_unplanned_step(self, params: Params, along: Sequence[Companion]) -> bool:
         if self._rule.begins_itself and self.comm is not NON_MEMBER and not self.begun:
             self.begin(params)
         step = self.engine.counting.step + 1
         group = self.group_due(step)
         ends_warmup = self.warmup_check.needs_values(step)
+        plain_arrays = None
+        arenas: Sequence[Arena] = ()
         if not self._rule.takes_plain_arrays or are_arenas(params):
-            return self._step_with_arenas(self.engine.trained.of(params), group, along, ends_warmup)
-        if self.comm is NON_MEMBER:
-            return self._step_with_arenas((), None, along, ends_warmup)
-        plain_arrays = self._plain_arrays
-        if plain_arrays.needs_begin and not self.begun:
-            self._begin_after_loading(params)
-        if plain_arrays.calls_to_watch and self.period != 1:
-            plain_arrays.watch_turns(params)
-        if group is None and not ends_warmup and plain_arrays.are_checked:
-            return self._step_with_arenas((), None, along, ends_warmup)
-        with plain_arrays.as_arenas(params, group) as arenas:
-            return self._step_with_arenas(self.engine.trained.of(arenas), group, along, ends_warmup)
+            arenas = self.engine.trained.of(params)
+        elif self.comm is not NON_MEMBER:
+            plain_arrays = self._plain_arrays
+            if plain_arrays.needs_begin and not self.begun:
+                self._begin_after_loading(params)
+            if plain_arrays.calls_to_watch and self.period != 1:
+                plain_arrays.watch_turns(params)
+        if plain_arrays is not None and (
+            group is not None or ends_warmup or not plain_arrays.are_checked
+        ):
+            with plain_arrays.as_arenas(params, group) as borrowed:
+                arenas = self.engine.trained.of(borrowed)
+                had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
+        else:
+            had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
+        self._step_plan.plan_steps(params, plain_arrays)
+        if had_round and group is not None:
+            self._step_plan.plan_round(params, arenas, group)
+        return had_round
 
     def _begin_after_loading(self, params: Params) -> None:
         """Begins again if loading a state has undone ``begin``, and otherwise raises ValueError."""
@@ -697,6 +736,7 @@ class ModelAverager:
         Not collective. The step count stays.
         """
         self.engine.trained.reset()
+        vars(self).pop("_step_plan", None)
 
     def has_begun_with(self, params: Params, *, frozen: Collection[str] = ()) -> bool:
         """Whether ``continue_with`` has nothing to do for these arguments."""
@@ -773,6 +813,20 @@ class ModelAverager:
         """
         self.engine.state.regroup(change)
         self._rule.follow_group(change)
+
+
+def _has_replaced(averager: ModelAverager, names: Sequence[str]) -> bool:
+    """Whether the program has its own version of one of these methods or properties."""
+    for name in names:
+        member = getattr(type(averager), name)
+        function = getattr(member, "fget", member)
+        if name in vars(averager) or not is_builtin(function) or hasattr(function, "__wrapped__"):
+            return True
+    return False
+
+
+def _ignores_steps(outer: OuterOptimizer) -> bool:
+    return getattr(outer.count_step, "__func__", None) is OuterOptimizer.count_step
 
 
 def adjusts_optimizer(averager: ModelAverager) -> bool:

@@ -56,7 +56,8 @@ class Ledger:
 
     @property
     def samples(self) -> list[int | None]:
-        self._resolve()
+        if self._unresolved is not None:
+            self._resolve()
         return self._samples
 
     @samples.setter
@@ -142,12 +143,13 @@ class Ledger:
     def settle(self, level: int, step: int) -> None:
         """Resets the counts after a round, for this level and those with smaller groups."""
         samples = self.samples
-        for index in range(level, len(samples) if self._nested else level + 1):
-            samples[index] = None
-            self.settled[index] = step
+        samples[level] = None
+        self.settled[level] = step
+        if self._nested and level + 1 < len(samples):
+            self.settle(level + 1, step)
         self.of_step = None
         if level == 0:
-            self.skipped = False
+            self._skipped = False
 
 
 class Counting:

@@ -71,6 +71,10 @@ class PlainArrays:
         self._turns.watch(_outline(params() if isinstance(params, LazyArrays) else params))
         self.calls_to_watch = self._turns.calls_left
 
+    def has_only(self, arena: Arena) -> bool:
+        """Whether arrays with the layout of this arena would get it, and no other."""
+        return self._arenas == (arena,) and self._engine.trained.order == self._order
+
     def as_arenas(self, params: object, group: Communicator | None) -> _Loan:
         """A block in which arenas stand for the arrays; collective in ``group`` if there is one."""
         if group is NON_MEMBER:

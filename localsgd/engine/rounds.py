@@ -172,7 +172,7 @@ class Rounds:
         try:
             weight = method.combine(arenas, due, weight)
         except NoWeight:
-            is_expected = ledger.uneven or any(group.collect_ranks(ledger.skipped))
+            is_expected = self.expects_no_weight(group)
             if due.kind == "flush" or not is_expected:
                 raise
             return False
@@ -189,6 +189,11 @@ class Rounds:
             moved = tuple(map(operator.sub, counters(), before))
             self._complete(arenas, group, due.kind, due.step, moved)
         return True
+
+    def expects_no_weight(self, group: Communicator) -> bool:
+        """Whether it is no error that all workers of a round have the weight 0. Collective."""
+        ledger = self._counting.ledger
+        return ledger.uneven or any(group.collect_ranks(ledger.skipped))
 
     def average(
         self,
@@ -263,6 +268,14 @@ class Rounds:
         step: int,
         moved: tuple[Any, ...],
     ) -> None:
+        self.count_round(group, kind, step, moved)
+        for observer in (*self.observers, *self.internal_observers):
+            observer.after(arenas, Round(kind, step, group, Traffic(*moved), self._equal))
+
+    def count_round(
+        self, group: Communicator, kind: Kind, step: int, moved: tuple[Any, ...]
+    ) -> None:
+        """Counts a completed round; ``moved`` has the fields of its ``Traffic``."""
         self.count += 1
         self._traffic = tuple(map(operator.add, self._traffic, moved))
         if self.start_check is not None and kind == "round" and group is self._counting.comm:
@@ -276,8 +289,6 @@ class Rounds:
                 f"{traffic.sent:,} bytes and received {traffic.received:,}, in "
                 f"{traffic.seconds:.3g} s, of which it waited {traffic.waited_s:.3g} s for others"
             )
-        for observer in (*self.observers, *self.internal_observers):
-            observer.after(arenas, Round(kind, step, group, Traffic(*moved), self._equal))
 
     def _decide(self, due: Due) -> None:
         """Lets an adaptive schedule decide on the next period after a round. Collective."""

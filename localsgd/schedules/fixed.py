@@ -36,8 +36,18 @@ class Schedule(Protocol):
         """Whether a round follows local step number ``step``, counted from 1."""
 
 
+class Foreseeable:
+    """A built-in schedule that never changes, so that an averager need not ask it in each step."""
+
+    warmup_steps: int
+
+    def next_due(self, step: int) -> int:
+        """The first step after this one that is due."""
+        raise NotImplementedError
+
+
 @dataclass(frozen=True)
-class _Periodic:
+class _Periodic(Foreseeable):
     """Due after each synchronous step, after step ``first``, and then every ``period`` steps."""
 
     words: str
@@ -50,6 +60,13 @@ class _Periodic:
         if step <= self.synchronous_steps:
             return step >= 1
         return step >= self.first and (step - self.first) % self.period == 0
+
+    def next_due(self, step: int) -> int:
+        if step < self.synchronous_steps:
+            return max(1, step + 1)
+        if step < self.first:
+            return self.first
+        return step + self.period - (step - self.first) % self.period
 
     def __repr__(self) -> str:
         return self.words
@@ -141,8 +158,7 @@ def steps_too_early(schedule: Schedule, step: int, last_round: int) -> int | Non
         return None
     if step < schedule.synchronous_steps:
         return 0
-    next_round = max(schedule.first, step + 1 + (schedule.first - step - 1) % schedule.period)
-    return max(0, last_round + schedule.period - next_round)
+    return max(0, last_round + schedule.period - schedule.next_due(step))
 
 
 def post_local(period: int, warmup_steps: int = 0) -> Schedule:

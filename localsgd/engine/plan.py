@@ -1,0 +1,217 @@
+"""``StepPlan``: what an averager knows of its next steps, so that they need not find it out again.
+
+After a step that has asked all parts of the averager, it records when the next round is due. The
+steps before that round only count. A round that takes a plain mean on one host leaves a
+``RoundPlan``, with which later rounds are two calls of the kernels: one finds the program's arrays,
+and one averages them.
+
+A plan changes no result, state or message. Whatever it does not cover is an unplanned step, which
+has all checks. Ranks need not agree on which steps they have planned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from localsgd.arrays import Arena
+from localsgd.arrays.borrowed import BorrowedArena
+from localsgd.arrays.templates import template_of, template_of_flat
+from localsgd.comm import NotFiniteError, NoWeight, native
+from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.group import Group, PlannedMean
+from localsgd.engine.engine import Engine
+from localsgd.engine.guard import named_error
+from localsgd.engine.hooks import Companion
+from localsgd.engine.plain_arrays import LazyArrays, PlainArrays
+from localsgd.schedules.fixed import Foreseeable
+
+if TYPE_CHECKING:
+    from localsgd.comm.native._kernels import Template
+
+
+class RoundPlan(NamedTuple):
+    """The plain mean of one arena in one group.
+
+    Attributes:
+        arena: a ``BorrowedArena`` if the program passes plain arrays.
+        template: of these arrays, or else of the arena's buffer.
+        level: that of the group.
+    """
+
+    arena: Arena
+    template: Template
+    group: Group
+    level: int
+    mean: PlannedMean
+
+
+class StepPlan:
+    """The steps of one averager up to its next round."""
+
+    def __init__(self, engine: Engine, plans_steps: bool, plans_rounds: bool) -> None:
+        """The flags are False if a part must see every step, or decides what a round does."""
+        self._engine = engine
+        self._plans_steps = plans_steps
+        self._plans_rounds = plans_steps and plans_rounds
+        self._feed = engine.counting.batches.feed
+        self._needs_begin = not engine.arrays.are_plain
+        self._rounds: dict[Communicator, RoundPlan] = {}
+        # The first step that it covers, and the last, which has a round.
+        self._first_step = self._round_step = 0
+        # What the last unplanned step has seen; there are no plain arrays if it had arenas.
+        self._schedule: Any = None
+        self._has_local_steps = False
+        self._params_type: type | None = None
+        self._plain_arrays: PlainArrays | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of the averager plans its own steps."""
+        return StepPlan, (self._engine, self._plans_steps, self._plans_rounds)
+
+    def take_step(self, params: object, along: Sequence[Companion]) -> bool | None:
+        """As ``average_parameters``; returns None, and does nothing, if that is not planned."""
+        counting = self._engine.counting
+        step = counting.step + 1
+        if (
+            not self._first_step <= step <= self._round_step
+            or counting.schedule is not self._schedule
+            or type(params) is not self._params_type
+            or self._feed.has_sampler
+            or (self._needs_begin and not self._engine.arrays.begun)
+        ):
+            return None
+        planned_round = None
+        if step == self._round_step:
+            planned_round = None if along else self._find_round(params, step)
+            if planned_round is None:
+                return None
+        plain_arrays = self._plain_arrays
+        if plain_arrays is not None and plain_arrays.calls_to_watch and self._has_local_steps:
+            plain_arrays.watch_turns(params)
+        # Ranks that wait for this one print it.
+        counting.comm.progress[0] = step - counting.jumped
+        had_round = planned_round is not None and self._run_round(*planned_round, step)
+        counting.step = step
+        counting.ledger.of_step = None
+        if planned_round is not None:
+            self._first_step = step + 1
+            self._round_step = self._schedule.next_due(step)
+        return had_round
+
+    def _find_round(self, params: Any, step: int) -> tuple[RoundPlan, Sequence[Array]] | None:
+        """The plan of a round and its arrays; None if these differ, or if it needs other parts."""
+        engine = self._engine
+        counting = engine.counting
+        rounds = engine.rounds
+        level = self._schedule.level_due(step) if len(counting.levels) > 1 else 0
+        plan = self._rounds.get(counting.levels[level])
+        if (
+            plan is None
+            or rounds.observers
+            or rounds.internal_observers
+            or rounds.start_check is not None
+            or counting.participation is not None
+            or engine.trained.frozen
+            or native.kernels is None
+            or not plan.group.can_run(plan.mean)
+        ):
+            return None
+        if self._plain_arrays is not None:
+            if not self._plain_arrays.has_only(plan.arena):
+                return None
+            tree = params() if type(params) is LazyArrays else params
+        elif params is plan.arena or (type(params) in (list, tuple) and _is_only(plan, params)):
+            tree = plan.arena.flat
+        else:
+            return None
+        arrays = native.kernels.matching_arrays(tree, plan.template)
+        return None if arrays is None else (plan, arrays)
+
+    def _run_round(self, plan: RoundPlan, arrays: Sequence[Array], step: int) -> bool:
+        """What ``Rounds.run`` does for a plain mean. Collective."""
+        rounds = self._engine.rounds
+        ledger = self._engine.counting.ledger
+        label = f"round after step {step}"
+        weight = ledger.weight(plan.level, step)
+        try:
+            moved = plan.group.run_planned(plan.mean, arrays, label, weight)
+        except NoWeight:
+            if not rounds.expects_no_weight(plan.group):
+                raise
+            return False
+        except NotFiniteError as error:
+            raise named_error(error, plan.arena, label) from None
+        ledger.settle(plan.level, step)
+        rounds.count_round(plan.group, "round", step, moved)
+        return True
+
+    def plan_steps(self, params: object, plain_arrays: PlainArrays | None) -> None:
+        """Call it after an unplanned step, with the object that has checked its plain arrays."""
+        counting = self._engine.counting
+        schedule = counting.schedule
+        if not self._plans_steps or not isinstance(schedule, Foreseeable):
+            return
+        # The first steps, and the first round after a warm-up, have their own checks.
+        warmup_steps = schedule.warmup_steps
+        if counting.step < counting.initial_steps or (
+            warmup_steps and counting.step < schedule.next_due(warmup_steps - 1)
+        ):
+            return
+        if plain_arrays is not self._plain_arrays:
+            self._rounds.clear()
+        self._schedule = cast(Any, schedule)
+        self._has_local_steps = getattr(schedule, "period", None) != 1
+        self._params_type = type(params)
+        self._plain_arrays = plain_arrays
+        self._first_step = counting.step + 1
+        self._round_step = schedule.next_due(counting.step)
+
+    def plan_round(self, params: object, arenas: Sequence[Arena], group: Communicator) -> None:
+        """Call it after an unplanned round of these arenas, and after ``plan_steps``."""
+        if not (
+            self._plans_rounds and native.kernels and len(arenas) == 1 and type(group) is Group
+        ):
+            return
+        (arena,) = arenas
+        known = self._rounds.get(group)
+        if known is not None and known.arena is arena and group.can_run(known.mean):
+            return
+        # Plans for former groups or parameters would keep their memory.
+        self._rounds = {
+            level: plan
+            for level in self._engine.counting.levels
+            if (plan := self._rounds.get(level)) is not None and plan.arena is arena
+        }
+        if self._takes_plain_mean(group) and (plan := self._new_round(params, arena, group)):
+            self._rounds[group] = plan
+
+    def _takes_plain_mean(self, group: Group) -> bool:
+        arrays = self._engine.arrays
+        guard = self._engine.rounds.watch.guard
+        if guard.not_finite == "leave out" or guard.verify is not None:
+            return False
+        # Only rounds of all workers have outer steps, codecs and merges.
+        is_plain = arrays.optimizer is None and arrays.merges is None and not arrays.are_needed
+        return is_plain or group is not self._engine.counting.comm
+
+    def _new_round(self, params: object, arena: Arena, group: Group) -> RoundPlan | None:
+        finite = self._engine.rounds.watch.guard.not_finite is not None
+        is_borrowed = self._plain_arrays is not None and isinstance(arena, BorrowedArena)
+        if is_borrowed:
+            mean = group.plan_mean(arena.layout.sizes, arena.dtype, finite=finite)
+        elif not hasattr(arena, "average"):
+            mean = group.plan_mean((arena.layout.count,), arena.dtype, arena.flat, finite=finite)
+        else:
+            return None
+        if mean is None:
+            return None
+        if is_borrowed:
+            template = template_of(params() if type(params) is LazyArrays else params, arena.layout)
+        else:
+            template = template_of_flat(arena.flat)
+        return RoundPlan(arena, template, group, self._engine.counting.level_of(group), mean)
+
+
+def _is_only(plan: RoundPlan, arenas: Sequence[object]) -> bool:
+    return len(arenas) == 1 and arenas[0] is plan.arena
