@@ -20,7 +20,7 @@ typedef uint32_t uint32 __attribute__((aligned(1)));
 typedef uint64_t uint64 __attribute__((aligned(1)));
 
 /* Kernels take one strip of so many values through all their steps, in the first-level cache. */
-enum { STRIP = 256, CACHE_LINE = 64, PREFETCH_BYTES = 2048 };
+enum { STRIP = 256, CACHE_LINE = 64, PREFETCH_BYTES = 1024 };
 #define ALIGNED _Alignas(CACHE_LINE)
 #define RARE __attribute__((cold, noinline))
 

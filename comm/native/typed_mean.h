@@ -73,7 +73,7 @@ bool TYPED(write_result)(const Targets *targets, size_t start, size_t count, ele
 
 /* A mean has so little arithmetic that its reads and writes must overlap. They do for strips of a
  * few vectors, if the compiler knows their length. */
-enum { SHORT_STRIP = 512 / sizeof(number) };
+enum { SHORT_STRIP = 1024 / sizeof(number) };
 
 static bool mean_of_strip(const Terms *terms, const OuterStep *step, const Targets *targets,
                           size_t start, size_t count) {
