@@ -26,7 +26,11 @@ bool all_finite_bfloat16(const uint16 *values, size_t count) {
 
 /* np.add(values, changes, values) */
 void add_bfloat16(uint16 *values, const uint16 *changes, size_t count) {
-    for (size_t i = 0; i < count; i++) {
-        values[i] = nearest_bfloat16(from_bfloat16(values[i]) + from_bfloat16(changes[i]));
+    for (size_t start = 0; start < count; start += STRIP) {
+        prefetch(values + start, STRIP * BFLOAT16);
+        prefetch(changes + start, STRIP * BFLOAT16);
+        for (size_t i = start; i < smaller(start + STRIP, count); i++) {
+            values[i] = nearest_bfloat16(from_bfloat16(values[i]) + from_bfloat16(changes[i]));
+        }
     }
 }
