@@ -146,7 +146,7 @@ def compressed_round(codec: Codec, dtype: str, hosts: str, is_direct: bool, coun
 def kinds() -> Iterator[tuple[str, str, Callable[..., Timer]]]:
     """The row of the table, the name, and the case for any ``count``."""
     for dtype in ("float32", "float64"):
-        for ranks in (2, 3, 8):
+        for ranks in (2, 3, 4, 8):
             yield "mean", f"{ranks} ranks, {dtype}", partial(mean, ranks, dtype, None)
         for name, step in OUTER.items():
             yield "mean with an outer step", f"{name}, {dtype}", partial(mean, 2, dtype, step)

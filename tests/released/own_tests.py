@@ -44,6 +44,30 @@ EXCUSED: dict[str, list[str]] = {
         "tests/comm/test_loop_cache.py",
         "test_loops_are_compiled_once_that_pays_off_and_no_caller_waits",
     ],
+    "a load names the arrays that it replaces, and a flat dict follows every load": [
+        "test_entries_that_start_as_one_object_get_their_own_values",
+        "test_an_array_stays_with_a_model_whose_state_is_a_copy",
+        "test_dicts_of_two_folders_that_begin_with_one_object_get_their_own",
+        "test_two_dicts_of_a_model_that_is_trained_in_place_both_follow_it",
+        "test_loading_one_part_leaves_the_array_of_another",
+        "test_a_slice_of_a_mapped_file_is_replaced_and_a_whole_one_is_filled",
+    ],
+    "the error about period advises after=": [
+        "test_the_schedule_can_be_replaced_and_the_period_alone_cannot",
+        "test_a_method_gets_another_period_by_another_schedule",
+    ],
+    "Participation(1) warns": [
+        "test_all_give_to_flushes_means_and_steps_together",
+        "test_it_goes_with_outer_steps_as_in_federated_optimization",
+        "test_all_give_in_synchronous_steps_whatever_the_sample_of_workers",
+        "test_participation_reaches_the_rounds",
+    ],
+    "one torch averager for two models warns": [
+        "test_an_averager_of_two_optimizers_counts_the_steps_of_both",
+    ],
+    "moving shared parameters warns": [
+        "test_parameters_and_buffers_that_went_to_another_process_are_averaged_still",
+    ],
 }
 # Changes to the release's files: what they import from the removed compiler, and a fixture that
 # would skip a whole file without numba.
