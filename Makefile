@@ -197,7 +197,7 @@ clean: ## Remove the environments and all output
 
 .venv-bench-mpich/ready: $(PACKAGE)
 	$(PYTHON) -m venv .venv-bench-mpich
-	.venv-bench-mpich/bin/python -m $(INSTALL) '.[mpich,test]'
+	.venv-bench-mpich/bin/python -m $(INSTALL) '.[mpich,test]' scikit-learn
 	touch $@
 
 # GradientMail needs Python 3.12 or later.

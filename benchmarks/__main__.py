@@ -14,7 +14,14 @@ from benchmarks.jobs import ROOT
 from benchmarks.readme import rewrite
 from benchmarks.report import Report
 
-SCRIPTS = ("numpy_training", "torch_step", "host_mpi", "hosts_distant", "hosts_peers")
+SCRIPTS = (
+    "numpy_training",
+    "numpy_periods",
+    "torch_step",
+    "host_mpi",
+    "hosts_distant",
+    "hosts_peers",
+)
 
 
 def main() -> int:

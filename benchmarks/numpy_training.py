@@ -12,6 +12,7 @@ import numpy as np
 from sklearn.datasets import load_digits
 
 import localsgd
+from benchmarks import peers
 from benchmarks.jobs import run_here, run_on_hosts, script
 from benchmarks.measure import in_turn_on_all_ranks
 from benchmarks.report import OURS, Report
@@ -103,33 +104,18 @@ def _forward(params: Sequence[Array], images: Array) -> list[Array]:
     return [*layers, layers[-1] @ params[-2] + params[-1]]
 
 
-def _by_hand(params: list[Array], lr: float, period: int, packs: bool) -> Callable[..., object]:
-    from mpi4py import MPI
-
-    comm = MPI.COMM_WORLD
+def by_hand(params: list[Array], lr: float, period: int, packs: bool) -> Callable[..., object]:
+    """The step of local SGD with mpi4py alone."""
     optimizer = Descent(params, lr)
-    ends = np.cumsum([param.size for param in params])
-    flat = np.empty(ends[-1], params[0].dtype)
-    parts = np.split(flat, ends[:-1])
-    pairs = [(param, part.reshape(param.shape)) for param, part in zip(params, parts, strict=True)]
+    average = peers.mpi_packed_mean(params) if packs else peers.mpi_mean_of_each(params)
     count = 0
 
     def step(grads: Sequence[Array]) -> None:
         nonlocal count
         optimizer.step(grads)
+        if count % period == 0:
+            average()
         count += 1
-        if (count - 1) % period:
-            return
-        if not packs:
-            for param in params:
-                comm.Allreduce(MPI.IN_PLACE, param)
-                param *= 1 / comm.size
-            return
-        for param, view in pairs:
-            view[...] = param
-        comm.Allreduce(MPI.IN_PLACE, flat)
-        for param, view in pairs:
-            np.multiply(view, 1 / comm.size, param)
 
     return step
 
@@ -157,19 +143,19 @@ def worker(options: Mapping[str, Any]) -> dict[str, tuple[float, float]] | None:
     """The median seconds and the accuracy of each side."""
     model = MODELS[options["model"]]
     training = Training(model)
-    by_hand = partial(_by_hand, lr=model.lr)
+    with_mpi = partial(by_hand, lr=model.lr)
     trials = {
         name: partial(
-            training.run, name, partial(by_hand, period=1, packs=bool(name)), model.steps // 32
+            training.run, name, partial(with_mpi, period=1, packs=bool(name)), model.steps // 32
         )
         for name in ("", "packed")
     }
     trial_times = in_turn_on_all_ranks(trials, 3, warm_ups=1)
     packs = median(trial_times["packed"]) < median(trial_times[""])
     sides: dict[str, Side] = {
-        SYNCHRONOUS: partial(by_hand, period=1, packs=packs),
-        BY_HAND: partial(by_hand, period=PERIOD, packs=False),
-        "packed": partial(by_hand, period=PERIOD, packs=True),
+        SYNCHRONOUS: partial(with_mpi, period=1, packs=packs),
+        BY_HAND: partial(with_mpi, period=PERIOD, packs=False),
+        "packed": partial(with_mpi, period=PERIOD, packs=True),
         OURS: partial(_with_averager, lr=model.lr, compresses=False),
         WRAPPER: partial(_with_wrapper, lr=model.lr),
         COMPRESSED: partial(_with_averager, lr=model.lr, compresses=True),

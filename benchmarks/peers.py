@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,42 @@ def mpi_mean(buffer: Array) -> Callable[[], None]:
     def average() -> None:
         world.Allreduce(MPI.IN_PLACE, buffer)
         np.multiply(buffer, share, out=buffer)
+
+    return average
+
+
+def mpi_packed_mean(arrays: Sequence[Array]) -> Callable[[], None]:
+    """One ``MPI_Allreduce`` of a buffer with all arrays; they are scaled on their way back."""
+    from mpi4py import MPI
+
+    world = MPI.COMM_WORLD
+    share = 1.0 / world.Get_size()
+    ends = np.cumsum([array.size for array in arrays])
+    flat = np.empty(ends[-1], arrays[0].dtype)
+    parts = np.split(flat, ends[:-1])
+    pairs = [(array, part.reshape(array.shape)) for array, part in zip(arrays, parts, strict=True)]
+
+    def average() -> None:
+        for array, view in pairs:
+            view[...] = array
+        world.Allreduce(MPI.IN_PLACE, flat)
+        for array, view in pairs:
+            np.multiply(view, share, array)
+
+    return average
+
+
+def mpi_mean_of_each(arrays: Sequence[Array]) -> Callable[[], None]:
+    """``mpi_mean`` of one array after the other."""
+    from mpi4py import MPI
+
+    world = MPI.COMM_WORLD
+    share = 1.0 / world.Get_size()
+
+    def average() -> None:
+        for array in arrays:
+            world.Allreduce(MPI.IN_PLACE, array)
+            array *= share
 
     return average
 

@@ -25,6 +25,7 @@ _TITLES = {
     "links_variants": "Settings and seconds",
     "pace": "Time spent computing",
     "pace_baselines": "The baselines on the same links",
+    "numpy_periods": "Short periods on one host",
     "numpy_training": "Whole trainings in numpy",
     "torch_step": "Compared with torch's classes",
     "round_floor": "Cost of a round",

@@ -46,6 +46,8 @@ from .windows import plan_windows
 
 # The most memory for values in transit. A link of 1 Gbit/s with a ping of 200 ms holds 25 MB.
 _UNDER_WAY_BYTES = 32 << 20
+# MPI sends a message of this length without first asking the receiver (``settings.py``).
+_EXACT_MESSAGE_BYTES = 128 << 10
 # The chunks of all hosts with a direct codec. The blocks of a codec, and so the bits, depend on it.
 _DIRECT_BYTES = 1 << 20
 # The most values in the batches of all atoms, and the fewest batches, so that sending overlaps.
@@ -80,9 +82,7 @@ class PassBetweenHosts(Pass):
         self._topology, self._is_direct = topology, is_direct(job.codec)
         spare = scratch.messages if self._is_direct else []
         self._transfers = Transfers(mail, dtype, self._wide, job.codec, spare)
-        # Suits the network. Each chunk in transit needs a buffer per other host.
-        nbytes = _DIRECT_BYTES if self._is_direct else BLOCK_BYTES
-        self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
+        self._length = _chunk_length(job, len(topology.hosts), dtype, self._wide)
         is_plain = job.op is not None and job.codec is None and job.update is None
         self._batches_exact = is_plain and not mail.delays_long_messages
         self._is_long = self._batches_exact and count * dtype.itemsize >= _LONG_BYTES
@@ -465,6 +465,17 @@ class PassBetweenHosts(Pass):
         for chunk, elements, place in self._transfers.chunks(batch):
             result = self._transfers.decoded(message[place], chunk, "result")
             self._write(result, [part[elements] for part in parts])
+
+
+def _chunk_length(job: Job, hosts: int, dtype: np.dtype[Any], wide: np.dtype[Any]) -> int:
+    """The most elements in a chunk. With a codec, the bits depend on it."""
+    nbytes = _DIRECT_BYTES if is_direct(job.codec) else BLOCK_BYTES
+    length = max(1, nbytes // (hosts * dtype.itemsize))
+    if job.codec is not None:
+        return length
+    # Two chunks are in transit, and each needs a buffer per other host.
+    message_bytes = min(_EXACT_MESSAGE_BYTES, _UNDER_WAY_BYTES // (2 * hosts))
+    return max(length, message_bytes // wide.itemsize)
 
 
 def _gives_the_same(weights: Sequence[float]) -> bool:
