@@ -239,6 +239,7 @@ class ModelAverager:
         return self._take_unplanned_step(params, along) if had_round is None else had_round
 
     def _take_unplanned_step(self, params: Params, along: Sequence[Companion]) -> bool:
+        """Takes a step with all checks, and then plans the next ones."""
         if self._rule.begins_itself and self.comm is not NON_MEMBER and not self.begun:
             self.begin(params)
         step = self.engine.counting.step + 1
@@ -248,20 +249,21 @@ class ModelAverager:
         arenas: Sequence[Arena] = ()
         if not self._rule.takes_plain_arrays or are_arenas(params):
             arenas = self.engine.trained.of(params)
-        elif self.comm is not NON_MEMBER:
+            had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
+        elif self.comm is NON_MEMBER:
+            had_round = self._step_with_arenas((), None, along, ends_warmup)
+        else:
             plain_arrays = self._plain_arrays
             if plain_arrays.needs_begin and not self.begun:
                 self._begin_after_loading(params)
             if plain_arrays.calls_to_watch and self.period != 1:
                 plain_arrays.watch_turns(params)
-        if plain_arrays is not None and (
-            group is not None or ends_warmup or not plain_arrays.are_checked
-        ):
-            with plain_arrays.as_arenas(params, group) as borrowed:
-                arenas = self.engine.trained.of(borrowed)
-                had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
-        else:
-            had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
+            if group is None and not ends_warmup and plain_arrays.are_checked:
+                had_round = self._step_with_arenas((), None, along, ends_warmup)
+            else:
+                with plain_arrays.as_arenas(params, group) as borrowed:
+                    arenas = self.engine.trained.of(borrowed)
+                    had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
         self._step_plan.plan_steps(params, plain_arrays)
         if had_round and group is not None:
             self._step_plan.plan_round(params, arenas, group)

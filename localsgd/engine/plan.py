@@ -13,8 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from weakref import ref
 
-from localsgd.arrays import Arena
+from localsgd.arrays import Arena, as_arenas
 from localsgd.arrays.borrowed import BorrowedArena
 from localsgd.arrays.templates import template_of, template_of_flat
 from localsgd.comm import NotFiniteError, NoWeight, native
@@ -24,6 +25,7 @@ from localsgd.engine.engine import Engine
 from localsgd.engine.guard import named_error
 from localsgd.engine.hooks import Companion
 from localsgd.engine.plain_arrays import LazyArrays, PlainArrays
+from localsgd.engine.warmup import is_builtin
 from localsgd.schedules.fixed import Foreseeable
 
 if TYPE_CHECKING:
@@ -39,7 +41,7 @@ class RoundPlan(NamedTuple):
         level: that of the group.
     """
 
-    arena: Arena
+    arena: ref[Arena]
     template: Template
     group: Group
     level: int
@@ -54,22 +56,25 @@ class StepPlan:
         self._engine = engine
         self._plans_steps = plans_steps
         self._plans_rounds = plans_steps and plans_rounds
-        self._feed = engine.counting.batches.feed
-        self._needs_begin = not engine.arrays.are_plain
         self._rounds: dict[Communicator, RoundPlan] = {}
         # The first step that it covers, and the last, which has a round.
         self._first_step = self._round_step = 0
         # What the last unplanned step has seen; there are no plain arrays if it had arenas.
         self._schedule: Any = None
         self._has_local_steps = False
+        self._needs_begin = False
         self._params_type: type | None = None
+        # The type of a sequence's first entry, which tells arenas from plain arrays; else None.
+        self._entry_type: type | None = None
         self._plain_arrays: PlainArrays | None = None
+        self._arenas: list[ref[Arena]] = []
+        self._arena_ids: list[int] = []
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of the averager plans its own steps."""
         return StepPlan, (self._engine, self._plans_steps, self._plans_rounds)
 
-    def take_step(self, params: object, along: Sequence[Companion]) -> bool | None:
+    def take_step(self, params: Any, along: Sequence[Companion]) -> bool | None:
         """As ``average_parameters``; returns None, and does nothing, if that is not planned."""
         counting = self._engine.counting
         step = counting.step + 1
@@ -77,16 +82,24 @@ class StepPlan:
             not self._first_step <= step <= self._round_step
             or counting.schedule is not self._schedule
             or type(params) is not self._params_type
-            or self._feed.has_sampler
+            or counting.batches.feed.has_sampler
             or (self._needs_begin and not self._engine.arrays.begun)
         ):
+            return None
+        plain_arrays = self._plain_arrays
+        entry_type = self._entry_type
+        if plain_arrays is None:
+            # Other arenas have not been checked.
+            ids = [id(params)] if entry_type is None else [*map(id, params)]
+            if ids != self._arena_ids:
+                return None
+        elif entry_type is not None and not (params and type(params[0]) is entry_type):
             return None
         planned_round = None
         if step == self._round_step:
             planned_round = None if along else self._find_round(params, step)
             if planned_round is None:
                 return None
-        plain_arrays = self._plain_arrays
         if plain_arrays is not None and plain_arrays.calls_to_watch and self._has_local_steps:
             plain_arrays.watch_turns(params)
         # Ranks that wait for this one print it.
@@ -108,6 +121,7 @@ class StepPlan:
         plan = self._rounds.get(counting.levels[level])
         if (
             plan is None
+            or (arena := plan.arena()) is None
             or rounds.observers
             or rounds.internal_observers
             or rounds.start_check is not None
@@ -118,11 +132,11 @@ class StepPlan:
         ):
             return None
         if self._plain_arrays is not None:
-            if not self._plain_arrays.has_only(plan.arena):
+            if not self._plain_arrays.has_only(arena):
                 return None
             tree = params() if type(params) is LazyArrays else params
-        elif params is plan.arena or (type(params) in (list, tuple) and _is_only(plan, params)):
-            tree = plan.arena.flat
+        elif self._arena_ids == [id(arena)]:
+            tree = arena.flat
         else:
             return None
         arrays = native.kernels.matching_arrays(tree, plan.template)
@@ -141,16 +155,17 @@ class StepPlan:
                 raise
             return False
         except NotFiniteError as error:
-            raise named_error(error, plan.arena, label) from None
+            raise named_error(error, cast(Arena, plan.arena()), label) from None
         ledger.settle(plan.level, step)
         rounds.count_round(plan.group, "round", step, moved)
         return True
 
-    def plan_steps(self, params: object, plain_arrays: PlainArrays | None) -> None:
+    def plan_steps(self, params: Any, plain_arrays: PlainArrays | None) -> None:
         """Call it after an unplanned step, with the object that has checked its plain arrays."""
         counting = self._engine.counting
-        schedule = counting.schedule
-        if not self._plans_steps or not isinstance(schedule, Foreseeable):
+        schedule: Any = counting.schedule
+        is_foreseeable = self._plans_steps and isinstance(schedule, Foreseeable)
+        if not is_foreseeable or not is_builtin(type(schedule)):
             return
         # The first steps, and the first round after a warm-up, have their own checks.
         warmup_steps = schedule.warmup_steps
@@ -160,12 +175,32 @@ class StepPlan:
             return
         if plain_arrays is not self._plain_arrays:
             self._rounds.clear()
-        self._schedule = cast(Any, schedule)
+        if plain_arrays is None:
+            self._watch_arenas(as_arenas(params))
+        self._schedule = schedule
         self._has_local_steps = getattr(schedule, "period", None) != 1
+        self._needs_begin = not self._engine.arrays.are_plain
         self._params_type = type(params)
+        self._entry_type = type(params[0]) if isinstance(params, Sequence) and params else None
         self._plain_arrays = plain_arrays
         self._first_step = counting.step + 1
         self._round_step = schedule.next_due(counting.step)
+
+    def _watch_arenas(self, arenas: Sequence[Arena]) -> None:
+        self._arenas = [self._weak(arena) for arena in arenas]
+        self._arena_ids = [*map(id, arenas)]
+
+    def _weak(self, arena: Arena) -> ref[Arena]:
+        """A reference that ends all plans with the arena, so that they do not keep its memory."""
+        owner = ref(self)
+
+        def discard_plans(_: object) -> None:
+            # This may run within a step, which must still find its round.
+            if (plan := owner()) is not None:
+                plan._params_type = None
+                plan._rounds = {}
+
+        return ref(arena, discard_plans)
 
     def plan_round(self, params: object, arenas: Sequence[Arena], group: Communicator) -> None:
         """Call it after an unplanned round of these arenas, and after ``plan_steps``."""
@@ -173,15 +208,19 @@ class StepPlan:
             self._plans_rounds and native.kernels and len(arenas) == 1 and type(group) is Group
         ):
             return
+        if self._engine.trained.frozen:
+            return
         (arena,) = arenas
         known = self._rounds.get(group)
-        if known is not None and known.arena is arena and group.can_run(known.mean):
+        if known is not None and known.arena() is arena and group.can_run(known.mean):
             return
         # Plans for former groups or parameters would keep their memory.
         self._rounds = {
             level: plan
             for level in self._engine.counting.levels
-            if (plan := self._rounds.get(level)) is not None and plan.arena is arena
+            if (plan := self._rounds.get(level)) is not None
+            and plan.arena() is arena
+            and plan.group.can_run(plan.mean)
         }
         if self._takes_plain_mean(group) and (plan := self._new_round(params, arena, group)):
             self._rounds[group] = plan
@@ -210,8 +249,5 @@ class StepPlan:
             template = template_of(params() if type(params) is LazyArrays else params, arena.layout)
         else:
             template = template_of_flat(arena.flat)
-        return RoundPlan(arena, template, group, self._engine.counting.level_of(group), mean)
-
-
-def _is_only(plan: RoundPlan, arenas: Sequence[object]) -> bool:
-    return len(arenas) == 1 and arenas[0] is plan.arena
+        level = self._engine.counting.level_of(group)
+        return RoundPlan(self._weak(arena), template, group, level, mean)
