@@ -63,7 +63,7 @@ class StepPlan:
         self._schedule: Any = None
         self._has_local_steps = False
         self._needs_begin = False
-        self._params_type: type | None = None
+        self._params_type: Any = None
         # The type of a sequence's first entry, which tells arenas from plain arrays; else None.
         self._entry_type: type | None = None
         self._plain_arrays: PlainArrays | None = None
@@ -77,10 +77,11 @@ class StepPlan:
     def take_step(self, params: Any, along: Sequence[Companion]) -> bool | None:
         """As ``average_parameters``; returns None, and does nothing, if that is not planned."""
         counting = self._engine.counting
+        schedule: Any = counting.schedule
         step = counting.step + 1
         if (
             not self._first_step <= step <= self._round_step
-            or counting.schedule is not self._schedule
+            or schedule is not self._schedule
             or type(params) is not self._params_type
             or counting.batches.feed.has_sampler
             or (self._needs_begin and not self._engine.arrays.begun)
@@ -109,7 +110,7 @@ class StepPlan:
         counting.ledger.of_step = None
         if planned_round is not None:
             self._first_step = step + 1
-            self._round_step = self._schedule.next_due(step)
+            self._round_step = schedule.next_due(step)
         return had_round
 
     def _find_round(self, params: Any, step: int) -> tuple[RoundPlan, Sequence[Array]] | None:
