@@ -29,6 +29,7 @@ from localsgd.engine import (
     Companion,
     Guard,
     InPhases,
+    Ledger,
     ModelAverager,
     Streams,
     Supports,
@@ -97,9 +98,7 @@ class AutoAverager(ModelAverager):
         plan.needs_exact_gradients = trainee.needs_exact_gradients
         self.trainee = trainee
         engine, state = self.engine, self.engine.state
-        assert isinstance(engine.arrays, Streams)
         self._replicas = ReplicaCheck(comm)
-        self._rule = InPhases(self, engine.arrays, plan.companions_due)
         self.full_rate = FullRate(comm, plan, trainee)
         self.switch = Switch(plan, engine, self._rule, self.full_rate)
         self._policy = AutoPolicy(engine, plan, self.stopwatch, weakly(self._take_first_guess))
@@ -109,6 +108,13 @@ class AutoAverager(ModelAverager):
         state.declare("reset after", Value(plan, "reset_after", missing=0))
         state.declare("reviews", {} if chooser is None else chooser.entries())
         state.arrange_for, state.after_loading = weakly(self._arrange_for), weakly(self._resume)
+
+    def _make_ledger(self) -> Ledger:
+        return Ledger(1, nested=False)
+
+    def _make_rule(self) -> InPhases:
+        assert isinstance(self.engine.arrays, Streams)
+        return InPhases(self, self.engine.arrays, self.plan.companions_due)
 
     @property
     def line(self) -> str:

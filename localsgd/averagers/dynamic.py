@@ -62,10 +62,13 @@ class DynamicAverager(ModelAverager):
             lambda made: [repr(made)],
         )
         super().__init__(schedule, comm, **options)
-        self.looks, self._rule = 0, WhenFar(self)
+        self.looks = 0
         state, keeps = self.engine.state, {"reference": Keep("values", wide=False)}
         state.declare_numbers(self, "threshold")
         state.declare("references", self.engine.arrays.keep(keeps.copy))
+
+    def _make_rule(self) -> WhenFar:
+        return WhenFar(self)
 
 
 class WhenFar(Mean[DynamicAverager]):

@@ -76,11 +76,14 @@ class ElasticAverager(ModelAverager):
         places = "ahead" if ahead is not None else "in place"
         rates = agreed_among(comm, "moving rates", prepare, lambda made: [repr(made), places])
         self.alpha, self.beta = rates
+        self._ahead = ahead
         super().__init__(schedule, comm, outer=SGD(self.beta), guard=guard)
-        self._rule = Elastic(self, ahead)
         self.engine.state.declare_numbers(self, "alpha")
         # The default rate depends on the number of workers at the start.
         self.engine.state.for_joining["alpha"] = Value(self, "alpha")
+
+    def _make_rule(self) -> Elastic:
+        return Elastic(self, self._ahead)
 
     @property
     def mix(self) -> float:

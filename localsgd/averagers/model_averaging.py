@@ -189,11 +189,15 @@ class HierarchicalModelAverager(ModelAverager):
                 "communication over averaging gradients.",
                 stacklevel=caller_level(),
             )
-        super().__init__(hierarchy, comm, **options)
         self._hierarchy = hierarchy
-        self._rule, counting = InLevels(self), self.engine.counting
-        counting.levels = _groups(comm, hierarchy)
-        counting.ledger = Ledger(len(counting.levels))
+        super().__init__(hierarchy, comm, **options)
+        self.engine.counting.levels = _groups(comm, hierarchy)
+
+    def _make_ledger(self) -> Ledger:
+        return Ledger(len(self._hierarchy.levels))
+
+    def _make_rule(self) -> InLevels:
+        return InLevels(self)
 
     @property
     def period_group_size_dict(self) -> dict[int, GroupSize]:

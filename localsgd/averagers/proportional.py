@@ -64,14 +64,18 @@ class ProportionalAverager(ModelAverager):
             clock: returns the time in seconds.
         """
         comm = self._workers_of(comm)
-        super().__init__(agreed_schedule(comm, lambda: every(period)), comm, **options)
         if clock is time.monotonic and comm is not NON_MEMBER:
             clock = comm.computed  # which may be simulated
+        self._clock = clock
+        super().__init__(agreed_schedule(comm, lambda: every(period)), comm, **options)
         self.share = self.period
         self.engine.counting.steps_differ = True
-        self._rule = self._by_speed = BySpeed(self, clock)
         self.engine.state.declare("share", Value(self, "share", partial(checked_count, at_least=1)))
         self.engine.state.declare("taken", Value(self._by_speed, "steps_so_far", count))
+
+    def _make_rule(self) -> BySpeed:
+        self._by_speed = BySpeed(self, self._clock)
+        return self._by_speed
 
     def _check_schedule(self, schedule: object) -> None:
         super()._check_schedule(schedule)

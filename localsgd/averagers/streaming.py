@@ -93,6 +93,7 @@ class StreamingAverager(ModelAverager):
             return [repr(made), f"mixing={mixing}", f"keep_progress={keep_progress}", *plan]
 
         self.streaming = agreed_among(comm, "fragments", prepare, words, by_part=True)
+        self._keeps_progress = keep_progress and delay > 0
         super().__init__(
             self.streaming,
             comm,
@@ -104,15 +105,20 @@ class StreamingAverager(ModelAverager):
             merge=merge,
         )
         engine = self.engine
-        engine.counting.ledger = Ledger(self.streaming.fragments, nested=False)
-        assert isinstance(engine.arrays, Streams)
-        self._streams = engine.arrays
         self._streams.divide(fragments, engine.counting, compress, error_feedback=error_feedback)
-        self._rule = self._in_turn = InTurn(
-            self, self._streams, self.streaming, keeps_progress=keep_progress and delay > 0
-        )
         self.mixing = float(mixing)
         engine.state.declare_numbers(self._in_turn, "mixing")
+
+    def _make_ledger(self) -> Ledger:
+        return Ledger(self.streaming.fragments, nested=False)
+
+    def _make_rule(self) -> InTurn:
+        assert isinstance(self.engine.arrays, Streams)
+        self._streams = self.engine.arrays
+        self._in_turn = InTurn(
+            self, self._streams, self.streaming, keeps_progress=self._keeps_progress
+        )
+        return self._in_turn
 
     @property
     def mixing(self) -> float:

@@ -151,9 +151,7 @@ class DecoupledAverager(ModelAverager):
         # Numbers may be set to 0 during training, and back, so the state stays complete.
         self._keys = () if outer is None else outer.kept
         self.engine.counting.steps_differ = True
-        self.engine.counting.ledger = self._ledger = Ledger(
-            self.settings.streaming.fragments, nested=False
-        )
+        self._ledger = self.engine.counting.ledger
         self._part: Participant | None = None
         self._loaded: Mapping[str, Any] | None = None
         self._rests, self._buffers, self.pauses = True, FlushedBuffers(), Pauses()
@@ -161,7 +159,12 @@ class DecoupledAverager(ModelAverager):
         assert isinstance(self.engine.arrays, OwnedFragments)
         self._fragments = self.engine.arrays
         self._fragments.attach(self._begin, self._change, self._replay)
-        self._rule = Unweighted(self)
+
+    def _make_ledger(self) -> Ledger:
+        return Ledger(self.settings.streaming.fragments, nested=False)
+
+    def _make_rule(self) -> Unweighted:
+        return Unweighted(self)
 
     def _check_several_ranks(self, everybody: Communicator, *, on_time: bool) -> None:
         """Refuses what does not work if workers are several ranks.

@@ -29,6 +29,7 @@ from localsgd.comm.changes import Change
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator, Traffic, Update
 from localsgd.comm.conversion import CommLike
+from localsgd.engine.counting import Ledger
 from localsgd.engine.guard import RAISING, Guard
 from localsgd.engine.hooks import WATCHERS, Companion, Hold, Observer
 from localsgd.engine.kept_arrays import KeptArrays
@@ -153,6 +154,7 @@ class ModelAverager:
             name=name,
             supports=supports,
             arrays_type=self._arrays_type,
+            ledger=self._make_ledger(),
             ends_equal=supports.verify and not self.mix,
             outer=outer,
             compress=compress,
@@ -165,10 +167,18 @@ class ModelAverager:
         if self._has_default_comm:
             self.engine.trained.made_without_comm = name
         self.warmup_check = WarmupCheck(self.engine.counting, is_needed=self.meets)
-        self._rule: Mean[Any] = Mean(self)
+        self._rule = self._make_rule()
         self._policy: StepPolicy = WarmupPolicy(self.engine.counting)
         for watcher in WATCHERS:
             watcher(self)
+
+    def _make_ledger(self) -> Ledger:
+        """The sample counts for the constructor, which has not built ``engine`` yet."""
+        return Ledger(1)
+
+    def _make_rule(self) -> Mean[Any]:
+        """How rounds combine the parameters; the constructor calls it once it has ``engine``."""
+        return Mean(self)
 
     def _workers_of(self, comm: CommLike | None) -> Communicator:
         """The group for the constructor's argument; notes if the program has not chosen one."""

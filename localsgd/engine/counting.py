@@ -143,10 +143,9 @@ class Ledger:
     def settle(self, level: int, step: int) -> None:
         """Resets the counts after a round, for this level and those with smaller groups."""
         samples = self.samples
-        samples[level] = None
-        self.settled[level] = step
-        if self._nested and level + 1 < len(samples):
-            self.settle(level + 1, step)
+        for index in range(level, len(samples) if self._nested else level + 1):
+            samples[index] = None
+            self.settled[index] = step
         self.of_step = None
         if level == 0:
             self._skipped = False
@@ -169,7 +168,11 @@ class Counting:
     _early_schedules = 0
 
     def __init__(
-        self, comm: Communicator, schedule: Schedule, participation: Participation | None
+        self,
+        comm: Communicator,
+        schedule: Schedule,
+        participation: Participation | None,
+        ledger: Ledger | None = None,
     ) -> None:
         self.comm, self.schedule, self.participation = comm, schedule, participation
         self.step = self.jumped = 0
@@ -177,7 +180,7 @@ class Counting:
             int(getattr(schedule, name, 0)) for name in ("synchronous_steps", "warmup_steps")
         )
         self.levels: Sequence[Communicator] = [comm]
-        self.ledger = Ledger(1)
+        self.ledger = Ledger(1) if ledger is None else ledger
         self.batches, self._skipped_step, self._recorded_step = FeedReader(), -1, -1
         self.steps_differ = False
 

@@ -15,7 +15,6 @@ from localsgd.checks import difference_of
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 from localsgd.engine.averager import ModelAverager
-from localsgd.engine.counting import Ledger
 from localsgd.engine.flushes import CompressedFlushes, FlushOptions, flush_weight
 from localsgd.engine.hooks import Companion, Kind
 from localsgd.engine.in_turn import InTurn
@@ -68,7 +67,6 @@ class InPhases(InTurn):
         self._flushes = CompressedFlushes(self.engine)
         # Whether the workers were equal when the current flush began.
         self._are_equal = False
-        self.engine.counting.ledger = Ledger(1, nested=False)
 
     def arrange(self, phase: Phase, streaming: Streaming) -> None:
         """Replaces fragments and arrays by those of a phase, which have not begun."""

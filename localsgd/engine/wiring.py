@@ -9,7 +9,7 @@ from localsgd.checks import agreed_among, agreed_at_once, compare_program, words
 from localsgd.comm import Codec
 from localsgd.comm.contract import Communicator
 from localsgd.engine.compressed_rounds import CompressedRounds
-from localsgd.engine.counting import Counting
+from localsgd.engine.counting import Counting, Ledger
 from localsgd.engine.engine import Engine
 from localsgd.engine.guard import Guard, Watch
 from localsgd.engine.kept_arrays import KeptArrays
@@ -35,6 +35,7 @@ def build_engine(
     name: str,
     supports: Supports,
     arrays_type: type[KeptArrays],
+    ledger: Ledger,
     ends_equal: bool,
     outer: OuterOptimizer | None,
     compress: Codec | None,
@@ -46,7 +47,7 @@ def build_engine(
     """Collective; the arguments from ``outer`` on are those of ``ModelAverager``.
 
     Args:
-        name, supports, arrays_type: describe the averager's class.
+        name, supports, arrays_type, ledger: describe the averager's class.
         ends_equal: whether the workers are equal after a round.
     """
     with agreed_at_once(comm):
@@ -63,7 +64,7 @@ def build_engine(
         )
     compare_program(comm)
 
-    counting = Counting(comm, schedule, chosen)
+    counting = Counting(comm, schedule, chosen, ledger)
     rounds = Rounds(counting, watch, equal=ends_equal)
     has_mean = supports.update_of and merge is None
     arrays = arrays_type(comm, rounds, outer, compressed, steps_in_mean=has_mean)

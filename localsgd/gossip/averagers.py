@@ -82,8 +82,11 @@ class Gossip(ModelAverager):
 
         self.graph = agreed_among(comm, "graphs", prepare, lambda made: [repr(made)])
         super().__init__(schedule, comm)
-        self.mixed, self._rule = 0, WithNeighbors(self)
+        self.mixed = 0
         self.engine.state.declare("mixed", Value(self, "mixed", count))
+
+    def _make_rule(self) -> WithNeighbors[Any]:
+        return WithNeighbors(self)
 
     def words(self) -> list[str]:
         return [*super().words(), f"graph {self.graph!r}"]
@@ -192,7 +195,9 @@ class PushSumAverager(Gossip):
         weight = Value(self, "weight", partial(checked_number, above=0), resized=lambda _: 1.0)
         self.engine.state.declare("weight", weight)
         self.engine.state.declare("numerators", self.engine.arrays.keep(self._keeps))
-        self._rule = PushSum(self)
+
+    def _make_rule(self) -> PushSum:
+        return PushSum(self)
 
     def _keeps(self) -> dict[str, Keep]:
         return {"numerator": Keep(weakly(self._first_numerator))}
@@ -306,10 +311,13 @@ class NoLoCoAverager(Gossip):
         numbers = agreed_among(comm, "numbers of NoLoCo", prepare, lambda made: [repr(made)])
         self.lr, self.momentum, self.pull = numbers
         super().__init__(schedule, random_pairs(seed), comm)
-        self._rule, state = NoLoCo(self), self.engine.state
+        state = self.engine.state
         state.declare_numbers(self, "lr", "momentum", "pull")
         keeps = {"slow": Keep("values"), "momentum": Keep()}
         state.declare("slow weights", self.engine.arrays.keep(keeps.copy))
+
+    def _make_rule(self) -> NoLoCo:
+        return NoLoCo(self)
 
     def _mix(self, index: int, arena: Arena, neighbours: Neighbours) -> None:
         self.engine.arrays.own.require_begun()
@@ -379,12 +387,16 @@ class ChocoAverager(Gossip):
         agreed_among(comm, "codecs", prepare, lambda words: words)
         self.codec, self.gamma = codec, float(gamma)
         super().__init__(schedule, graph, comm)
-        self._rule, state, arrays = Choco(self), self.engine.state, self.engine.arrays
+        state = self.engine.state
+        arrays = self.engine.arrays
         state.declare_numbers(self, "gamma")
         keeps = {"public": Keep("values"), "sum": Keep("values", mean_of="public")}
         state.declare("copies", arrays.keep(keeps.copy))
         # The stored sums contain the copies of other workers.
         arrays.is_always_divided = True
+
+    def _make_rule(self) -> Choco:
+        return Choco(self)
 
     def begin(self, params: Arenas) -> None:
         require_carried(self.comm, self.codec, as_arenas(params))
