@@ -20,7 +20,7 @@ from random import Random
 import numpy as np
 
 import localsgd
-from released.random_calls import calls
+from released.random_calls import FIRST_PLANNED_SEED, calls, planned
 from released.random_calls.program import Program, Recipe
 
 LAYOUTS = ["1", "2", "2", "2", "1+1", "1+1", "3", "2+1", "1+1+1", "4", "2+2", "1+3"]
@@ -66,11 +66,13 @@ def outcome(call, program):
 def run(world, seed):
     """This rank's outcomes of one sequence, after a description of the training."""
     random = Random(seed)
-    recipe = Recipe.draw(random)
+    is_planned = seed >= FIRST_PLANNED_SEED
+    recipe = planned.recipe(random) if is_planned else Recipe.draw(random)
     comm = world.split(0)
     program = Program(recipe, comm, random, Path(f"telemetry-{seed}"))
     outcomes = [{"/call": f"{recipe} on hosts {comm.topology}"}]
-    for index, call in enumerate(calls.sequence(program)):
+    sequence = planned.sequence(program) if is_planned else calls.sequence(program)
+    for index, call in enumerate(sequence):
         # An error may have kept a rank from drawing.
         random.seed(f"{seed} {index}")
         facts = outcome(call, program)
@@ -102,7 +104,8 @@ def main(backend, first, end):
         if backend == "mpi":
             run(localsgd.world(deadline_s=DEADLINE_S), seed)
         else:
-            hosts = LAYOUTS[seed % len(LAYOUTS)]
+            layouts = planned.LAYOUTS if seed >= FIRST_PLANNED_SEED else LAYOUTS
+            hosts = layouts[seed % len(layouts)]
             size = sum(map(int, hosts.split("+")))
             localsgd.run_threads(size, run, seed, hosts=hosts, deadline_s=DEADLINE_S)
 
