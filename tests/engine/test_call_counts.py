@@ -20,6 +20,7 @@ from localsgd import (
     outer,
     run_threads,
 )
+from support.kernels import require_kernels
 
 pytestmark = pytest.mark.main
 
@@ -82,6 +83,48 @@ def test_a_step_of_an_averager_without_a_round_makes_at_most_12_calls(make, conv
         return calls_of_a_later_step(averager.average_parameters, params)
 
     assert_few_calls(count_calls, 12)
+
+
+@pytest.mark.parametrize(
+    ("make", "convert"),
+    [
+        (lambda: PeriodicModelAverager(16), list),
+        (lambda: PeriodicModelAverager(16), lambda arrays: dict(enumerate(arrays))),
+        (lambda: PeriodicModelAverager(16, warmup_steps=3), Arena),
+        (lambda: HierarchicalModelAverager({4: "host", 16: "world"}), list),
+    ],
+)
+def test_a_planned_step_without_a_round_makes_at_most_2_calls(make, convert):
+    def count_calls(comm, arrays):
+        return calls_of_a_later_step(make().average_parameters, convert(arrays))
+
+    assert_few_calls(count_calls, 2)
+
+
+@pytest.mark.parametrize(
+    ("make", "convert"),
+    [
+        (lambda: PeriodicModelAverager(2), list),
+        (lambda: PeriodicModelAverager(2), lambda arrays: dict(enumerate(arrays))),
+        (lambda: PeriodicModelAverager(2), Arena),
+        (lambda: HierarchicalModelAverager({2: "host", 4: "world"}), list),
+        (lambda: HierarchicalModelAverager({1: "host", 2: "world"}), list),
+        (lambda: HierarchicalModelAverager({1: "host", 3: 1, 2: "world"}), list),
+    ],
+    ids=["list", "dict", "arena", "lower level", "top level", "three levels"],
+)
+def test_a_planned_round_makes_at_most_25_calls(make, convert):
+    """With one rank, since the calls of a wait depend on its length."""
+    require_kernels()
+
+    def count_calls(comm, arrays):
+        averager = make()
+        params = convert(arrays)
+        names = calls_of_a_later_step(averager.average_parameters, params)
+        assert "run_planned" in names
+        return names
+
+    assert_few_calls(count_calls, 25)
 
 
 @pytest.mark.parametrize(
