@@ -11,6 +11,7 @@ import pytest
 from localsgd import Arena, ModelAverager, every, run_threads
 from localsgd.averagers.model_averaging import Hierarchy
 from localsgd.comm import NON_MEMBER
+from support.kernels import require_kernels
 
 
 def trained(params, comm=None, period=4):
@@ -68,6 +69,26 @@ def test_an_averager_does_not_keep_the_memory_of_an_arena():
         assert not averager._step_plan._rounds
 
     run_threads(2, work)
+
+
+@pytest.mark.parametrize("count", [3, 100_001])
+@pytest.mark.parametrize("has_arena", [False, True])
+def test_ranks_may_differ_in_which_rounds_they_have_planned(count, has_arena):
+    require_kernels()
+
+    def work(comm):
+        arena = Arena([np.zeros(count)], comm)
+        averager = ModelAverager(every(1), comm)
+        if comm.rank == 1:
+            averager.update_of = lambda index, arena: None
+        values = arena.flat if has_arena else np.zeros(count)
+        for step in range(1, 6):
+            values += 2 * comm.rank
+            averager.average_parameters(arena if has_arena else values)
+            assert set(values.tolist()) == {step}
+        return bool(averager._step_plan._rounds)
+
+    assert run_threads(2, work) == [True, False]
 
 
 def test_a_subclass_of_a_built_in_schedule_is_asked_in_each_step():

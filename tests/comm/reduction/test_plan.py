@@ -6,7 +6,7 @@ import pytest
 from localsgd import run_threads
 from localsgd.comm import NotFiniteError, NoWeight, native
 from localsgd.comm.chain import Chain
-from localsgd.comm.reduction import Route
+from localsgd.comm.reduction import Route, staging
 from localsgd.comm.reduction.plan import Layout
 from support.oracle import same_bits, shifted_mean, some_values
 
@@ -33,8 +33,8 @@ class Buffer:
         else:
             self.flat = np.empty(count, dtype)
             self.given = Chain(np.split(self.flat, np.cumsum(sizes)[:-1]))
-        self.layout = Layout(route, (count,) if route is Route.SHARED else sizes, self.flat.dtype)
-        self.layout = self.layout._replace(windows=windows)
+        sizes = (count,) if route is Route.SHARED else sizes
+        self.layout = Layout(route, sizes, self.flat.dtype, windows)
 
     def average(self, values, **options):
         self.flat[...] = values
@@ -53,8 +53,42 @@ def values_of_ranks(sizes, dtype, seed=0):
 
 
 def sizes_for(route):
-    """An empty buffer is never in shared memory."""
+    """Small values must fit the board, and an empty buffer is never in shared memory."""
+    if route is Route.SMALL:
+        return SIZES[:-1]
     return [sizes for sizes in SIZES if sum(sizes) or route is not Route.SHARED]
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 8])
+def test_the_largest_small_buffer_fits_the_board(ranks):
+    """With one barrier, it needs the two slots; a staging block would be overwritten too early."""
+
+    def work(comm):
+        comm.allreduce(np.zeros(comm._small_bytes // 4, np.float32), "mean")
+        assert [layout.route for layout in comm._planner._plans] == [Route.SMALL]
+        assert not comm._staging.blocks
+
+    run_threads(ranks, work)
+
+
+def test_staging_blocks_that_cannot_grow_take_more_windows(monkeypatch, caplog):
+    share = staging.share
+
+    def share_little(collect, topology, rank, nbytes):
+        if nbytes > 1 << 17:
+            raise MemoryError("no room")
+        return share(collect, topology, rank, nbytes)
+
+    def work(comm):
+        for count in (20_000, 300_001, 20_000):
+            values = values_of_ranks((count,), "float32")
+            expected = shifted_mean(values, [1] * RANKS)
+            comm.allreduce(values[comm.rank], "mean")
+            assert same_bits(values[comm.rank], expected)
+
+    monkeypatch.setattr(staging, "share", share_little)
+    run_threads(RANKS, work)
+    assert caplog.text.count("memory is not shared, which makes averaging slower: no room") == 1
 
 
 @ROUTES
