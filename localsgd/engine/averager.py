@@ -29,6 +29,7 @@ from localsgd.comm.changes import Change
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.contract import Array, Communicator, Traffic, Update
 from localsgd.comm.conversion import CommLike
+from localsgd.engine.counting import Ledger
 from localsgd.engine.guard import RAISING, Guard
 from localsgd.engine.hooks import WATCHERS, Companion, Hold, Observer
 from localsgd.engine.kept_arrays import KeptArrays
@@ -153,6 +154,7 @@ class ModelAverager:
             name=name,
             supports=supports,
             arrays_type=self._arrays_type,
+            ledger=self._make_ledger(),
             ends_equal=supports.verify and not self.mix,
             outer=outer,
             compress=compress,
@@ -165,10 +167,18 @@ class ModelAverager:
         if self._has_default_comm:
             self.engine.trained.made_without_comm = name
         self.warmup_check = WarmupCheck(self.engine.counting, is_needed=self.meets)
-        self._rule: Mean[Any] = Mean(self)
+        self._rule = self._make_rule()
         self._policy: StepPolicy = WarmupPolicy(self.engine.counting)
         for watcher in WATCHERS:
             watcher(self)
+
+    def _make_ledger(self) -> Ledger:
+        """The sample counts for the constructor, which has not built ``engine`` yet."""
+        return Ledger(1)
+
+    def _make_rule(self) -> Mean[Any]:
+        """How rounds combine the parameters; the constructor calls it once it has ``engine``."""
+        return Mean(self)
 
     def _workers_of(self, comm: CommLike | None) -> Communicator:
         """The group for the constructor's argument; notes if the program has not chosen one."""
@@ -239,6 +249,7 @@ class ModelAverager:
         return self._take_unplanned_step(params, along) if had_round is None else had_round
 
     def _take_unplanned_step(self, params: Params, along: Sequence[Companion]) -> bool:
+        """Takes a step with all checks, and then plans the next ones."""
         if self._rule.begins_itself and self.comm is not NON_MEMBER and not self.begun:
             self.begin(params)
         step = self.engine.counting.step + 1
@@ -248,20 +259,21 @@ class ModelAverager:
         arenas: Sequence[Arena] = ()
         if not self._rule.takes_plain_arrays or are_arenas(params):
             arenas = self.engine.trained.of(params)
-        elif self.comm is not NON_MEMBER:
+            had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
+        elif self.comm is NON_MEMBER:
+            had_round = self._step_with_arenas((), None, along, ends_warmup)
+        else:
             plain_arrays = self._plain_arrays
             if plain_arrays.needs_begin and not self.begun:
                 self._begin_after_loading(params)
             if plain_arrays.calls_to_watch and self.period != 1:
                 plain_arrays.watch_turns(params)
-        if plain_arrays is not None and (
-            group is not None or ends_warmup or not plain_arrays.are_checked
-        ):
-            with plain_arrays.as_arenas(params, group) as borrowed:
-                arenas = self.engine.trained.of(borrowed)
-                had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
-        else:
-            had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
+            if group is None and not ends_warmup and plain_arrays.are_checked:
+                had_round = self._step_with_arenas((), None, along, ends_warmup)
+            else:
+                with plain_arrays.as_arenas(params, group) as borrowed:
+                    arenas = self.engine.trained.of(borrowed)
+                    had_round = self._step_with_arenas(arenas, group, along, ends_warmup)
         self._step_plan.plan_steps(params, plain_arrays)
         if had_round and group is not None:
             self._step_plan.plan_round(params, arenas, group)
