@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
+
 from localsgd.arrays.trees import arrays_to_average, is_reordered, leaves
 from localsgd.checks import agreed_beside
 from localsgd.comm import NON_MEMBER
@@ -72,6 +74,8 @@ class GroupArrays:
 
     def listed(self, optim: Any) -> list[Any]:
         """The current arrays in the agreed order, followed by new ones, sorted by key."""
+        if not self._paths and (arrays := _only_list(optim.param_groups)):
+            return arrays
         entries = entries_of(optim)
         if not self._paths:
             return list(entries.values())
@@ -80,6 +84,15 @@ class GroupArrays:
             entries = dict(zip(self._positions, entries.values(), strict=True))
         known = [entries.pop(path) for path in self._paths if path in entries]
         return known + [entries[path] for path in sorted(entries)]
+
+
+def _only_list(groups: object) -> list[Any]:
+    """The arrays of the usual single group with a list, which need no paths; or else nothing."""
+    if type(groups) is list and len(groups) == 1 and type(groups[0]) is dict:
+        params = groups[0].get("params")
+        if type(params) is list and {*map(type, params)} == {np.ndarray}:
+            return params.copy()
+    return []
 
 
 def _is_group(group: object) -> bool:
