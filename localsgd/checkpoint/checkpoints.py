@@ -37,7 +37,7 @@ from localsgd.checkpoint.savable import (
     replacing,
 )
 from localsgd.checkpoint.trees import nodes
-from localsgd.checks import agreed, as_plain, caller_level, checked_count, workers_of
+from localsgd.checks import agreed, agreed_beside, as_plain, caller_level, checked_count, workers_of
 from localsgd.comm import NON_MEMBER, RankFailure, Workers, solo
 from localsgd.comm.contract import Communicator, Json, Request
 from localsgd.comm.conversion import CommLike
@@ -333,7 +333,12 @@ class Checkpoints:
             own_steps: whether the steps of the workers may differ.
             states: states to save instead of the current ones, by the name of their part.
         """
-        self._claim()
+        refusal = ""
+        try:
+            self._claim()
+        except CheckpointError as error:
+            # The other ranks may not know of it.
+            refusal = str(error)
         self.wait()
         self._loaded.before_save()
         if self._members != tuple(self._comm.started_as):
@@ -346,9 +351,12 @@ class Checkpoints:
             value, arrays = flattened({**current, **(states or {})})
             return own, value, self._copied(arrays)
 
-        step, value, arrays = agreed(
-            self._comm, "checkpoints", prepare, lambda _: [] if own_steps else [f"step {step}"]
+        lines = [] if own_steps else [f"step {step}"]
+        (step, value, arrays), are_alike = agreed_beside(
+            self._comm, "checkpoints", prepare, lambda _: lines, lambda _: [refusal]
         )
+        if refusal or not are_alike:
+            raise CheckpointError(next(filter(None, self._comm.collect(refusal))))
         steps = (self._workers or self._comm).collect(step) if own_steps else [step]
         step, differing = max(steps), tuple(steps) if len(set(steps)) > 1 else ()
         workers = str(self._workers.parts) if self._workers else ""

@@ -69,6 +69,27 @@ def test_a_second_job_is_refused_on_every_rank_after_its_first_step(tmp_path: Pa
     saved(tmp_path, 3)
 
 
+def test_a_first_save_that_cannot_lock_fails_on_every_rank_and_can_be_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take = lock.FolderLock.take
+
+    def without_room(self: lock.FolderLock) -> bool:
+        monkeypatch.setattr(lock.FolderLock, "take", take)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def body(comm: Communicator) -> None:
+        job = Saving(tmp_path, comm)
+        with pytest.raises(CheckpointError, match="rank 0: OSError: .*No space left"):
+            job.saves.save(1)
+        job.save(2)
+        job.saves.close()
+
+    monkeypatch.setattr(lock.FolderLock, "take", without_room)
+    run_threads(3, body)
+    assert names(tmp_path) == ["2"]
+
+
 @pytest.mark.usefixtures("_no_locks")
 def test_without_locks_of_the_system_one_job_writes_all_the_same(tmp_path: Path) -> None:
     (tmp_path / ".lock").touch()  # as release 0.1.0 left it before it gave up
