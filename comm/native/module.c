@@ -6,6 +6,9 @@
 #include "arguments.h"
 
 #include <stdatomic.h>
+#ifdef __x86_64__
+#include <cpuid.h>
+#endif
 
 static PyObject *as_bool(bool value) {
     return value ? Py_True : Py_False;
@@ -376,16 +379,36 @@ static PyObject *py_all_reached(PyObject *Py_UNUSED(module), PyObject *args) {
 
 /* The module */
 
-static PyObject *py_vector_bits(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args)) {
-    long bits = 128;
 #ifdef __x86_64__
-    if (__builtin_cpu_supports("avx2")) {
-        bool has_avx512 = __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
-                          __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl");
-        bits = has_avx512 ? 512 : 256;
+static bool has_all(unsigned found, unsigned wanted) {
+    return (found & wanted) == wanted;
+}
+
+/* Asks the processor itself, since __builtin_cpu_supports finds nothing if zig has linked it. */
+static long widest_vectors(void) {
+    /* The registers that the operating system must save. */
+    enum { AVX_STATE = 0x06, AVX512_STATE = 0xE6 };
+    unsigned eax, ebx, ecx, edx;
+    if (!__get_cpuid(1, &eax, &ebx, &ecx, &edx) || !has_all(ecx, bit_OSXSAVE | bit_AVX) ||
+        !__get_cpuid_count(7, 0, &eax, &ebx, &ecx, &edx)) {
+        return 128;
     }
+    unsigned saved;
+    __asm__ volatile("xgetbv" : "=a"(saved), "=d"(edx) : "c"(0));
+    if (!has_all(ebx, bit_AVX2) || !has_all(saved, AVX_STATE)) {
+        return 128;
+    }
+    bool has_avx512 = has_all(ebx, bit_AVX512F | bit_AVX512BW | bit_AVX512DQ | bit_AVX512VL);
+    return has_avx512 && has_all(saved, AVX512_STATE) ? 512 : 256;
+}
+#else
+static long widest_vectors(void) {
+    return 128;
+}
 #endif
-    return PyLong_FromLong(bits);
+
+static PyObject *py_vector_bits(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args)) {
+    return PyLong_FromLong(widest_vectors());
 }
 
 static PyMethodDef methods[] = {

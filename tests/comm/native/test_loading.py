@@ -4,6 +4,7 @@ import shutil
 import sys
 import sysconfig
 from pathlib import Path
+from platform import machine
 from types import SimpleNamespace
 
 import numpy as np
@@ -20,7 +21,9 @@ pytestmark = pytest.mark.main
 
 def test_the_widest_vectors_of_the_processor_are_used():
     widths = [kernels.VECTOR_BITS for kernels in builds()]
-    assert widths == [bits for bits in (128, 256, 512) if bits <= builds()[0].vector_bits()]
+    flags = set(Path("/proc/cpuinfo").read_text().split() if machine() == "x86_64" else ())
+    needs = {128: set(), 256: {"avx2"}, 512: {"avx512f", "avx512bw", "avx512dq", "avx512vl"}}
+    assert widths == [bits for bits in needs if needs[bits] <= flags]
     assert native.describe() == f"compiled, with vectors of {widths[-1]} bits"
 
 
