@@ -1,7 +1,7 @@
 """The operations of a communicator, for any transport: reductions, and what is not collective.
 
-On one host, a reduction runs a ``ReductionPlan``. Between hosts, the values of a small one travel
-with the headers, and a larger one is a ``PassBetweenHosts``. The bits are the same in all cases.
+A reduction runs a plan (``reduction/planner.py``), except that compressed values travel between
+hosts in a ``PassBetweenHosts``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, NamedTuple, NoReturn, TypeGuard, TypeVar
 
 import numpy as np
@@ -33,23 +33,24 @@ from .contract import (
 )
 from .dtypes import not_finite, require_buffer, whole_number
 from .errors import RankFailure
-from .meeting import SMALL_BYTES, Comparison, Header, digest
+from .meeting import Comparison, Header, digest
 from .messages import Messages
 from .nonmember import NON_MEMBER
 from .reduction import (
+    AnyLayout,
     Host,
     Job,
     PassBetweenHosts,
+    Plan,
     Planner,
-    ReductionPlan,
     Route,
     Scratch,
     Staging,
     not_finite_error,
     scaled_weights,
 )
+from .reduction.kernel_arguments import KERNEL_DTYPES
 from .reduction.one_host import weighted
-from .reduction.small import SmallReduction
 from .relay import Relay
 from .topology import Topology
 from .waiting import Beside
@@ -59,19 +60,20 @@ _NO_BLOCK = nullcontext()
 
 
 class PlannedMean(NamedTuple):
-    """An ``allreduce`` on one host whose arguments were checked once; see ``Group.plan_mean``.
+    """An ``allreduce`` whose arguments were checked once; see ``Group.plan_mean``.
 
     Attributes:
+        layouts: with equal weights, and with a weight.
         words: as in ``Header``.
-        buffers: those of all ranks, if the plan reduces them in shared memory.
-        renewals: those of the regions at that time.
+        buffers: those of this host's ranks, if they are in shared memory.
+        state: the number of the group, and the renewals of its regions, at that time.
     """
 
-    plan: ReductionPlan
+    layouts: tuple[AnyLayout, AnyLayout]
     job: Job
     words: str
     buffers: Sequence[Array] | None
-    renewals: int
+    state: tuple[int, int]
 
 
 class Group(Messages):
@@ -83,7 +85,6 @@ class Group(Messages):
 
     is_local_split = False
     _host: Group | None = None
-    _planner: Planner | None = None
 
     def __repr__(self) -> str:
         return f"<Communicator: rank {self.rank} of {self.size}, workers by host {self.topology}>"
@@ -98,16 +99,10 @@ class Group(Messages):
     def _meet(self, transport: Transport, topology: Topology, world_ranks: Sequence[int]) -> None:
         self._scratch, self._host_read, self._host_written = Scratch(), 0, 0
         self._close_host_group()
-        self._discard_plans()
         super()._meet(transport, topology, world_ranks)
         self._staging = Staging(self._mail.collect, topology, self.rank)
-        if self._one_host:
-            host = Host(
-                topology, self.rank, self._board, self._handshake, self._waiter, self._scratch
-            )
-            self._planner = Planner(host, self._staging, self._small_bytes)
-        parts = self._board, self._handshake, self._scratch, topology, self.rank
-        self._small_reduction = lru_cache(maxsize=16)(partial(SmallReduction, *parts))
+        parts = self._board, self._handshake, self._waiter, self._scratch, self._mail
+        self._planner = Planner(Host(topology, self.rank, *parts, self._small_bytes), self._staging)
         self._equal_weights = (1.0,) * self.size
         self.relay = Relay(
             transport, topology, self._mail, self._background, self._collective, self._handshake
@@ -124,14 +119,9 @@ class Group(Messages):
             self._host.close()
             self._host = None
 
-    def _discard_plans(self) -> None:
-        if self._planner is not None:
-            self._planner.discard_plans()
-            self._planner = None
-
     def close(self) -> None:
         super().close()
-        self._discard_plans()
+        self._planner.plans.clear()
         self._close_host_group()
 
     def fail(self, error: BaseException) -> None:
@@ -268,46 +258,53 @@ class Group(Messages):
         *,
         finite: bool,
     ) -> PlannedMean | None:
-        """Plans more means like one that has just run; None unless the kernels took that one.
+        """Plans means of such arrays; None unless the kernels can take them.
 
         Not collective, and other ranks may call ``allreduce`` instead of ``run_planned``.
 
         Args:
             sizes, dtype: of the arrays of a chain, or of the buffer ``flat``.
         """
-        if self._planner is None:
+        if native.kernels is None or dtype not in KERNEL_DTYPES:
             return None
         job = Job("mean", self._equal_weights, finite=finite)
         buffers, place = (None, None) if flat is None else self._find_buffers(job, flat)
-        layout = self._planner.layout_of(job, sizes, dtype, is_shared=buffers is not None)
-        plan = self._planner.existing(layout)
-        if plan is None or not plan.has_kernel:
-            return None
+        equal, weighted = (
+            self._planner.layout_of(each, sizes, dtype, is_shared=buffers is not None)
+            for each in (job, job._replace(weight=1.0))
+        )
         words = _words(sum(sizes), dtype, "mean", None, place, False, finite, 0.0, None)
-        buffers = buffers if plan.route is Route.SHARED else None
-        return PlannedMean(plan, job, words, buffers, self._setting.regions.renewals)
+        state = self._number, self._setting.regions.renewals
+        return PlannedMean((equal, weighted), job, words, buffers, state)
 
     def can_run(self, mean: PlannedMean) -> bool:
         """Whether the ranks and their shared memory are still those of ``plan_mean``."""
         # Work in the background could replace the memory before this mean begins.
-        is_current = mean.plan.has_kernel and not self._background.issued
-        return is_current and mean.renewals == self._setting.regions.renewals
+        state = self._number, self._setting.regions.renewals
+        return mean.state == state and not self._background.issued
 
     def run_planned(
         self, mean: PlannedMean, arrays: Sequence[Array], label: str, weight: float | None
     ) -> tuple[Any, ...]:
         """As ``allreduce``, for valid arrays; returns what it has added to ``counters()``."""
-        plan, job, words, buffers, _ = mean
+        layouts, job, words, buffers, _ = mean
+        layout = layouts[weight is not None]
         collective = self._collective
+        mail = self._mail
+        sent, received, control = mail.sent, mail.received, mail.control
         waited_s = self._waiter.waited_s
         with collective:
-            plan.weights = job.weights
             call = Header("allreduce", label, words, weight)
-            is_finite = plan.run_mean(call, buffers or arrays, job.finite)
+            plan = self._planner.plans.get(layout) or self._plan(
+                call, job._replace(weight=weight), layout.sizes, layout.dtype, buffers
+            )
+            memory = buffers if buffers and plan.route is Route.SHARED else arrays
+            is_finite = plan.run(call, job, memory)
             read, written = self._count(job, plan.weights, plan.read_bytes, plan.written_bytes)
             if not is_finite:
                 self._raise_not_finite(plan.weights, Chain(arrays))
-        return 1, read, written, 0, 0, 0, collective.last_s, self._waiter.waited_s - waited_s
+        between = mail.sent - sent, mail.received - received, mail.control - control
+        return 1, read, written, *between, collective.last_s, self._waiter.waited_s - waited_s
 
     def _find_buffers(
         self, job: Job, buffer: Array
@@ -336,30 +333,32 @@ class Group(Messages):
             None if job.codec is None else job.codec.name,
         )
         call = Header(verb, job.label, words, job.weight)
-        is_small = job.update is None and buffer.nbytes <= self._small_bytes
-        all_equal = job.weight is None and job.codec is None and root is None
-        if self._planner is not None:
-            self._reduce_on_host(self._planner, call, job, buffer, local)
-        elif is_small and job.op is not None and all_equal:
-            self._reduce_small(call, job, buffer)
+        if job.codec is None or self._one_host:
+            self._reduce_by_plan(call, job, buffer, local)
         else:
-            self._reduce_between_hosts(call, job, buffer, local)
+            self._reduce_compressed(call, job, buffer, local)
         if native.kernels is None and job.op == "mean" and self.size > 1 and self.local_rank == 0:
             is_exact = job.codec is None or self._one_host
             loss_s = native.PLAIN_LOSS_S if is_exact else native.CODEC_LOSS_S
             native.count_loss(loss_s * buffer.size / len(self._neighbours))
 
-    def _reduce_on_host(
+    def _plan(
         self,
-        planner: Planner,
         call: Header,
         job: Job,
-        buffer: Array | Chain,
+        sizes: tuple[int, ...],
+        dtype: np.dtype[Any],
         local: Sequence[Array] | None,
+    ) -> Plan:
+        plan = self._planner.plan(call, job, sizes, dtype, is_shared=local is not None)
+        self._warn_if_private()
+        return plan
+
+    def _reduce_by_plan(
+        self, call: Header, job: Job, buffer: Array | Chain, local: Sequence[Array] | None
     ) -> None:
         sizes = buffer.sizes if isinstance(buffer, Chain) else buffer.shape
-        plan = planner.plan(call, job, sizes, buffer.dtype, is_shared=local is not None)
-        self._warn_if_private()
+        plan = self._plan(call, job, sizes, buffer.dtype, local)
         if local is not None and plan.route is Route.SHARED:
             is_finite = plan.run(call, job, local)
         else:
@@ -369,17 +368,7 @@ class Group(Messages):
         if not is_finite:
             self._raise_not_finite(plan.weights, buffer)
 
-    def _reduce_small(self, call: Header, job: Job, buffer: Array | Chain) -> None:
-        if isinstance(buffer, Chain):
-            reduction = self._small_reduction(buffer.sizes, buffer.dtype)
-            is_finite = reduction.run(call, job, buffer.arrays)
-        else:
-            is_finite = self._small_reduction(buffer.shape, buffer.dtype).run(call, job, [buffer])
-        self._count(job, job.weights, buffer.nbytes, 0)
-        if not is_finite:
-            self._raise_not_finite(job.weights, buffer)
-
-    def _reduce_between_hosts(
+    def _reduce_compressed(
         self, call: Header, job: Job, buffer: Array | Chain, local: Sequence[Array] | None
     ) -> None:
         of_buffer = self.topology, self.rank, buffer.size, buffer.dtype, self._scratch
@@ -396,7 +385,8 @@ class Group(Messages):
                 if local is not None:
                     work.run(local)
                 else:
-                    staging = self._staging_blocks(work.staging_bytes(), buffer.dtype)
+                    staging = self._planner.staging_blocks(work.staging_bytes(), buffer.dtype)
+                    self._warn_if_private()
                     chain = buffer if isinstance(buffer, Chain) else Chain([np.asarray(buffer)])
                     with _NO_BLOCK if chain is buffer else chain:
                         work.run_staged(chain, staging, barrier)
@@ -437,16 +427,6 @@ class Group(Messages):
             buffer = buffer.joined()
         is_read = weights[self.rank] > 0
         raise not_finite_error(self._mail.collect(not_finite(buffer) if is_read else (0, 0)))
-
-    def _staging_blocks(self, nbytes: int, dtype: np.dtype[Any]) -> Sequence[Array]:
-        """The staging blocks of this host's ranks; small ones if no memory can be shared."""
-        if nbytes > self._staging.nbytes and self._staging.failure is None:
-            self._staging.grow(nbytes)
-            self._warn_if_private()
-        if self._staging.nbytes >= max(1, min(nbytes, SMALL_BYTES)):
-            return [block.view(dtype) for block in self._staging.blocks]
-        # The board's memory for small collectives, which this collective does not use.
-        return self._board.data(self._handshake.sequence, dtype, SMALL_BYTES // dtype.itemsize)
 
     def _warn_if_private(self) -> None:
         if self._staging.failure is not None:

@@ -142,8 +142,9 @@ class Messages(Members):
         except (TypeError, ValueError) as error:
             raise TypeError(f"the value must be JSON, got {value!r}: {error}") from None
         self._board.show_text(text, self._handshake.sequence + 1)
-        self._handshake.enter(call, self._texts_of_host, is_payload=False)
-        hosts = [self._texts_of_host()] if self._one_host else self._handshake.offers
+        exchange = self._handshake.exchange
+        self._handshake.enter(call, lambda: exchange.outbox_of(self._texts_of_host()))
+        hosts = [self._texts_of_host()] if self._one_host else exchange.offers()
         if not all(texts.size for texts in hosts):
             return self._mail.collect(json.loads(text))
         return self.topology.by_rank([json.loads(texts.tobytes().decode()) for texts in hosts])

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
@@ -13,6 +14,8 @@ from .errors import RankFailure
 
 Array: TypeAlias = NDArray[Any]
 Json: TypeAlias = Any
+# The bytes of a message, and the rank at its other end.
+Post: TypeAlias = tuple[Array, int]
 # The length of a record that a rank announces.
 RECORD_BYTES = 1024
 
@@ -32,6 +35,59 @@ class Arrival(Pending, Protocol):
     """
 
     nbytes: int
+
+
+class Requests(Protocol):
+    """Messages that were started together.
+
+    Attributes:
+        lengths: the bytes of each received message once all are done, unless they were ``exact``.
+    """
+
+    lengths: list[int]
+
+    def done(self) -> bool:
+        """Whether all transfers have ended; drives them."""
+
+    def missing(self, known: Sequence[int] = ()) -> list[int]:
+        """The ranks whose messages have not arrived; if there are none, those yet to receive.
+
+        Args:
+            known: ranks whose earlier messages have not arrived; the result includes them.
+        """
+
+
+class SingleRequests:
+    """``Requests`` that are made of a transport's single messages."""
+
+    def __init__(
+        self, arrivals: Sequence[tuple[Arrival, int]], sends: Sequence[tuple[Pending, int]]
+    ) -> None:
+        self.lengths: list[int] = []
+        self._arrivals = deque(arrivals)
+        self._sends = deque(sends)
+
+    def done(self) -> bool:
+        while self._arrivals:
+            if not self._arrivals[0][0].done():
+                return False
+            self.lengths.append(self._arrivals.popleft()[0].nbytes)
+        # They come last, since gloo can only wait for them.
+        while self._sends and self._sends[0][0].done():
+            self._sends.popleft()
+        return not self._sends
+
+    def missing(self, known: Sequence[int] = ()) -> list[int]:
+        return _unfinished(self._arrivals, known) or _unfinished(self._sends, ())
+
+
+def _unfinished(messages: Iterable[tuple[Pending, int]], known: Sequence[int]) -> list[int]:
+    ranks = set(known)
+    for message, rank in messages:
+        # A transport may deliver a rank's messages only in the order in which they are awaited.
+        if rank not in ranks and not message.done():
+            ranks.add(rank)
+    return sorted(ranks)
 
 
 @dataclass
@@ -93,6 +149,15 @@ class Transport(ABC):
 
         Without ``exact``, the message may be shorter, and fills the beginning of ``into``.
         """
+
+    def start(
+        self, receives: Sequence[Post], sends: Sequence[Post], tag: int, *, exact: bool = True
+    ) -> Requests:
+        """Starts several messages of at most 1 GiB each; a backend may do that with fewer calls."""
+        return SingleRequests(
+            [(self.receive(into, source, tag, exact=exact), source) for into, source in receives],
+            [(self.send(data, dest, tag), dest) for data, dest in sends],
+        )
 
     @abstractmethod
     def split(self, members: Sequence[int], number: int) -> Transport:

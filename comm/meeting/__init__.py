@@ -1,11 +1,12 @@
 """How a collective begins and ends, and how its arguments are compared between the ranks."""
 
 from .board import PAGE_BYTES, SMALL_BYTES, Board, Progress, is_alive, kill, page_bytes, state_of
-from .exchange import Sent, most_offered, small_bytes
+from .exchange import EAGER_BYTES, Outbox, Sent, most_offered, small_bytes
 from .handshake import Collective, Comparison, Handshake, Header, digest
 from .peer_monitor import ConditionTimer, PeerMonitor, process_words
 
 __all__ = [
+    "EAGER_BYTES",
     "PAGE_BYTES",
     "SMALL_BYTES",
     "Board",
@@ -14,6 +15,7 @@ __all__ = [
     "ConditionTimer",
     "Handshake",
     "Header",
+    "Outbox",
     "PeerMonitor",
     "Progress",
     "Sent",

@@ -1,7 +1,8 @@
-"""Exchanges headers between hosts at the start of a collective, with the data of small ones.
+"""Exchanges headers between hosts at the start of a collective, together with its first data.
 
 Each rank gets the headers of another host in one message from one rank there: rank l of a host
-receives from rank l mod L of each host with L ranks.
+receives from rank l mod L of each host with L ranks. These messages do not depend on the call, so
+ranks that make different calls still find that out.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import numpy as np
 
 from ..contract import Array
 from ..topology import Topology
-from ..waiting import CONTROL, Mail
+from ..waiting import Mail
 from .board import HEADER_BYTES, SMALL_BYTES
 
 # Each rank of a host sends the host's values to every other host. On a slow link, more bytes than
@@ -21,6 +22,10 @@ from .board import HEADER_BYTES, SMALL_BYTES
 _HOST_BYTES = 65_536
 # The largest small reduction of two ranks; it is below Open MPI's eager limit for TCP.
 _PAIR_BYTES = 40_960
+# MPI sends a message of this length without first asking the receiver (``settings.py``).
+EAGER_BYTES = 128 << 10
+# A rank's memory for the data that comes with the headers of all hosts.
+_INBOX_BYTES = 1 << 20
 
 # The destination and the number of bytes of each message that was sent.
 Sent: TypeAlias = Sequence[tuple[int, int]]
@@ -33,7 +38,7 @@ def most_offered(topology: Topology) -> int:
 
 
 def small_bytes(topology: Topology, *, sends_on_request: bool) -> int:
-    """The size up to which a reduction exchanges its values together with the headers.
+    """The size up to which each rank gets the values of all hosts together with their headers.
 
     Each rank then reads the values of all ranks, so a small group can afford more. Two hosts with
     one rank each would swap their values anyway. But if the transport ``sends_on_request``, a
@@ -45,76 +50,118 @@ def small_bytes(topology: Topology, *, sends_on_request: bool) -> int:
     return most_offered(topology)
 
 
+def room_bytes(topology: Topology, *, sends_on_request: bool) -> int:
+    """The most bytes of data in one message with headers; equal on all ranks."""
+    least = small_bytes(topology, sends_on_request=sends_on_request)
+    if sends_on_request:
+        return least
+    return max(least, min(EAGER_BYTES, _INBOX_BYTES // len(topology.hosts)) // 8 * 8)
+
+
+class Outbox:
+    """The messages with which a rank enters a collective: its host's headers, and then data.
+
+    Attributes:
+        data: the bytes for each reader, which the caller fills; only one array if they all get it.
+        tables: the place of the headers in each message.
+        sends: the message for each reader.
+        is_payload: whether the traffic statistics count the data as the caller's, not as headers.
+        control_bytes, payload_bytes: of all messages together.
+    """
+
+    def __init__(
+        self, readers: Sequence[int], table_bytes: int, lengths: Sequence[int], is_payload: bool
+    ) -> None:
+        messages = [np.empty(table_bytes + length, np.uint8) for length in lengths]
+        self.data = [message[table_bytes:] for message in messages]
+        self.tables = [message.data[:table_bytes] for message in messages]
+        if len(messages) == 1:
+            messages *= len(readers)
+        self.sends = list(zip(messages, readers, strict=True))
+        self.is_payload = is_payload
+        total = sum(message.size for message in messages)
+        self.control_bytes = table_bytes * len(readers) if is_payload else total
+        self.payload_bytes = total - self.control_bytes
+
+
 class Exchange:
     """One rank's messages to and from other hosts.
 
     Attributes:
-        readers: the ranks of other hosts to which this one sends.
-        offers: for each host, the data that came with its headers in the last collective, as bytes.
+        readers: the ranks of other hosts to which this one sends, in the order of the hosts.
+        room: the most bytes of data in a message of a reduction.
         sent_early: what this rank sent in the last collective before it had all headers.
     """
 
     def __init__(self, mail: Mail, topology: Topology, rank: int) -> None:
-        self._mail, self._hosts, self._home = mail, topology.hosts, topology.host_of[rank]
-        self._room = small_bytes(topology, sends_on_request=mail.sends_on_request)
+        self._mail = mail
+        self._home = topology.host_of[rank]
         mine = topology.hosts[self._home]
         me = mine.index(rank)
-        away = [(host, ranks) for host, ranks in enumerate(topology.hosts) if host != self._home]
-        self.readers = [r for _, ranks in away for r in ranks[me :: len(mine)]]
-        # The rank that sends the headers of each other host.
-        self._sources = {host: ranks[me % len(ranks)] for host, ranks in away}
-        self.offers: list[Array] = [np.empty(0, np.uint8)] * len(topology.hosts)
+        away = [ranks for ranks in topology.hosts if ranks is not mine]
+        self.readers = [reader for ranks in away for reader in ranks[me :: len(mine)]]
+        self.room = room_bytes(topology, sends_on_request=mail.sends_on_request)
         self.sent_early: list[tuple[int, int]] = []
+        self._table_bytes = HEADER_BYTES * len(mine)
+        self._receives: list[tuple[Array, int]] = []
+        # The headers of each host, in the last messages.
+        self._tables: list[memoryview | bytes] = []
+        for ranks in away:
+            table_bytes = HEADER_BYTES * len(ranks)
+            # Data that describes the ranks' values may be as long as their headers.
+            inbox = np.empty(table_bytes + max(self.room, table_bytes), np.uint8)
+            self._receives.append((inbox, ranks[me % len(ranks)]))
+            self._tables.append(inbox.data[:table_bytes])
+        self._tables.insert(self._home, b"")
+        self._received_table_bytes = sum(map(len, self._tables))
+        self._without_data = self._last_outbox = self.outbox([0])
+        self._lengths: Sequence[int] = ()
+
+    def outbox(self, lengths: Sequence[int], *, is_payload: bool = True) -> Outbox:
+        """For so many bytes to each reader; with one length, all get the same data."""
+        return Outbox(self.readers, self._table_bytes, lengths, is_payload)
+
+    def outbox_of(self, description: Array) -> Outbox:
+        """For an array that all readers get, and that is not data of the caller."""
+        outbox = self.outbox([description.nbytes], is_payload=False)
+        outbox.data[0][...] = description.view(np.uint8)
+        return outbox
+
+    def inbox(self, host: int) -> Array:
+        """The bytes in which the data of another host arrives, until the next collective."""
+        message, _ = self._receives[host - (host > self._home)]
+        return message[len(self._tables[host]) :]
+
+    def offers(self) -> list[Array]:
+        """The data of each host in the last collective, if each sent the same to all."""
+        tables = self._tables[: self._home] + self._tables[self._home + 1 :]
+        received = zip(self._receives, tables, self._lengths, strict=True)
+        offers = [message[len(table) : length] for (message, _), table, length in received]
+        offers.insert(self._home, self._last_outbox.data[0])
+        return offers
 
     def trade(
-        self,
-        table: bytes,
-        offer: Array | None,
-        *,
-        is_payload: bool,
-        send_early: Callable[[], Sent] | None,
-    ) -> list[bytes]:
-        """Returns, for each host, the concatenated headers of its ranks.
+        self, table: bytes, outbox: Outbox | None, send_early: Callable[[], Sent] | None
+    ) -> bytes:
+        """Sends this host's headers, and returns those of all hosts, in their order.
 
         Args:
-            table: the headers of this rank's host.
-            offer: up to ``small_bytes`` bytes of data for the ranks of other hosts.
-            is_payload: whether the traffic statistics count this data as payload, not as headers.
+            outbox: has the data to send with them; its memory can be reused afterwards.
             send_early: as in ``Handshake.enter``.
         """
-        mail, tables = self._mail, [table] * len(self._hosts)
-        arrivals = {}
-        for host, source in self._sources.items():
-            end = HEADER_BYTES * len(self._hosts[host])
-            # Data that describes the ranks' values may be as long as their headers.
-            into = np.empty(end + max(self._room, end), np.uint8)
-            arrivals[host] = end, into, mail.receive_up_to(into, source)
-        # Bytes, which workers that are threads need not copy.
-        message = np.frombuffer(table if offer is None else table + offer.tobytes(), np.uint8)
-        self.offers[self._home] = message[len(table) :]
-        control = len(table) if is_payload else message.size
-        outgoing = [mail.send(message, dest, CONTROL, control) for dest in self.readers]
-
-        def missing() -> list[int]:
-            return [
-                self._sources[host] for host, (_, _, came) in arrivals.items() if not came.done()
-            ]
-
-        still = [came for _, _, came in arrivals.values()]
-
-        def all_here() -> bool:
-            while still and still[-1].done():
-                still.pop()
-            return not still
-
-        while send_early and not all_here() and (messages := send_early()):
+        mail = self._mail
+        self._last_outbox = outbox = outbox or self._without_data
+        for place in outbox.tables:
+            place[:] = table
+        requests = mail.start_headers(self._receives, outbox.sends)
+        mail.control += outbox.control_bytes
+        mail.sent += outbox.payload_bytes
+        while send_early and not requests.done() and (messages := send_early()):
             self.sent_early += messages
         # Another host may be many steps behind.
-        mail.until(all_here, missing, backs_off=True)
-        for host, (end, into, came) in arrivals.items():
-            nbytes = mail.count_up_to(came, end if is_payload else came.nbytes)
-            tables[host] = into[:end].tobytes()
-            self.offers[host] = into[end:nbytes]
-        for sent, dest in zip(outgoing, self.readers, strict=True):
-            mail.wait(sent, dest)
-        return tables
+        mail.until(requests.done, requests.missing, backs_off=True)
+        self._lengths = requests.lengths
+        if outbox.is_payload:
+            mail.received += sum(self._lengths) - self._received_table_bytes
+        self._tables[self._home] = table
+        return b"".join(self._tables)

@@ -15,12 +15,11 @@ from zlib import crc32
 
 import numpy as np
 
-from ..contract import Array
 from ..errors import MismatchError, RankFailure, name_ranks
 from ..topology import Topology
 from ..waiting import MEAN, Background, Clock, Mail, Waiter
 from .board import HEADER_BYTES, Board
-from .exchange import Exchange, Sent
+from .exchange import Exchange, Outbox, Sent
 from .peer_monitor import FAILED, LEFT, PeerMonitor
 
 # Sequence number and digest, which must be equal; the checksum of a ``Comparison``; the weight.
@@ -115,6 +114,7 @@ class Handshake:
         error: the error of this rank itself, if that is why it has left.
         told: the last error in this rank's arguments, which was an error on all ranks.
         comparison: what the next collective compares in passing.
+        exchange: the messages with which the hosts compare their headers.
     """
 
     def __init__(
@@ -133,24 +133,18 @@ class Handshake:
         self._board, self._mail, self._monitor, self._waiter = board, mail, monitor, waiter
         self._rank, self._size, self._topology = rank, topology.size, topology
         self._elsewhere = [r for r in topology.host_of if r not in topology.neighbours(rank)]
-        self._exchange = Exchange(mail, topology, rank)
+        self.exchange = Exchange(mail, topology, rank)
 
     def require_member(self) -> None:
         """Raises RankFailure if this rank has left the group after an error."""
         if self.failed:
             raise RankFailure(f"this rank has left the group: {self.failed}", [self._rank])
 
-    @property
-    def offers(self) -> Sequence[Array]:
-        """For each host, the data that came with its headers in the last collective, as bytes."""
-        return self._exchange.offers
-
     def enter(
         self,
         call: Header,
-        offer: Callable[[], Array] | None = None,
+        offer: Callable[[], Outbox] | None = None,
         *,
-        is_payload: bool = True,
         send_early: Callable[[], Sent] | None = None,
         has_arrived: bool = False,
     ) -> list[float]:
@@ -158,8 +152,7 @@ class Handshake:
 
         Args:
             offer: returns data to send to other hosts with the headers. It is called when all ranks
-                of this host have entered. Ranks that make the same call all pass it, or none does.
-            is_payload: whether this is data of the caller, for the traffic statistics.
+                of this host have entered with the same call.
             send_early: sends the next data to other hosts, with the tag MEAN, and returns what it
                 sent. It is called while the headers of other hosts are on their way, until it
                 returns nothing. If the calls differ, this data is discarded. It is not called if
@@ -172,9 +165,7 @@ class Handshake:
         comparison = self.comparison
         self.comparison = None
         checksum = 0 if comparison is None else comparison.checksum
-        headers, are_same = self._compare(
-            call, offer, is_payload, send_early, checksum, has_arrived
-        )
+        headers, are_same = self._compare(call, offer, send_early, checksum, has_arrived)
         if not are_same:
             self._raise_mismatch(headers, call)
         if comparison is not None:
@@ -212,7 +203,7 @@ class Handshake:
 
     def discard_early(self) -> None:
         """Receives what was sent early for a collective that does not take place. Collective."""
-        for rank, sent in enumerate(self._mail.collect(self._exchange.sent_early)):
+        for rank, sent in enumerate(self._mail.collect(self.exchange.sent_early)):
             for dest, nbytes in sent:
                 if dest == self._rank:
                     unused = np.empty(nbytes, np.uint8)
@@ -246,34 +237,32 @@ class Handshake:
             self._left = True
             self._board.leave()
             # If point-to-point messages were used, any rank may wait for one from this rank.
-            dests = self._elsewhere if self._mail.is_direct else self._exchange.readers
+            dests = self._elsewhere if self._mail.is_direct else self.exchange.readers
             self._monitor.messages.tell(LEFT, self.sequence, "", dests)
 
     def _compare(
         self,
         call: Header,
-        offer: Callable[[], Array] | None = None,
-        is_payload: bool = True,
+        offer: Callable[[], Outbox] | None = None,
         send_early: Callable[[], Sent] | None = None,
         checksum: int = 0,
         has_arrived: bool = False,
     ) -> tuple[list[bytes], bool]:
         """The headers of all ranks, and whether they make the same call; arguments as ``enter``."""
-        self._exchange.sent_early.clear()
+        self.exchange.sent_early.clear()
         while True:
             packed, table = self._meet(call, checksum, has_arrived)
             has_arrived = False
-            tables = [table]
             if self._elsewhere:
                 same = table == packed or _all_same(_rows(table))
-                data = offer() if offer and same else None
+                outbox = offer() if offer and same else None
                 early = send_early if same and not self._mail.sends_on_request else None
-                tables = self._exchange.trade(table, data, is_payload=is_payload, send_early=early)
+                table = self.exchange.trade(table, outbox, early)
                 self._monitor.traded = self.sequence
             # Usually all headers are equal.
-            if b"".join(tables) == packed * self._size:
+            if table == packed * self._size:
                 return [packed] * self._size, True
-            headers = self._by_rank(tables)
+            headers = self._by_rank(table)
             if _OPTIONAL.pack(self.sequence) not in headers:
                 return headers, _all_same(headers)
             # The next attempt has the same slot of the board, with the data that ranks have shown.
@@ -293,9 +282,10 @@ class Handshake:
         self.wait_for_host()
         return packed, self._board.headers(sequence)
 
-    def _by_rank(self, tables: Sequence[bytes]) -> list[bytes]:
-        """The headers of all ranks, in rank order."""
-        return self._topology.by_rank([_rows(table) for table in tables])
+    def _by_rank(self, table: bytes) -> list[bytes]:
+        """The headers of all ranks in rank order, from those of one host after the other."""
+        rows = iter(_rows(table))
+        return self._topology.by_rank([next(rows) for _ in ranks] for ranks in self._topology.hosts)
 
     def _raise_mismatch(self, headers: Sequence[bytes], call: Header) -> NoReturn:
         """Raises MismatchError with the call of each rank."""

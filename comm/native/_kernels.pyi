@@ -34,6 +34,14 @@ class Kernels(Protocol):
     def mean(self, terms: Terms, step: OuterStep | None, targets: Targets, /) -> bool:
         """Writes the mean after the step; returns whether it is finite, if it must be."""
 
+    def copy(
+        self, sources: Sequence[Array], targets: Sequence[Array], must_be_finite: bool, /
+    ) -> bool:
+        """Copies the sources' elements, in order, to the targets; the result is as in ``mean``.
+
+        All have one item size, and may have any dtype unless they must be finite.
+        """
+
     def all_finite(self, values: Array, /) -> bool:
         """For bfloat16 and float32."""
 

@@ -34,6 +34,10 @@ typedef struct {
     size_t itemsize;
 } Array;
 
+static inline Array slice(Array array, size_t start, size_t count) {
+    return array.data ? (Array){array.data + start * array.itemsize, count, array.itemsize} : array;
+}
+
 static inline size_t smaller(size_t one, size_t other) {
     return one < other ? one : other;
 }

@@ -4,6 +4,7 @@
  * INIT_FUNCTION.
  */
 #include "arguments.h"
+#include "chain.h"
 
 #include <stdatomic.h>
 #ifdef __x86_64__
@@ -37,6 +38,35 @@ static PyObject *py_mean(PyObject *Py_UNUSED(module), PyObject *args) {
     Targets targets = targets_of(&call, given_targets, kind, first.length);
     bool is_finite = begin_work(&call, first.length) &&
                      (kind == FLOAT64 ? mean_f64 : mean_f32)(&terms, &step, &targets);
+    return end_call(&call, as_bool(is_finite));
+}
+
+static size_t total_length(const Array *arrays, size_t count, size_t itemsize) {
+    size_t length = 0;
+    for (size_t i = 0; i < count; i++) {
+        require(arrays[i].itemsize == itemsize, "all arrays must have one item size");
+        length += arrays[i].length;
+    }
+    return length;
+}
+
+static PyObject *py_copy(PyObject *Py_UNUSED(module), PyObject *args) {
+    PyObject *given_sources, *given_targets;
+    int must_be_finite;
+    if (!PyArg_ParseTuple(args, "OOp", &given_sources, &given_targets, &must_be_finite)) {
+        return NULL;
+    }
+    Call call = {0};
+    int kind = must_be_finite ? FLOATS : BYTES | FLOATS;
+    Chain sources, targets;
+    sources.arrays = arrays_of(&call, given_sources, "a source", kind, ANY_LENGTH, &sources.count);
+    targets.arrays =
+        arrays_of(&call, given_targets, "a target", kind | WRITTEN, ANY_LENGTH, &targets.count);
+    size_t itemsize = sources.count ? sources.arrays[0].itemsize : 0;
+    size_t length = total_length(sources.arrays, sources.count, itemsize);
+    require(length == total_length(targets.arrays, targets.count, itemsize),
+            "the sources and the targets must have one length in all");
+    bool is_finite = begin_work(&call, length) && copy_chain(sources, targets, must_be_finite);
     return end_call(&call, as_bool(is_finite));
 }
 
@@ -413,6 +443,7 @@ static PyObject *py_vector_bits(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED
 
 static PyMethodDef methods[] = {
     {"mean", py_mean, METH_VARARGS, NULL},
+    {"copy", py_copy, METH_VARARGS, NULL},
     {"all_finite", py_all_finite, METH_O, NULL},
     {"add_bfloat16", py_add_bfloat16, METH_VARARGS, NULL},
     {"sgd", py_sgd, METH_VARARGS, NULL},

@@ -122,10 +122,6 @@ size_t shard_length(const Plan *plan) {
     return shard.stop - shard.start;
 }
 
-static Array slice(Array array, size_t start, size_t count) {
-    return array.data ? (Array){array.data + start * array.itemsize, count, array.itemsize} : array;
-}
-
 /* This rank's values from the start of a range that is not empty, as far as one array has them. */
 static Array own_values(const Run *run, Range range) {
     const size_t *starts = run->plan->starts;

@@ -2,15 +2,17 @@
 
 from .one_host import Job, Pass, Scratch, not_finite_error, scaled_weights, shifted_mean, write
 from .plan import Host, ReductionPlan, Route
-from .planner import Planner
+from .planner import AnyLayout, Plan, Planner
 from .several_hosts import PassBetweenHosts
 from .staging import Staging
 
 __all__ = [
+    "AnyLayout",
     "Host",
     "Job",
     "Pass",
     "PassBetweenHosts",
+    "Plan",
     "Planner",
     "ReductionPlan",
     "Route",

@@ -37,6 +37,12 @@ def built_in_rule(update: object, dtype: np.dtype[Any]) -> ScalarRule | None:
     return rule if has_dtypes and fit_kernels(rule.kept, work) else None
 
 
+def rule_of_shard(update: object, dtype: np.dtype[Any], shard: slice) -> ScalarRule | None:
+    """As ``built_in_rule``, if the rule's arrays have the elements of this shard."""
+    rule = built_in_rule(update, dtype)
+    return rule if rule is not None and rule.kept[0].size == shard.stop - shard.start else None
+
+
 def step_of(rule: ScalarRule | None, part: slice) -> OuterStep | None:
     """The step of a built-in rule for a part of its arrays."""
     if rule is None:

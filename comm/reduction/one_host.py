@@ -117,6 +117,7 @@ class Scratch:
 
     Attributes:
         messages: memory of the last direct round's messages, for the next one.
+        chunks: the same for uncompressed chunks between hosts.
     """
 
     def __init__(self) -> None:
@@ -127,6 +128,7 @@ class Scratch:
         # For a dtype, one block each for the result, a sum and a difference.
         self._blocks = cache(lambda dtype: tuple(rows.view(dtype)))
         self.messages: list[Array] = []
+        self.chunks: list[Array] = []
 
     def result(self, count: int, dtype: np.dtype[Any]) -> Array:
         """Memory for a result, shape ``(count,)``; the same in every call."""
@@ -242,7 +244,7 @@ class Pass:
         self.chunks, self.is_finite = 0, True
         self._job, self._dtype, self._scratch = job, dtype, scratch
         self._home = topology.host_of[rank]
-        self._atoms, self._held, self._longest, held_count = _division(count, topology, rank)
+        self._atoms, self._held, self._longest, held_count = division(count, topology, rank)
         self.held_bytes = held_count * dtype.itemsize
         self._me = 0 if job.is_divided else topology.hosts[self._home].index(rank)
         # Whether results stay apart from the buffer until they are written.
@@ -316,7 +318,7 @@ class Pass:
 
 
 @lru_cache(maxsize=256)
-def _division(
+def division(
     count: int, topology: Topology, rank: int
 ) -> tuple[tuple[Atom, ...], Sequence[tuple[int, Atom]], int, int]:
     """All atoms; those that a rank holds, by number; the longest length; the held elements."""

@@ -31,8 +31,8 @@ from ..contract import Array
 from ..dtypes import all_finite
 from ..meeting import Board, Handshake, Header
 from ..topology import Topology, piece
-from ..waiting import Waiter
-from .kernel_arguments import KERNEL_DTYPES, built_in_rule, step_of
+from ..waiting import Mail, Waiter
+from .kernel_arguments import KERNEL_DTYPES, rule_of_shard, step_of
 from .one_host import Job, Pass, Scratch, scaled_weights, write
 
 
@@ -43,7 +43,7 @@ class Route(IntEnum):
 
 
 class Host(NamedTuple):
-    """What all plans of one rank use."""
+    """What all plans of one rank use; ``small_bytes`` is the result of that function."""
 
     topology: Topology
     rank: int
@@ -51,6 +51,8 @@ class Host(NamedTuple):
     handshake: Handshake
     waiter: Waiter
     scratch: Scratch
+    mail: Mail
+    small_bytes: int
 
 
 class Layout(NamedTuple):
@@ -98,7 +100,6 @@ class ReductionPlan:
     Attributes:
         route: that of its layout.
         weights: those of the ranks in the last run, scaled.
-        has_kernel: whether ``run_mean`` works; False after ``release``.
         read_bytes, written_bytes: what a run moves in the memory of each other rank.
     """
 
@@ -116,23 +117,14 @@ class ReductionPlan:
         if layout.route is Route.SMALL:
             self.read_bytes = self._count * layout.dtype.itemsize
             self.written_bytes = 0
-        self.has_kernel = False
         self._native: object = None
         if native.kernels is not None and layout.dtype in KERNEL_DTYPES:
-            self.has_kernel = True
             self._run_native = native.kernels.run_plan
             route, sizes, dtype, windows = layout
             board = host.board
             self._native = native.kernels.make_plan(
                 route, host.rank, board.pages, board.fields, blocks, dtype.itemsize, sizes, windows
             )
-
-    def release(self) -> None:
-        """Frees the blocks, which the other ranks may not use any more."""
-        self.has_kernel = False
-        self._native = None
-        self._blocks = ()
-        vars(self).pop("_typed_blocks", None)
 
     def run(self, call: Header, job: Job, arrays: Sequence[Array]) -> bool:
         """Enters the collective, and reduces in place; returns whether the result is finite.
@@ -141,24 +133,20 @@ class ReductionPlan:
         has left the group.
 
         Args:
-            arrays: this rank's, contiguous; on the route SHARED, the buffers of all ranks.
+            arrays: this rank's, contiguous, and flat unless the kernels take the mean. On the route
+                SHARED, they are the buffers of all ranks.
         """
         self.weights = job.weights
         is_mean = job.op == "mean" and job.spread and not job.mix and job.codec is None
         # A broadcast is a mean with weights of 0, which must copy any bits.
-        if self.has_kernel and is_mean and 0.0 not in job.weights:
-            if job.update is None:
-                return self.run_mean(call, arrays, bool(job.finite))
-            rule = built_in_rule(job.update, self._layout.dtype)
-            if rule is not None and rule.kept[0].size == self._shard.stop - self._shard.start:
-                return self.run_mean(call, arrays, bool(job.finite), step_of(rule, slice(None)))
-        with np.errstate(all="ignore"):
-            return self._run_in_numpy(call, job, arrays)
-
-    def run_mean(
-        self, call: Header, arrays: Sequence[Array], finite: bool, step: Any = None
-    ) -> bool:
-        """As ``run``, for a mean in the kernels, with an outer step for this rank's shard."""
+        fits_kernel = self._native is not None and is_mean and 0.0 not in job.weights
+        step = None
+        if fits_kernel and job.update is not None:
+            step = step_of(rule_of_shard(job.update, self._layout.dtype, self._shard), slice(None))
+            fits_kernel = step is not None
+        if not fits_kernel:
+            with np.errstate(all="ignore"):
+                return self._run_in_numpy(call, job, arrays)
         handshake = self._host.handshake
         waiter = self._host.waiter
         header = handshake.next_header(call)
@@ -166,7 +154,7 @@ class ReductionPlan:
             self._native,
             arrays,
             step,
-            finite,
+            job.finite,
             header,
             call.name,
             handshake.sequence,
@@ -200,7 +188,7 @@ class ReductionPlan:
             raise
 
     def _run_in_numpy(self, call: Header, job: Job, arrays: Sequence[Array]) -> bool:
-        topology, rank, board, handshake, _, scratch = self._host
+        topology, rank, board, handshake, _, scratch, _, _ = self._host
         route = self.route
         blocks = self._typed_blocks[(handshake.sequence + 1) % 2]
         if route is not Route.SHARED:

@@ -1,14 +1,19 @@
-"""``Planner``: chooses the plan for each reduction of a group on one host, and keeps its plans."""
+"""``Planner``: chooses the plan for each reduction of a group, and keeps its plans."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, TypeAlias
 
 import numpy as np
 
-from ..meeting import Header
+from ..contract import Array
+from ..meeting import SMALL_BYTES, Header
+from .long_plan import LongPlan
+from .network import NetworkLayout, network_layout
 from .one_host import BLOCK, Job
 from .plan import Host, Layout, ReductionPlan, Route
+from .short_plan import ShortPlan
 from .staging import Staging
 
 # The most bytes of a window. The blocks that an update gets depend on its limit.
@@ -16,33 +21,44 @@ _WINDOW_BYTES = 2 << 20
 _WINDOW_BYTES_WITH_UPDATE = 4 << 20
 _MOST_PLANS = 32
 
+AnyLayout: TypeAlias = Layout | NetworkLayout
+Plan: TypeAlias = ReductionPlan | ShortPlan | LongPlan
+
 
 class Planner:
-    """The plans of one rank; all ranks choose alike, with or without kernels."""
+    """The plans of one rank; all ranks choose alike, with or without kernels.
 
-    def __init__(self, host: Host, staging: Staging, small_bytes: int) -> None:
+    Attributes:
+        plans: those that can run now.
+    """
+
+    def __init__(self, host: Host, staging: Staging) -> None:
         self._host = host
         self._staging = staging
-        self._small_bytes = small_bytes
         self._slot_bytes = host.board.slots[0][0].size
-        self._plans: dict[Layout, ReductionPlan] = {}
+        self.plans: dict[AnyLayout, Plan] = {}
 
     def layout_of(
         self, job: Job, sizes: tuple[int, ...], dtype: np.dtype[Any], *, is_shared: bool
-    ) -> Layout:
+    ) -> AnyLayout:
+        """Between hosts, the job must have no codec."""
+        host = self._host
+        block_limit = None
+        if self._staging.failure is not None:
+            block_limit = max(self._slot_bytes, self._staging.nbytes)
+        if len(host.topology.hosts) > 1:
+            return network_layout(
+                host, job, sizes, dtype, is_shared=is_shared, block_limit=block_limit
+            )
         count = sum(sizes)
-        if (
-            job.update is None
-            and job.op is not None
-            and count * dtype.itemsize <= self._small_bytes
-        ):
+        if job.update is None and job.op is not None and count * dtype.itemsize <= host.small_bytes:
             return Layout(Route.SMALL, sizes, dtype)
         if is_shared:
             return Layout(Route.SHARED, sizes, dtype)
         limit = _WINDOW_BYTES if job.update is None else _WINDOW_BYTES_WITH_UPDATE
-        if self._staging.failure is not None:
-            limit = min(limit, max(self._slot_bytes, self._staging.nbytes) // 2)
-        ranks = self._host.topology.size
+        if block_limit is not None:
+            limit = min(limit, block_limit // 2)
+        ranks = host.topology.size
         length = max(1, min(BLOCK, limit // (ranks * dtype.itemsize)))
         return Layout(Route.STAGED, sizes, dtype, max(1, -(-count // (ranks * length))))
 
@@ -54,38 +70,50 @@ class Planner:
         dtype: np.dtype[Any],
         *,
         is_shared: bool,
-    ) -> ReductionPlan:
+    ) -> Plan:
         """The plan for a collective that this rank is about to enter."""
         layout = self.layout_of(job, sizes, dtype, is_shared=is_shared)
-        if (plan := self._plans.get(layout)) is not None:
+        if (plan := self.plans.get(layout)) is not None:
             return plan
-        nbytes = layout.block_bytes(self._host.topology.size)
+        host = self._host
+        nbytes = layout.block_bytes(host.topology.size)
         if nbytes > max(self._slot_bytes, self._staging.nbytes) and self._staging.failure is None:
-            self._grow(call, nbytes)
+            self._grow_before(call, nbytes)
             return self.plan(call, job, sizes, dtype, is_shared=is_shared)
-        if len(self._plans) == _MOST_PLANS:
-            self._plans.pop(next(iter(self._plans))).release()
-        blocks = (
-            self._host.board.slots if nbytes <= self._slot_bytes else [self._staging.blocks] * 2
-        )
-        plan = self._plans[layout] = ReductionPlan(self._host, layout, blocks)
+        if len(self.plans) == _MOST_PLANS:
+            del self.plans[next(iter(self.plans))]
+        blocks = host.board.slots if nbytes <= self._slot_bytes else [self._staging.blocks] * 2
+        if isinstance(layout, Layout):
+            plan = ReductionPlan(host, layout, blocks)
+        else:
+            plan = (ShortPlan if layout.route is Route.SMALL else LongPlan)(host, layout, blocks)
+        self.plans[layout] = plan
         return plan
 
-    def existing(self, layout: Layout) -> ReductionPlan | None:
-        return self._plans.get(layout)
+    def staging_blocks(self, nbytes: int, dtype: np.dtype[Any]) -> Sequence[Array]:
+        """Blocks for a collective that all ranks have entered; small ones if none can be shared."""
+        staging = self._staging
+        if nbytes > staging.nbytes and staging.failure is None:
+            self._grow(nbytes)
+        if staging.nbytes >= max(1, min(nbytes, SMALL_BYTES)):
+            return [block.view(dtype) for block in staging.blocks]
+        # The board's memory for small collectives, which this collective does not use.
+        sequence = self._host.handshake.sequence
+        return self._host.board.data(sequence, dtype, SMALL_BYTES // dtype.itemsize)
 
-    def discard_plans(self) -> None:
-        for plan in self._plans.values():
-            plan.release()
-        self._plans.clear()
+    def _grow(self, nbytes: int) -> None:
+        self.plans.clear()
+        self._staging.grow(nbytes)
 
-    def _grow(self, call: Header, nbytes: int) -> None:
-        """Only ranks that make the same call may allocate, so they enter it an additional time."""
+    def _grow_before(self, call: Header, nbytes: int) -> None:
+        """Only ranks that make the same call may share memory, so they enter it once more."""
+        if not self._staging.is_shared:
+            self._grow(nbytes)
+            return
         handshake = self._host.handshake
         handshake.enter(call)
-        self.discard_plans()
         try:
-            self._staging.grow(nbytes)
+            self._grow(nbytes)
         except BaseException as error:
             handshake.fail(error)
             raise

@@ -1,24 +1,11 @@
-"""A reduction between hosts, which also reduces within each host, in one pass over memory.
+"""A compressed reduction between hosts, which also reduces within each host, in one pass.
 
-For each chunk of each atom (``topology.py``), a rank does up to three things:
+A codec encodes each chunk of each atom (``topology.py``) by itself, so the chunks decide the bits.
+A message costs more than a chunk's arithmetic, so a batch of chunks takes the steps of
+``pipeline.py`` together. They use the kernels if they can (``fused.py``).
 
-    offer    reduce its host's values of a chunk that another host owns, and send the result there
-    combine  reduce a chunk that it owns, over its host and then over all hosts; update; write back;
-             send the result to the other hosts
-    accept   write a result from another host to the memory of all ranks of its own host
-
-A rank does whichever is possible next. It offers more chunks as long as nothing has arrived, which
-keeps slow links busy and needs little memory on fast ones. The first chunks are offered while the
-ranks still compare their calls.
-
-Two hosts *swap* their values of a short plain reduction, and both combine all chunks. That takes
-one step instead of two, and twice the arithmetic. With a direct codec, any number of hosts swap.
-
-A message costs more than a chunk's arithmetic, so a batch of chunks takes each of these stages
-together. Compressed ones use the kernels (``fused.py``). Exact ones have no batches under MPI,
-where their length would cost a round trip.
-
-Where nothing has to be converted, a rank sends from the memory of the buffers and receives into it.
+With a direct codec, the hosts *swap* their values, and all combine all chunks. That takes one step
+instead of two, but more bytes and arithmetic.
 """
 
 from __future__ import annotations
@@ -34,39 +21,34 @@ from ..chain import Chain
 from ..codecs import Way, is_direct, is_placed
 from ..contract import Array
 from ..cores import in_threads
-from ..dtypes import is_power_of_two, not_finite
-from ..meeting import Board, Handshake, Header, Sent
+from ..dtypes import not_finite
+from ..meeting import EAGER_BYTES, Board, Handshake, Header, Outbox, Sent
 from ..topology import Atom, Topology
 from ..waiting import MEAN, RESULT, Mail
 from .fused import Fused, Received, scaled_codec
 from .one_host import BLOCK_BYTES, Job, Pass, Scratch, Where, not_finite_error
+from .pipeline import (
+    FEWEST_BATCHES,
+    STAGING_BYTES,
+    UNDER_WAY_BYTES,
+    Pipeline,
+    Steps,
+    gives_the_same,
+)
 from .plan import fetch, stage
 from .transfers import Batch, Transfers, batch_of
 from .windows import plan_windows
 
-# The most memory for values in transit. A link of 1 Gbit/s with a ping of 200 ms holds 25 MB.
-_UNDER_WAY_BYTES = 32 << 20
-# MPI sends a message of this length without first asking the receiver (``settings.py``).
-_EXACT_MESSAGE_BYTES = 128 << 10
 # The chunks of all hosts with a direct codec. The blocks of a codec, and so the bits, depend on it.
 _DIRECT_BYTES = 1 << 20
 # The most values in the batches of all atoms, and the fewest batches, so that sending overlaps.
-_BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, 8
+_BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, FEWEST_BATCHES
 # Sending fewer compressed values takes more processor time than encoding them.
 _MESSAGE_VALUES = 1 << 19
-# So many are offered before a rank looks for arrivals, since with gloo that look waits for them.
-_BATCHES_AHEAD = 4
-# Exact values need more memory in transit, and should stay in the cache.
-_EXACT_BATCH_BYTES = 2 << 20
-# From this length, processor time matters more than latency: batches of exact values are not
-# swapped, and are this long.
-_LONG_BYTES = 16 << 20
-# The largest staging block; each window costs a latency.
-_STAGING_BYTES = 32 << 20
 
 
 class PassBetweenHosts(Pass):
-    """One rank's part in a reduction between hosts."""
+    """One rank's part in a compressed reduction between hosts."""
 
     def __init__(
         self,
@@ -81,15 +63,14 @@ class PassBetweenHosts(Pass):
         super().__init__(job, topology, rank, count, dtype, scratch)
         self._topology, self._is_direct = topology, is_direct(job.codec)
         spare = scratch.messages if self._is_direct else []
-        self._transfers = Transfers(mail, dtype, self._wide, job.codec, spare)
-        self._length = _chunk_length(job, len(topology.hosts), dtype, self._wide)
-        is_plain = job.op is not None and job.codec is None and job.update is None
-        self._batches_exact = is_plain and not mail.delays_long_messages
-        self._is_long = self._batches_exact and count * dtype.itemsize >= _LONG_BYTES
-        may_swap = len(topology.hosts) == 2 and is_plain and job.spread and not self._is_long
-        self._swaps = self._is_direct or may_swap
-        self._owned = [(i, a) for i, a in self._held if self._swaps or a.home == self._home]
-        self._lent = [(i, a) for i, a in self._held if not self._swaps and a.home != self._home]
+        assert job.codec is not None
+        self._codec = job.codec
+        self._pipeline = Pipeline(mail)
+        self._transfers = Transfers(self._pipeline, dtype, self._wide, job.codec, spare)
+        nbytes = _DIRECT_BYTES if self._is_direct else BLOCK_BYTES
+        self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
+        self._owned = [(i, a) for i, a in self._held if self._is_direct or a.home == self._home]
+        self._lent = [(i, a) for i, a in self._held if not self._is_direct and a.home != self._home]
         # The values of this host and their message, by atom and chunk, if it needs them again.
         self._sums: dict[tuple[int, int], tuple[Array, Array]] = {}
         # In chunks: the most in transit, those offered early, a batch, and the end of a window.
@@ -121,7 +102,7 @@ class PassBetweenHosts(Pass):
     ) -> list[float]:
         """Enters the collective, and sends the first values while the ranks compare their calls.
 
-        If all results must be finite and there is a codec, it first checks this host's values.
+        If all results must be finite, it first checks this host's values.
 
         Args:
             local: the buffers of this host's ranks; None if they are private.
@@ -130,19 +111,22 @@ class PassBetweenHosts(Pass):
             The weights of all ranks, if they have any.
 
         Raises:
-            NotFiniteError: on every rank, if there is a codec and some values are not finite.
+            NotFiniteError: on every rank, if some values are not finite.
         """
-        checks = self._job.codec is not None and self._job.finite
+        checks = self._job.finite
         is_read = call.weight is None or call.weight > 0 or self._job.is_divided
         found = np.array(self._not_finite(buffer) if checks and is_read else (0, 0))
 
         def of_host() -> Array:
             return np.concatenate(board.data(handshake.sequence, found.dtype, found.size))
 
+        def offer() -> Outbox:
+            return handshake.exchange.outbox_of(of_host())
+
         def send_early() -> Sent:
             if local is None or self._job.op is None or (checks and of_host()[::2].any()):
                 return ()
-            if call.weight is not None and not _gives_the_same(handshake.weights_here()):
+            if call.weight is not None and not gives_the_same(handshake.weights_here()):
                 return ()
             with np.errstate(all="ignore"):
                 return self._offer_early(local)
@@ -150,9 +134,10 @@ class PassBetweenHosts(Pass):
         if not checks:
             return handshake.enter(call, send_early=send_early)
         board.show_data(found, handshake.sequence + 1)
-        weights = handshake.enter(call, of_host, is_payload=False, send_early=send_early)
+        weights = handshake.enter(call, offer, send_early=send_early)
         everyone = self._topology.by_rank(
-            [counts.view(found.dtype).reshape(-1, 2).tolist() for counts in handshake.offers]
+            counts.view(found.dtype).reshape(-1, 2).tolist()
+            for counts in handshake.exchange.offers()
         )
         if any(count for count, _ in everyone):
             handshake.discard_early()
@@ -161,7 +146,7 @@ class PassBetweenHosts(Pass):
 
     def staging_bytes(self) -> int:
         """The size of a staging block with which private memory needs the fewest windows."""
-        return min(len(self._atoms) * self._longest * self._dtype.itemsize, _STAGING_BYTES)
+        return min(len(self._atoms) * self._longest * self._dtype.itemsize, STAGING_BYTES)
 
     def run_staged(
         self, buffer: Chain, staging: Sequence[Array], barrier: Callable[[], None]
@@ -223,48 +208,29 @@ class PassBetweenHosts(Pass):
     def _cut(self, length: int) -> None:
         super()._cut(length)
         self._end, nbytes = self.chunks, length * self._dtype.itemsize
-        if self._is_long:
-            self._batch = max(1, _LONG_BYTES // (nbytes * len(self._atoms)))
-        elif self._scaled is not None or self._batches_exact:
-            values = (
-                _EXACT_BATCH_BYTES // self._dtype.itemsize if self._batches_exact else _BATCH_VALUES
-            )
-            most = values // max(1, length * len(self._atoms))
-            self._batch = max(1, min(most, self.chunks // _FEWEST_BATCHES))
-            if self._scaled is not None and self._scaled is self._job.codec:
-                # With two batches, one is sent during the latency of the other.
-                wanted = min(most, _MESSAGE_VALUES // max(1, length), -(-self.chunks // 2))
-                self._batch = max(self._batch, wanted)
+        most = _BATCH_VALUES // max(1, length * len(self._atoms))
+        wanted = EAGER_BYTES // max(1, self._codec.encoded_bytes(length))
+        # With two batches, one is sent during the latency of the other.
+        half = -(-self.chunks // 2)
+        if self._scaled is not None and self._scaled is self._codec:
+            wanted = max(wanted, _MESSAGE_VALUES // max(1, length))
+        wanted = min(wanted, half)
+        if self._scaled is not None:
+            wanted = max(wanted, self.chunks // _FEWEST_BATCHES)
             if self._is_direct:
-                self._batch = max(self._batch, min(most, _MESSAGE_VALUES // max(1, length)))
+                wanted = max(wanted, _MESSAGE_VALUES // max(1, length))
+        self._batch = max(1, min(most, wanted))
         if self._scaled is not None and len(self._weights) == 1:
             # Nothing but messages is kept meanwhile.
             nbytes = self._scaled.encoded_bytes(length)
         nbytes *= len(self._held) * len(self._topology.hosts)
-        self._most_under_way = max(2 * self._batch, _UNDER_WAY_BYTES // max(nbytes, 1))
+        self._most_under_way = max(2 * self._batch, UNDER_WAY_BYTES // max(nbytes, 1))
 
     def _work(self, local: Sequence[Array], where: Where, chunks: range) -> None:
         """Processes some of the chunks, each in the order offer, combine, accept."""
-        done, end, self._end = self._transfers.done, chunks.stop, chunks.stop
-        offered = combined = accepted = chunks.start
-        while accepted < end:
-            most = min(end, combined + self._most_under_way)
-            if offered < min(most, combined + _BATCHES_AHEAD * self._batch):
-                self._offer(local, where, offered)
-                offered += self._batch
-            elif accepted < combined and done(RESULT, accepted):
-                self._accept(local, where, accepted)
-                accepted += self._batch
-            elif combined < offered and done(MEAN, combined):
-                self._combine(local, where, combined)
-                combined += self._batch
-            elif offered < most:
-                self._offer(local, where, offered)
-                offered += self._batch
-            else:
-                waiting = [(RESULT, accepted)] if accepted < combined else []
-                waiting += [(MEAN, combined)] if combined < offered else []
-                self._transfers.wait(*waiting)
+        self._end = chunks.stop
+        steps = (partial(step, local, where) for step in (self._offer, self._combine, self._accept))
+        self._pipeline.run(Steps(*steps), chunks, self._batch, self._most_under_way)
 
     def _batch_of(self, atom: Atom, index: int) -> Batch:
         """The batch that begins with this chunk."""
@@ -280,10 +246,12 @@ class PassBetweenHosts(Pass):
         if self._job.op is None:
             return
         for i, atom in self._owned:
-            batch = self._batch_of(atom, index)
-            for host, holder in enumerate(atom.holders):
-                if host != self._home and self._host_weights[host] > 0:
-                    self._transfers.receive(batch, self._dtype_from(host), holder, MEAN, index, i)
+            sources = [
+                holder
+                for host, holder in enumerate(atom.holders)
+                if host != self._home and self._host_weights[host] > 0
+            ]
+            self._transfers.receive(self._batch_of(atom, index), sources, MEAN, index, i)
         if index >= self._offered:
             self._send_sums(local, where, index)
 
@@ -292,18 +260,17 @@ class PassBetweenHosts(Pass):
         sent: list[tuple[int, int]] = []
         if self._host_weights[self._home] == 0:
             return sent
-        for i, atom in self._owned if self._swaps else self._lent:
+        for i, atom in self._owned if self._is_direct else self._lent:
             batch = self._batch_of(atom, index)
             values = self._of_host(self._parts(local, where(i, index), batch))
             message = self._encoded(values, batch, "values")
             dests: Sequence[int] = [atom.owner]
-            if self._swaps:
+            if self._is_direct:
                 dests = atom.holders[self._home + 1 :] + atom.holders[: self._home]
-            if self._swaps or self._fused is not None:
+            if self._is_direct or self._fused is not None:
                 self._sums[i, index] = values, message
-            for dest in dests:
-                self._transfers.send(message, dest, MEAN, index)
-                sent.append((dest, message.nbytes))
+            self._transfers.send(message, dests, MEAN, index)
+            sent += [(dest, message.nbytes) for dest in dests]
         return sent
 
     def _encoded(self, values: Array, batch: Batch, way: Way) -> Array:
@@ -315,43 +282,34 @@ class PassBetweenHosts(Pass):
         """This host's reduced values, without a copy if only one rank has a weight."""
         if self._fused is not None and (len(parts) == 1 or self._alone is None):
             return self._fused.mean_of(parts, self._weights)
-        dtype = self._dtype_from(self._home)
         if self._is_direct and len(parts) == 1:
             # They are kept until the other hosts' messages arrive, so a wider copy would be large.
             return parts[0]
         if self._alone is not None:
-            return parts[self._alone].astype(dtype, copy=False)
+            return parts[self._alone].astype(self._wide, copy=False)
         assert self._job.op is not None
-        out = np.empty(parts[0].size, dtype)
+        out = np.empty(parts[0].size, self._wide)
         return self._scratch.combine(self._job.op, parts, self._weights, out)
-
-    def _dtype_from(self, host: int) -> np.dtype[Any]:
-        """The dtype of a host's values; those of a single rank lose nothing in its own."""
-        is_alone = len(self._topology.hosts[host]) == 1 and self._job.codec is None
-        return self._dtype if is_alone else self._wide
 
     def _combine(self, local: Sequence[Array], where: Where, index: int) -> None:
         job, transfers = self._job, self._transfers
         for i, atom in self._lent if job.spread else ():
-            # What was sent from here has arrived, so it can be overwritten.
-            batch = self._batch_of(atom, index)
-            into = None if self._apart else self._parts(local, where(i, index), batch)[self._me]
-            transfers.receive(batch, self._dtype, atom.owner, RESULT, index, i, into)
+            transfers.receive(self._batch_of(atom, index), [atom.owner], RESULT, index, i)
         for i, atom in self._owned:
             batch = self._batch_of(atom, index)
             parts = self._parts(local, where(i, index), batch)
             own, messages = self._of_hosts(parts, batch, i, atom, index)
             if self._fused is not None:
                 message = self._combine_fused(self._fused, parts, batch, own, messages, i)
-            elif job.codec is not None and len(batch.lengths) > 1:
+            elif len(batch.lengths) > 1:
                 message = self._combine_by_chunk(parts, batch, own, messages)
             else:
                 message = self._combine_in_numpy(parts, batch, own, messages)
-            for host, holder in enumerate(atom.holders):
-                if host != self._home and job.spread and not self._swaps:
-                    transfers.send(message, holder, RESULT, index)
             if self._is_direct:
                 transfers.recycle(messages.values())
+            elif job.spread:
+                others = atom.holders[: self._home] + atom.holders[self._home + 1 :]
+                transfers.send(message, others, RESULT, index)
 
     def _of_hosts(
         self, parts: Sequence[Array], batch: Batch, i: int, atom: Atom, index: int
@@ -363,7 +321,7 @@ class PassBetweenHosts(Pass):
                 continue
             if host != self._home:
                 messages[host] = self._transfers.take(MEAN, index, i, atom.holders[host])
-            elif self._swaps:
+            elif self._is_direct:
                 own, messages[host] = self._sums.pop((i, index))
             else:
                 own, messages[host] = self._of_host(parts), None
@@ -388,7 +346,7 @@ class PassBetweenHosts(Pass):
                 None if own is None else own[elements],
                 {host: None if it is None else it[place] for host, it in messages.items()},
             )
-            if not self._swaps:
+            if not self._is_direct:
                 whole[place] = message
         return whole
 
@@ -418,7 +376,7 @@ class PassBetweenHosts(Pass):
             if lost is not None:
                 result += lost
         message = result = self._rounded(result, parts[self._me])
-        if job.codec is not None and job.spread and not self._is_direct:
+        if job.spread and not self._is_direct:
             message = transfers.encoded(result, batch, "result")
             result = transfers.decoded(message, batch, "result")
         self._write(result, parts)
@@ -459,26 +417,6 @@ class PassBetweenHosts(Pass):
                 self.is_finite &= self._fused.apply(batch, sent, "values", message, parts)
 
     def _accept_in_numpy(self, parts: Sequence[Array], batch: Batch, message: Array) -> None:
-        if self._job.codec is None:
-            self._write(message, parts)
-            return
         for chunk, elements, place in self._transfers.chunks(batch):
             result = self._transfers.decoded(message[place], chunk, "result")
             self._write(result, [part[elements] for part in parts])
-
-
-def _chunk_length(job: Job, hosts: int, dtype: np.dtype[Any], wide: np.dtype[Any]) -> int:
-    """The most elements in a chunk. With a codec, the bits depend on it."""
-    nbytes = _DIRECT_BYTES if is_direct(job.codec) else BLOCK_BYTES
-    length = max(1, nbytes // (hosts * dtype.itemsize))
-    if job.codec is not None:
-        return length
-    # Two chunks are in transit, and each needs a buffer per other host.
-    message_bytes = min(_EXACT_MESSAGE_BYTES, _UNDER_WAY_BYTES // (2 * hosts))
-    return max(length, message_bytes // wide.itemsize)
-
-
-def _gives_the_same(weights: Sequence[float]) -> bool:
-    """Whether a host's mean has the same bits for all weights of other hosts."""
-    first, *others = weights
-    return first > 0 and all(weight == first and is_power_of_two(weight) for weight in others)

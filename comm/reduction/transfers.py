@@ -1,4 +1,4 @@
-"""``Transfers``: the messages of a reduction between hosts.
+"""``Transfers``: the messages of a compressed reduction between hosts.
 
 A codec encodes each chunk by itself. A message has a batch of consecutive chunks, each from a
 multiple of 4 bytes.
@@ -6,21 +6,16 @@ multiple of 4 bytes.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..codecs import Codec, PlacedCodec, Way, at
-from ..contract import Array, Pending
+from ..contract import Array
 from ..topology import Atom
-from ..waiting import Mail
-
-# The purpose of a message (its tag), and the index of its first chunk.
-Stage = tuple[int, int]
+from .pipeline import Pipeline, Stage
 
 
 class Batch(NamedTuple):
@@ -51,10 +46,10 @@ class Transfers:
 
     def __init__(
         self,
-        mail: Mail,
+        pipeline: Pipeline,
         dtype: np.dtype[Any],
         wide: np.dtype[Any],
-        codec: Codec | PlacedCodec | None,
+        codec: Codec | PlacedCodec,
         spare: list[Array],
     ) -> None:
         """Results are decoded to ``dtype``, and the values of hosts to ``wide``.
@@ -62,13 +57,12 @@ class Transfers:
         ``spare`` is memory for messages. The page faults of new memory take as long as a codec.
         """
         self._spare = spare
-        self._mail, self._dtypes, self._codec = mail, {"result": dtype, "values": wide}, codec
-        # The rank at the other end of each message, and the message's pieces.
-        self._under_way: dict[Stage, deque[tuple[int, Sequence[Pending]]]] = defaultdict(deque)
+        self._pipeline = pipeline
+        self._dtypes = {"result": dtype, "values": wide}
+        self._codec = codec
         self._received: dict[tuple[Stage, int, int], Array] = {}
 
     def empty_message(self, batch: Batch) -> Array:
-        assert self._codec is not None
         nbytes = offsets_of(self._codec, batch.lengths)[-1]
         if self._spare and (memory := self._spare.pop()).size >= nbytes:
             return memory[:nbytes]
@@ -76,13 +70,11 @@ class Transfers:
         return np.zeros(nbytes + nbytes // 64, np.uint8)[:nbytes]
 
     def recycle(self, messages: Iterable[Array | None]) -> None:
-        """Takes back compressed messages that are ``done``, and that nothing reads any more."""
+        """Takes back messages that have been transferred, and that nothing reads any more."""
         self._spare += [it.base for it in messages if it is not None and it.base is not None]
 
     def encoded(self, values: Array, batch: Batch, way: Way) -> Array:
-        """Encodes the values of a batch; returns them unchanged without a codec."""
-        if self._codec is None:
-            return values
+        """Encodes the values of a batch."""
         message = self.empty_message(batch)
         for chunk, elements, place in self.chunks(batch):
             at(self._codec, chunk.part, way).encode(values[elements], message[place])
@@ -90,8 +82,6 @@ class Transfers:
 
     def decoded(self, message: Array, batch: Batch, way: Way) -> Array:
         """Decodes a message of ``encoded``."""
-        if self._codec is None:
-            return message
         values = np.empty(batch.part.stop - batch.part.start, self._dtypes[way])
         for chunk, elements, place in self.chunks(batch):
             at(self._codec, chunk.part, way).decode(message[place], values[elements])
@@ -99,7 +89,6 @@ class Transfers:
 
     def chunks(self, batch: Batch) -> Iterator[tuple[Batch, slice, slice]]:
         """Each chunk as a batch, with its elements in this one, and its bytes in the message."""
-        assert self._codec is not None
         start, offset = 0, 0
         for count in batch.lengths:
             begin, nbytes = batch.part.start + start, self._codec.encoded_bytes(count)
@@ -107,48 +96,18 @@ class Transfers:
             yield chunk, slice(start, start + count), slice(offset, offset + nbytes)
             start, offset = start + count, offset + -(-nbytes // 4) * 4
 
-    def send(self, data: Array, dest: int, tag: int, index: int) -> None:
-        """Starts sending for batch ``index``; ``data`` must not change until ``done``."""
-        self._under_way[tag, index].append((dest, self._mail.send(data, dest, tag)))
+    def send(self, message: Array, dests: Iterable[int], tag: int, index: int) -> None:
+        """Starts sending for batch ``index``; the message must not change until its next step."""
+        self._pipeline.start(tag, index, (), [(message, dest) for dest in dests])
 
     def receive(
-        self,
-        batch: Batch,
-        dtype: np.dtype[Any],
-        source: int,
-        tag: int,
-        index: int,
-        atom: int,
-        into: Array | None = None,
+        self, batch: Batch, sources: Iterable[int], tag: int, index: int, atom: int
     ) -> None:
-        """Starts receiving a batch, without a codec into ``into`` if it is given."""
-        if self._codec is not None:
-            into = self.empty_message(batch)
-        elif into is None:
-            into = np.empty(batch.part.stop - batch.part.start, dtype)
-        self._under_way[tag, index].append((source, self._mail.receive(into, source, tag)))
-        self._received[(tag, index), atom, source] = into
-
-    def done(self, tag: int, index: int) -> bool:
-        """Whether all messages of a batch have been sent and received."""
-        messages = self._under_way[tag, index]
-        while messages and all(piece.done() for piece in messages[0][1]):
-            messages.popleft()
-        return not messages
-
-    def wait(self, *stages: Stage) -> None:
-        """Waits until one of these stages is done."""
-
-        def late() -> list[int]:
-            found: set[int] = set()
-            for peer, pieces in chain.from_iterable(self._under_way[stage] for stage in stages):
-                # A transport may deliver a rank's messages only in the order in which they are
-                # awaited.
-                if peer not in found and not all(piece.done() for piece in pieces):
-                    found.add(peer)
-            return sorted(found)
-
-        self._mail.until(lambda: any(self.done(*stage) for stage in stages), late)
+        """Starts receiving a batch from each of the sources."""
+        receives = [(self.empty_message(batch), source) for source in sources]
+        self._pipeline.start(tag, index, receives, ())
+        for message, source in receives:
+            self._received[(tag, index), atom, source] = message
 
     def take(self, tag: int, index: int, atom: int, source: int) -> Array:
         """The message that was received for an atom, once its batch is done."""

@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from ..contract import Array, Arrival, Json, Pending, Transport, as_bytes
+from ..contract import Array, Json, Pending, Transport, as_bytes
+from ..transport import Post, Requests
 from .tree import Node
 from .waiter import MESSAGE_SPIN_S, Missing, Waiter
 
@@ -40,19 +41,13 @@ class Mail:
         self.delays_long_messages = transport.delays_long_messages
         self.sends_on_request = transport.sends_on_request
 
-    def send(
-        self, data: Array, dest: int, tag: int, control: int | None = None
-    ) -> Sequence[Pending]:
-        """Starts sending; ``data`` must not change until all pieces are done.
-
-        Args:
-            control: how many bytes are not payload; None: all with the tag CONTROL, else none.
-        """
+    def send(self, data: Array, dest: int, tag: int) -> Sequence[Pending]:
+        """Starts sending; ``data`` must not change until all pieces are done."""
         content = as_bytes(data)
-        if control is None:
-            control = content.size if tag == CONTROL else 0
-        self.control += control
-        self.sent += content.size - control
+        if tag == CONTROL:
+            self.control += content.size
+        else:
+            self.sent += content.size
         return [self._transport.send(piece, dest, tag) for piece in _pieces(content)]
 
     def receive(self, into: Array, source: int, tag: int) -> list[Pending]:
@@ -62,18 +57,21 @@ class Mail:
             self.received += content.size
         return [self._transport.receive(piece, source, tag) for piece in _pieces(content)]
 
-    def receive_up_to(self, into: Array, source: int) -> Arrival:
-        """Starts receiving a short message of at most the size of ``into``."""
-        return self._transport.receive(into, source, CONTROL, exact=False)
+    def start(self, receives: Sequence[Post], sends: Sequence[Post], tag: int) -> Requests:
+        """Starts messages of payload whose lengths both ends know; none needs several pieces."""
+        for into, _ in receives:
+            self.received += into.size
+        for data, _ in sends:
+            self.sent += data.size
+        return self._transport.start(receives, sends, tag)
+
+    def start_headers(self, receives: Sequence[Post], sends: Sequence[Post]) -> Requests:
+        """Starts messages that may be shorter than their room; the caller counts their bytes."""
+        return self._transport.start(receives, sends, CONTROL, exact=False)
 
     def until(self, done: Callable[[], bool], missing: Missing, *, backs_off: bool = False) -> None:
         """As ``Waiter.until``."""
         self._waiter.until(done, missing, spin_s=MESSAGE_SPIN_S, backs_off=backs_off)
-
-    def count_up_to(self, arrival: Arrival, control: int) -> int:
-        """The length of an arrived message in bytes, of which ``control`` are not payload."""
-        self.received += arrival.nbytes - control
-        return arrival.nbytes
 
     def exchange(self, sends: Mapping[int, Array], receives: Mapping[int, Array], tag: int) -> None:
         """Sends to some ranks and receives from others at the same time."""

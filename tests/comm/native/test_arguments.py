@@ -40,6 +40,7 @@ def valid_calls():
     hosts = (message(), message()), (1.0, 1.0), 2.0
     return {
         "mean": (((zeros(), zeros("bfloat16")), (1.0, 2.0), 3.0), step(), targets()),
+        "copy": ((zeros(count=100), zeros(count=200)), (zeros(count=299), zeros(count=1)), True),
         "add_bfloat16": (zeros("bfloat16"), zeros("bfloat16")),
         "sgd": (zeros(), zeros(), zeros(), 0.1, 0.9, 1.0, 0.0, True, False),
         "adam": (*(zeros("float64") for _ in range(4)), *[0.5] * 8),

@@ -44,7 +44,7 @@ class Buffer:
             self.comm.allreduce(self.given, "mean", **options)
         finally:
             del planner.layout_of
-        assert planner.existing(self.layout).has_kernel == (native.kernels is not None)
+        assert (planner.plans[self.layout]._native is None) == (native.kernels is None)
         return self.flat
 
 
@@ -65,7 +65,7 @@ def test_the_largest_small_buffer_fits_the_board(ranks):
 
     def work(comm):
         comm.allreduce(np.zeros(comm._small_bytes // 4, np.float32), "mean")
-        assert [layout.route for layout in comm._planner._plans] == [Route.SMALL]
+        assert [layout.route for layout in comm._planner.plans] == [Route.SMALL]
         assert not comm._staging.blocks
 
     run_threads(ranks, work)

@@ -1,0 +1,132 @@
+"""``NetworkLayout``: how an uncompressed reduction travels between hosts.
+
+A host first reduces the values of its ranks. Its sums then take one of three patterns:
+
+    WHOLE   Each rank gets the whole sum of every host, and reduces them all. That takes one
+            latency and no second barrier, but many bytes, so it is for small buffers.
+    SWAP    Two hosts exchange their sums, and each rank reduces the parts that it holds. That takes
+            one latency, and no more bytes than the last pattern.
+    OWNERS  Each part goes to its owner, which reduces and updates it and sends the result back.
+
+If all that a rank sends to a host fits the message with the headers, the route is SMALL
+(``short_plan.py``). Otherwise chunks follow each other (``long_plan.py``), from buffers that are
+SHARED in each host, or STAGED in blocks. The bits depend neither on the pattern nor on the route.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ..meeting import EAGER_BYTES
+from .arithmetic import wide_dtype
+from .one_host import Job, division
+from .pipeline import FEWEST_BATCHES, STAGING_BYTES, UNDER_WAY_BYTES
+from .plan import Host, Route
+
+# Without MPI's limit on a message: the bytes of a chunk of all atoms, which should fit the cache.
+_CHUNK_BYTES = 2 << 20
+# From this length, processor time matters more than latency there: a buffer is not swapped, and
+# its chunks are this long.
+_LONG_BYTES = 16 << 20
+
+
+class Pattern(Enum):
+    WHOLE = auto()
+    SWAP = auto()
+    OWNERS = auto()
+
+
+class NetworkLayout(NamedTuple):
+    """All that a plan between hosts depends on.
+
+    Attributes:
+        sizes: the lengths of the buffer's arrays.
+        wide: the dtype of the sums of a host with several ranks.
+        chunk_length: the most elements in a message; 0 on the route SMALL.
+        block_length: the elements that each rank stages at a time.
+    """
+
+    route: Route
+    pattern: Pattern
+    sizes: tuple[int, ...]
+    dtype: np.dtype[Any]
+    wide: np.dtype[Any]
+    chunk_length: int
+    block_length: int
+
+    def block_bytes(self, ranks: int) -> int:
+        return self.block_length * self.dtype.itemsize
+
+
+def network_layout(
+    host: Host,
+    job: Job,
+    sizes: tuple[int, ...],
+    dtype: np.dtype[Any],
+    *,
+    is_shared: bool,
+    block_limit: int | None,
+) -> NetworkLayout:
+    """The layout for a job; ranks that make the same call get the same messages.
+
+    Args:
+        block_limit: the bytes of the largest block, if no more memory can be shared.
+    """
+    topology = host.topology
+    count = sum(sizes)
+    wide = wide_dtype(job, dtype)
+    pattern = _pattern_of(host, job, count * dtype.itemsize)
+    is_alone = topology.most_neighbours == 1
+    most_staged = (block_limit or STAGING_BYTES) // dtype.itemsize
+    if pattern is Pattern.WHOLE or (_fits_headers(host, job, pattern, count, dtype, most_staged)):
+        return NetworkLayout(Route.SMALL, pattern, sizes, dtype, wide, 0, 0 if is_alone else count)
+    atoms, _, longest, _ = division(count, topology, host.rank)
+    length = _chunk_length(host, job, count, dtype)
+    if is_shared or (is_alone and len(sizes) == 1):
+        return NetworkLayout(Route.SHARED, pattern, sizes, dtype, wide, length, 0)
+    space = max(1, min(longest, most_staged // max(1, len(atoms))))
+    length = min(length, space)
+    return NetworkLayout(Route.STAGED, pattern, sizes, dtype, wide, length, space * len(atoms))
+
+
+def _pattern_of(host: Host, job: Job, nbytes: int) -> Pattern:
+    if job.op is None or job.update is not None or not job.spread:
+        return Pattern.OWNERS
+    if nbytes <= host.small_bytes and job.weight is None and 0.0 not in job.weights:
+        return Pattern.WHOLE
+    is_long = nbytes >= _LONG_BYTES and not host.mail.delays_long_messages
+    return Pattern.SWAP if len(host.topology.hosts) == 2 and not is_long else Pattern.OWNERS
+
+
+def _fits_headers(
+    host: Host, job: Job, pattern: Pattern, count: int, dtype: np.dtype[Any], most_staged: int
+) -> bool:
+    """Whether each rank can send its sums with the headers."""
+    topology = host.topology
+    ranks = topology.most_neighbours
+    hosts = len(topology.hosts)
+    # Only between equal hosts do a rank's sums go to the ranks that read its headers.
+    if topology.size != hosts * ranks or job.op is None or not job.spread or 0.0 in job.weights:
+        return False
+    # The bits of a host's sum may depend on the weights of other hosts.
+    if ranks > 1 and (job.weight is not None or count > most_staged):
+        return False
+    length = -(-count // topology.size) * (hosts if pattern is Pattern.SWAP else 1)
+    sums = dtype if ranks == 1 else wide_dtype(job, dtype)
+    return length * sums.itemsize <= host.handshake.exchange.room
+
+
+def _chunk_length(host: Host, job: Job, count: int, dtype: np.dtype[Any]) -> int:
+    # Two chunks are in transit, and each needs a buffer per other host.
+    nbytes = min(EAGER_BYTES, UNDER_WAY_BYTES // (2 * len(host.topology.hosts)))
+    length = max(1, nbytes // wide_dtype(job, dtype).itemsize)
+    if host.mail.delays_long_messages or not count:
+        return length
+    atoms, _, longest, _ = division(count, host.topology, host.rank)
+    bytes_per_length = len(atoms) * dtype.itemsize
+    if count * dtype.itemsize >= _LONG_BYTES and job.op is not None and job.update is None:
+        return max(length, _LONG_BYTES // bytes_per_length)
+    return max(length, min(_CHUNK_BYTES // bytes_per_length, longest // FEWEST_BATCHES))

@@ -1,0 +1,105 @@
+"""The order in which a rank works on the chunks of a long reduction between hosts.
+
+For each chunk of each atom (``topology.py``), a rank does up to three things:
+
+    offer    reduce its host's values of a chunk that another host owns, and send the result there
+    combine  reduce a chunk that it owns, over its host and then over all hosts; update; write back;
+             send the result to the other hosts
+    accept   write a result from another host to the memory of all ranks of its own host
+
+A rank does whichever is possible next. It offers more chunks as long as nothing has arrived, which
+keeps slow links busy and needs little memory on fast ones. The first chunks are offered while the
+ranks still compare their calls.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from ..dtypes import is_power_of_two
+from ..transport import Post, Requests
+from ..waiting import MEAN, RESULT, Mail
+
+# The most memory for values in transit. A link of 1 Gbit/s with a ping of 200 ms holds 25 MB.
+UNDER_WAY_BYTES = 32 << 20
+# The largest staging block; each window costs a latency.
+STAGING_BYTES = 32 << 20
+# A long buffer is sent in at least so many messages, so that sending overlaps.
+FEWEST_BATCHES = 8
+# So many are offered before a rank looks for arrivals, since with gloo that look waits for them.
+_BATCHES_AHEAD = 4
+
+# The purpose of a message (its tag), and the index of its first chunk.
+Stage = tuple[int, int]
+
+
+class Steps(NamedTuple):
+    """What a rank does with the batch of chunks that begins at an index."""
+
+    offer: Callable[[int], None]
+    combine: Callable[[int], None]
+    accept: Callable[[int], None]
+
+
+class Pipeline:
+    """The messages of one reduction that are in transit, by stage."""
+
+    def __init__(self, mail: Mail) -> None:
+        self._mail = mail
+        self._requests: dict[Stage, list[Requests]] = defaultdict(list)
+
+    def start(self, tag: int, index: int, receives: Sequence[Post], sends: Sequence[Post]) -> None:
+        """Starts messages, which must be complete before the batch takes its next step."""
+        if receives or sends:
+            self._requests[tag, index].append(self._mail.start(receives, sends, tag))
+
+    def run(self, steps: Steps, chunks: range, batch: int, most_under_way: int) -> None:
+        """Takes the steps for some chunks; ``batch`` and ``most_under_way`` count chunks."""
+        offer, combine, accept = steps
+        done = self._done
+        end = chunks.stop
+        offered = combined = accepted = chunks.start
+        while accepted < end:
+            most = min(end, combined + most_under_way)
+            if offered < min(most, combined + _BATCHES_AHEAD * batch):
+                offer(offered)
+                offered += batch
+            elif accepted < combined and done((RESULT, accepted)):
+                accept(accepted)
+                accepted += batch
+            elif combined < offered and done((MEAN, combined)):
+                combine(combined)
+                combined += batch
+            elif offered < most:
+                offer(offered)
+                offered += batch
+            else:
+                stages = [(RESULT, accepted)] if accepted < combined else []
+                stages += [(MEAN, combined)] if combined < offered else []
+                self._wait(stages)
+
+    def _done(self, stage: Stage) -> bool:
+        requests = self._requests.get(stage)
+        while requests and requests[0].done():
+            del requests[0]
+        return not requests
+
+    def _wait(self, stages: Sequence[Stage]) -> None:
+        """Waits until one of the stages is done."""
+
+        def missing() -> list[int]:
+            ranks: list[int] = []
+            for stage in stages:
+                for requests in self._requests[stage]:
+                    ranks = requests.missing(ranks)
+            return ranks
+
+        self._mail.until(lambda: any(map(self._done, stages)), missing)
+
+
+def gives_the_same(weights: Sequence[float]) -> bool:
+    """Whether a host's mean has the same bits for all weights of other hosts."""
+    first, *others = weights
+    return first > 0 and all(weight == first and is_power_of_two(weight) for weight in others)

@@ -1,0 +1,193 @@
+"""``ShortPlan``: an uncompressed reduction between hosts whose sums travel with the headers.
+
+A rank sends one message to each other host, and with the pattern OWNERS (``network.py``) a second
+one with its result. Most of the time would go to Python, so the plan has its own memory for all
+messages, and keeps the views of it. The buffer is read before the ranks compare their calls, and
+written once the whole result is there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+import numpy as np
+
+from ..contract import Array
+from ..dtypes import as_bytes
+from ..meeting import Header, Outbox
+from ..transport import Post
+from ..waiting import RESULT
+from .arithmetic import Arithmetic, gather
+from .network import NetworkLayout, Pattern
+from .one_host import Job, scaled_weights
+from .plan import Host
+
+
+class Slot(NamedTuple):
+    """The views of the blocks for even or for odd collectives.
+
+    Attributes:
+        inputs: where this rank's values go.
+        blocks: those of the host's ranks; none if every rank is alone on its host.
+        result: the whole result.
+        reductions: for each part that this rank reduces, its start, the hosts' sums and its result.
+        receives, sends: the messages with results.
+    """
+
+    inputs: Sequence[Array]
+    blocks: Sequence[Array]
+    result: Array
+    reductions: Sequence[tuple[int, Sequence[Array], Array]]
+    receives: Sequence[Post]
+    sends: Sequence[Post]
+
+
+class ShortPlan:
+    """One rank's part in the reductions of a layout; the attributes are as in ``ReductionPlan``."""
+
+    def __init__(
+        self, host: Host, layout: NetworkLayout, blocks: Sequence[Sequence[Array]]
+    ) -> None:
+        topology = host.topology
+        count = sum(layout.sizes)
+        self._host = host
+        self._layout = layout
+        self.route = layout.route
+        self.weights: Sequence[float] = ()
+        self._home = topology.host_of[host.rank]
+        self._me = host.board.ranks.index(host.rank)
+        self._shard = topology.shard(count, host.rank)
+        self._host_sizes = [float(len(ranks)) for ranks in topology.hosts]
+        is_whole = layout.pattern is Pattern.WHOLE
+        # The parts of the buffer for which this rank has the sums of its host.
+        self._parts = [slice(0, count)] if is_whole else topology.held(count, host.rank)
+        self._lengths = [part.stop - part.start for part in self._parts]
+        self.read_bytes = sum(self._lengths) * layout.dtype.itemsize
+        self.written_bytes = 0 if is_whole else self.read_bytes
+        self._shares_result = not is_whole and topology.most_neighbours > 1
+        self._sum_dtype = layout.wide if topology.most_neighbours > 1 else layout.dtype
+        self._outbox, self._sums = self._make_outbox()
+        result = np.empty(0 if self._shares_result else count, layout.dtype)
+        self._slots = [self._make_slot(of_ranks, result) for of_ranks in blocks]
+        self._job: Job | None = None
+        self._arithmetic: Arithmetic
+
+    def _make_outbox(self) -> tuple[Outbox, list[Array]]:
+        """The messages with this host's sums, and the sum of each part."""
+        exchange = self._host.handshake.exchange
+        dtype = self._sum_dtype
+        if self._layout.pattern is not Pattern.OWNERS:
+            outbox = exchange.outbox([sum(self._lengths) * dtype.itemsize])
+            return outbox, self._split(outbox.data[0])
+        lengths = [length * dtype.itemsize for length in self._lengths]
+        own = np.empty(lengths.pop(self._home), np.uint8)
+        outbox = exchange.outbox(lengths)
+        sums = [*outbox.data[: self._home], own, *outbox.data[self._home :]]
+        return outbox, [data.view(dtype) for data in sums]
+
+    def _split(self, data: Array) -> list[Array]:
+        """The sums in a message that has all parts."""
+        ends = pairwise(accumulate(self._lengths, initial=0))
+        values = data[: sum(self._lengths) * self._sum_dtype.itemsize].view(self._sum_dtype)
+        return [values[start:stop] for start, stop in ends]
+
+    def _terms(self) -> dict[int, Sequence[Array]]:
+        """The sums of all hosts, for each part that this rank reduces."""
+        exchange = self._host.handshake.exchange
+        hosts = range(len(self._host_sizes))
+        if self._layout.pattern is Pattern.OWNERS:
+            own = self._sums[self._home]
+            sums = [
+                own if host == self._home else exchange.inbox(host)[: own.nbytes].view(own.dtype)
+                for host in hosts
+            ]
+            return {self._home: sums}
+        of_hosts = [
+            self._sums if host == self._home else self._split(exchange.inbox(host))
+            for host in hosts
+        ]
+        return dict(enumerate(zip(*of_hosts, strict=True)))
+
+    def _make_slot(self, blocks: Sequence[Array], result: Array) -> Slot:
+        layout = self._layout
+        inputs = self._sums
+        if self._host.topology.most_neighbours == 1:
+            blocks = []
+        else:
+            nbytes = layout.block_length * layout.dtype.itemsize
+            blocks = [block[:nbytes].view(layout.dtype) for block in blocks]
+            inputs = [blocks[self._me]]
+        if self._shares_result:
+            result = blocks[self._me]
+        reductions = [
+            (self._parts[index].start, terms, result[self._parts[index]])
+            for index, terms in self._terms().items()
+        ]
+        receives: list[Post] = []
+        sends: list[Post] = []
+        if layout.pattern is Pattern.OWNERS:
+            messages = [as_bytes(result[part]) for part in self._parts]
+            own = messages.pop(self._home)
+            owners = self._host.handshake.exchange.readers
+            receives = [post for post in zip(messages, owners, strict=True) if post[0].size]
+            sends = [(own, owner) for owner in owners if own.size]
+        return Slot(inputs, blocks, result, reductions, receives, sends)
+
+    def run(self, call: Header, job: Job, arrays: Sequence[Array]) -> bool:
+        """As ``ReductionPlan.run``; ``arrays`` are this rank's, of any shapes."""
+        handshake = self._host.handshake
+        arithmetic = self._arithmetic if job is self._job else self._arithmetic_of(job)
+        slot = self._slots[(handshake.sequence + 1) % 2]
+        gather(arrays, slot.inputs)
+        offer = None if call.weight == 0 else partial(self._sum_host, arithmetic, slot.blocks)
+        weights = handshake.enter(call, offer)
+        self.weights = scaled_weights(weights) if weights else job.weights
+        try:
+            if weights:
+                # Every rank is alone on its host.
+                self._reduce_weighted(arithmetic, slot)
+            else:
+                for start, terms, result in slot.reductions:
+                    arithmetic.reduce(terms, self._host_sizes, start, result)
+            if slot.receives or slot.sends:
+                mail = self._host.mail
+                requests = mail.start(slot.receives, slot.sends, RESULT)
+                mail.until(requests.done, requests.missing)
+            if self._shares_result:
+                self._share_result(slot)
+            return arithmetic.scatter(slot.result, arrays)
+        except BaseException as error:
+            handshake.fail(error)
+            raise
+
+    def _arithmetic_of(self, job: Job) -> Arithmetic:
+        arithmetic = Arithmetic(job, self._layout.dtype, self._host.scratch, self._shard)
+        # An update would keep the program's objects alive.
+        if job.update is None:
+            self._job = job
+            self._arithmetic = arithmetic
+        return arithmetic
+
+    def _sum_host(self, arithmetic: Arithmetic, blocks: Sequence[Array]) -> Outbox:
+        if blocks:
+            weights = [1.0] * len(blocks)
+            for part, out in zip(self._parts, self._sums, strict=True):
+                arithmetic.combine([block[part] for block in blocks], weights, out)
+        return self._outbox
+
+    def _reduce_weighted(self, arithmetic: Arithmetic, slot: Slot) -> None:
+        hosts = [host for host, weight in enumerate(self.weights) if weight > 0]
+        weights = [self.weights[host] for host in hosts]
+        for start, terms, result in slot.reductions:
+            arithmetic.reduce([terms[host] for host in hosts], weights, start, result)
+
+    def _share_result(self, slot: Slot) -> None:
+        """Copies the parts that this rank holds to the blocks of the others, and gets theirs."""
+        held = [slot.result[part] for part in self._parts]
+        for block in slot.blocks:
+            if block is not slot.result:
+                gather(held, [block[part] for part in self._parts])
+        self._host.handshake.host_barrier()
