@@ -19,6 +19,7 @@ SCRIPTS = (
     "numpy_periods",
     "torch_step",
     "host_mpi",
+    "hosts_mpi",
     "hosts_distant",
     "hosts_peers",
 )

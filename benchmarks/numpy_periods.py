@@ -1,4 +1,4 @@
-"""How long does a step of the small model take on one host, if rounds are frequent?"""
+"""How long does a step of the small model take, if rounds are frequent?"""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from statistics import median
 from typing import Any
 
 import localsgd
-from benchmarks.jobs import pythons, run_here, script
+from benchmarks.jobs import pythons, run_here, run_on_hosts, script
 from benchmarks.measure import Times, in_turn_on_all_ranks
 from benchmarks.numpy_training import MODELS, Descent, Side, Training, by_hand
 from benchmarks.report import Report
 from localsgd.comm.contract import Array
 
+MODULE = "benchmarks.numpy_periods"
 PERIODS = (2, 4, 16)
 MODEL = MODELS["2,410"]._replace(steps=1025)
 BY_HAND = "by hand"
@@ -71,16 +72,22 @@ def worker(options: Mapping[str, Any]) -> dict[int, Times] | None:
 
 def measure(rounds: int) -> Report:
     report = Report("numpy_periods", f"{__doc__} Columns have the ways to use localsgd.")
+    options = {"rounds": rounds}
     for library in pythons():
-        found = run_here("benchmarks.numpy_periods", 2, {"rounds": rounds}, library)
-        for period, times in found.items():
-            report.add_times(f"{library}, period {period}", times, baseline=BY_HAND)
+        found = {
+            "one host": run_here(MODULE, 2, options, library),
+            "1 Gbit/s": run_on_hosts(MODULE, (1, 1), 1.0, options, library),
+        }
+        for link, of_periods in found.items():
+            for period, times in of_periods.items():
+                report.add_times(f"{library}, {link}, period {period}", times, baseline=BY_HAND)
     report.notes = [
         f"The training and the baseline are those above, with {MODEL.steps:,} steps. Times are "
-        f"medians of {rounds} alternating repetitions, and include making the averager."
+        f"medians of {rounds} alternating repetitions, and include making the averager. "
+        "Between two hosts, the hierarchy has only a quarter of the rounds."
     ]
     return report
 
 
 if __name__ == "__main__":
-    script(measure, worker, rounds=31)
+    script(measure, worker, rounds=15)

@@ -144,16 +144,19 @@ class Messages(Members):
         self._board.show_text(text, self._handshake.sequence + 1)
         exchange = self._handshake.exchange
         self._handshake.enter(call, lambda: exchange.outbox_of(self._texts_of_host()))
-        hosts = [self._texts_of_host()] if self._one_host else exchange.offers()
-        if not all(texts.size for texts in hosts):
+        offers = [self._texts_of_host()] if self._one_host else exchange.offers()
+        most = most_offered(self.topology)
+        hosts = [offer[:most].tobytes().partition(b"\0")[0] for offer in offers]
+        if not all(hosts):
             return self._mail.collect(json.loads(text))
-        return self.topology.by_rank([json.loads(texts.tobytes().decode()) for texts in hosts])
+        return self.topology.by_rank([json.loads(texts.decode()) for texts in hosts])
 
     def _texts_of_host(self) -> Array:
-        """The JSON values of this host's ranks as one list; empty if they are too long."""
+        """The JSON values of this host's ranks as one list, unless it is too long, and a zero."""
         texts = self._board.texts(self._handshake.sequence)
-        data = f"[{','.join(texts)}]".encode() if all(texts) else b""
-        return np.frombuffer(data if len(data) <= most_offered(self.topology) else b"", np.uint8)
+        data = f"[{','.join(texts)}]\0".encode()
+        fits = all(texts) and len(data) <= most_offered(self.topology)
+        return np.frombuffer(data if fits else b"\0", np.uint8)
 
     def agree(self, value: Json, what: str) -> None:
         require_equal(self.collect(value), what)

@@ -38,13 +38,10 @@ class Arrival(Pending, Protocol):
 
 
 class Requests(Protocol):
-    """Messages that were started together.
+    """Messages that start together, and can start again once they are done."""
 
-    Attributes:
-        lengths: the bytes of each received message once all are done, unless they were ``exact``.
-    """
-
-    lengths: list[int]
+    def start(self) -> None:
+        """Starts the receives, and then the sends."""
 
     def done(self) -> bool:
         """Whether all transfers have ended; drives them."""
@@ -61,17 +58,33 @@ class SingleRequests:
     """``Requests`` that are made of a transport's single messages."""
 
     def __init__(
-        self, arrivals: Sequence[tuple[Arrival, int]], sends: Sequence[tuple[Pending, int]]
+        self,
+        transport: Transport,
+        receives: Sequence[Post],
+        sends: Sequence[Post],
+        tag: int,
+        exact: bool,
     ) -> None:
-        self.lengths: list[int] = []
-        self._arrivals = deque(arrivals)
-        self._sends = deque(sends)
+        self._transport = transport
+        self._posts = receives, sends
+        self._tag = tag
+        self._exact = exact
+        self._arrivals: deque[tuple[Pending, int]] = deque()
+        self._sends: deque[tuple[Pending, int]] = deque()
+
+    def start(self) -> None:
+        receives, sends = self._posts
+        for into, source in receives:
+            arrival = self._transport.receive(into, source, self._tag, exact=self._exact)
+            self._arrivals.append((arrival, source))
+        for data, dest in sends:
+            self._sends.append((self._transport.send(data, dest, self._tag), dest))
 
     def done(self) -> bool:
         while self._arrivals:
             if not self._arrivals[0][0].done():
                 return False
-            self.lengths.append(self._arrivals.popleft()[0].nbytes)
+            self._arrivals.popleft()
         # They come last, since gloo can only wait for them.
         while self._sends and self._sends[0][0].done():
             self._sends.popleft()
@@ -118,8 +131,9 @@ class Transport(ABC):
         called: what the job passed to ``call`` when it started this single worker, if it did.
         names: the numbers by which people know the ranks, in the world; set by the group.
         next_number: a number that this rank has not used for a group, nor any higher one.
-        delays_long_messages: whether a message of more than a chunk takes a further round trip, as
-            in MPI's rendezvous protocol. It must be equal on all ranks.
+        delays_long_messages: whether a message of more than ``message_bytes`` may take a further
+            round trip, as in MPI's rendezvous protocol. Both must be equal on all ranks.
+        message_bytes: the length to which reductions then cut their messages.
         sends_on_request: whether a message leaves only when its receiver has asked for it, as in
             gloo. That request queues behind the receiver's own messages, so a rank must start to
             receive before it sends. Otherwise the link carries one direction after the other.
@@ -136,6 +150,7 @@ class Transport(ABC):
     names: Sequence[int] = ()
     next_number = 1
     delays_long_messages = False
+    message_bytes = 128 << 10
     sends_on_request = False
     opens_connections = False
 
@@ -150,14 +165,11 @@ class Transport(ABC):
         Without ``exact``, the message may be shorter, and fills the beginning of ``into``.
         """
 
-    def start(
+    def prepare(
         self, receives: Sequence[Post], sends: Sequence[Post], tag: int, *, exact: bool = True
     ) -> Requests:
-        """Starts several messages of at most 1 GiB each; a backend may do that with fewer calls."""
-        return SingleRequests(
-            [(self.receive(into, source, tag, exact=exact), source) for into, source in receives],
-            [(self.send(data, dest, tag), dest) for data, dest in sends],
-        )
+        """Messages of at most 1 GiB each; a backend may start and test them with fewer calls."""
+        return SingleRequests(self, receives, sends, tag, exact)
 
     @abstractmethod
     def split(self, members: Sequence[int], number: int) -> Transport:

@@ -1,12 +1,11 @@
 """How a collective begins and ends, and how its arguments are compared between the ranks."""
 
 from .board import PAGE_BYTES, SMALL_BYTES, Board, Progress, is_alive, kill, page_bytes, state_of
-from .exchange import EAGER_BYTES, Outbox, Sent, most_offered, small_bytes
+from .exchange import Outbox, Sent, most_offered, small_bytes
 from .handshake import Collective, Comparison, Handshake, Header, digest
 from .peer_monitor import ConditionTimer, PeerMonitor, process_words
 
 __all__ = [
-    "EAGER_BYTES",
     "PAGE_BYTES",
     "SMALL_BYTES",
     "Board",

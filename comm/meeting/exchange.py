@@ -14,7 +14,8 @@ import numpy as np
 
 from ..contract import Array
 from ..topology import Topology
-from ..waiting import Mail
+from ..transport import Post
+from ..waiting import CONTROL, Mail
 from .board import HEADER_BYTES, SMALL_BYTES
 
 # Each rank of a host sends the host's values to every other host. On a slow link, more bytes than
@@ -22,8 +23,8 @@ from .board import HEADER_BYTES, SMALL_BYTES
 _HOST_BYTES = 65_536
 # The largest small reduction of two ranks; it is below Open MPI's eager limit for TCP.
 _PAIR_BYTES = 40_960
-# MPI sends a message of this length without first asking the receiver (``settings.py``).
-EAGER_BYTES = 128 << 10
+# With more data for each host, two chunks are faster, since they overlap on a distant link.
+_ROOM_BYTES = 256 << 10
 # A rank's memory for the data that comes with the headers of all hosts.
 _INBOX_BYTES = 1 << 20
 
@@ -50,12 +51,13 @@ def small_bytes(topology: Topology, *, sends_on_request: bool) -> int:
     return most_offered(topology)
 
 
-def room_bytes(topology: Topology, *, sends_on_request: bool) -> int:
+def room_bytes(topology: Topology, mail: Mail) -> int:
     """The most bytes of data in one message with headers; equal on all ranks."""
-    least = small_bytes(topology, sends_on_request=sends_on_request)
-    if sends_on_request:
+    least = small_bytes(topology, sends_on_request=mail.sends_on_request)
+    if mail.sends_on_request:
         return least
-    return max(least, min(EAGER_BYTES, _INBOX_BYTES // len(topology.hosts)) // 8 * 8)
+    most = min(_ROOM_BYTES, mail.message_bytes, _INBOX_BYTES // len(topology.hosts))
+    return max(least, most // 8 * 8)
 
 
 class Outbox:
@@ -64,21 +66,25 @@ class Outbox:
     Attributes:
         data: the bytes for each reader, which the caller fills; only one array if they all get it.
         tables: the place of the headers in each message.
-        sends: the message for each reader.
-        is_payload: whether the traffic statistics count the data as the caller's, not as headers.
-        control_bytes, payload_bytes: of all messages together.
+        requests: those of these messages, and of the messages from the other hosts.
+        control_bytes, payload_bytes: what the traffic statistics count for all messages together.
     """
 
     def __init__(
-        self, readers: Sequence[int], table_bytes: int, lengths: Sequence[int], is_payload: bool
+        self,
+        mail: Mail,
+        receives: Sequence[Post],
+        readers: Sequence[int],
+        table_bytes: int,
+        lengths: Sequence[int],
+        is_payload: bool,
     ) -> None:
         messages = [np.empty(table_bytes + length, np.uint8) for length in lengths]
         self.data = [message[table_bytes:] for message in messages]
         self.tables = [message.data[:table_bytes] for message in messages]
         if len(messages) == 1:
             messages *= len(readers)
-        self.sends = list(zip(messages, readers, strict=True))
-        self.is_payload = is_payload
+        self.requests = mail.prepare(receives, list(zip(messages, readers, strict=True)), CONTROL)
         total = sum(message.size for message in messages)
         self.control_bytes = table_bytes * len(readers) if is_payload else total
         self.payload_bytes = total - self.control_bytes
@@ -100,10 +106,10 @@ class Exchange:
         me = mine.index(rank)
         away = [ranks for ranks in topology.hosts if ranks is not mine]
         self.readers = [reader for ranks in away for reader in ranks[me :: len(mine)]]
-        self.room = room_bytes(topology, sends_on_request=mail.sends_on_request)
+        self.room = room_bytes(topology, mail)
         self.sent_early: list[tuple[int, int]] = []
         self._table_bytes = HEADER_BYTES * len(mine)
-        self._receives: list[tuple[Array, int]] = []
+        self._receives: list[Post] = []
         # The headers of each host, in the last messages.
         self._tables: list[memoryview | bytes] = []
         for ranks in away:
@@ -113,13 +119,13 @@ class Exchange:
             self._receives.append((inbox, ranks[me % len(ranks)]))
             self._tables.append(inbox.data[:table_bytes])
         self._tables.insert(self._home, b"")
-        self._received_table_bytes = sum(map(len, self._tables))
         self._without_data = self._last_outbox = self.outbox([0])
-        self._lengths: Sequence[int] = ()
 
     def outbox(self, lengths: Sequence[int], *, is_payload: bool = True) -> Outbox:
         """For so many bytes to each reader; with one length, all get the same data."""
-        return Outbox(self.readers, self._table_bytes, lengths, is_payload)
+        return Outbox(
+            self._mail, self._receives, self.readers, self._table_bytes, lengths, is_payload
+        )
 
     def outbox_of(self, description: Array) -> Outbox:
         """For an array that all readers get, and that is not data of the caller."""
@@ -133,12 +139,10 @@ class Exchange:
         return message[len(self._tables[host]) :]
 
     def offers(self) -> list[Array]:
-        """The data of each host in the last collective, if each sent the same to all."""
-        tables = self._tables[: self._home] + self._tables[self._home + 1 :]
-        received = zip(self._receives, tables, self._lengths, strict=True)
-        offers = [message[len(table) : length] for (message, _), table, length in received]
-        offers.insert(self._home, self._last_outbox.data[0])
-        return offers
+        """For each host, bytes that begin with its data, if each has sent the same to all."""
+        hosts = range(len(self._tables))
+        own = self._last_outbox.data[0]
+        return [own if host == self._home else self.inbox(host) for host in hosts]
 
     def trade(
         self, table: bytes, outbox: Outbox | None, send_early: Callable[[], Sent] | None
@@ -146,22 +150,24 @@ class Exchange:
         """Sends this host's headers, and returns those of all hosts, in their order.
 
         Args:
-            outbox: has the data to send with them; its memory can be reused afterwards.
+            outbox: has the data to send with them; the caller counts the data that arrives.
             send_early: as in ``Handshake.enter``.
         """
         mail = self._mail
         self._last_outbox = outbox = outbox or self._without_data
         for place in outbox.tables:
             place[:] = table
-        requests = mail.start_headers(self._receives, outbox.sends)
+        requests = outbox.requests
+        requests.start()
         mail.control += outbox.control_bytes
         mail.sent += outbox.payload_bytes
-        while send_early and not requests.done() and (messages := send_early()):
-            self.sent_early += messages
+        # MPI copies a message twice if it arrives before its receive.
+        if send_early and not mail.is_done_soon(requests.done):
+            while messages := send_early():
+                self.sent_early += messages
+                if requests.done():
+                    break
         # Another host may be many steps behind.
         mail.until(requests.done, requests.missing, backs_off=True)
-        self._lengths = requests.lengths
-        if outbox.is_payload:
-            mail.received += sum(self._lengths) - self._received_table_bytes
         self._tables[self._home] = table
         return b"".join(self._tables)

@@ -133,6 +133,7 @@ class Handshake:
         self._board, self._mail, self._monitor, self._waiter = board, mail, monitor, waiter
         self._rank, self._size, self._topology = rank, topology.size, topology
         self._elsewhere = [r for r in topology.host_of if r not in topology.neighbours(rank)]
+        self._is_alone = len(board.ranks) == 1
         self.exchange = Exchange(mail, topology, rank)
 
     def require_member(self) -> None:
@@ -278,6 +279,8 @@ class Handshake:
         if not has_arrived:
             self.sequence = sequence
             self._board.show(packed, call.name, sequence)
+            if self._is_alone:
+                return packed, packed
             self._board.arrive()
         self.wait_for_host()
         return packed, self._board.headers(sequence)

@@ -77,6 +77,21 @@ class Arithmetic:
             if result is not out:
                 out[...] = result
 
+    def reduce_into(
+        self, terms: Sequence[Array], weights: Sequence[float], parts: Sequence[Array]
+    ) -> bool:
+        """``combine`` and ``write`` in one pass; the parts may be terms."""
+        if self._kernels is not None and not self._job.mix:
+            targets = parts, self._finite, False
+            return self._kernels.mean((terms, weights, sum(weights)), None, targets)
+        is_finite = True
+        for first in range(0, parts[0].size, BLOCK):
+            block = slice(first, first + BLOCK)
+            result = self._scratch.result(parts[0][block].size, self._dtype)
+            self.combine([term[block] for term in terms], weights, result)
+            is_finite &= self.write(result, [part[block] for part in parts])
+        return is_finite
+
     def write(self, result: Array, parts: Sequence[Array]) -> bool:
         """Writes a result to each of the parts; returns whether it is finite, if it must be."""
         if self._kernels is not None and not self._job.mix:

@@ -8,7 +8,7 @@ blocks, in windows (``windows.py``).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -22,6 +22,8 @@ from .one_host import Job, division, scaled_weights
 from .pipeline import UNDER_WAY_BYTES, Pipeline, Steps, gives_the_same
 from .plan import Host, Route, fetch, stage
 from .windows import Window, plan_windows
+
+_LINE_BYTES = 64
 
 
 class Part(NamedTuple):
@@ -41,6 +43,22 @@ class Chunk(NamedTuple):
     lent: list[Part]
 
 
+class Weighing(NamedTuple):
+    """What follows from the weights of all ranks; ranks and hosts without a weight are left out.
+
+    Attributes:
+        sources, weights: the places of this host's ranks, and their weights.
+        senders: the other hosts, each with the dtype of its sums.
+        position: of this host's weight in ``host_weights``.
+    """
+
+    sources: list[int]
+    weights: list[float]
+    senders: list[tuple[int, np.dtype[Any]]]
+    host_weights: list[float]
+    position: int
+
+
 class LongPlan:
     """One rank's part in the reductions of a layout.
 
@@ -48,6 +66,9 @@ class LongPlan:
         route, weights, read_bytes, written_bytes: as in ``ReductionPlan``.
         windows: those of the staging blocks; one without pieces if the buffers are shared.
         most_under_way: the most chunks in transit.
+        chunk_bytes: the most memory for the messages of a chunk.
+        cuts_messages: whether a part may need several.
+        home, place: the number of this rank's host, and its place there.
     """
 
     def __init__(
@@ -62,20 +83,36 @@ class LongPlan:
         self.weights: Sequence[float] = ()
         self.read_bytes = self.written_bytes = held_count * layout.dtype.itemsize
         self.shard = topology.shard(count, host.rank)
+        self.home = topology.host_of[host.rank]
+        self.place = host.board.ranks.index(host.rank)
+        # The values of a single rank lose nothing in their own dtype.
+        self.sum_dtypes = [
+            layout.wide if len(ranks) > 1 else layout.dtype for ranks in topology.hosts
+        ]
+        self._last_weighing: tuple[Sequence[float], Weighing] | None = None
         nbytes = layout.block_length * layout.dtype.itemsize
         self._blocks = [[block[:nbytes].view(layout.dtype) for block in each] for each in blocks]
         self.chunks = [Chunk([], []) for _ in range(-(-longest // layout.chunk_length))]
-        messages = 1
+        messages = 0
         for number, atom in held:
             is_owned = layout.pattern is Pattern.SWAP or atom.owner == host.rank
-            messages += len(topology.hosts) if is_owned else 1
+            # The result, this host's sum, and for an owned part those of the other hosts.
+            messages += layout.pattern is Pattern.OWNERS
+            messages += len(host.board.ranks) > 1
+            messages += is_owned * (len(topology.hosts) - 1)
             for index, chunk in enumerate(self.chunks):
                 place = atom.chunk(index, len(self.chunks))
                 part = Part(number, place.start, place.stop - place.start, atom.holders, atom.owner)
                 if part.length:
                     (chunk.owned if is_owned else chunk.lent).append(part)
-        self.message_bytes = min(layout.chunk_length, longest) * layout.wide.itemsize
-        self.most_under_way = max(2, UNDER_WAY_BYTES // max(1, messages * self.message_bytes))
+        for chunk in self.chunks:
+            # Otherwise all hosts would send to the same one at a time.
+            chunk.lent.sort(key=lambda part: topology.host_of[part.owner] < self.home)
+        message_bytes = _aligned(min(layout.chunk_length, longest) * layout.wide.itemsize)
+        mail = host.mail
+        self.cuts_messages = mail.delays_long_messages and message_bytes > mail.message_bytes
+        self.chunk_bytes = messages * message_bytes
+        self.most_under_way = max(2, UNDER_WAY_BYTES // max(1, self.chunk_bytes))
         self.windows: Sequence[Window] = [Window(range(len(self.chunks)), [0] * len(atoms), [])]
         if layout.route is Route.STAGED and atoms:
             space = layout.block_length // len(atoms)
@@ -91,14 +128,14 @@ class LongPlan:
         has_neighbours = self.host.topology.most_neighbours > 1
         arrays = [np.asarray(array).reshape(-1) for array in arrays]
         local = arrays if self.route is Route.SHARED else self._blocks[(handshake.sequence + 1) % 2]
-        own = local[board.ranks.index(self.host.rank)]
+        own = local[self.place]
         stage(self.windows[0].staged, arrays, own)
         work = ExactPass(self, job, local)
         weights = handshake.enter(call, send_early=lambda: work.send_early(call))
         self.weights = scaled_weights(weights) if weights else job.weights
         try:
             if weights:
-                work.weigh(self.weights)
+                work.weighing = self.weigh(self.weights)
             for index, window in enumerate(self.windows):
                 if index:
                     stage(window.staged, arrays, own)
@@ -114,6 +151,50 @@ class LongPlan:
         # Each host writes the whole result, so its ranks know this without asking other hosts.
         return work.is_finite and not (job.finite and has_neighbours and board.any_found())
 
+    def weigh(self, weights: Sequence[float]) -> Weighing:
+        if self._last_weighing is not None and self._last_weighing[0] == weights:
+            return self._last_weighing[1]
+        hosts = self.host.topology.hosts
+        here = [weights[rank] for rank in hosts[self.home]]
+        totals = [sum([weights[rank] for rank in ranks]) for ranks in hosts]
+        others = [host for host, total in enumerate(totals) if total > 0 and host != self.home]
+        weighing = Weighing(
+            sources=[place for place, weight in enumerate(here) if weight > 0],
+            weights=[weight for weight in here if weight > 0],
+            senders=[(host, self.sum_dtypes[host]) for host in others],
+            host_weights=[total for total in totals if total > 0],
+            position=sum(host < self.home for host in others),
+        )
+        self._last_weighing = weights, weighing
+        return weighing
+
+
+def _aligned(nbytes: int) -> int:
+    return -(-nbytes // _LINE_BYTES) * _LINE_BYTES
+
+
+class Transit:
+    """One chunk in transit.
+
+    Attributes:
+        memory: that of all its messages, of which ``used`` bytes are taken.
+        own_sums: this host's sums of the owned parts, if they were sent.
+        sums: for each owned part, the sums of the other hosts.
+        results: those of the other parts.
+    """
+
+    def __init__(self, memory: Array) -> None:
+        self.memory = memory
+        self.used = 0
+        self.own_sums: list[Array] = []
+        self.sums: list[list[Array]] = []
+        self.results: list[Array] = []
+
+    def take(self, nbytes: int) -> Array:
+        start = self.used
+        self.used += _aligned(nbytes)
+        return self.memory[start : start + nbytes]
+
 
 class ExactPass:
     """One run of a plan.
@@ -126,156 +207,153 @@ class ExactPass:
         """``local`` are the buffers or the blocks of this host's ranks."""
         host = plan.host
         self.is_finite = True
+        self.weighing = plan.weigh(job.weights)
         self._plan = plan
         self._job = job
         self._local = local
-        self._home = host.topology.host_of[host.rank]
-        self._me = host.board.ranks.index(host.rank)
         self._dtype = plan.layout.dtype
         self._swaps = plan.layout.pattern is Pattern.SWAP
         self._arithmetic = Arithmetic(job, self._dtype, host.scratch, plan.shard)
-        self._pipeline = Pipeline(host.mail)
+        self._pipeline = Pipeline(host.mail, encodes=False)
         self._spare = host.scratch.chunks
-        self._window = plan.windows[0]
+        self._shifts = plan.windows[0].shifts
         # The number of chunks that were sent before the ranks had compared their calls.
         self._sent_early = 0
-        # By chunk: the memory of its messages; for each owned part, this host's sum if it was
-        # sent, and those of the other hosts; the result of each other part.
-        self._memory: dict[int, list[Array]] = {}
-        self._own_sums: dict[int, list[Array]] = {}
-        self._sums: dict[int, list[list[Array]]] = {}
-        self._results: dict[int, list[Array]] = {}
-        self.weigh(job.weights)
-
-    def weigh(self, weights: Sequence[float]) -> None:
-        """Sets the weight of each rank."""
-        hosts = self._plan.host.topology.hosts
-        here = [weights[rank] for rank in hosts[self._home]]
-        self._weights = [weight for weight in here if weight > 0]
-        self._sources = [
-            memory for memory, weight in zip(self._local, here, strict=True) if weight > 0
-        ]
-        totals = [sum([weights[rank] for rank in ranks]) for ranks in hosts]
-        self._host_weights = [total for total in totals if total > 0]
-        # The values of a single rank lose nothing in their own dtype.
-        dtypes = [self._plan.layout.wide if len(ranks) > 1 else self._dtype for ranks in hosts]
-        self._sum_dtype = dtypes[self._home]
-        self._senders = [
-            (host, dtypes[host])
-            for host, total in enumerate(totals)
-            if total > 0 and host != self._home
-        ]
-        self._own_position = sum(host < self._home for host, _ in self._senders)
+        self._in_transit: dict[int, Transit] = {}
 
     def send_early(self, call: Header) -> Sent:
         """Sends the next chunk before ``run``, as long as there is memory for it."""
+        plan = self._plan
         index = self._sent_early
-        if index >= min(self._window.chunks.stop, self._plan.most_under_way):
+        if index >= min(plan.windows[0].chunks.stop, plan.most_under_way):
             return ()
-        if call.weight is not None and not gives_the_same(self._plan.host.handshake.weights_here()):
+        if call.weight is not None and not gives_the_same(plan.host.handshake.weights_here()):
             return ()
         self._sent_early += 1
-        sends = self._sends(index)
+        sends = self._sends(plan.chunks[index], self._begin(index))
         self._pipeline.start(MEAN, index, (), sends)
         return [(dest, message.size) for message, dest in sends]
 
     def run(self, window: Window) -> None:
         """Reduces the chunks of a window."""
-        self._window = window
+        self._shifts = window.shifts
         steps = Steps(self._offer, self._combine, self._accept)
         self._pipeline.run(steps, window.chunks, 1, self._plan.most_under_way)
 
-    def _views(self, memories: Sequence[Array], part: Part) -> list[Array]:
-        start = part.start + self._window.shifts[part.atom]
-        return [memory[start : start + part.length] for memory in memories]
-
-    def _message(self, index: int, nbytes: int) -> Array:
-        """Bytes that a chunk can use until it is accepted."""
+    def _begin(self, index: int) -> Transit:
         memory = self._spare.pop() if self._spare else None
-        if memory is None or memory.size < nbytes:
-            memory = np.empty(self._plan.message_bytes, np.uint8)
-        self._memory.setdefault(index, []).append(memory)
-        return memory[:nbytes]
+        if memory is None or memory.size < self._plan.chunk_bytes:
+            memory = np.empty(self._plan.chunk_bytes, np.uint8)
+        transit = self._in_transit[index] = Transit(memory)
+        return transit
 
-    def _sum_host(self, index: int, part: Part) -> Array:
-        """This host's sum of a part, without a copy if only one rank has a weight."""
-        terms = self._views(self._sources, part)
-        dtype = self._sum_dtype
-        if len(terms) == 1 and dtype == self._dtype:
-            return terms[0]
-        total = self._message(index, part.length * dtype.itemsize).view(dtype)
-        self._arithmetic.combine(terms, self._weights, total)
-        return total
-
-    def _sends(self, index: int) -> list[Post]:
-        """The messages with this host's sums of a chunk."""
-        if not self._sources or self._job.op is None:
-            return []
-        owned, lent = self._plan.chunks[index]
-        if not self._swaps:
-            return [(self._sum_host(index, part).view(np.uint8), part.owner) for part in lent]
-        sums = self._own_sums[index] = [self._sum_host(index, part) for part in owned]
-        other = 1 - self._home
+    def _views(self, memory: Array, parts: Sequence[Part]) -> list[Array]:
+        shifts = self._shifts
         return [
-            (total.view(np.uint8), part.holders[other])
-            for total, part in zip(sums, owned, strict=True)
+            memory[start + shifts[atom] : start + shifts[atom] + length]
+            for atom, start, length, _, _ in parts
+        ]
+
+    def _sum_host(self, parts: Sequence[Part], transit: Transit) -> list[Array]:
+        """This host's sums of some parts, without a copy if only one rank has a weight."""
+        sources, weights, *_ = self.weighing
+        dtype = self._plan.sum_dtypes[self._plan.home]
+        if len(sources) == 1 and dtype == self._dtype:
+            return self._views(self._local[sources[0]], parts)
+        sums = [transit.take(part.length * dtype.itemsize).view(dtype) for part in parts]
+        views = [self._views(self._local[source], parts) for source in sources]
+        for total, *terms in zip(sums, *views, strict=True):
+            self._arithmetic.combine(terms, weights, total)
+        return sums
+
+    def _sends(self, chunk: Chunk, transit: Transit) -> list[Post]:
+        """The messages with this host's sums of a chunk."""
+        if not self.weighing.sources or self._job.op is None:
+            return []
+        if not self._swaps:
+            sums = zip(self._sum_host(chunk.lent, transit), chunk.lent, strict=True)
+            return self._cut([(total.view(np.uint8), part.owner) for total, part in sums])
+        transit.own_sums = self._sum_host(chunk.owned, transit)
+        other = 1 - self._plan.home
+        sums = zip(transit.own_sums, chunk.owned, strict=True)
+        return self._cut([(total.view(np.uint8), part.holders[other]) for total, part in sums])
+
+    def _cut(self, posts: list[Post]) -> list[Post]:
+        """Cuts long messages into those that need no further round trip."""
+        if not self._plan.cuts_messages:
+            return posts
+        most = self._plan.host.mail.message_bytes
+        return [
+            (data[start : start + most], rank)
+            for data, rank in posts
+            for start in range(0, data.size, most)
         ]
 
     def _offer(self, index: int) -> None:
-        if self._job.op is None:
-            return
-        receives: list[Post] = []
-        self._sums[index] = []
-        for part in self._plan.chunks[index].owned:
-            sums = []
-            for host, dtype in self._senders:
-                message = self._message(index, part.length * dtype.itemsize)
-                receives.append((message, part.holders[host]))
-                sums.append(message.view(dtype))
-            self._sums[index].append(sums)
-        sends = self._sends(index) if index >= self._sent_early else []
-        self._pipeline.start(MEAN, index, receives, sends)
+        chunk = self._plan.chunks[index]
+        is_sent = index < self._sent_early
+        transit = self._in_transit[index] if is_sent else self._begin(index)
+        if self._job.op is not None:
+            receives: list[Post] = []
+            for part in chunk.owned:
+                sums = []
+                for host, dtype in self.weighing.senders:
+                    message = transit.take(part.length * dtype.itemsize)
+                    receives.append((message, part.holders[host]))
+                    sums.append(message.view(dtype))
+                transit.sums.append(sums)
+            sends = [] if is_sent else self._sends(chunk, transit)
+            self._pipeline.start(MEAN, index, self._cut(receives), sends)
+        if self._job.spread and chunk.lent:
+            # MPI would copy a result twice if it arrived before its receive.
+            receives = []
+            for part in chunk.lent:
+                message = transit.take(part.length * self._dtype.itemsize)
+                receives.append((message, part.owner))
+                transit.results.append(message.view(self._dtype))
+            self._pipeline.start(RESULT, index, self._cut(receives), ())
 
     def _combine(self, index: int) -> None:
-        owned, lent = self._plan.chunks[index]
-        itemsize = self._dtype.itemsize
-        if self._job.spread and lent:
-            messages = self._results[index] = [
-                self._message(index, part.length * itemsize) for part in lent
-            ]
-            receives = [(data, part.owner) for data, part in zip(messages, lent, strict=True)]
-            self._pipeline.start(RESULT, index, receives, ())
-        for position, part in enumerate(owned):
-            targets = self._views(self._local, part)
-            result = self._result(index, position, part, targets[self._me])
-            if not self._job.spread:
-                targets[self._me][...] = result
-                continue
-            if not self._swaps:
-                message = result.view(np.uint8)
-                holders = part.holders[self._home + 1 :], part.holders[: self._home]
-                sends = [(message, holder) for some in holders for holder in some]
-                self._pipeline.start(RESULT, index, (), sends)
-            self.is_finite &= self._arithmetic.write(result, targets)
+        owned = self._plan.chunks[index].owned
+        transit = self._in_transit[index]
+        _, _, _, host_weights, position = self.weighing
+        if self.weighing.sources and self._job.op is not None:
+            own_sums = transit.own_sums if self._swaps else self._sum_host(owned, transit)
+            for terms, total in zip(transit.sums, own_sums, strict=True):
+                terms.insert(position, total)
+        views = [self._views(memory, owned) for memory in self._local]
+        for number, targets in enumerate(zip(*views, strict=True)):
+            if self._swaps:
+                terms = transit.sums[number]
+                self.is_finite &= self._arithmetic.reduce_into(terms, host_weights, targets)
+            else:
+                self._finish_part(index, number, targets)
 
-    def _result(self, index: int, position: int, part: Part, own: Array) -> Array:
-        """The result of an owned part, of which ``own`` are this rank's values."""
-        result = self._message(index, part.length * self._dtype.itemsize).view(self._dtype)
+    def _finish_part(self, index: int, number: int, targets: Sequence[Array]) -> None:
+        """Reduces an owned part over all hosts, sends the result to them, and writes it."""
+        plan = self._plan
+        part = plan.chunks[index].owned[number]
+        transit = self._in_transit[index]
+        message = transit.take(part.length * self._dtype.itemsize)
+        result = message.view(self._dtype)
         if self._job.op is None:
-            result[...] = own
-            return result
-        terms = self._sums[index][position]
-        if self._sources:
-            total = self._own_sums[index][position] if self._swaps else self._sum_host(index, part)
-            terms.insert(self._own_position, total)
-        self._arithmetic.reduce(terms, self._host_weights, part.start, result)
-        return result
+            result[...] = targets[plan.place]
+        else:
+            weights = self.weighing.host_weights
+            self._arithmetic.reduce(transit.sums[number], weights, part.start, result)
+        if not self._job.spread:
+            targets[plan.place][...] = result
+            return
+        holders = *part.holders[plan.home + 1 :], *part.holders[: plan.home]
+        sends = self._cut([(message, holder) for holder in holders])
+        self._pipeline.start(RESULT, index, (), sends)
+        self.is_finite &= self._arithmetic.write(result, targets)
 
     def _accept(self, index: int) -> None:
-        if messages := self._results.pop(index, None):
-            for message, part in zip(messages, self._plan.chunks[index].lent, strict=True):
-                targets = self._views(self._local, part)
-                self.is_finite &= self._arithmetic.write(message.view(self._dtype), targets)
-        self._sums.pop(index, None)
-        self._own_sums.pop(index, None)
-        self._spare += self._memory.pop(index, ())
+        transit = self._in_transit.pop(index)
+        if transit.results:
+            lent = self._plan.chunks[index].lent
+            views = [self._views(memory, lent) for memory in self._local]
+            for result, *targets in zip(transit.results, *views, strict=True):
+                self.is_finite &= self._arithmetic.write(result, targets)
+        self._spare.append(transit.memory)

@@ -15,25 +15,28 @@ SHARED in each host, or STAGED in blocks. The bits depend neither on the pattern
 
 from __future__ import annotations
 
-from enum import Enum, auto
+from enum import IntEnum, auto
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..meeting import EAGER_BYTES
 from .arithmetic import wide_dtype
 from .one_host import Job, division
-from .pipeline import FEWEST_BATCHES, STAGING_BYTES, UNDER_WAY_BYTES
+from .pipeline import STAGING_BYTES, UNDER_WAY_BYTES
 from .plan import Host, Route
 
-# Without MPI's limit on a message: the bytes of a chunk of all atoms, which should fit the cache.
-_CHUNK_BYTES = 2 << 20
-# From this length, processor time matters more than latency there: a buffer is not swapped, and
-# its chunks are this long.
+# The bytes that a chunk has of an atom. Each chunk evicts Python from the caches, which costs about
+# as much as a short message.
+_LEAST_CHUNK_BYTES = 248 << 10
+_MOST_CHUNK_BYTES = 4 * _LEAST_CHUNK_BYTES
+# The results of the first chunks travel during the latency of the last sums.
+_FEWEST_CHUNKS = 4
+# Without MPI, processor time matters more than latency from this length: a buffer is not swapped,
+# and its chunks are this long.
 _LONG_BYTES = 16 << 20
 
 
-class Pattern(Enum):
+class Pattern(IntEnum):
     WHOLE = auto()
     SWAP = auto()
     OWNERS = auto()
@@ -45,7 +48,7 @@ class NetworkLayout(NamedTuple):
     Attributes:
         sizes: the lengths of the buffer's arrays.
         wide: the dtype of the sums of a host with several ranks.
-        chunk_length: the most elements in a message; 0 on the route SMALL.
+        chunk_length: the most elements that a chunk has of an atom; 0 on the route SMALL.
         block_length: the elements that each rank stages at a time.
     """
 
@@ -84,7 +87,7 @@ def network_layout(
     if pattern is Pattern.WHOLE or (_fits_headers(host, job, pattern, count, dtype, most_staged)):
         return NetworkLayout(Route.SMALL, pattern, sizes, dtype, wide, 0, 0 if is_alone else count)
     atoms, _, longest, _ = division(count, topology, host.rank)
-    length = _chunk_length(host, job, count, dtype)
+    length = _chunk_length(host, job, pattern, count, dtype)
     if is_shared or (is_alone and len(sizes) == 1):
         return NetworkLayout(Route.SHARED, pattern, sizes, dtype, wide, length, 0)
     space = max(1, min(longest, most_staged // max(1, len(atoms))))
@@ -119,14 +122,25 @@ def _fits_headers(
     return length * sums.itemsize <= host.handshake.exchange.room
 
 
-def _chunk_length(host: Host, job: Job, count: int, dtype: np.dtype[Any]) -> int:
-    # Two chunks are in transit, and each needs a buffer per other host.
-    nbytes = min(EAGER_BYTES, UNDER_WAY_BYTES // (2 * len(host.topology.hosts)))
-    length = max(1, nbytes // wide_dtype(job, dtype).itemsize)
-    if host.mail.delays_long_messages or not count:
-        return length
+def _chunk_length(host: Host, job: Job, pattern: Pattern, count: int, dtype: np.dtype[Any]) -> int:
     atoms, _, longest, _ = division(count, host.topology, host.rank)
-    bytes_per_length = len(atoms) * dtype.itemsize
-    if count * dtype.itemsize >= _LONG_BYTES and job.op is not None and job.update is None:
-        return max(length, _LONG_BYTES // bytes_per_length)
-    return max(length, min(_CHUNK_BYTES // bytes_per_length, longest // FEWEST_BATCHES))
+    itemsize = wide_dtype(job, dtype).itemsize
+    nbytes = chunk_bytes(pattern, longest * itemsize, len(host.topology.hosts))
+    length = max(1, nbytes // itemsize)
+    is_plain = job.op is not None and job.update is None
+    if is_plain and count * dtype.itemsize >= _LONG_BYTES and not host.mail.delays_long_messages:
+        return max(length, _LONG_BYTES // (len(atoms) * dtype.itemsize))
+    return length
+
+
+def chunk_bytes(pattern: Pattern, atom_bytes: int, hosts: int) -> int:
+    """The most bytes that a chunk has of an atom."""
+    wanted = _MOST_CHUNK_BYTES if pattern is Pattern.SWAP else atom_bytes // _FEWEST_CHUNKS
+    wanted = min(wanted - wanted % _LEAST_CHUNK_BYTES, _MOST_CHUNK_BYTES)
+    # Two chunks are in transit, and each has a sum and a result for every host.
+    return min(max(wanted, _LEAST_CHUNK_BYTES), UNDER_WAY_BYTES // (4 * hosts))
+
+
+def chunk_count(atom_bytes: int, hosts: int) -> int:
+    """In how many chunks an atom travels to its owner."""
+    return max(1, -(-atom_bytes // chunk_bytes(Pattern.OWNERS, atom_bytes, hosts)))

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from ..dtypes import is_power_of_two
@@ -26,9 +27,7 @@ from ..waiting import MEAN, RESULT, Mail
 UNDER_WAY_BYTES = 32 << 20
 # The largest staging block; each window costs a latency.
 STAGING_BYTES = 32 << 20
-# A long buffer is sent in at least so many messages, so that sending overlaps.
-FEWEST_BATCHES = 8
-# So many are offered before a rank looks for arrivals, since with gloo that look waits for them.
+# So many batches are offered before a rank looks for arrivals, since gloo then waits for them.
 _BATCHES_AHEAD = 4
 
 # The purpose of a message (its tag), and the index of its first chunk.
@@ -46,8 +45,10 @@ class Steps(NamedTuple):
 class Pipeline:
     """The messages of one reduction that are in transit, by stage."""
 
-    def __init__(self, mail: Mail) -> None:
+    def __init__(self, mail: Mail, *, encodes: bool) -> None:
+        """A rank that ``encodes`` has enough to do, so it does not wait before it offers more."""
         self._mail = mail
+        self._is_eager = encodes or mail.sends_on_request
         self._requests: dict[Stage, list[Requests]] = defaultdict(list)
 
     def start(self, tag: int, index: int, receives: Sequence[Post], sends: Sequence[Post]) -> None:
@@ -59,11 +60,12 @@ class Pipeline:
         """Takes the steps for some chunks; ``batch`` and ``most_under_way`` count chunks."""
         offer, combine, accept = steps
         done = self._done
+        ahead = batch * (_BATCHES_AHEAD if self._is_eager else 1)
         end = chunks.stop
         offered = combined = accepted = chunks.start
         while accepted < end:
             most = min(end, combined + most_under_way)
-            if offered < min(most, combined + _BATCHES_AHEAD * batch):
+            if offered < min(most, combined + ahead):
                 offer(offered)
                 offered += batch
             elif accepted < combined and done((RESULT, accepted)):
@@ -73,8 +75,10 @@ class Pipeline:
                 combine(combined)
                 combined += batch
             elif offered < most:
-                offer(offered)
-                offered += batch
+                # Chunks that follow each other closely reuse memory that is still in the cache.
+                if self._is_eager or not self._mail.is_done_soon(partial(done, (MEAN, combined))):
+                    offer(offered)
+                    offered += batch
             else:
                 stages = [(RESULT, accepted)] if accepted < combined else []
                 stages += [(MEAN, combined)] if combined < offered else []

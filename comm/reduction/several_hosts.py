@@ -22,19 +22,12 @@ from ..codecs import Way, is_direct, is_placed
 from ..contract import Array
 from ..cores import in_threads
 from ..dtypes import not_finite
-from ..meeting import EAGER_BYTES, Board, Handshake, Header, Outbox, Sent
+from ..meeting import Board, Handshake, Header, Outbox, Sent
 from ..topology import Atom, Topology
 from ..waiting import MEAN, RESULT, Mail
 from .fused import Fused, Received, scaled_codec
 from .one_host import BLOCK_BYTES, Job, Pass, Scratch, Where, not_finite_error
-from .pipeline import (
-    FEWEST_BATCHES,
-    STAGING_BYTES,
-    UNDER_WAY_BYTES,
-    Pipeline,
-    Steps,
-    gives_the_same,
-)
+from .pipeline import STAGING_BYTES, UNDER_WAY_BYTES, Pipeline, Steps, gives_the_same
 from .plan import fetch, stage
 from .transfers import Batch, Transfers, batch_of
 from .windows import plan_windows
@@ -42,9 +35,11 @@ from .windows import plan_windows
 # The chunks of all hosts with a direct codec. The blocks of a codec, and so the bits, depend on it.
 _DIRECT_BYTES = 1 << 20
 # The most values in the batches of all atoms, and the fewest batches, so that sending overlaps.
-_BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, FEWEST_BATCHES
+_BATCH_VALUES, _FEWEST_BATCHES = 1 << 22, 8
 # Sending fewer compressed values takes more processor time than encoding them.
 _MESSAGE_VALUES = 1 << 19
+# No MPI setting of ours needs a handshake for a message of this length.
+_MESSAGE_BYTES = 128 << 10
 
 
 class PassBetweenHosts(Pass):
@@ -65,7 +60,7 @@ class PassBetweenHosts(Pass):
         spare = scratch.messages if self._is_direct else []
         assert job.codec is not None
         self._codec = job.codec
-        self._pipeline = Pipeline(mail)
+        self._pipeline = Pipeline(mail, encodes=True)
         self._transfers = Transfers(self._pipeline, dtype, self._wide, job.codec, spare)
         nbytes = _DIRECT_BYTES if self._is_direct else BLOCK_BYTES
         self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
@@ -136,8 +131,8 @@ class PassBetweenHosts(Pass):
         board.show_data(found, handshake.sequence + 1)
         weights = handshake.enter(call, offer, send_early=send_early)
         everyone = self._topology.by_rank(
-            counts.view(found.dtype).reshape(-1, 2).tolist()
-            for counts in handshake.exchange.offers()
+            offer[: len(ranks) * found.nbytes].view(found.dtype).reshape(-1, 2).tolist()
+            for offer, ranks in zip(handshake.exchange.offers(), self._topology.hosts, strict=True)
         )
         if any(count for count, _ in everyone):
             handshake.discard_early()
@@ -209,7 +204,7 @@ class PassBetweenHosts(Pass):
         super()._cut(length)
         self._end, nbytes = self.chunks, length * self._dtype.itemsize
         most = _BATCH_VALUES // max(1, length * len(self._atoms))
-        wanted = EAGER_BYTES // max(1, self._codec.encoded_bytes(length))
+        wanted = _MESSAGE_BYTES // max(1, self._codec.encoded_bytes(length))
         # With two batches, one is sent during the latency of the other.
         half = -(-self.chunks // 2)
         if self._scaled is not None and self._scaled is self._codec:

@@ -18,7 +18,7 @@ import numpy as np
 from ..contract import Array
 from ..dtypes import as_bytes
 from ..meeting import Header, Outbox
-from ..transport import Post
+from ..transport import Requests
 from ..waiting import RESULT
 from .arithmetic import Arithmetic, gather
 from .network import NetworkLayout, Pattern
@@ -34,15 +34,14 @@ class Slot(NamedTuple):
         blocks: those of the host's ranks; none if every rank is alone on its host.
         result: the whole result.
         reductions: for each part that this rank reduces, its start, the hosts' sums and its result.
-        receives, sends: the messages with results.
+        results: the messages with results; None unless the pattern is OWNERS.
     """
 
     inputs: Sequence[Array]
     blocks: Sequence[Array]
     result: Array
     reductions: Sequence[tuple[int, Sequence[Array], Array]]
-    receives: Sequence[Post]
-    sends: Sequence[Post]
+    results: Requests | None
 
 
 class ShortPlan:
@@ -72,6 +71,13 @@ class ShortPlan:
         self._outbox, self._sums = self._make_outbox()
         result = np.empty(0 if self._shares_result else count, layout.dtype)
         self._slots = [self._make_slot(of_ranks, result) for of_ranks in blocks]
+        others = len(topology.hosts) - 1
+        own = self._lengths[self._home] if layout.pattern is Pattern.OWNERS else sum(self._lengths)
+        # The bytes of each host's sums for this rank, and of the results that it sends and gets.
+        self._sum_bytes = own * self._sum_dtype.itemsize
+        self._others = others
+        self._result_bytes_sent = others * own * layout.dtype.itemsize
+        self._result_bytes_received = self.read_bytes - own * layout.dtype.itemsize
         self._job: Job | None = None
         self._arithmetic: Arithmetic
 
@@ -126,25 +132,29 @@ class ShortPlan:
             (self._parts[index].start, terms, result[self._parts[index]])
             for index, terms in self._terms().items()
         ]
-        receives: list[Post] = []
-        sends: list[Post] = []
+        results = None
         if layout.pattern is Pattern.OWNERS:
             messages = [as_bytes(result[part]) for part in self._parts]
             own = messages.pop(self._home)
             owners = self._host.handshake.exchange.readers
             receives = [post for post in zip(messages, owners, strict=True) if post[0].size]
             sends = [(own, owner) for owner in owners if own.size]
-        return Slot(inputs, blocks, result, reductions, receives, sends)
+            results = self._host.mail.prepare(receives, sends, RESULT)
+        return Slot(inputs, blocks, result, reductions, results)
 
     def run(self, call: Header, job: Job, arrays: Sequence[Array]) -> bool:
         """As ``ReductionPlan.run``; ``arrays`` are this rank's, of any shapes."""
         handshake = self._host.handshake
+        mail = self._host.mail
         arithmetic = self._arithmetic if job is self._job else self._arithmetic_of(job)
         slot = self._slots[(handshake.sequence + 1) % 2]
         gather(arrays, slot.inputs)
         offer = None if call.weight == 0 else partial(self._sum_host, arithmetic, slot.blocks)
         weights = handshake.enter(call, offer)
         self.weights = scaled_weights(weights) if weights else job.weights
+        # Hosts without a weight send no sums.
+        senders = self._others - weights.count(0) + (call.weight == 0)
+        mail.received += senders * self._sum_bytes
         try:
             if weights:
                 # Every rank is alone on its host.
@@ -152,10 +162,11 @@ class ShortPlan:
             else:
                 for start, terms, result in slot.reductions:
                     arithmetic.reduce(terms, self._host_sizes, start, result)
-            if slot.receives or slot.sends:
-                mail = self._host.mail
-                requests = mail.start(slot.receives, slot.sends, RESULT)
-                mail.until(requests.done, requests.missing)
+            if (results := slot.results) is not None:
+                results.start()
+                mail.sent += self._result_bytes_sent
+                mail.received += self._result_bytes_received
+                mail.until(results.done, results.missing)
             if self._shares_result:
                 self._share_result(slot)
             return arithmetic.scatter(slot.result, arrays)

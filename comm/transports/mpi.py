@@ -18,8 +18,10 @@ from ..waiting import Mail, Patience, UnknownRanks, Waiter
 from .calling import start_process
 from .mpi_ending import Ending, end_the_job_on_errors, end_together, vanish
 from .mpi_library import ANNOUNCED, FAULT_TOLERANT, GIVEN_UP, MPI, RESPAWN, Program, is_of_lost
+from .mpi_requests import CAN_PERSIST, PersistentRequests
 from .parent import end_when_stopped
 from .replacing import SUMMONS, WAITING, Waiting, joined
+from .settings import EAGER_LIMIT
 from .start_watch import has_other_hosts, watched_connections
 from .tcp import Connections, allow_connections
 
@@ -31,7 +33,20 @@ _TAGS_PER_GROUP = 8
 _NEWS = 6
 _TRIAL, _MOST_NETWORKS = 7, 8
 _LOOK_EVERY_S = 0.02
+# Room for the headers of MPI, and of a host's ranks.
+_HEADERS_BYTES = 8 << 10
+_UCX_MESSAGE_BYTES = 1 << 20
 _ANY_THREAD = MPI.Query_thread() >= MPI.THREAD_SERIALIZED
+
+
+def _message_bytes() -> int:
+    """The longest message that is known to need no handshake; fewer take less processor time."""
+    if "ch4:ucx" in MPI.Get_library_version():
+        return _UCX_MESSAGE_BYTES
+    # Messages take turns on several connections, so there should be many.
+    if MPI.get_vendor()[0] == "Open MPI" and Connections.per_peer == 1:
+        return EAGER_LIMIT - _HEADERS_BYTES
+    return Transport.message_bytes
 
 
 class MpiTransport(Transport):
@@ -46,6 +61,7 @@ class MpiTransport(Transport):
 
     fault_tolerant = FAULT_TOLERANT
     delays_long_messages = True
+    message_bytes = _message_bytes()
     opens_connections = True
 
     def __init__(
@@ -154,19 +170,12 @@ class MpiTransport(Transport):
         request = self.comm.Irecv([into, MPI.BYTE], self._ranks[source], self._first_tag + tag)
         return Receipt(request, into.size, source, self.died, exact=exact)
 
-    def start(
+    def prepare(
         self, receives: Sequence[Post], sends: Sequence[Post], tag: int, *, exact: bool = True
     ) -> Requests:
-        comm = self.comm
-        ranks = self._ranks
-        tag += self._first_tag
-        started = MpiRequests(receives, sends, self.died, exact)
-        requests = started.requests
-        for into, source in receives:
-            requests.append(comm.Irecv([into, MPI.BYTE], ranks[source], tag))
-        for data, dest in sends:
-            requests.append(comm.Isend([data, MPI.BYTE], ranks[dest], tag))
-        return started
+        if not CAN_PERSIST:
+            return super().prepare(receives, sends, tag, exact=exact)
+        return PersistentRequests(self.comm, self._ranks, receives, sends, self._first_tag + tag)
 
     def split(self, members: Sequence[int], number: int) -> MpiTransport:
         MpiTransport.next_number = number + 1
@@ -397,71 +406,6 @@ class Receipt(Message):
                     require_length(count, self.nbytes, self._peer)
                 self.nbytes = count
         return self._here
-
-
-class MpiRequests:
-    """Messages that were started together, as ``Requests``.
-
-    They are tested one by one, since ``Testall`` would not tell which rank has died.
-
-    Attributes:
-        requests: those of the receives, and then those of the sends.
-    """
-
-    def __init__(
-        self,
-        receives: Sequence[Post],
-        sends: Sequence[Post],
-        died: Callable[[int], RankFailure],
-        exact: bool,
-    ) -> None:
-        self.requests: list[MPI.Request] = []
-        self.lengths = [] if exact else [0] * len(receives)
-        self._receives = receives
-        self._sends = sends
-        self._died = died
-        self._status = MPI.Status()
-        # All requests before this one are complete.
-        self._next = 0
-
-    def __del__(self) -> None:
-        # MPI may still access the memory of a message, which its request keeps alive.
-        if self._next < len(self.requests):
-            GIVEN_UP.extend(filter(None, self.requests))
-
-    def done(self) -> bool:
-        for index in range(self._next, len(self.requests)):
-            if not self._test(index):
-                self._next = index
-                return False
-        self._next = len(self.requests)
-        return True
-
-    def missing(self, known: Sequence[int] = ()) -> list[int]:
-        count = len(self._receives)
-        ranks = {*known, *self._unfinished(range(count))}
-        return sorted(ranks or self._unfinished(range(count, len(self.requests))))
-
-    def _unfinished(self, indices: range) -> set[int]:
-        return {self._peer(index) for index in indices if not self._test(index)}
-
-    def _test(self, index: int) -> bool:
-        request = self.requests[index]
-        try:
-            if index >= len(self.lengths) or not request:
-                return request.Test()
-            if not request.Test(self._status):
-                return False
-        except MPI.Exception as error:
-            if not is_of_lost(error):
-                raise
-            raise self._died(self._peer(index)) from None
-        self.lengths[index] = self._status.Get_count(MPI.BYTE)
-        return True
-
-    def _peer(self, index: int) -> int:
-        count = len(self._receives)
-        return (self._receives[index] if index < count else self._sends[index - count])[1]
 
 
 # The transport between all processes, once there is one.

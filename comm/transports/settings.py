@@ -25,10 +25,11 @@ LINKS = "OMPI_MCA_btl_tcp_links"
 # The number of connections on which all messages take turns. It helps only on distant links: on
 # near ones, the connections compete.
 CONNECTIONS = "LOCALSGD_TCP_CONNECTIONS"
+# Longer messages take three latencies instead of one, so localsgd sends shorter pieces.
+EAGER_LIMIT = 256 << 10
 OPEN_MPI = {
-    # Longer messages take three latencies instead of one. localsgd sends pieces of up to 128 KiB.
-    "OMPI_MCA_btl_tcp_eager_limit": "262144",
-    "OMPI_MCA_btl_tcp_max_send_size": "262144",
+    "OMPI_MCA_btl_tcp_eager_limit": str(EAGER_LIMIT),
+    "OMPI_MCA_btl_tcp_max_send_size": str(EAGER_LIMIT),
     # Otherwise waiting ranks use the cores that others need.
     "OMPI_MCA_mpi_yield_when_idle": "1",
     # Otherwise every rank prints a harmless warning.

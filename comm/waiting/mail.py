@@ -31,14 +31,17 @@ class Mail:
         sent, received: bytes of payload so far.
         control: bytes of headers and JSON values sent so far.
         is_direct: whether messages were sent outside of collectives.
-        delays_long_messages, sends_on_request: as in ``Transport``.
+        delays_long_messages, message_bytes, sends_on_request: as in ``Transport``.
+        is_done_soon: as in ``Waiter``.
     """
 
     def __init__(self, transport: Transport, waiter: Waiter) -> None:
         self._transport, self._waiter = transport, waiter
         self.sent = self.received = self.control = 0
         self.is_direct = False
+        self.is_done_soon = waiter.is_done_soon
         self.delays_long_messages = transport.delays_long_messages
+        self.message_bytes = transport.message_bytes
         self.sends_on_request = transport.sends_on_request
 
     def send(self, data: Array, dest: int, tag: int) -> Sequence[Pending]:
@@ -63,11 +66,16 @@ class Mail:
             self.received += into.size
         for data, _ in sends:
             self.sent += data.size
-        return self._transport.start(receives, sends, tag)
+        requests = self._transport.prepare(receives, sends, tag)
+        requests.start()
+        return requests
 
-    def start_headers(self, receives: Sequence[Post], sends: Sequence[Post]) -> Requests:
-        """Starts messages that may be shorter than their room; the caller counts their bytes."""
-        return self._transport.start(receives, sends, CONTROL, exact=False)
+    def prepare(self, receives: Sequence[Post], sends: Sequence[Post], tag: int) -> Requests:
+        """Messages that are started again and again; the caller counts their bytes.
+
+        Those with headers may be shorter than their room.
+        """
+        return self._transport.prepare(receives, sends, tag, exact=tag != CONTROL)
 
     def until(self, done: Callable[[], bool], missing: Missing, *, backs_off: bool = False) -> None:
         """As ``Waiter.until``."""

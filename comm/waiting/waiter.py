@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextvars import ContextVar
 from threading import Event
+from time import thread_time
 from typing import NamedTuple, Protocol
 
 from ..contract import Repeated, Traffic, Turn
@@ -31,9 +32,13 @@ _LONGEST_SPIN_S = 5e-3
 MESSAGE_SPIN_S = 300e-6
 # Most waits are shorter, and a call of the transport would only delay their end.
 _PROGRESS_AFTER_S = 300e-6
+# A poll with more processor time has moved data, of which MPICH moves only a little per call.
+_BUSY_POLL_S = 20e-6
 # Long waits sleep longer. Otherwise many waiting ranks on few cores slow down the late ones.
 _NAP_SHARE, _LONGEST_NAP_S = 0.01, 1e-3
 _LONGEST_BACKOFF_S = 8e-3
+# A look takes longer than most of a short round between hosts.
+_FIRST_LOOK_S = 5e-3
 _LOOK_EVERY_S = 0.25
 # After this time, others are told for which ranks this one waits.
 _SHOW_AFTER_S = 0.25
@@ -223,6 +228,17 @@ class Waiter:
         is_in_foreground = awaited is None or awaited.is_set()
         return _PROGRESS_AFTER_S if is_in_foreground and self._pause is None else 0.0
 
+    def is_done_soon(self, done: Callable[[], bool]) -> bool:
+        """Polls for at most ``poll_s``, before work that pays off only on a slow link."""
+        if not (poll_s := self.poll_s()):
+            return done()
+        begin = now = self._clock()
+        while not (is_done := done()) and now < begin + poll_s:
+            os.sched_yield()
+            now = self._clock()
+        self.waited_s += now - begin
+        return is_done
+
     def until(
         self,
         done: Callable[[], bool],
@@ -288,7 +304,11 @@ class Waiter:
         usual_s = self._usual.seconds(begin)
         wait = _LongWait(self._patience, usual_s, monitor, missing, begin)
         try:
-            while not done():
+            while True:
+                poll_begin = thread_time()
+                if done():
+                    break
+                has_moved_data = thread_time() - poll_begin > _BUSY_POLL_S
                 wait.update(self._clock(), done)
                 nap_s = min(_NAP_SHARE * wait.waited_s, _LONGEST_NAP_S)
                 if (awaited := AWAITED.get()) is not None and not awaited.is_set():
@@ -296,6 +316,8 @@ class Waiter:
                         nap_s = min(wait.waited_s, _LONGEST_BACKOFF_S)
                     awaited.wait(max(nap_s, _NAP_IN_BACKGROUND_S))
                     self._progress()
+                elif has_moved_data:
+                    os.sched_yield()
                 else:
                     time.sleep(max(nap_s, _NAP_S))
                     self._serve_program(done, max(nap_s, _NAP_S))
@@ -333,7 +355,8 @@ class _LongWait:
         self._fail_after_s = patience.fail_after_s(usual_s) if monitor.has_deadline else math.inf
         self._ask_after_s = patience.say_after_s(usual_s)
         self._say_after_s: float | None = None
-        self._look_at = self._since = begin
+        self._look_at = begin + _FIRST_LOOK_S
+        self._since = begin
         self._shown = self._has_reported = self._asked_last = False
 
     def update(self, now: float, done: Callable[[], bool]) -> None:

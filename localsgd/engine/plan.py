@@ -1,9 +1,9 @@
 """``StepPlan``: what an averager knows of its next steps, so that they need not find it out again.
 
 After a step that has asked all parts of the averager, it records when the next round is due. The
-steps before that round only count. A round that takes a plain mean on one host leaves a
-``RoundPlan``, with which later rounds are two calls of the kernels: one finds the program's arrays,
-and one averages them.
+steps before that round only count. A round that takes a plain mean leaves a ``RoundPlan``, with
+which later rounds are two calls: a kernel finds the program's arrays, and the group's plan averages
+them.
 
 A plan changes no result, state or message. Whatever it does not cover is an unplanned step, which
 has all checks. Ranks need not agree on which steps they have planned.

@@ -6,7 +6,7 @@ with latency 0.
 
 All hosts have the same number of workers. A round is modeled as the library does it: the ranks of a
 host read and write each other's memory, then each rank exchanges its part with the other hosts. The
-time to compress and the size of headers are ignored.
+time to compress, the size of headers and queues at a receiver are ignored.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from numpy.typing import DTypeLike
 
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm import Codec
+from localsgd.comm.reduction.network import chunk_count
 from localsgd.comm.topology import MOST_RANKS
 from localsgd.simulate.amounts import bits_a_second, seconds
 
@@ -206,10 +207,11 @@ class Cluster:
         With l the latency between hosts and t the time in which a host's link transfers its sums
         for the other hosts, and again the time for the results:
 
-            seconds = l + t + max(t, l)
+            seconds = l + t + max(t, l + t / chunks)
 
-        The first results are sent as soon as the first sums have arrived. Two hosts send each other
-        all sums of a plain mean instead of results, which takes l + 2 t.
+        The first results are sent as soon as the first chunk of sums has arrived; the time of a
+        compressed chunk is ignored. Two hosts send each other all sums of a plain mean instead of
+        results, which takes l + 2 t.
 
         Args:
             updates: whether an outer optimizer changes the mean.
@@ -226,7 +228,8 @@ class Cluster:
         sums_s = 8 * self.workers * sent / 2 / self.between.bandwidth_bit_s
         latency_s = self.between.latency_s
         swaps = direct or (self.hosts == 2 and codec is None and not updates)
-        seconds = latency_s + sums_s + (sums_s if swaps else max(sums_s, latency_s))
+        chunk_s = sums_s / chunk_count(message, self.hosts) if codec is None else 0.0
+        seconds = latency_s + sums_s + (sums_s if swaps else max(sums_s, latency_s + chunk_s))
         return Round(within.host_bytes, sent, within.seconds + seconds)
 
     def host_round(self, parameters: int, dtype: DTypeLike) -> Round:

@@ -21,6 +21,7 @@ from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
 from localsgd.comm.conversion import CommLike, workers_of
 from localsgd.comm.memory import available_bytes
+from localsgd.comm.reduction.network import chunk_count
 from localsgd.simulate.amounts import bits_a_second
 from localsgd.simulate.amounts import seconds as read_seconds
 from localsgd.simulate.cluster import Cluster, Link, counts_of
@@ -70,8 +71,10 @@ class Level:
         if self.name == "between":
             latency_s = float(seconds[0])
             later_s = float(seconds[-1]) - latency_s
-            is_long = self.ends == 2 or later_s > 2 * latency_s
-            half_s = later_s / 2 if is_long else later_s - latency_s
+            half_s = later_s / 2
+            if self.ends > 2:
+                chunks = chunk_count(self.payload_bytes[-1] // self.ends, self.ends)
+                half_s = min(half_s, (later_s - latency_s) / (1 + 1 / chunks))
             if half_s > 0:
                 return Link(self.name, float(bits[-1]) / 2 / half_s, latency_s)
         columns = np.stack([1 / seconds, bits / seconds], axis=1)

@@ -18,8 +18,8 @@ def test_a_round_moves_bytes_at_both_levels_and_takes_latencies_between_hosts() 
     Of the 64 bytes a worker reads and writes what the others hold: 2 · 64 · 3/4 = 96. Of its piece
     of 8 bytes it sends to the other host the sum, and then the mean. On a link 512 bits take
     2 · 512 · 3/4 / 1,000 + 0.25 = 1.018 s, and 2 · 512 / 2 / 100 + 0.5 = 5.62 s. Of 2 numbers on 2
-    workers sums take 0.32 s, less than a latency: two latencies count if they are updated, and one
-    if the hosts send each other all sums, in 0.64 s.
+    workers the sums take 0.32 s, and so do the results, which cannot leave before the sums have
+    arrived. Two latencies count if they are updated, and one if the hosts swap all sums.
     """
     found = Cluster(2, 4, HOST, WAN).round_of(16, "float32")
     assert (found.host_bytes, found.between_bytes) == (96, 16)
@@ -27,7 +27,7 @@ def test_a_round_moves_bytes_at_both_levels_and_takes_latencies_between_hosts() 
     two = Cluster(2, 1, None, WAN)
     assert two.round_of(2, "float32").seconds == pytest.approx(0.5 + 0.64, rel=1e-12)
     updated = two.round_of(2, "float32", updates=True)
-    assert updated.seconds == pytest.approx(2 * 0.5 + 0.32, rel=1e-12)
+    assert updated.seconds == pytest.approx(2 * 0.5 + 0.64, rel=1e-12)
 
 
 def test_codecs_are_for_what_goes_between_hosts() -> None:

@@ -11,7 +11,7 @@ from localsgd import Arena, DiLoCo, StreamingDiLoCo, average_parameters, every, 
 from localsgd.comm import Communicator
 from localsgd.comm.codecs import Int8
 from localsgd.gossip import GossipAverager, ring
-from localsgd.simulate import simulate
+from localsgd.simulate import Cluster, Link, simulate
 
 FAST = "host=1e15bit/s,0s; wan=1e15bit/s,1s"
 
@@ -118,3 +118,34 @@ def test_a_large_round_fills_a_distant_link(hosts: str, memory: str) -> None:
     workers = sum(map(int, hosts.split("+")))
     found = simulate(work, workers=workers, hosts=hosts, network=network)
     assert max(found.results) < 1.0 + 3 * 0.1 + 0.1
+
+
+@pytest.mark.main
+@pytest.mark.parametrize(
+    ("hosts", "count", "bit_s", "updates", "queues"),
+    [
+        (2, 250_000, 3e8, False, False),
+        (2, 2_000, 3e6, True, False),
+        (4, 250_000, 3e8, False, False),
+        (3, 3_000_000, 1e9, False, False),
+        (4, 20_000, 1e8, False, True),
+        (4, 1_000_000, 1e9, True, True),
+        (8, 1_000_000, 1e9, False, True),
+    ],
+)
+def test_a_round_on_a_slow_and_distant_link_takes_the_planned_time(
+    hosts, count, bit_s, updates, queues
+):
+    """The plan ignores that headers and short messages can queue at a receiver."""
+
+    def work(comm):
+        values = np.ones(count, np.float32)
+        comm.barrier()
+        begin = comm.now()
+        comm.allreduce(values, "mean", update=(lambda part, mean: None) if updates else None)
+        return comm.now() - begin
+
+    link = Link("wan", bit_s, 0.02)
+    job = simulate(work, workers=hosts, network=[link], step_time_s=0)
+    planned = Cluster(hosts, 1, None, link).round_of(count, np.float32, updates=updates)
+    assert 1 <= max(job.results) / planned.seconds < (1.2 if queues else 1.01)

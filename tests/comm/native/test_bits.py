@@ -10,7 +10,8 @@ from localsgd import Arena, NotFiniteError, codecs, optim, outer, run_threads, s
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.codecs.sparse import largest
 from localsgd.comm.dtypes import all_finite, work_dtype
-from localsgd.comm.reduction import shifted_mean
+from localsgd.comm.reduction import Job, Scratch, shifted_mean
+from localsgd.comm.reduction.arithmetic import Arithmetic, gather
 from localsgd.comm.reduction.fused import add, apply_update
 from localsgd.engine.compressed_rounds import Compression
 from localsgd.engine.direct_rounds import Exchange
@@ -95,6 +96,24 @@ def test_the_mean_of_any_number_of_ranks():
         dtype = random.choice(DTYPES)
         parts = [hard_values(random, count, dtype) for _ in range(ranks)]
         return [shifted_mean(parts, some_weights(random, ranks))]
+
+    for_seeds(60, case)
+
+
+def test_copies_between_chains_of_arrays():
+    def case(seed):
+        random = np.random.default_rng(seed)
+        count, dtype = odd_length(random), random.choice(DTYPES)
+        source, gathered, target = (hard_values(random, count, dtype) for _ in range(3))
+
+        def chain(values):
+            return np.split(values, np.sort(random.integers(count + 1, size=random.integers(4))))
+
+        gather(chain(source), chain(gathered))
+        job = Job("mean", [1.0], finite=bool(random.integers(2)))
+        arithmetic = Arithmetic(job, source.dtype, Scratch(), slice(0, count))
+        is_finite = arithmetic.scatter(source, chain(target))
+        return [gathered, target, np.array([is_finite])]
 
     for_seeds(60, case)
 

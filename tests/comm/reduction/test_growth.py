@@ -6,10 +6,12 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from localsgd import run_threads
+from localsgd import codecs, run_threads
 from localsgd.comm.memory import share
 from localsgd.comm.reduction import staging
+from localsgd.comm.transport import SingleRequests
 from localsgd.comm.transports import ThreadTransport
+from localsgd.simulate import simulate
 from support.oracle import same_bits, two_level_mean
 
 pytestmark = pytest.mark.main
@@ -46,6 +48,81 @@ def test_messages_stay_long_on_many_hosts_but_need_no_handshake(layout, dtype, m
         assert np.mean(sent) >= 64_000
         assert max(sent) <= 128 << 10
         assert sum(sent) < 2 * rows[0].nbytes
+
+
+def messages_of_a_mean(hosts, count, monkeypatch, **options):
+    """For each simulated rank, the lengths of the messages that it sends for float32 values."""
+    lengths = defaultdict(list)
+    start = SingleRequests.start
+
+    def counted(requests):
+        _, sends = requests._posts
+        lengths[requests._transport.rank] += [data.nbytes for data, _ in sends]
+        start(requests)
+
+    def work(comm):
+        values = np.full(count, comm.rank % 2, np.float32)
+        # The first mean may have to share memory.
+        for _ in range(1 if comm.size == int(hosts.partition("x")[0]) else 2):
+            lengths[comm.rank].clear()
+            comm.allreduce(values, "mean", **options)
+
+    monkeypatch.setattr(SingleRequests, "start", counted)
+    number, _, ranks = hosts.partition("x")
+    network = "host=50GB/s,1us; wan=10Gbit/s,50us"
+    simulate(work, workers=int(number) * int(ranks), hosts=hosts, network=network, step_time_s=0)
+    return list(lengths.values())
+
+
+@pytest.mark.parametrize(
+    ("hosts", "ranks"),
+    [
+        (4, 1),
+        (16, 1),
+        (8, 4),
+        pytest.param(64, 1, marks=[pytest.mark.long, pytest.mark.ci]),
+        pytest.param(256, 1, marks=pytest.mark.long),
+    ],
+)
+def test_a_small_model_takes_two_messages_for_each_other_host(hosts, ranks, monkeypatch):
+    count = 25_600
+    part_bytes = 4 * count // (hosts * ranks)
+    of_ranks = messages_of_a_mean(f"{hosts}x{ranks}", count, monkeypatch)
+    assert len(of_ranks) == hosts * ranks
+    for sent in of_ranks:
+        # The sums follow the headers of a host's ranks.
+        assert sent == [24 * ranks + part_bytes] * (hosts - 1) + [part_bytes] * (hosts - 1)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "count", "chunks"),
+    [
+        (4, 1_280_000, 6),
+        (16, 1_280_000, 2),
+        pytest.param(64, 640_000, 1, marks=[pytest.mark.long, pytest.mark.ci]),
+        pytest.param(256, 320_000, 1, marks=pytest.mark.long),
+    ],
+)
+def test_a_large_model_takes_two_messages_for_each_other_host_and_chunk(
+    hosts, count, chunks, monkeypatch
+):
+    for sent in messages_of_a_mean(f"{hosts}x1", count, monkeypatch):
+        headers, data = sent[: hosts - 1], sent[hosts - 1 :]
+        assert headers == [24] * (hosts - 1)
+        assert len(data) == 2 * chunks * (hosts - 1)
+        assert sum(data) == 2 * (hosts - 1) * 4 * count // hosts
+
+
+@pytest.mark.parametrize("hosts", [4, 16])
+@pytest.mark.parametrize(
+    "options",
+    [{"weight": 2.0}, {"update": lambda part, mean: None}, {"codec": codecs.Int8()}],
+    ids=lambda options: next(iter(options)),
+)
+def test_other_means_have_long_messages_too(hosts, options, monkeypatch):
+    """A rank's part has at least 80 kB, even in 8 bits."""
+    for sent in messages_of_a_mean(f"{hosts}x1", 1_280_000, monkeypatch, **options):
+        assert np.mean(sent[hosts - 1 :]) >= 40_000
 
 
 @pytest.mark.parametrize("hosts", ["4", "2+2", "3+1"])

@@ -18,8 +18,9 @@ comm, digest = world(), hashlib.sha256()
 assert (native.kernels is None) == (sys.argv[1][comm.rank] == "0")
 random = np.random.default_rng(comm.rank)
 nesterov = {"outer": outer.SGD(0.7, momentum=0.9, nesterov=True)}
+SIZES = (50, "float64"), (20_001, "float64"), (1_100_001, "float32"), (300_001, "bfloat16")
 for options in ({}, nesterov, {**nesterov, "compress": codecs.TwoBit()}):
-    for count, dtype in ((50, "float64"), (1_100_001, "float32"), (300_001, "bfloat16")):
+    for count, dtype in SIZES:
         params = [np.zeros(count, dtype), np.zeros(7, dtype)]
         averager = ModelAverager(every(1), **options)
         averager.begin(params)
@@ -35,7 +36,7 @@ if comm.rank == 0:
 """
 
 
-@pytest.mark.parametrize("layout", ["3", "2+1"])
+@pytest.mark.parametrize("layout", ["3", "2+1", "1+1+1"])
 @pytest.mark.long
 @pytest.mark.ci
 def test_ranks_may_differ_in_having_the_kernels(tmp_path, layout):
