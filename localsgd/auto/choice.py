@@ -10,7 +10,15 @@ from dataclasses import dataclass, field, replace
 
 from localsgd.auto.rule import WORTH_A_CHANGE
 from localsgd.auto.setting import Setting
-from localsgd.auto.table import CHANGE, EXACT, MARGIN, Forecast, excess, has_milder_rounds
+from localsgd.auto.table import (
+    CHANGE,
+    EXACT,
+    MARGIN,
+    Forecast,
+    excess,
+    has_milder_rounds,
+    repays_leaving,
+)
 from localsgd.auto.timing import LASTING_S, TRIAL_STEPS, WINDOWS, Timing, kept_steps
 
 # A ratio of costs or times that is no noise.
@@ -38,6 +46,9 @@ class Choice:
         patience: multiplies the time for which a change must last.
         retries, checked_s: how often losers have got another trial, and the age at the last check.
         reopens_gradients: whether their forecast is enough to end local steps.
+        expects_overlap: whether that forecast may assume that the backward pass hides their
+            transfer. This takes a reason other than longer steps, such as a faster link.
+        has_reopened: whether they have ever beaten settled local steps.
     """
 
     table: dict[Setting, Timing] = field(default_factory=dict)
@@ -53,6 +64,8 @@ class Choice:
     retries: int = 0
     checked_s: float = 0.0
     reopens_gradients: bool = False
+    expects_overlap: bool = False
+    has_reopened: bool = False
 
     def settle(self, timing: Timing, setting: Setting = EXACT) -> None:
         self.is_settled = True
@@ -80,6 +93,12 @@ class Choice:
         self.table = {}
         self.begin_trial()
 
+    def reopen_gradients(self) -> None:
+        """Lets their forecast at its best end local steps."""
+        self.reopens_gradients = True
+        self.expects_overlap = True
+        self.has_reopened = True
+
     def as_seen(self, timing: Timing) -> Timing:
         """Counts a device's idle time as computing, unless another setting was seen to hide it.
 
@@ -92,10 +111,13 @@ class Choice:
 
     def is_beaten(self, setting: Setting, timing: Timing, forecast: Forecast) -> bool:
         """Whether another setting would win with the current steps."""
-        ratio = excess({**self.table, setting: timing}, setting, forecast, WORTH_A_CHANGE)
+        table = {**self.table, setting: timing}
+        if setting.period:
+            return repays_leaving(table, setting, timing.pace_s, forecast)
+        ratio = excess(table, setting, forecast, WORTH_A_CHANGE)
         # For want of memory, gradients may have stayed although they were beaten from the start.
         self.first_excess = self.first_excess or max(1.0, ratio)
-        return ratio > MARGIN * (1.0 if setting.period else self.first_excess)
+        return ratio > MARGIN * self.first_excess
 
     def grants_retry(self, setting: Setting, timing: Timing, forecast: Forecast) -> bool:
         """Whether a loser's forecast is so good that its trial may have been disturbed."""
@@ -111,7 +133,8 @@ class Choice:
         else:
             may_leave = self.age_s >= growth * _MEANS * forecast.costs.exact_s
             prefers_gradients = may_leave and excess(table, setting, forecast) > MUCH
-            self.reopens_gradients |= prefers_gradients
+            if prefers_gradients:
+                self.reopen_gradients()
             is_due = prefers_gradients or has_milder_rounds(setting, forecast)
         self.retries += is_due
         return is_due
@@ -143,10 +166,13 @@ class Choice:
             self.changed_s = timing.steps * timing.pace_s * lost_share
         else:
             self.changed_s += seconds
+        # Restarts that have kept local steps without a trial of gradients say nothing against one.
+        is_first_exit = is_beaten and setting.period is not None and not self.has_reopened
+        patience = 1 if is_first_exit else self.patience
         # A small change could be noise, until all windows have new steps.
-        steps = max(self.patience * _LASTING_STEPS, 0 if is_large else timing.steps)
+        steps = max(patience * _LASTING_STEPS, 0 if is_large else timing.steps)
         step_s = min(self.pace_s, timing.pace_s)
-        return self.changed_s >= max(self.patience * LASTING_S, steps * step_s)
+        return self.changed_s >= max(patience * LASTING_S, steps * step_s)
 
     def steps_to_review(self, setting: Setting, timing: Timing, meeting_s: float) -> int:
         """Soon in a trial; later every few seconds, so that meetings take 2 % of the time."""

@@ -67,6 +67,9 @@ class Chooser:
 
     # How many of these are left, with the current one. Pickles of earlier releases do not have it.
     _doubtful_steps = 0
+    # How long the job had trained at the last review, and the step of that review.
+    _elapsed_s = 0.0
+    _elapsed_steps = 0
 
     def __init__(
         self, comm: Communicator, stopwatch: Stopwatch, trainee: Trainee, waiting: float
@@ -279,6 +282,7 @@ class Chooser:
         self.reasons.debug(f"review after step {step}, of {setting.in_words}: {timing}")
         seconds = (step - (self._last_review or step)) * (timing.pace_s + timing.rare_s)
         self._last_review = step
+        self._count_time(step, timing)
         if not any(by_speed):
             self.reasons.slow_worker(timing, seconds)
 
@@ -299,11 +303,19 @@ class Chooser:
             return current
         return replace(wanted, continues=can_continue(current, wanted) and not may_fail)
 
+    def _count_time(self, step: int, timing: Timing) -> None:
+        """Adds the steps since the last review, or all steps if their time is unknown."""
+        # The step may have been set back, by loading a state without the averager's.
+        steps = max(0, step - self._elapsed_steps)
+        self._elapsed_s += steps * (timing.pace_s + timing.rare_s)
+        self._elapsed_steps = step
+
     def _job(self, size: Size) -> list[Any]:
         """What all ranks must agree on, with a checksum of what they should already share."""
         shared = self.choice, self._link, self._until_probe_s, self._last_review, self._workers
         siblings = self._registration.siblings(with_new=not self.has_chosen)
-        return [size, siblings, zlib.crc32(repr(shared).encode())]
+        elapsed = self._elapsed_s, self._elapsed_steps
+        return [size, siblings, zlib.crc32(repr((shared, elapsed)).encode())]
 
     def _agree_on(self, jobs: Sequence[Sequence[Any]]) -> None:
         sizes, siblings, checksums = zip(*jobs, strict=True)
@@ -317,6 +329,8 @@ class Chooser:
             self.choice = Choice()
             self._link = None
             self._last_review = 0
+            self._elapsed_s = 0.0
+            self._elapsed_steps = 0
             self._until_probe_s = _PROBE_INTERVAL_S
 
     def _is_stale(
@@ -334,7 +348,8 @@ class Chooser:
         is_other = choice.has_changed(setting, timing, seconds, self._waiting, is_beaten=is_beaten)
         is_harmful = self._siblings.is_game and setting.outer_momentum > 0
         if is_other or is_retry or is_harmful:
-            choice.reopens_gradients |= is_beaten
+            if is_beaten and setting.period:
+                choice.reopen_gradients()
             self._link = None
             return True
         self._until_probe_s -= seconds
@@ -361,6 +376,7 @@ class Chooser:
                 wanted = EXACT
             if timing.is_complete or not setting.period:
                 self.choice.reopens_gradients = bool(setting.period) and forecast.is_link_faster
+                self.choice.expects_overlap = bool(setting.period) and forecast.expects_overlap
                 self._costs_at_choice = forecast.costs
         if wanted == setting:
             if not timing.is_complete:
@@ -402,9 +418,18 @@ class Chooser:
         link_steps = costs.exact_s / (costs.step_s + rare_s)
         is_faster = before is None or MUCH * link_steps * before.step_s <= before.exact_s
         is_faster |= self.choice.reopens_gradients
+        is_new_link = before is None or CHANGE * costs.exact_s <= before.exact_s
         trainee = self._current_trainee
         trainee = replace(trainee, synchronous=trainee.synchronous or synchronous)
-        return Forecast(costs, trainee, self._waiting, is_faster, rare_s=rare_s)
+        return Forecast(
+            costs,
+            trainee,
+            self._waiting,
+            is_faster,
+            rare_s=rare_s,
+            elapsed_s=self._elapsed_s,
+            expects_overlap=is_new_link or self.choice.expects_overlap,
+        )
 
     def _fitting(
         self, current: Setting | None, forecast: Forecast, arenas: Sequence[Arena]
@@ -461,14 +486,24 @@ class Chooser:
             "next": Value(self, "next_review", count, missing=0),
             "chosen": Value(self, "has_chosen", missing=True),
             "costs": Value(self, "_saved_costs", missing=None),
-            "clock": {"pace_s": Value(self, "_saved_pace_s", missing=0.0)},
+            "clock": {
+                "pace_s": Value(self, "_saved_pace_s", missing=0.0),
+                "elapsed_s": Value(self, "_elapsed_s", missing=0.0),
+                "elapsed_steps": Value(self, "_elapsed_steps", count, missing=0),
+            },
+            "reopened": Value(self, "_saved_reopened", missing=[False, False]),
         }
 
     def resume(self, step: int, setting: Setting) -> None:
         """Keeps the loaded setting, as long as steps take what they took when it was chosen."""
         is_ruled_out = self._trainee.synchronous and setting.period is not None
         is_settled = (self.has_chosen or setting != EXACT) and not is_ruled_out
-        self.choice = Choice(is_settled=is_settled, pace_s=self.choice.pace_s)
+        self.choice = Choice(
+            is_settled=is_settled,
+            pace_s=self.choice.pace_s,
+            reopens_gradients=self.choice.reopens_gradients,
+            expects_overlap=self.choice.expects_overlap,
+        )
         self._link = None
         self._doubtful_steps = 0
         self._time_from(step, setting)
@@ -480,6 +515,15 @@ class Chooser:
     @_saved_pace_s.setter
     def _saved_pace_s(self, saved: float) -> None:
         self.choice.pace_s = float(saved)
+
+    @property
+    def _saved_reopened(self) -> list[bool]:
+        """Gradients may be waiting until the job is old enough to repay the switches."""
+        return [self.choice.reopens_gradients, self.choice.expects_overlap]
+
+    @_saved_reopened.setter
+    def _saved_reopened(self, saved: Sequence[bool]) -> None:
+        self.choice.reopens_gradients, self.choice.expects_overlap = map(bool, saved)
 
     @property
     def _saved_costs(self) -> list[Any] | None:

@@ -29,6 +29,8 @@ MARGIN = 1.05
 CHANGE = 1.5
 # Before their trial has ended, exact gradients must have lost this long, which is no noise.
 _CLEAR_S = 0.5
+# Leaving local steps sends the model and Adam's two moments. Returning counts as one more mean.
+_SWITCH_MEANS = 4
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,8 @@ class Forecast:
         is_link_faster: whether the model takes fewer steps to send than when gradients have lost.
         unfit: the settings for which memory is lacking.
         rare_s: as in ``Timing``; no setting makes it shorter.
+        elapsed_s: how long the job has trained, also before it was resumed.
+        expects_overlap: as in ``Choice``.
     """
 
     costs: Costs
@@ -49,6 +53,8 @@ class Forecast:
     is_link_faster: bool = False
     unfit: Set[Setting] = frozenset()
     rare_s: float = 0.0
+    elapsed_s: float = math.inf
+    expects_overlap: bool = False
 
 
 def keeps_exact(timing: Timing, waiting: float) -> bool:
@@ -104,7 +110,7 @@ def excess(table: Table, current: Setting, forecast: Forecast, worth: float = 1.
     """The cost of the current setting, relative to the best gradients or new local steps.
 
     Args:
-        worth: local steps count as equal to gradients at this share of their cost.
+        worth: new local steps count as equal to gradients at this share of their cost.
     """
     timing = table[current]
     if current == EXACT and keeps_exact(timing, forecast.waiting):
@@ -113,12 +119,35 @@ def excess(table: Table, current: Setting, forecast: Forecast, worth: float = 1.
     trusts_forecast = forecast.is_link_faster or not current.period
     gradients_s = _gradient_rival(table, forecast, untimed=trusts_forecast)
     if current.period:
-        return own_s / worth / gradients_s
+        return own_s / gradients_s
     # The search for local steps takes milliseconds, so it is left out if none could win.
     local_s = _cost(Setting(SHORTEST_PERIOD), forecast.costs.step_s, forecast)
     if local_s < worth * own_s:
         _, local_s = _local_rival(table, timing.pace_s, forecast)
     return own_s / min(gradients_s, local_s / worth)
+
+
+def repays_leaving(
+    table: Table, local: Setting, pace_s: float, forecast: Forecast, *, timed: bool = True
+) -> bool:
+    """Whether gradients are worth ending local steps that have this pace.
+
+    At their best they must win by the margin. In as much time as the job has run, they must also
+    save the time of the switch, and of the switch back in case they lose their trial.
+
+    Args:
+        timed: whether the gradients in the table count, besides the forecast for the others.
+    """
+    costs = forecast.costs
+    local_s = _cost(local, pace_s, forecast)
+    rival_s = partial(_gradient_rival, table, untimed=forecast.is_link_faster, timed=timed)
+    if local_s <= MARGIN * rival_s(forecast):
+        return False
+    if not forecast.expects_overlap:
+        # At best, longer steps hide the whole transfer, so every slowdown would promise a gain.
+        forecast = replace(forecast, costs=replace(costs, overlap=0.0))
+    saved_s = forecast.elapsed_s * (1 - rival_s(forecast) / local_s)
+    return saved_s >= _SWITCH_MEANS * costs.round_s(None, forecast.trainee.value_bytes)
 
 
 def has_milder_rounds(current: Setting, forecast: Forecast) -> bool:
@@ -195,16 +224,15 @@ def _paces_of_gradients(table: Table, forecast: Forecast) -> dict[Setting, float
 
 
 def _after_local_steps(table: Table, current: Setting, forecast: Forecast) -> Setting:
-    """They stay only while they are clearly better than gradients."""
+    """They stay, perhaps with other rounds, unless gradients repay the switches."""
     timing = table[current]
     local = _better_rounds(table, current, forecast)
     is_judged = timing.is_complete and local == current
     if not is_judged:
         # Leaving sends the model and the optimizer's state, so an early end needs more evidence.
         forecast = replace(forecast, costs=replace(forecast.costs, overlap=0.0))
-    gradients_s = _gradient_rival(table, forecast, untimed=forecast.is_link_faster, timed=is_judged)
-    local_s = _cost(local, timing.pace_s if is_judged else timing.bare_s, forecast)
-    if local_s <= (rule.WORTH_A_CHANGE if is_judged else MARGIN) * gradients_s:
+    pace_s = timing.pace_s if is_judged else timing.bare_s
+    if not repays_leaving(table, local, pace_s, forecast, timed=is_judged):
         return local
     gradients = replace(forecast, trainee=replace(forecast.trainee, synchronous=True))
     return next_setting(table, None, gradients)

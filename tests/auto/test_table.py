@@ -71,13 +71,27 @@ def test_local_steps_end_if_the_clock_prefers_the_gradients_of_a_trial():
     assert next_setting(table, gradients, forecast(40, TWO)) == gradients
 
 
-@pytest.mark.parametrize(("share", "stays"), [(0.88, True), (0.92, False)])
-def test_after_their_trial_they_must_still_cost_a_tenth_less_than_gradients(share, stays):
+@pytest.mark.parametrize("share", [0.88, 0.92])
+def test_after_their_trial_they_need_not_cost_a_tenth_less_than_gradients(share):
     gradients = Setting(bits=2)
     local = next_setting({}, None, forecast(40, TWO))
     pace_s = efficiency(gradients, 2) / efficiency(local, 2) / share
     table = {gradients: timed(gradients, pace_s - 1), local: timed(local)}
-    assert next_setting(table, local, forecast(40, TWO)) == (local if stays else gradients)
+    assert next_setting(table, local, forecast(40, TWO)) == local
+
+
+@pytest.mark.parametrize(
+    ("gain", "elapsed_s", "stays"),
+    [(0.04, 1e9, True), (0.06, 1e9, False), (0.1, 1500, True), (0.1, 1700, False)],
+)
+def test_gradients_must_win_by_the_margin_and_repay_four_exact_averages(gain, elapsed_s, stays):
+    """These take 160 s."""
+    gradients = Setting(bits=2)
+    expected = forecast(40, TWO, elapsed_s=elapsed_s)
+    local = next_setting({}, None, expected)
+    pace_s = (1 - gain) * 1.11 * efficiency(gradients, 2) / efficiency(local, 2)
+    table = {gradients: timed(gradients, pace_s - 1), local: timed(local, 0.11)}
+    assert bool(next_setting(table, local, expected).period) == stays
 
 
 def test_the_idle_time_of_a_device_is_hidden_only_as_far_as_exact_gradients_have_shown():
