@@ -15,6 +15,7 @@ from benchmarks.links.task import FOLDER, TASKS, Task, prepare, shapes
 from benchmarks.readme import processor
 from benchmarks.two_hosts import WRAP, Link, launch
 
+PUBLISHED = Path(__file__).with_name("results.jsonl")
 # All sides keep freed memory, as torch does on a GPU. Page faults would take a third of a step.
 _MALLOC = ":".join(
     f"glibc.malloc.{option}" for option in ("mmap_max=0", f"trim_threshold={1 << 34}", "hugetlb=1")
@@ -28,15 +29,24 @@ class Run(NamedTuple):
     Attributes:
         loss: that of the model that the first host would save, on held-out samples.
         seconds, step_s: the wall-clock time of the whole training, and of its median step.
+        pass_s: by host, the mean processor time of a forward and backward pass.
+        over_bare: by host, that time relative to the passes of a bare copy, if it had one.
         choice: the last setting of ``wrap``, in words.
     """
 
     loss: float = 0
     seconds: float = 0
     step_s: float = 0
+    pass_s: Sequence[float] = ()
+    over_bare: Sequence[float] = ()
     rate_mbit: float = 0
     choice: str = ""
     processor: str = ""
+
+    @property
+    def passes(self) -> float:
+        """Its whole time, in passes of the slower host, since that one sets the pace."""
+        return self.seconds / max(self.pass_s)
 
 
 class Results:
@@ -70,6 +80,8 @@ class Results:
         command = ["env", f"GLIBC_TUNABLES={_MALLOC}"]
         if first.side.method == sides.WRAP:
             command += WRAP
+        if first.side.bits:
+            command += ["--settings", f"{{0: dict(bits={first.side.bits})}}"]
         command += [sys.executable, "-m", "benchmarks.links.train", str(result)]
         command.append(json.dumps([training.to_json() for training in trainings]))
         runs, log = launch(command, link, result)

@@ -27,6 +27,7 @@ class Side(NamedTuple):
         batch: the rows in a step of one machine.
         rank, start: PowerSGD's rank, and the number of uncompressed steps before it begins.
         alpha: the share of its own weights that a worker of torchft keeps after a delay.
+        bits: if set, ``wrap`` sends gradients in so many bits, instead of choosing a setting.
     """
 
     method: str
@@ -40,6 +41,7 @@ class Side(NamedTuple):
     fragments: int = 0
     delay: int = 0
     alpha: float = 0
+    bits: int = 0
 
     def __str__(self) -> str:
         options = {name: value for name, value in self.to_json().items() if name != "method"}
@@ -54,6 +56,9 @@ class Training(NamedTuple):
 
     Attributes:
         ratio: that of the link; 0 does not throttle it.
+        busy_s: the processor time that a gradient hook wastes in each step, to check the clock.
+        has_bare_copy: whether each step is followed by a pass of a copy of the model that no method
+            wraps, on the batch of one of two hosts. The run's seconds then mean nothing.
     """
 
     task: str
@@ -61,9 +66,15 @@ class Training(NamedTuple):
     steps: int
     seed: int
     ratio: int = 0
+    busy_s: float = 0
+    has_bare_copy: bool = False
 
     def to_json(self) -> dict[str, Any]:
-        return {**self._asdict(), "side": self.side.to_json()}
+        defaults = self._field_defaults.items()
+        fields = {
+            name: value for name, value in self._asdict().items() if (name, value) not in defaults
+        }
+        return {**fields, "side": self.side.to_json()}
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> Training:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple
 
 import torch
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from benchmarks.jobs import ROOT
+from benchmarks.links.clock import PassClock
 
 FOLDER = ROOT / "out/links"
 _PYTHIA = FOLDER / "pythia.pt"
@@ -130,9 +131,14 @@ def batches(task: Task, seed: int, rows: int) -> Iterator[Tensor]:
             yield samples[numbers]
 
 
-def take_step(module: nn.Module, optimizer: Optimizer, batch: Tensor) -> None:
+def take_pass(module: nn.Module, batch: Tensor, clock: PassClock) -> None:
+    inputs, targets = batch.unbind(1)
+    clock.run_pass(module, inputs, partial(_loss, targets=targets))
+
+
+def take_step(module: nn.Module, optimizer: Optimizer, batch: Tensor, clock: PassClock) -> None:
     optimizer.zero_grad()
-    torch.autograd.backward(_loss(module, batch))
+    take_pass(module, batch, clock)
     nn.utils.clip_grad_norm_(module.parameters(), 1.0)
     optimizer.step()
 
@@ -140,9 +146,9 @@ def take_step(module: nn.Module, optimizer: Optimizer, batch: Tensor) -> None:
 @torch.no_grad()
 def held_out_loss(task: Task, model: nn.Module) -> float:
     parts = torch.split(_samples(task)[: task.held_out], _EVALUATED_ROWS)
-    return float(torch.stack([_loss(model, part) for part in parts]).mean().nan_to_num(math.inf))
+    losses = [_loss(model(part[:, 0]), part[:, 1]) for part in parts]
+    return float(torch.stack(losses).mean().nan_to_num(math.inf))
 
 
-def _loss(module: nn.Module, batch: Tensor) -> Tensor:
-    inputs, targets = batch.unbind(1)
-    return nn.functional.cross_entropy(module(inputs).flatten(0, 1), targets.flatten())
+def _loss(scores: Tensor, targets: Tensor) -> Tensor:
+    return nn.functional.cross_entropy(scores.flatten(0, 1), targets.flatten())

@@ -5,11 +5,16 @@ from __future__ import annotations
 import math
 
 import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.links import runs, sides
+from benchmarks.links import checks, clock, runs, sides
+from benchmarks.links.clock import PassClock
 from benchmarks.links.curve import Curve
 from benchmarks.links.race import outcomes, race
-from benchmarks.links.runs import Results, Run
+from benchmarks.links.runs import PUBLISHED, Results, Run
 from benchmarks.links.sides import Side, Training
 from benchmarks.links.task import SCRATCH
 from benchmarks.links.tuning import Tuning
@@ -88,6 +93,101 @@ def test_times_from_two_kinds_of_processor_are_not_mixed(tmp_path, monkeypatch):
     results.stored[training] = Run(3.0, 10, processor="an abacus")
     with pytest.raises(SystemExit, match="has times from an abacus"):
         results.runs([training._replace(seed=2)])
+
+
+def test_the_published_results_have_the_whole_tuning(monkeypatch):
+    monkeypatch.delattr(Results, "measure")
+    tuning = Tuning(SCRATCH, Results(PUBLISHED))
+    assert tuning.one_machine() == Side(sides.ONE_MACHINE, 5e-3, batch=16)
+    assert tuning.baseline(sides.POST_LOCAL)[16] == Side(sides.POST_LOCAL, 3e-3, period=256)
+
+
+@pytest.fixture
+def spend(monkeypatch):
+    """Advances an invented processor time, which stands still otherwise."""
+    spent = []
+    monkeypatch.setattr(clock, "thread_time", lambda: sum(spent))
+    return spent.append
+
+
+@pytest.fixture
+def group_of_one(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    dist.destroy_process_group()
+
+
+@pytest.mark.usefixtures("group_of_one")
+def test_a_pass_has_the_work_of_the_model_and_the_loss_but_none_of_a_wrapper(spend):
+    class Costly(torch.autograd.Function):
+        @staticmethod
+        def forward(context, values):
+            context.save_for_backward(values)
+            spend(1)
+            return values.square()
+
+        @staticmethod
+        def backward(context, grad):
+            (values,) = context.saved_tensors
+            spend(2)
+            return 2 * values * grad
+
+    class Layer(nn.Linear):
+        def forward(self, inputs):
+            return Costly.apply(super().forward(inputs))
+
+    buckets = []
+
+    def communicate(state, bucket):
+        buckets.append(bucket.index())
+        spend(100)
+        torch.autograd.Variable._execution_engine.queue_callback(lambda: spend(100))
+        future = torch.futures.Future()
+        future.set_result(bucket.buffer())
+        return future
+
+    model = nn.Sequential(Layer(2, 2), Layer(2, 2))
+    pass_clock = PassClock(model)
+    ddp = DistributedDataParallel(model, bucket_cap_mb=1e-6)
+    ddp.register_comm_hook(None, communicate)
+    ddp.register_forward_pre_hook(lambda *arguments: spend(100))
+    ddp.register_forward_hook(lambda *arguments: spend(100))
+    for param in model.parameters():
+        param.register_post_accumulate_grad_hook(lambda param: spend(100))
+    for _ in range(2):
+        pass_clock.run_pass(ddp, torch.ones(1, 2), lambda output: Costly.apply(output).sum())
+        spend(100)
+    assert max(buckets) > 0
+    assert pass_clock.passes_s == [9, 9]
+
+
+def test_the_clock_does_not_change_the_gradients():
+    model = nn.Sequential(nn.Linear(3, 4), nn.GELU(), nn.Linear(4, 2))
+    inputs = torch.arange(6.0).view(2, 3)
+    expected = torch.autograd.grad(model(inputs).norm(), [*model.parameters()])
+    PassClock(model).run_pass(model, inputs, torch.norm)
+    assert all(map(torch.equal, (param.grad for param in model.parameters()), expected))
+
+
+def test_a_run_counts_in_passes_of_its_slower_host():
+    assert Run(seconds=30, pass_s=[0.25, 0.5]).passes == 60
+
+
+@pytest.mark.parametrize(("seconds", "is_kept"), [(20.5, True), (21, False)])
+def test_repetitions_must_agree_in_passes_but_not_in_seconds(seconds, is_kept):
+    training = Training(TASK.name, Side(sides.WRAP, 1e-3), 8, seed=1)
+    measured = [Run(seconds=10, pass_s=[1]), Run(seconds=seconds, pass_s=[2])]
+    (goal,) = checks.repetitions(training, measured).goals
+    assert goal.kept == is_kept
+
+
+@pytest.mark.parametrize(("pass_s", "is_kept"), [(2, True), (2.5, False)])
+def test_a_busy_loop_must_not_fall_into_the_passes(pass_s, is_kept):
+    training = Training(TASK.name, Side(sides.WRAP, 1e-3), 8, seed=1, busy_s=0.5)
+    busy = Run(seconds=24, pass_s=[pass_s])
+    (goal,) = checks.busy_loop(training, busy, [Run(seconds=10, pass_s=[1])]).goals
+    assert goal.kept == is_kept
 
 
 def test_a_run_is_compared_with_one_machine_that_had_the_same_seed():
