@@ -1,50 +1,62 @@
-"""Times whole runs of ``wrap`` against the same steps without communication. Needs root."""
+"""Compares whole runs of ``wrap`` with post-local SGD with one final average. Needs root."""
 
 from __future__ import annotations
 
+import argparse
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
 from benchmarks.links import sides
-from benchmarks.links.runs import Results
-from benchmarks.links.sides import SEEDS, TUNING_SEED, Side, Training
-from benchmarks.links.task import FINE_TUNING, FOLDER, SCRATCH, Task
+from benchmarks.links.runs import PUBLISHED, Results, Run
+from benchmarks.links.sides import SEEDS, Side, Training
+from benchmarks.links.task import FINE_TUNING, SCRATCH, Task
 from benchmarks.links.tuning import Tuning
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
 
-_RATIO = 16
-_GOALS = {SCRATCH: 1.12, FINE_TUNING: 1.15}
+# By task and ratio: the most that wrap may take, relative to post-local SGD.
+_GOALS = {(SCRATCH, 16): 1.12, (FINE_TUNING, 4): 1.15}
 
 
-def pairs(task: Task, results: Results) -> list[tuple[float, float]]:
-    """The seconds without communication and with ``wrap``, for each seed."""
-    lr = Tuning(task, results).whole_batch.lr
-    wrapped = Training(task.name, Side(sides.WRAP, lr), task.steps, TUNING_SEED, _RATIO)
-    half = Side(sides.ONE_MACHINE, lr, task.batch // 2)
-    # Two trainings of one machine run at once, one on each host.
-    bare = [Training(task.name, half, task.steps, seed) for seed in SEEDS[:2]]
-    seconds = []
-    for seed in SEEDS:
-        bare_s = max(run.seconds for run in results.measure(bare))
-        (run,) = results.measure([wrapped._replace(seed=seed)])
-        seconds.append((bare_s, run.seconds))
-    return seconds
-
-
-def overhead(path: Path) -> Report:
-    """``path`` has the results of the race, which give the learning rates and the links."""
-    question = f"Three alternating pairs of runs, at a ratio of {_RATIO}."
+def overhead(results: Results) -> Report:
+    """``results`` gives the learning rates and the links; the runs are always measured again."""
+    question = (
+        "A whole run's time per step, in [passes](#counting-in-passes), for each of three seeds. "
+        "Post-local SGD has one final average, the least that two hosts can communicate."
+    )
     report = Report("links_overhead", question, command="make bench-overhead")
-    report.columns = ["task", "without communication", "`wrap`", "`wrap`, relative to that"]
-    for task, goal in _GOALS.items():
-        seconds = pairs(task, Results(path))
-        ratios = [wrapped_s / bare_s for bare_s, wrapped_s in seconds]
-        cells = [", ".join(f"{each:.1f} s" for each in side) for side in zip(*seconds, strict=True)]
-        report.rows.append([task.name, *cells, ", ".join(f"{ratio:.2f}" for ratio in ratios)])
-        report.goals.append(Goal("overhead", task.name, median(ratios), goal, False, "times"))
+    report.columns = ["task, ratio", sides.POST_LOCAL, "`wrap`", "`wrap`, relative to that", "goal"]
+    for (task, ratio), wanted in _GOALS.items():
+        lr = Tuning(task, results).whole_batch.lr
+        averaged = _measure(task, Side(sides.POST_LOCAL, lr, period=task.steps), ratio, results)
+        wrapped = _measure(task, Side(sides.WRAP, lr), ratio, results)
+        relative = median(run.passes for run in wrapped) / median(run.passes for run in averaged)
+        where = f"{task.name}, {ratio}"
+        goal = Goal("overhead", where, relative, wanted, False, "times")
+        cells = [_cell(task, averaged), _cell(task, wrapped), f"{relative:.2f}", goal.bound]
+        report.rows.append([where, *cells])
+        report.goals.append(goal)
     return report
 
 
+def _measure(task: Task, side: Side, ratio: int, results: Results) -> list[Run]:
+    trainings = [Training(task.name, side, task.steps, seed, ratio) for seed in SEEDS]
+    # Each has its own launch, as in the race, so that each pays for its start.
+    return [results.measure([training])[0] for training in trainings]
+
+
+def _cell(task: Task, runs: Sequence[Run]) -> str:
+    return ", ".join(f"{run.passes / task.steps:.2f} ({run.seconds:.0f} s)" for run in runs)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--results", type=Path, default=PUBLISHED, help="the file with the tuning and the links"
+    )
+    publish([overhead(Results(parser.parse_args().results))])
+
+
 if __name__ == "__main__":
-    publish([overhead(FOLDER / "results.jsonl")])
+    main()

@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.links import checks, clock, runs, sides
 from benchmarks.links.clock import PassClock
 from benchmarks.links.curve import Curve
+from benchmarks.links.overhead import overhead
 from benchmarks.links.race import outcomes, race
 from benchmarks.links.runs import PUBLISHED, Results, Run
 from benchmarks.links.sides import Side, Training
@@ -188,6 +189,22 @@ def test_a_busy_loop_must_not_fall_into_the_passes(pass_s, is_kept):
     busy = Run(seconds=24, pass_s=[pass_s])
     (goal,) = checks.busy_loop(training, busy, [Run(seconds=10, pass_s=[1])]).goals
     assert goal.kept == is_kept
+
+
+def test_the_overhead_of_wrap_is_counted_in_passes_against_one_final_average(monkeypatch):
+    def measure(self, trainings):
+        (training,) = trainings
+        if training.side.method == sides.WRAP:
+            return [Run(seconds=1.25 * training.steps, pass_s=[1])]
+        assert training.side.period == training.steps
+        return [Run(seconds=2 * training.steps, pass_s=[2])]
+
+    monkeypatch.setattr(Results, "measure", measure)
+    goals = overhead(Results(PUBLISHED)).goals
+    assert {goal.setting: goal.measured for goal in goals} == {
+        "from scratch, 16": 1.25,
+        "fine-tuning, 4": 1.25,
+    }
 
 
 def test_a_run_is_compared_with_one_machine_that_had_the_same_seed():
