@@ -122,6 +122,7 @@ class Group(Messages):
     def close(self) -> None:
         super().close()
         self._planner.plans.clear()
+        self._handshake.exchange.free_requests()
         self._close_host_group()
 
     def fail(self, error: BaseException) -> None:

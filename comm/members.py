@@ -218,8 +218,8 @@ class Members(Communicator):
         self._handshake.leave()
 
     def check(self) -> None:
-        """Raises RankFailure if another rank has failed."""
-        if not self.closed:
+        """Raises RankFailure if another rank has failed, unless the job has left it behind."""
+        if not self.closed and not self.transport.is_outdated():
             self._monitor.check_failed([rank for rank in range(self.size) if rank != self.rank])
 
     def continue_without(self, ranks: Sequence[int]) -> None:

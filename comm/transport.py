@@ -187,6 +187,10 @@ class Transport(ABC):
     def news(self) -> Sequence[bytes]:
         """The records that were announced to this rank since the last call."""
 
+    def is_outdated(self) -> bool:
+        """Whether the job has continued without lost ranks since this transport was made."""
+        return False
+
     @abstractmethod
     def check(self, missing: Sequence[int]) -> None:
         """Raises RankFailure if one of the missing ranks has died or left."""

@@ -119,7 +119,8 @@ class Exchange:
             self._receives.append((inbox, ranks[me % len(ranks)]))
             self._tables.append(inbox.data[:table_bytes])
         self._tables.insert(self._home, b"")
-        self._without_data = self._last_outbox = self.outbox([0])
+        self._without_data: Outbox | None = None
+        self._last_outbox: Outbox | None = None
 
     def outbox(self, lengths: Sequence[int], *, is_payload: bool = True) -> Outbox:
         """For so many bytes to each reader; with one length, all get the same data."""
@@ -141,8 +142,13 @@ class Exchange:
     def offers(self) -> list[Array]:
         """For each host, bytes that begin with its data, if each has sent the same to all."""
         hosts = range(len(self._tables))
+        assert self._last_outbox is not None
         own = self._last_outbox.data[0]
         return [own if host == self._home else self.inbox(host) for host in hosts]
+
+    def free_requests(self) -> None:
+        """MPI cannot free a communicator that still has requests."""
+        self._without_data = self._last_outbox = None
 
     def trade(
         self, table: bytes, outbox: Outbox | None, send_early: Callable[[], Sent] | None
@@ -154,7 +160,9 @@ class Exchange:
             send_early: as in ``Handshake.enter``.
         """
         mail = self._mail
-        self._last_outbox = outbox = outbox or self._without_data
+        if outbox is None:
+            outbox = self._without_data = self._without_data or self.outbox([0])
+        self._last_outbox = outbox
         for place in outbox.tables:
             place[:] = table
         requests = outbox.requests

@@ -226,6 +226,9 @@ class MpiTransport(Transport):
                 raise
         return Program.uses_mpi
 
+    def is_outdated(self) -> bool:
+        return self.comm in _SHRUNK
+
     def check(self, missing: Sequence[int]) -> None:
         """Raises if one of these ranks has died, in jobs that continue then."""
         if not FAULT_TOLERANT:
@@ -249,6 +252,7 @@ class MpiTransport(Transport):
         numbers = [int(rank) for rank in comm.Get_group().Translate_ranks(None, old)]
         if len(numbers) < self.size:
             self._forget_announced()
+            _SHRUNK.append(self.comm)
         return self._of_changed(comm), numbers
 
     def _of_changed(self, comm: MPI.Intracomm) -> MpiTransport:
@@ -410,6 +414,8 @@ class Receipt(Message):
 
 # The transport between all processes, once there is one.
 _ALL: list[MpiTransport] = []
+# The earlier communicators of all processes, which have lost some of them.
+_SHRUNK: list[MPI.Intracomm] = []
 
 
 class NewMpiTransport(MpiTransport):

@@ -1,6 +1,5 @@
 """Rounds between hosts for ``test_network_under_mpi.py``; the argument names a function here."""
 
-import gc
 import os
 import signal
 import sys
@@ -12,6 +11,7 @@ import localsgd
 world = localsgd.world()
 # For the whole model with the headers, for its parts with the headers, and for chunks.
 COUNTS = (10, 20_000, 1_000_000)
+KEPT = []
 EAGER_LIMIT = "OMPI_MCA_btl_tcp_eager_limit"
 
 
@@ -70,17 +70,14 @@ def message_lengths():
 
 def many_plans():
     _, requests = recorded_requests()
-    for _ in range(3):
-        comm = world.split(0)
+    groups = [world.split(0) for _ in range(3)]
+    for comm in groups:
         for count in (*range(1, 100), *COUNTS):
             values = np.full(count, float(comm.rank))
             comm.allreduce(values, "mean", update=lambda part, mean: None)
             assert (values == 0.5).all()
         comm.close()
-    del comm
-    # A group keeps the messages of its last collective.
-    world.barrier()
-    gc.collect()
+    world.close()
     assert len(requests) > 1000
     say(f"{sum(map(bool, requests))} requests are left")
 
@@ -96,6 +93,8 @@ def left():
 
 def killed():
     trainings = [Training(count) for count in COUNTS]
+    # The job succeeds although these groups, which have lost a rank, are never closed.
+    KEPT.extend(trainings)
     world.barrier()
     if world.rank == 1:
         os.kill(os.getpid(), signal.SIGKILL)

@@ -39,7 +39,7 @@ def test_messages_are_as_long_as_the_eager_limit_allows(tmp_path, layout):
 
 @pytest.mark.long
 @pytest.mark.ci
-def test_plans_and_groups_that_are_dropped_free_their_requests(tmp_path):
+def test_dropped_plans_and_closed_groups_free_their_requests(tmp_path):
     assert printed(tmp_path, "many_plans", "1+1") == ["0 requests are left"] * 2
 
 
