@@ -2,6 +2,8 @@
 #include "codecs.h"
 
 enum { COLUMN_SHIFT = 21, COLUMN_BIAS = (127 - 43) << 23, MANTISSA = 0x7FFFFF };
+/* The most rows that take one step together, so that the ends of their sums overlap. */
+enum { GROUP_ROWS = 16 };
 static const float TINY = 0x1p-120f;
 static const float PEAKED = 5;
 
@@ -23,6 +25,11 @@ typedef struct {
 
 static size_t row_bytes(Levels codec) {
     return divide_up(codec.width * codec.bits, 8);
+}
+
+/* A group stays in the first-level cache. */
+static size_t group_rows(Levels codec) {
+    return smaller(GROUP_ROWS, divide_up(4 * STRIP, codec.width));
 }
 
 /* Without the padding at its end. */
@@ -55,30 +62,41 @@ static inline float clipped(float level, float top) {
     return level < top ? level : top;
 }
 
+/* Returns the size of row `index`, and adds to the seed. */
+static inline float row_size(const float32 *row, size_t width, size_t index, uint32_t *seed) {
+    double magnitudes = 0;
+    uint32_t checksum = index;
+    prefetch(row, width * FLOAT32);
+#pragma omp simd reduction(+ : magnitudes, checksum)
+    for (size_t j = 0; j < width; j++) {
+        magnitudes += fabsf(row[j]);
+        checksum += bits_of(row[j]) & MANTISSA;
+    }
+    *seed += hashed(checksum);
+    float size = rounded(magnitudes * (1.0 / width)) + TINY;
+    return size < INFINITY ? size : NAN;
+}
+
 /* Writes the sizes of the rows and the bytes of the columns; returns the seed. */
 static uint32_t measure_matrix(Levels codec, const float32 *matrix, float *row_sizes,
                                double *restrict sums, uint8_t *columns) {
     const size_t width = codec.width;
+    const size_t group = group_rows(codec);
     double total = 0;
     uint32_t seed = 0;
     memset(sums, 0, width * sizeof *sums);
-    for (size_t i = 0; i < codec.height; i++) {
-        const float32 *row = matrix + i * width;
-        prefetch(row, width * FLOAT32);
-        double magnitudes = 0;
-        uint32_t checksum = i;
-#pragma omp simd reduction(+ : magnitudes, checksum)
-        for (size_t j = 0; j < width; j++) {
-            magnitudes += fabsf(row[j]);
-            checksum += bits_of(row[j]) & MANTISSA;
+    for (size_t first = 0; first < codec.height; first += group) {
+        const size_t stop = smaller(first + group, codec.height);
+        for (size_t i = first; i < stop; i++) {
+            row_sizes[i] = row_size(matrix + i * width, width, i, &seed);
         }
-        seed += hashed(checksum);
-        float size = rounded(magnitudes * (1.0 / width)) + TINY;
-        row_sizes[i] = size < INFINITY ? size : NAN;
-        total += row_sizes[i];
-        const float inverse = 1 / row_sizes[i];
-        for (size_t j = 0; j < width; j++) {
-            sums[j] += row[j] * inverse * row[j];
+        for (size_t i = first; i < stop; i++) {
+            const float32 *row = matrix + i * width;
+            const float inverse = 1 / row_sizes[i];
+            total += row_sizes[i];
+            for (size_t j = 0; j < width; j++) {
+                sums[j] += row[j] * inverse * row[j];
+            }
         }
     }
     for (size_t j = 0; j < width; j++) {
@@ -159,6 +177,8 @@ static void pack_row(const uint32_t *wide, size_t n, unsigned bits, uint8_t *res
             codes[j] = wide[j] | wide[n + j] << 4;
         }
     } else {
+        /* With longer vectors, a short row would be packed byte by byte. */
+#pragma omp simd simdlen(16)
         for (size_t j = 0; j < n; j++) {
             codes[j] = wide[j] | wide[n + j] << 2 | wide[2 * n + j] << 4 | wide[3 * n + j] << 6;
         }
@@ -184,22 +204,34 @@ void encode_levels(Levels codec, const float32 *matrix, uint8_t *record, LevelsS
     }
     memset(scratch.codes + width, 0, 4 * sizeof *scratch.codes);
 
-    for (size_t i = 0; i < codec.height; i++) {
-        Row row = {matrix + i * width, width, 1 / scratch.row_sizes[i], scratch.column_inverses};
-        prefetch(row.values, width * FLOAT32);
-        Moments moments = codec.bits == 2 ? measure_row(row) : (Moments){0};
-        bool has_zeros = true;
-        float factor;
-        if (codec.bits == 4 || moments.large > PEAKED * moments.mean) {
-            float middle = codec.bits == 4 ? 7 : 1;
-            uint32_t key = hashed(seed + i);
-            factor = round_at_random(row, middle, key, scratch.column_keys, scratch.codes);
-        } else {
-            has_zeros = moments.nonzeros < used_columns;
-            factor = round_to_nearest(row, moments, has_zeros, scratch.column_sizes, scratch.codes);
+    const size_t group = group_rows(codec);
+    for (size_t first = 0; first < codec.height; first += group) {
+        const size_t count = smaller(group, codec.height - first);
+        Row rows[GROUP_ROWS];
+        Moments moments[GROUP_ROWS];
+        for (size_t k = 0; k < count; k++) {
+            const size_t i = first + k;
+            rows[k] =
+                (Row){matrix + i * width, width, 1 / scratch.row_sizes[i], scratch.column_inverses};
+            prefetch(rows[k].values, width * FLOAT32);
+            moments[k] = codec.bits == 2 ? measure_row(rows[k]) : (Moments){0};
         }
-        factors[i] = bits_of(rounded(factor * scratch.row_sizes[i])) >> 16 | has_zeros << 15;
-        pack_row(scratch.codes, row_bytes(codec), codec.bits, codes + i * row_bytes(codec));
+        for (size_t k = 0; k < count; k++) {
+            const size_t i = first + k;
+            bool has_zeros = true;
+            float factor;
+            if (codec.bits == 4 || moments[k].large > PEAKED * moments[k].mean) {
+                float middle = codec.bits == 4 ? 7 : 1;
+                uint32_t key = hashed(seed + i);
+                factor = round_at_random(rows[k], middle, key, scratch.column_keys, scratch.codes);
+            } else {
+                has_zeros = moments[k].nonzeros < used_columns;
+                factor = round_to_nearest(rows[k], moments[k], has_zeros, scratch.column_sizes,
+                                          scratch.codes);
+            }
+            factors[i] = bits_of(rounded(factor * scratch.row_sizes[i])) >> 16 | has_zeros << 15;
+            pack_row(scratch.codes, row_bytes(codec), codec.bits, codes + i * row_bytes(codec));
+        }
     }
 }
 
