@@ -152,7 +152,7 @@ bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits 
 bench-links: $(TORCH)/peers ## Measure the speedup over one machine on slow links, with peers (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links $(ALSO)
 
-# The time of wrap's runs in bench-links, against their steps alone; it continues from out/links too.
+# Whole runs of wrap and post-local SGD, counted in their own passes; it takes its links from out/links.
 bench-overhead: $(TORCH)/peers
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links.overhead
 

@@ -91,7 +91,7 @@ def main(kinds: list[str]) -> None:
     if not MODELS.keys() >= {*kinds}:
         sys.exit(f"the models are {' and '.join(MODELS)}, got {' '.join(kinds)}")
     method = (
-        "A job with DDP and a wrapped one take turns, in blocks of a few steps. "
+        "A job with DDP and a wrapped one run alternately, in blocks of a few steps. "
         "Each has two ranks on loopback."
     )
     columns = ["model", "a step of DDP", "`wrap`, relative to that"]

@@ -54,7 +54,7 @@ def compare(ours: Side, theirs: Side, case: str, pairs: int) -> tuple[float, flo
 
 def report_of(results: dict[str, tuple[float, float]]) -> Report:
     report = Report(
-        "kernels", "How long do the kernels take, relative to the numba loops of 0.9.0?"
+        "kernels", "How long do the kernels take, relative to the numba kernels of 0.9.0?"
     )
     report.notes = [" ".join(str(__doc__).split("\n\n")[2].split())]
     report.columns = ["kernel", "cases", "ns per value", "median ratio", "highest ratio"]

@@ -15,8 +15,8 @@ from benchmarks.links.tuning import Tuning
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
 
-# By task and ratio: the most that wrap may take, relative to post-local SGD.
-_GOALS = {(SCRATCH, 16): 1.12, (FINE_TUNING, 4): 1.15}
+# By task and ratio: the most passes that a step of wrap may take.
+_GOALS = {(SCRATCH, 16): 1.20, (FINE_TUNING, 4): 1.22}
 
 
 def overhead(results: Results) -> Report:
@@ -26,17 +26,15 @@ def overhead(results: Results) -> Report:
         "Post-local SGD has one final average, the least that two hosts can communicate."
     )
     report = Report("links_overhead", question, command="make bench-overhead")
-    report.columns = ["task, ratio", sides.POST_LOCAL, "`wrap`", "`wrap`, relative to that", "goal"]
+    report.columns = ["task, ratio", sides.POST_LOCAL, "`wrap`"]
     for (task, ratio), wanted in _GOALS.items():
         lr = Tuning(task, results).whole_batch.lr
         averaged = _measure(task, Side(sides.POST_LOCAL, lr, period=task.steps), ratio, results)
         wrapped = _measure(task, Side(sides.WRAP, lr), ratio, results)
-        relative = median(run.passes for run in wrapped) / median(run.passes for run in averaged)
+        passes = median(run.passes for run in wrapped) / task.steps
         where = f"{task.name}, {ratio}"
-        goal = Goal("overhead", where, relative, wanted, False, "times")
-        cells = [_cell(task, averaged), _cell(task, wrapped), f"{relative:.2f}", goal.bound]
-        report.rows.append([where, *cells])
-        report.goals.append(goal)
+        report.rows.append([where, _cell(task, averaged), _cell(task, wrapped)])
+        report.goals.append(Goal("overhead", where, passes, wanted, False, "passes per step"))
     return report
 
 

@@ -29,6 +29,8 @@ from .plan import Host, Route
 # as much as a short message.
 _LEAST_CHUNK_BYTES = 248 << 10
 _MOST_CHUNK_BYTES = 4 * _LEAST_CHUNK_BYTES
+# Beyond 128 hosts, the memory in transit grows instead of the number of messages.
+_CHUNK_BYTES_ON_MANY_HOSTS = 64 << 10
 # The results of the first chunks travel during the latency of the last sums.
 _FEWEST_CHUNKS = 4
 # Without MPI, processor time matters more than latency from this length: a buffer is not swapped,
@@ -138,7 +140,8 @@ def chunk_bytes(pattern: Pattern, atom_bytes: int, hosts: int) -> int:
     wanted = _MOST_CHUNK_BYTES if pattern is Pattern.SWAP else atom_bytes // _FEWEST_CHUNKS
     wanted = min(wanted - wanted % _LEAST_CHUNK_BYTES, _MOST_CHUNK_BYTES)
     # Two chunks are in transit, and each has a sum and a result for every host.
-    return min(max(wanted, _LEAST_CHUNK_BYTES), UNDER_WAY_BYTES // (4 * hosts))
+    affordable = max(UNDER_WAY_BYTES // (4 * hosts), _CHUNK_BYTES_ON_MANY_HOSTS)
+    return min(max(wanted, _LEAST_CHUNK_BYTES), affordable)
 
 
 def chunk_count(atom_bytes: int, hosts: int) -> int:
