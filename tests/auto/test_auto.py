@@ -72,9 +72,10 @@ def messages():
         (0.3, 8, None),
         # It takes 0.94 steps, in the background.
         pytest.param(10, 2, 8, marks=pytest.mark.long),
-        # The largest array is 0.4 of the model, so it needs a delay of 4 or 15; a period has four.
+        # The largest array is 0.4 of the model, so it needs a delay of 4; a period has four.
         (100, 2, 16),
-        pytest.param(400, 2, 60, marks=pytest.mark.long),
+        # Its values take 15.0 steps, so with its headers it needs a delay of 16.
+        pytest.param(400, 2, 64, marks=pytest.mark.long),
     ],
 )
 def test_it_takes_the_mildest_setting_that_waits_a_tenth_of_the_time(wait, bits, period):
