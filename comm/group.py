@@ -119,10 +119,14 @@ class Group(Messages):
             self._host.close()
             self._host = None
 
-    def close(self) -> None:
-        super().close()
+    def leave(self) -> None:
+        super().leave()
+        # Their requests should be freed before MPI ends.
         self._planner.plans.clear()
         self._handshake.exchange.free_requests()
+
+    def close(self) -> None:
+        super().close()
         self._close_host_group()
 
     def fail(self, error: BaseException) -> None:
