@@ -90,10 +90,12 @@ def network_layout(
         return NetworkLayout(Route.SMALL, pattern, sizes, dtype, wide, 0, 0 if is_alone else count)
     atoms, _, longest, _ = division(count, topology, host.rank)
     length = _chunk_length(host, job, pattern, count, dtype)
+    space = max(1, min(longest, most_staged // max(1, len(atoms))))
+    # Ranks that are alone on their hosts may take different routes, but need the same chunks.
+    if is_alone or not is_shared:
+        length = min(length, space)
     if is_shared or (is_alone and len(sizes) == 1):
         return NetworkLayout(Route.SHARED, pattern, sizes, dtype, wide, length, 0)
-    space = max(1, min(longest, most_staged // max(1, len(atoms))))
-    length = min(length, space)
     return NetworkLayout(Route.STAGED, pattern, sizes, dtype, wide, length, space * len(atoms))
 
 

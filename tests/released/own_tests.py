@@ -64,9 +64,6 @@ EXCUSED: dict[str, list[str]] = {
         "test_the_schedule_can_be_replaced_and_the_period_alone_cannot",
         "test_a_method_gets_another_period_by_another_schedule",
     ],
-    "the time of a round had left out its first chunk, which the simulation counts": [
-        "test_a_round_moves_bytes_at_both_levels_and_takes_latencies_between_hosts",
-    ],
     "Participation(1) warns": [
         "test_all_give_to_flushes_means_and_steps_together",
         "test_it_goes_with_outer_steps_as_in_federated_optimization",

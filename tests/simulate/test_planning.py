@@ -55,17 +55,19 @@ def test_hosts_have_rounds_of_their_own_in_between() -> None:
 
 
 def test_a_delay_hides_as_many_steps() -> None:
-    """4 steps of 2 s hide 8 s of 14.5; 16 hide all. Of 4 fragments each takes less than 10 s."""
+    """4 steps of 2 s hide 8 s of 14.5; 16 hide all."""
     found = by_name(plan(JOB))
     overlapped = found["overlapped (period 16, delay 4)"]
     assert overlapped.utilization == pytest.approx(32 / (32 + 6.5), rel=1e-12)
     assert found["overlapped (period 64, delay 16)"].utilization == 1
-    assert found["streaming (period 100, 4 fragments, delay 5)"].utilization == 1
+    # A fragment's sums and results take 1.26 s and 4 s each, and 0.125 s pass within the hosts.
+    streaming = found["streaming (period 100, 4 fragments, delay 5)"]
+    assert streaming.utilization == pytest.approx(50 / (50 + 10.645 - 10), rel=1e-12)
     slow = Workload(Cluster(2, 2, HOST, Link("wan", 320.0, 4.0)), 1_000, 2.0, 10_000)
     streaming = by_name(plan(slow))["streaming (period 100, 4 fragments, delay 5)"]
-    # Pieces of 63 numbers make 8,064 bits, at 320 bit/s 25.2 s; with 4 s and 0.125 s, less 10 s,
-    # every 25 steps of 50 s.
-    assert streaming.utilization == pytest.approx(50 / (50 + 29.325 - 10), rel=1e-12)
+    # Pieces of 63 numbers make 8,064 bits, at 320 bit/s 25.2 s; with twice 4 s and 0.125 s, less
+    # 10 s, every 25 steps of 50 s.
+    assert streaming.utilization == pytest.approx(50 / (50 + 33.325 - 10), rel=1e-12)
 
 
 @pytest.mark.parametrize("method", ["local SGD (period 4)", "overlapped (period 16, delay 4)"])

@@ -23,6 +23,10 @@ JOBS = {
     "mpi-hosts": (["-n", "3", "--layout", "2+1"], range(2000, 2020)),
     "planned-threads": (None, range(FIRST_PLANNED_SEED, FIRST_PLANNED_SEED + 160)),
     "planned-mpi": (["-n", "2"], range(FIRST_PLANNED_SEED + 1000, FIRST_PLANNED_SEED + 1060)),
+    "planned-mpi-hosts": (
+        ["-n", "4", "--layout", "2+1+1"],
+        range(FIRST_PLANNED_SEED + 2000, FIRST_PLANNED_SEED + 2020),
+    ),
 }
 # By the release and the reason: a regular expression for intended differences from that release,
 # as this script prints them.
