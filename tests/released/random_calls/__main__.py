@@ -24,7 +24,7 @@ JOBS = {
     "planned-threads": (None, range(FIRST_PLANNED_SEED, FIRST_PLANNED_SEED + 160)),
     "planned-mpi": (["-n", "2"], range(FIRST_PLANNED_SEED + 1000, FIRST_PLANNED_SEED + 1060)),
     "planned-mpi-hosts": (
-        ["-n", "4", "--layout", "2+1+1"],
+        ["-n", "3", "--layout", "2+1"],
         range(FIRST_PLANNED_SEED + 2000, FIRST_PLANNED_SEED + 2020),
     ),
 }
