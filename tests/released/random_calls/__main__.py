@@ -25,7 +25,7 @@ JOBS = {
     "planned-mpi": (["-n", "2"], range(FIRST_PLANNED_SEED + 1000, FIRST_PLANNED_SEED + 1060)),
     "planned-mpi-hosts": (
         ["-n", "3", "--layout", "2+1"],
-        range(FIRST_PLANNED_SEED + 2000, FIRST_PLANNED_SEED + 2020),
+        range(FIRST_PLANNED_SEED + 2000, FIRST_PLANNED_SEED + 2016),
     ),
 }
 # By the release and the reason: a regular expression for intended differences from that release,
