@@ -37,7 +37,10 @@ def built_wheel(folder: Path) -> Path:
         program = f"from setuptools import build_meta as its; its.build_{what}({str(folder)!r})"
         run(sys.executable, "-c", program, cwd=source)
 
-    build("sdist", ROOT)
+    # Setuptools makes a temporary folder among the sources, which other tools would read.
+    generated = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "out")
+    sources = shutil.copytree(ROOT, folder / "sources", ignore=generated)
+    build("sdist", sources)
     (packed,) = folder.glob("*.tar.gz")
     shutil.unpack_archive(packed, folder, filter="data")
     build("wheel", folder / packed.name.removesuffix(".tar.gz"))
