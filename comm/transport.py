@@ -37,11 +37,8 @@ class Arrival(Pending, Protocol):
     nbytes: int
 
 
-class Requests(Protocol):
-    """Messages that start together, and can start again once they are done."""
-
-    def start(self) -> None:
-        """Starts the receives, and then the sends."""
+class Transfers(Protocol):
+    """Messages that have started together."""
 
     def done(self) -> bool:
         """Whether all transfers have ended; drives them."""
@@ -52,6 +49,13 @@ class Requests(Protocol):
         Args:
             known: ranks whose earlier messages have not arrived; the result includes them.
         """
+
+
+class Requests(Transfers, Protocol):
+    """Messages that start together, and can start again once they are done."""
+
+    def start(self) -> None:
+        """Starts the receives, and then the sends."""
 
 
 class SingleRequests:
@@ -165,10 +169,16 @@ class Transport(ABC):
         Without ``exact``, the message may be shorter, and fills the beginning of ``into``.
         """
 
+    def start(self, receives: Sequence[Post], sends: Sequence[Post], tag: int) -> Transfers:
+        """Starts messages of at most 1 GiB each; a backend may test them with fewer calls."""
+        requests = SingleRequests(self, receives, sends, tag, exact=True)
+        requests.start()
+        return requests
+
     def prepare(
         self, receives: Sequence[Post], sends: Sequence[Post], tag: int, *, exact: bool = True
     ) -> Requests:
-        """Messages of at most 1 GiB each; a backend may start and test them with fewer calls."""
+        """As ``start``, for messages that the caller starts again and again."""
         return SingleRequests(self, receives, sends, tag, exact)
 
     @abstractmethod

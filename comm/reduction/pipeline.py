@@ -20,7 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ..dtypes import is_power_of_two
-from ..transport import Post, Requests
+from ..transport import Post, Transfers
 from ..waiting import MEAN, RESULT, Mail
 
 # The most memory for values in transit. A link of 1 Gbit/s with a ping of 200 ms holds 25 MB.
@@ -49,7 +49,7 @@ class Pipeline:
         """A rank that ``encodes`` has enough to do, so it does not wait before it offers more."""
         self._mail = mail
         self._is_eager = encodes or mail.sends_on_request
-        self._requests: dict[Stage, list[Requests]] = defaultdict(list)
+        self._requests: dict[Stage, list[Transfers]] = defaultdict(list)
 
     def start(self, tag: int, index: int, receives: Sequence[Post], sends: Sequence[Post]) -> None:
         """Starts messages, which must be complete before the batch takes its next step."""

@@ -11,14 +11,14 @@ from typing import TypeVar
 
 import numpy as np
 
-from ..contract import RECORD_BYTES, Array, Arrival, Json, Pending, Transport
-from ..errors import MismatchError, RankFailure, require_length
-from ..transport import Post, Requests
+from ..contract import RECORD_BYTES, Array, Json, Transport
+from ..errors import RankFailure
+from ..transport import Post, Requests, Transfers
 from ..waiting import Mail, Patience, UnknownRanks, Waiter
 from .calling import start_process
 from .mpi_ending import Ending, end_the_job_on_errors, end_together, vanish
 from .mpi_library import ANNOUNCED, FAULT_TOLERANT, GIVEN_UP, MPI, RESPAWN, Program, is_of_lost
-from .mpi_requests import CAN_PERSIST, PersistentRequests
+from .mpi_requests import CAN_PERSIST, JointTransfers, Message, PersistentRequests, Receipt
 from .parent import end_when_stopped
 from .replacing import SUMMONS, WAITING, Waiting, joined
 from .settings import EAGER_LIMIT
@@ -162,13 +162,19 @@ class MpiTransport(Transport):
             raise raised[0]
         return found[0]
 
-    def send(self, data: Array, dest: int, tag: int) -> Pending:
+    def send(self, data: Array, dest: int, tag: int) -> Message:
         request = self.comm.Isend([data, MPI.BYTE], self._ranks[dest], self._first_tag + tag)
         return Message(request, dest, self.died)
 
-    def receive(self, into: Array, source: int, tag: int, *, exact: bool = True) -> Arrival:
+    def receive(self, into: Array, source: int, tag: int, *, exact: bool = True) -> Receipt:
         request = self.comm.Irecv([into, MPI.BYTE], self._ranks[source], self._first_tag + tag)
         return Receipt(request, into.size, source, self.died, exact=exact)
+
+    def start(self, receives: Sequence[Post], sends: Sequence[Post], tag: int) -> Transfers:
+        if FAULT_TOLERANT:
+            return super().start(receives, sends, tag)
+        receipts = [self.receive(into, source, tag) for into, source in receives]
+        return JointTransfers(receipts, [self.send(data, dest, tag) for data, dest in sends])
 
     def prepare(
         self, receives: Sequence[Post], sends: Sequence[Post], tag: int, *, exact: bool = True
@@ -351,65 +357,6 @@ def _has_ended(working: threading.Thread) -> bool:
     """Whether a thread has ended. Sleeps a little, so as not to slow down the others."""
     working.join(_LOOK_EVERY_S)
     return not working.is_alive()
-
-
-class Message:
-    """A message to a rank of a group."""
-
-    def __init__(self, request: MPI.Request, peer: int, died: Callable[[int], RankFailure]) -> None:
-        """``died`` makes the error if the other rank dies."""
-        self._request, self._peer, self._died = request, peer, died
-        self._status = MPI.Status()
-
-    def __del__(self) -> None:
-        # MPI may still access the message's memory, which the request keeps alive.
-        if self._request != MPI.REQUEST_NULL:
-            GIVEN_UP.append(self._request)
-
-    def done(self) -> bool:
-        try:
-            return self._request.Test(self._status)
-        except MPI.Exception as error:
-            if not is_of_lost(error):
-                raise
-            raise self._died(self._peer) from None
-
-
-class Receipt(Message):
-    """A message from a rank.
-
-    Attributes:
-        nbytes: its length, once it has arrived.
-    """
-
-    def __init__(
-        self,
-        request: MPI.Request,
-        nbytes: int,
-        source: int,
-        died: Callable[[int], RankFailure],
-        *,
-        exact: bool,
-    ) -> None:
-        super().__init__(request, source, died)
-        self.nbytes, self._exact, self._here = nbytes, exact, False
-
-    def done(self) -> bool:
-        if not self._here:
-            try:
-                self._here = super().done()
-            except MPI.Exception as error:
-                if error.Get_error_class() != MPI.ERR_TRUNCATE:
-                    raise
-                raise MismatchError(
-                    f"the message from rank {self._peer} must have {self.nbytes} bytes, got more"
-                ) from None
-            if self._here:
-                count = self._status.Get_count(MPI.BYTE)
-                if self._exact:
-                    require_length(count, self.nbytes, self._peer)
-                self.nbytes = count
-        return self._here
 
 
 # The transport between all processes, once there is one.

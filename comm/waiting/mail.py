@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from ..contract import Array, Json, Pending, Transport, as_bytes
-from ..transport import Post, Requests
+from ..transport import Post, Requests, Transfers
 from .tree import Node
 from .waiter import MESSAGE_SPIN_S, Missing, Waiter
 
@@ -60,15 +60,13 @@ class Mail:
             self.received += content.size
         return [self._transport.receive(piece, source, tag) for piece in _pieces(content)]
 
-    def start(self, receives: Sequence[Post], sends: Sequence[Post], tag: int) -> Requests:
+    def start(self, receives: Sequence[Post], sends: Sequence[Post], tag: int) -> Transfers:
         """Starts messages of payload whose lengths both ends know; none needs several pieces."""
         for into, _ in receives:
             self.received += into.size
         for data, _ in sends:
             self.sent += data.size
-        requests = self._transport.prepare(receives, sends, tag)
-        requests.start()
-        return requests
+        return self._transport.start(receives, sends, tag)
 
     def prepare(self, receives: Sequence[Post], sends: Sequence[Post], tag: int) -> Requests:
         """Messages that are started again and again; the caller counts their bytes.

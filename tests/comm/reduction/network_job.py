@@ -44,12 +44,18 @@ class Training:
 
 
 def recorded_requests():
-    """Lists the messages and the MPI requests of all ``PersistentRequests`` from now on."""
+    """Lists the lengths of all messages that are sent from now on, and all persistent requests."""
+    from localsgd.comm.transports.mpi import MpiTransport
     from localsgd.comm.transports.mpi_requests import PersistentRequests
 
     lengths = []
     requests = []
     make = PersistentRequests.__init__
+    send = MpiTransport.send
+
+    def record_single(self, data, *args):
+        lengths.append(data.size)
+        return send(self, data, *args)
 
     def record(self, *args):
         make(self, *args)
@@ -57,6 +63,7 @@ def recorded_requests():
         requests.extend(self._requests)
 
     PersistentRequests.__init__ = record
+    MpiTransport.send = record_single
     return lengths, requests
 
 
