@@ -235,20 +235,33 @@ void encode_levels(Levels codec, const float32 *matrix, uint8_t *record, LevelsS
     }
 }
 
-/* Adds a row to `total`; the first record replaces its values. */
-static inline void add_row(Levels codec, const uint32_t *codes, uint16_t signed_factor, float share,
-                           const float *column_sizes, bool is_first, float32 *restrict total) {
+/* A row of a record: its widened codes, and what turns them into its share of the values. */
+typedef struct {
+    const uint32_t *codes;
+    float middle;
+    float factor;
+    const float *column_sizes;
+} CodedRow;
+
+static inline float decoded(CodedRow row, size_t byte, unsigned shift, uint32_t mask,
+                            size_t column) {
+    int32_t code = row.codes[byte] >> shift & mask;
+    return (code - row.middle) * row.factor * row.column_sizes[column];
+}
+
+/* Adds one or two rows to `total`; the first record replaces its values. */
+static inline void add_row(Levels codec, CodedRow one, CodedRow other, bool is_first, bool is_pair,
+                           float32 *restrict total) {
     const size_t n = row_bytes(codec);
-    const float factor = from_bfloat16(signed_factor & 0x7FFF) * share;
-    const float middle = codec.bits == 4 ? 7 : signed_factor >> 15 ? 1 : 1.5f;
     const uint32_t mask = (1 << codec.bits) - 1;
     unsigned shift = 0;
     for (size_t start = 0; start < codec.width; start += n, shift += codec.bits) {
         size_t count = smaller(n, codec.width - start);
+        prefetch(total + start, count * FLOAT32);
         for (size_t j = 0; j < count; j++) {
-            int32_t code = codes[j] >> shift & mask;
-            float value = (code - middle) * factor * column_sizes[start + j];
-            total[start + j] = is_first ? value : total[start + j] + value;
+            float value = decoded(one, j, shift, mask, start + j);
+            value = is_first ? value : total[start + j] + value;
+            total[start + j] = is_pair ? value + decoded(other, j, shift, mask, start + j) : value;
         }
     }
 }
@@ -258,24 +271,51 @@ static size_t rows_at_once(Levels codec) {
     return divide_up(STRIP, row_bytes(codec));
 }
 
+/* There is room for the rows of two records. */
 size_t widened_length(Levels codec) {
-    return STRIP + row_bytes(codec);
+    return 2 * (STRIP + row_bytes(codec));
 }
 
-static inline void add_rows(Levels codec, const uint8_t *record, size_t first_row, float share,
-                            const float *column_sizes, bool is_first, float32 *matrix,
-                            uint32_t *restrict widened) {
+/* A record, with its share and the sizes of its columns. */
+typedef struct {
+    const uint8_t *bytes;
+    float share;
+    const float *column_sizes;
+} Record;
+
+static inline void widen(Levels codec, Record record, size_t first_row, size_t rows,
+                         uint32_t *restrict widened) {
     const size_t n = row_bytes(codec);
-    const size_t rows = smaller(rows_at_once(codec), codec.height - first_row);
-    const uint16 *factors = (const uint16 *)record + first_row;
-    const uint8_t *codes = record + 2 * codec.height + codec.width + first_row * n;
+    const uint8_t *codes = record.bytes + 2 * codec.height + codec.width + first_row * n;
     for (size_t j = 0; j < rows * n; j++) {
         widened[j] = codes[j];
     }
+}
+
+static inline CodedRow coded_row(Levels codec, Record record, size_t row, const uint32_t *codes) {
+    const uint16_t signed_factor = ((const uint16 *)record.bytes)[row];
+    return (CodedRow){
+        .codes = codes,
+        .middle = codec.bits == 4       ? 7
+                  : signed_factor >> 15 ? 1
+                                        : 1.5f,
+        .factor = from_bfloat16(signed_factor & 0x7FFF) * record.share,
+        .column_sizes = record.column_sizes,
+    };
+}
+
+/* Two records go together, so that decoding overlaps with the writes to memory. */
+static inline void add_rows(Levels codec, Record one, Record other, bool is_first, bool is_pair,
+                            size_t first_row, float32 *matrix, uint32_t *widened) {
+    const size_t n = row_bytes(codec);
+    const size_t rows = smaller(rows_at_once(codec), codec.height - first_row);
+    widen(codec, one, first_row, rows, widened);
+    widen(codec, other, first_row, is_pair ? rows : 0, widened + rows * n);
     for (size_t i = 0; i < rows; i++) {
-        float32 *total = matrix + (first_row + i) * codec.width;
-        prefetch(total, codec.width * FLOAT32);
-        add_row(codec, widened + i * n, factors[i], share, column_sizes, is_first, total);
+        const size_t row = first_row + i;
+        add_row(codec, coded_row(codec, one, row, widened + i * n),
+                coded_row(codec, other, row, widened + (rows + i) * n), is_first, is_pair,
+                matrix + row * codec.width);
     }
 }
 
@@ -290,10 +330,11 @@ void decode_levels(Levels codec, const Array *records, const double *shares, siz
         }
     }
     for (size_t row = 0; row < codec.height; row += rows_at_once(codec)) {
-        add_rows(codec, records[0].data, row, shares[0], column_sizes, true, matrix, widened);
-        for (size_t index = 1; index < count; index++) {
-            add_rows(codec, records[index].data, row, shares[index], column_sizes + index * width,
-                     false, matrix, widened);
+        for (size_t index = 0; index < count; index += 2) {
+            const size_t next = smaller(index + 1, count - 1);
+            Record one = {records[index].data, shares[index], column_sizes + index * width};
+            Record other = {records[next].data, shares[next], column_sizes + next * width};
+            add_rows(codec, one, other, index == 0, next > index, row, matrix, widened);
         }
     }
 }

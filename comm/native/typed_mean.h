@@ -71,13 +71,9 @@ bool TYPED(write_result)(const Targets *targets, size_t start, size_t count, ele
     return false;
 }
 
-/* A mean has so little arithmetic that its reads and writes must overlap. They do for strips of a
- * few vectors, if the compiler knows their length. */
-enum { SHORT_STRIP = 1024 / sizeof(number) };
-
 static bool mean_of_strip(const Terms *terms, const OuterStep *step, const Targets *targets,
                           size_t start, size_t count) {
-    ALIGNED number mean[SHORT_STRIP], first_buffer[SHORT_STRIP], buffer[SHORT_STRIP];
+    ALIGNED number mean[STRIP], first_buffer[STRIP], buffer[STRIP];
     const element *first = TYPED(read)(terms->arrays[0], start, count, first_buffer);
     if (terms->count < 2) {
         memcpy(mean, first, count * sizeof(number));
@@ -93,19 +89,33 @@ static bool mean_of_strip(const Terms *terms, const OuterStep *step, const Targe
 __attribute__((flatten, noinline)) static bool
 mean_of_whole_strips(Terms terms, OuterStep step, Targets targets, size_t start, size_t stop) {
     bool is_finite = true;
-    for (; start < stop; start += SHORT_STRIP) {
-        is_finite &= mean_of_strip(&terms, &step, &targets, start, SHORT_STRIP);
+    for (; start < stop; start += STRIP) {
+        is_finite &= mean_of_strip(&terms, &step, &targets, start, STRIP);
     }
     return is_finite;
+}
+
+#include "typed_groups.h"
+
+static bool has_bfloat16(const Array *arrays, size_t count) {
+    bool is_found = false;
+    for (size_t index = 0; index < count; index++) {
+        is_found |= arrays[index].itemsize == BFLOAT16;
+    }
+    return is_found;
 }
 
 /* Writes the mean after the outer step to the targets, which may be terms; as write_result. */
 bool TYPED(mean)(const Terms *terms, const OuterStep *step, const Targets *targets) {
     const Array target = targets->arrays[0];
+    const bool needs_strips = targets->is_relative || has_bfloat16(&step->anchor, 1) ||
+                              has_bfloat16(terms->arrays, terms->count) ||
+                              has_bfloat16(targets->arrays, targets->count);
     /* Vectors that lie in two cache lines are slow. */
     size_t start = smaller(-(uintptr_t)target.data % CACHE_LINE / sizeof(number), target.length);
-    size_t rest = (target.length - start) % SHORT_STRIP;
+    size_t stop = target.length - (target.length - start) % (needs_strips ? STRIP : GROUP);
     bool is_finite = mean_of_strip(terms, step, targets, 0, start);
-    is_finite &= mean_of_whole_strips(*terms, *step, *targets, start, target.length - rest);
-    return mean_of_strip(terms, step, targets, target.length - rest, rest) && is_finite;
+    is_finite &= needs_strips ? mean_of_whole_strips(*terms, *step, *targets, start, stop)
+                              : mean_of_groups(*terms, *step, *targets, start, stop);
+    return mean_of_strip(terms, step, targets, stop, target.length - stop) && is_finite;
 }
