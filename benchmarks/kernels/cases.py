@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
+from mmap import PAGESIZE
 from typing import Any
 
 import numpy as np
@@ -39,7 +40,16 @@ OUTER = {
 
 
 def normal(count: int, dtype: Any = np.float32, seed: int = 0) -> Array:
-    return np.random.default_rng(seed).standard_normal(count, np.float32).astype(dtype)
+    """Random values that begin 16 bytes into a page, as large arrays of numpy do at first.
+
+    Otherwise each side's heap would decide how many vectors lie in two cache lines.
+    """
+    values = np.random.default_rng(seed).standard_normal(count, np.float32).astype(dtype)
+    memory = np.empty(values.nbytes + PAGESIZE, np.uint8)
+    start = (16 - memory.ctypes.data) % PAGESIZE
+    placed = memory[start : start + values.nbytes].view(dtype)
+    placed[:] = values
+    return placed
 
 
 def timer(work: Callable[[], object], count: int, reset: Callable[[], object] = list) -> Timer:
