@@ -32,6 +32,14 @@ static size_t group_rows(Levels codec) {
     return smaller(GROUP_ROWS, divide_up(4 * STRIP, codec.width));
 }
 
+/* Requests the same row of the next group, while this one is in the cache. */
+static inline void prefetch_next_group(const float32 *row, size_t width, size_t group) {
+    const uintptr_t next = (uintptr_t)row + group * width * FLOAT32;
+    for (size_t i = 0; i < smaller(width, 4 * STRIP) * FLOAT32; i += CACHE_LINE) {
+        __builtin_prefetch((const void *)(next + i), 0, 2);
+    }
+}
+
 /* Without the padding at its end. */
 size_t record_bytes(Levels codec) {
     return codec.height * (2 + row_bytes(codec)) + codec.width;
@@ -66,7 +74,6 @@ static inline float clipped(float level, float top) {
 static inline float row_size(const float32 *row, size_t width, size_t index, uint32_t *seed) {
     double magnitudes = 0;
     uint32_t checksum = index;
-    prefetch(row, width * FLOAT32);
 #pragma omp simd reduction(+ : magnitudes, checksum)
     for (size_t j = 0; j < width; j++) {
         magnitudes += fabsf(row[j]);
@@ -94,6 +101,7 @@ static uint32_t measure_matrix(Levels codec, const float32 *matrix, float *row_s
             const float32 *row = matrix + i * width;
             const float inverse = 1 / row_sizes[i];
             total += row_sizes[i];
+            prefetch_next_group(row, width, group);
             for (size_t j = 0; j < width; j++) {
                 sums[j] += row[j] * inverse * row[j];
             }
@@ -213,11 +221,11 @@ void encode_levels(Levels codec, const float32 *matrix, uint8_t *record, LevelsS
             const size_t i = first + k;
             rows[k] =
                 (Row){matrix + i * width, width, 1 / scratch.row_sizes[i], scratch.column_inverses};
-            prefetch(rows[k].values, width * FLOAT32);
             moments[k] = codec.bits == 2 ? measure_row(rows[k]) : (Moments){0};
         }
         for (size_t k = 0; k < count; k++) {
             const size_t i = first + k;
+            prefetch_next_group(rows[k].values, width, group);
             bool has_zeros = true;
             float factor;
             if (codec.bits == 4 || moments[k].large > PEAKED * moments[k].mean) {
