@@ -4,6 +4,7 @@
 
 A process with each version runs every case, in alternating pairs on one core. The ratios are
 medians of CPU time, for 2^17 values in the cache and 2^23 in memory, after numba has compiled.
+Both versions get arrays with the same alignment.
 """
 
 from __future__ import annotations

@@ -39,17 +39,20 @@ OUTER = {
 }
 
 
-def normal(count: int, dtype: Any = np.float32, seed: int = 0) -> Array:
-    """Random values that begin 16 bytes into a page, as large arrays of numpy do at first.
+def aligned(values: Array) -> Array:
+    """A copy that begins 16 bytes into a page, as the first large arrays of a process do.
 
     Otherwise each side's heap would decide how many vectors lie in two cache lines.
     """
-    values = np.random.default_rng(seed).standard_normal(count, np.float32).astype(dtype)
     memory = np.empty(values.nbytes + PAGESIZE, np.uint8)
     start = (16 - memory.ctypes.data) % PAGESIZE
-    placed = memory[start : start + values.nbytes].view(dtype)
-    placed[:] = values
-    return placed
+    copy = memory[start : start + values.nbytes].view(values.dtype)
+    copy[:] = values
+    return copy
+
+
+def normal(count: int, dtype: Any = np.float32, seed: int = 0) -> Array:
+    return aligned(np.random.default_rng(seed).standard_normal(count, np.float32).astype(dtype))
 
 
 def timer(work: Callable[[], object], count: int, reset: Callable[[], object] = list) -> Timer:
@@ -95,16 +98,16 @@ def mean(ranks: int, dtype: Any, step: outer.OuterOptimizer | None, count: int) 
 def inner_step(kind: Any, options: dict[str, Any], dtype: Any, count: int) -> Timer:
     optimizer = kind(Arena({"x": np.zeros(1, dtype)}, solo()), lr=0.01, **options)
     group = optimizer.checked_groups()[0]
-    state = {key: np.ones(count, dtype) for key in optimizer.kept(group)}
+    state = {key: aligned(np.ones(count, dtype)) for key in optimizer.kept(group)}
     params, grad = normal(count, dtype), normal(count, dtype, 1)
-    block = optim.Block(params, grad.copy(), np.empty(0), state, frozenset(), 5)
+    block = optim.Block(params, aligned(grad), np.empty(0), state, frozenset(), 5)
     reset = partial(np.copyto, block.grad, grad)
     return timer(partial(optimizer.update_long, group, block), count, reset)
 
 
 def coding(codec: Codec, *, decodes: bool, count: int) -> Timer:
     values = normal(count)
-    message = np.empty(codec.encoded_bytes(count), np.uint8)
+    message = aligned(np.empty(codec.encoded_bytes(count), np.uint8))
     codec.encode(values, message)
     if decodes:
         return timer(partial(codec.decode, message, values), count)
