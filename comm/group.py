@@ -283,7 +283,12 @@ class Group(Messages):
         return PlannedMean((equal, weighted), job, words, buffers, state)
 
     def can_run(self, mean: PlannedMean) -> bool:
-        """Whether the ranks and their shared memory are still those of ``plan_mean``."""
+        """Whether the ranks and their shared memory are still those of ``plan_mean``.
+
+        It is False if the program has replaced ``allreduce``, which must then get every call.
+        """
+        if getattr(self.allreduce, "__func__", None) is not _ALLREDUCE:
+            return False
         # Work in the background could replace the memory before this mean begins.
         state = self._number, self._setting.regions.renewals
         return mean.state == state and not self._background.issued
@@ -510,6 +515,9 @@ class Group(Messages):
                 colors = [theirs for theirs, _ in answers]
                 made.is_local_split = _are_hosts_or_ranks(colors, self.topology)
             return made
+
+
+_ALLREDUCE = Group.allreduce
 
 
 def is_group(comm: Communicator) -> TypeGuard[Group]:

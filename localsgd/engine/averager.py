@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cached_property
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, TypedDict
 
 import numpy as np
@@ -22,6 +23,7 @@ from localsgd.arrays.trees import arrays_to_average, leaves, mapped
 from localsgd.checks import (
     checked_count,
     from_npz,
+    has_replaced,
     workers_of,
 )
 from localsgd.comm import NON_MEMBER, Codec
@@ -52,6 +54,7 @@ Params: TypeAlias = Any
 # If the program replaces one of these members, each step asks it; or each round does.
 _STEP_HOOKS = ("group_due", "schedule", "period", "begun", "takes_the_mean")
 _ROUND_HOOKS = ("update_of", "mix")
+_hooks_of = attrgetter(*_STEP_HOOKS, *_ROUND_HOOKS)
 _PLANNED_WITH = frozenset([*_STEP_HOOKS, *_ROUND_HOOKS, "comm", "engine"]) - {"schedule"}
 
 
@@ -197,10 +200,13 @@ class ModelAverager:
             self.comm is engine.counting.comm is not NON_MEMBER
             and self._rule.takes_plain_arrays
             and self._policy.end_step is None
-            and not _has_replaced(self, _STEP_HOOKS)
+            and not any(has_replaced(self, name) for name in _STEP_HOOKS)
             and (outer is None or _ignores_steps(outer))
         )
-        return StepPlan(engine, plans_steps, not _has_replaced(self, _ROUND_HOOKS))
+        plans_rounds = not any(has_replaced(self, name) for name in _ROUND_HOOKS)
+        plan = StepPlan(engine, plans_steps, plans_rounds)
+        plan.hooks = _hooks_of(type(self))
+        return plan
 
     if not TYPE_CHECKING:
         # Hidden from type checkers, which would otherwise accept any misspelled attribute.
@@ -245,6 +251,8 @@ class ModelAverager:
             NotFiniteError: on every rank, as ``guard`` says.
             RankFailure: if a worker died before the round.
         """
+        if self._step_plan.hooks != _hooks_of(type(self)):
+            del self._step_plan
         had_round = self._step_plan.take_step(params, along)
         return self._take_unplanned_step(params, along) if had_round is None else had_round
 
@@ -825,16 +833,6 @@ class ModelAverager:
         """
         self.engine.state.regroup(change)
         self._rule.follow_group(change)
-
-
-def _has_replaced(averager: ModelAverager, names: Sequence[str]) -> bool:
-    """Whether the program has its own version of one of these methods or properties."""
-    for name in names:
-        member = getattr(type(averager), name)
-        function = getattr(member, "fget", member)
-        if name in vars(averager) or not is_builtin(function) or hasattr(function, "__wrapped__"):
-            return True
-    return False
 
 
 def _ignores_steps(outer: OuterOptimizer) -> bool:

@@ -49,10 +49,15 @@ class RoundPlan(NamedTuple):
 
 
 class StepPlan:
-    """The steps of one averager up to its next round."""
+    """The steps of one averager up to its next round.
+
+    Attributes:
+        hooks: the members of the averager's class for which it was made; a program may patch them.
+    """
 
     def __init__(self, engine: Engine, plans_steps: bool, plans_rounds: bool) -> None:
         """The flags are False if a part must see every step, or decides what a round does."""
+        self.hooks: tuple[object, ...] = ()
         self._engine = engine
         self._plans_steps = plans_steps
         self._plans_rounds = plans_steps and plans_rounds

@@ -25,7 +25,7 @@ from weakref import ref
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.checks import agreed, from_npz, overrides_only
+from localsgd.checks import agreed, from_npz, has_replaced, overrides_only
 from localsgd.comm.contract import Array
 from localsgd.optim.param_groups import (
     CHECKS,
@@ -40,6 +40,9 @@ from localsgd.optim.param_groups import (
 from localsgd.optim.state import Loaded, StateMemory, read_saved
 
 BLOCK = 32_768
+
+# What to call before a step, by the id of an optimizer; its copies and pickles do not have it.
+STEP_COUNTERS: dict[int, Callable[[], None]] = {}
 
 
 @dataclass
@@ -180,6 +183,8 @@ class Optimizer(ABC):
         Raises:
             TypeError, ValueError: for an invalid hyperparameter; the step is then not taken.
         """
+        if (count := STEP_COUNTERS.get(id(self))) is not None:
+            count()
         loss = None if closure is None else closure()
         for group, listed in zip(self.checked_groups(), self.param_groups, strict=True):
             keys, alike = self.kept(group), {}
@@ -398,8 +403,9 @@ class Optimizer(ABC):
         params, grad = arena.flat[here], arena.grad.flat[here]
         state = {key: memory.buffers[key].flat[there] for key in self.kept(group)}
         is_narrow, maximize = dtype != arena.dtype, group.get("maximize")
-        has_own_update = "update" in vars(self)
-        if not (is_narrow or maximize or self.by_parameter or has_own_update):
+        # The kernels report no floating-point errors.
+        needs_numpy = has_replaced(self, "update") or "raise" in np.geterr().values()
+        if not (is_narrow or maximize or self.by_parameter or needs_numpy):
             whole = Block(params, grad, np.empty(0, dtype), state, fresh, step)
             if self.update_long(group, whole):
                 return

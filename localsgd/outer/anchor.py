@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from localsgd.checks import has_replaced
 from localsgd.comm.contract import Array, ScalarRule
 from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.reduction.formulas import sgd_step
@@ -105,12 +106,14 @@ class Anchor:
         scalar = self.scalar_step
         if self._outer is None:
             scalar = sgd_step, (0.0,)
-        elif "update" in vars(self._outer):
-            # The program has replaced the method of this object.
+        elif has_replaced(self._outer, "update"):
             return None
         elif len(self._numbers) == 1:
             scalar = self._outer.scalar_step_in(self._numbers[0][1])
         if scalar is None or self.arrays[ANCHOR].dtype != self._dtype:
+            return None
+        # A schedule may set a float64 of numpy, with which ``update`` multiplies in float64.
+        if work_dtype(self._dtype) != np.float64 and any(map(_is_wide, scalar[1])):
             return None
         return ScalarRule(scalar[0], [self.arrays[name] for name in self.names], scalar[1])
 
@@ -138,3 +141,8 @@ class Anchor:
             values, begin = mean[start - part.start : stop - part.start], start - self._start
             for block in [slice(0, values.size)] if self._by_parameter else blocks(values.size):
                 yield slice(begin + block.start, begin + block.stop), values[block], number
+
+
+def _is_wide(number: object) -> bool:
+    """Whether numpy may compute with more than float32, if a float32 array meets this number."""
+    return isinstance(number, np.generic | np.ndarray) and not np.can_cast(number.dtype, np.float32)

@@ -1,8 +1,8 @@
 """Warns if a program steps the inner optimizer instead of its wrapper, and so has no rounds.
 
-torch's optimizers have hooks. For others, ``step`` is replaced until the wrapper first calls it. A
-method that the program has written is replaced in its class, since a new attribute of the object
-might be copied, pickled or saved with its state.
+torch's optimizers have hooks, and ours call a counter. For others, ``step`` is replaced until the
+wrapper first calls it. A method is replaced in its class, since a new attribute of the object might
+be copied, pickled or saved with its state.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ from functools import partial, wraps
 from inspect import getattr_static, isfunction
 from operator import getitem
 from threading import RLock
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, finalize, ref
 
 from localsgd.checks import caller_level, is_called_by
 from localsgd.comm import NON_MEMBER
-from localsgd.optim import Optimizer
+from localsgd.optim.optimizer import STEP_COUNTERS, Optimizer
 from localsgd.training.combined import optimizers_in
 from localsgd.training.parts import Correcting
 
@@ -92,6 +93,10 @@ class InnerSteps:
         self.is_watching = False
         self.undo.close()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy watches nothing; it is made if an optimizer pickles its hooks."""
+        return SimpleNamespace, (), {"is_watching": False}
+
 
 def optimizers_to_watch(sync: Synchronizer) -> list[Any]:
     """The optimizers that the program has passed; none unless this is the first worker."""
@@ -107,14 +112,25 @@ def watch_inner_steps(sync: Synchronizer) -> None:
     watch = _WATCHES[sync] = InnerSteps(sync)
     finalize(sync, watch.stop)
     for index, optim in enumerate(optimizers_to_watch(sync)):
-        is_in_object = isinstance(optim, Optimizer) or "step" in getattr(optim, "__dict__", ())
-        replace = _replace_in_object if is_in_object else _replace_in_class
-        replace(optim, partial(watch.count, index), watch.undo)
+        count = partial(watch.count, index)
+        if "step" in getattr(optim, "__dict__", ()):
+            _replace_in_object(optim, count, watch.undo)
+        elif getattr(type(optim), "step", None) is Optimizer.step:
+            STEP_COUNTERS[id(optim)] = count
+            watch.undo.callback(_remove_counter, id(optim), count)
+        else:
+            _replace_in_class(optim, count, watch.undo)
 
 
 def stop_watching(sync: Synchronizer) -> None:
     if (watch := _WATCHES.pop(sync, None)) is not None:
         watch.stop()
+
+
+def _remove_counter(identity: int, count: Callable[[], None]) -> None:
+    # A later wrapper of the same optimizer takes over.
+    if STEP_COUNTERS.get(identity) is count:
+        del STEP_COUNTERS[identity]
 
 
 class _CountedStep:
@@ -134,16 +150,12 @@ class _CountedStep:
 
 def _replace_in_object(optim: Any, count: Callable[[], None], undo: ExitStack) -> None:
     attributes = vars(optim)
-    own_step = attributes.get("step")
-    step = attributes["step"] = _CountedStep(optim.step, count)
+    own_step = attributes["step"]
+    step = attributes["step"] = _CountedStep(own_step, count)
 
     def restore() -> None:
         # The program may have replaced it meanwhile.
-        if attributes.get("step") is not step:
-            return
-        if own_step is None:
-            del attributes["step"]
-        else:
+        if attributes.get("step") is step:
             attributes["step"] = own_step
 
     undo.callback(restore)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import wraps
 from typing import Any
 
 import numpy as np
@@ -160,3 +161,25 @@ def test_an_update_that_replaces_the_inherited_one_is_used(kind):
             optimizer.update = Halving().update
         optimizer.step()
         assert (arena.flat == 0.5).all()
+
+
+def test_an_update_that_is_assigned_to_the_class_later_is_used(monkeypatch):
+    original = optim.SGD.update
+
+    @wraps(original)
+    def clipped(self, group, block):
+        np.clip(block.grad, -1, 1, out=block.grad)
+        original(self, group, block)
+
+    monkeypatch.setattr(optim.SGD, "update", clipped)
+    params = Arena({"w": np.zeros(1)}, solo())
+    params.grad["w"] += 100
+    optim.SGD(params, lr=1.0).step()
+    assert params["w"] == -1
+
+
+def test_a_step_raises_for_an_overflow_if_the_program_asks_numpy_to():
+    params = Arena({"w": np.zeros(1, np.float32)}, solo())
+    params.grad["w"] += 1e38
+    with np.errstate(over="raise"), pytest.raises(FloatingPointError):
+        optim.SGD(params, lr=10.0).step()

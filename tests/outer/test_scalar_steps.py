@@ -8,8 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from localsgd import Arena, Communicator, ModelAverager, every, outer, run_threads
-from support.kernels import require_kernels
+from localsgd import Arena, Communicator, ModelAverager, codecs, every, outer, run_threads
+from localsgd.outer.anchor import Anchor
+from support.kernels import assert_bits_of_numpy, require_kernels
 from support.marked import long
 
 pytestmark = pytest.mark.main
@@ -83,11 +84,48 @@ def test_one_loop_has_the_bits_of_mean_and_update(
             size, lambda comm: after_rounds(comm, MAKE[name](), dtype, weighted=weighted)
         )
 
-    def update(self: outer.OuterOptimizer, block: outer.Block) -> None:
+    def update(*arguments: object) -> None:
         raise AssertionError("a block was updated by itself")
 
     with monkeypatch.context() as patched:
-        patched.setattr(type(MAKE[name]()), "update", update)
+        patched.setattr(Anchor, "__call__", update)
         in_one = train()
     monkeypatch.setattr(type(MAKE[name]()), "scalar_step", lambda _: None)
     assert in_one == train()
+
+
+@pytest.mark.parametrize("compress", [None, codecs.Int8()])
+@pytest.mark.parametrize("name", ["lr", "momentum"])
+def test_a_number_of_numpy_gives_the_same_bits_with_and_without_kernels(name, compress):
+    def work(comm):
+        random = np.random.default_rng(comm.rank)
+        w = np.zeros(1000, np.float32)
+        stepping = outer.SGD(0.7, momentum=0.9)
+        averager = ModelAverager(every(1), comm, outer=stepping, compress=compress)
+        averager.begin(w)
+        for step in range(3):
+            setattr(averager.outer, name, 0.7 * np.cos(step / 20))
+            w += random.standard_normal(w.size, np.float32)
+            averager.average_parameters(w)
+        return w
+
+    assert_bits_of_numpy(lambda: run_threads(2, work, hosts="1+1"))
+
+
+def test_an_update_that_is_assigned_to_the_class_later_is_used(monkeypatch):
+    original = outer.SGD.update
+
+    def clipped(self, block):
+        np.clip(block.delta, -1, 1, out=block.delta)
+        original(self, block)
+
+    def work(comm):
+        w = np.zeros(1)
+        averager = ModelAverager(every(1), comm, outer=outer.SGD(0.5))
+        averager.begin(w)
+        w += 100
+        averager.average_parameters(w)
+        return w.item()
+
+    monkeypatch.setattr(outer.SGD, "update", clipped)
+    assert run_threads(2, work) == [99.5, 99.5]

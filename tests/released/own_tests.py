@@ -45,6 +45,7 @@ EXCUSED: dict[str, list[str]] = {
         "test_loops_are_compiled_once_that_pays_off_and_no_caller_waits",
         "test_a_rule_gives_the_bits_of_the_update[3-True-False]",
         "test_the_passes_give_the_bits_of_numpy[2+1-float32-setting0-True]",
+        "test_one_loop_has_the_bits_of_mean_and_update",
         "test_a_mean_that_overflows_is_an_error_in_all_ways[float32-True]",
         "test_a_step_in_which_a_loop_is_compiled_is_not_timed",
         "test_exact_gradients_and_their_probe_compile_nothing",

@@ -19,6 +19,7 @@ from localsgd import (
     run_threads,
     solo,
 )
+from localsgd.optim.optimizer import STEP_COUNTERS
 
 ADVICE = r"call step\(\) of the wrapper"
 
@@ -103,15 +104,15 @@ def test_the_optimizer_gets_its_method_back(make, end):
     # Wrappers of earlier tests may still watch the class.
     gc.collect()
     inner = make()
-    before = inner.step, set(vars(type(inner)))
+    before = inner.step, id(inner) in STEP_COUNTERS, set(vars(type(inner)))
     training = wrapped(inner)
-    assert inner.step != before[0]
+    assert (inner.step, id(inner) in STEP_COUNTERS) != before[:2]
     if end == "delete":
         del training
         gc.collect()
     else:
         getattr(training, end)()
-    assert (inner.step, set(vars(type(inner)))) == before
+    assert (inner.step, id(inner) in STEP_COUNTERS, set(vars(type(inner)))) == before
 
 
 @pytest.mark.parametrize("make", [Descent, namespace])
@@ -122,3 +123,17 @@ def test_a_watched_optimizer_has_no_new_attribute_and_its_copies_are_independent
     for copied in (copy.deepcopy(inner), pickle.loads(pickle.dumps(inner))):
         assert [copied.step(change=2) for _ in range(4)] == [2, 4, 6, 8]
     assert training.step() == 1
+
+
+def test_a_copy_of_a_wrapped_optimizer_steps_with_its_own_groups():
+    def work(comm):
+        params = Arena({"w": np.zeros(1)}, comm)
+        inner = optim.SGD(params, lr=0.1)
+        training = LocalSGD(inner, 2)
+        probe = copy.copy(training.optim)
+        probe.param_groups = [{**inner.param_groups[0], "lr": 1.0}]
+        params.grad["w"] += 1
+        probe.step()
+        return params["w"].item(), inner.step.__name__
+
+    assert run_threads(2, work) == [(-1, "step")] * 2
