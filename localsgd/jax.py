@@ -23,6 +23,7 @@ Transformations that need the loss, such as ``optax.lbfgs()``, are not supported
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import FunctionType, ModuleType
@@ -34,7 +35,7 @@ import optax
 from jax.tree_util import keystr, tree_flatten_with_path, tree_leaves
 
 from localsgd.arrays import Arena
-from localsgd.checks import workers_of
+from localsgd.checks import caller_level, workers_of
 from localsgd.comm import Communicator
 from localsgd.comm.conversion import CommLike
 
@@ -321,7 +322,8 @@ def average(tree: Any, comm: CommLike | None = None) -> Any:
     """A pytree whose floats are the workers' means, as for batch statistics. Collective.
 
     Real and complex arrays become arrays of JAX, and numbers keep their types. Integers, booleans,
-    random keys, and leaves without floats, such as strings and functions, stay as they are.
+    random keys, and leaves without floats, such as strings and functions, stay as they are. So does
+    a number that is no float on another worker, with a warning.
 
     Raises:
         TypeError: for a leaf that has floats but is no array of JAX or numpy, and no number.
@@ -334,17 +336,46 @@ def average(tree: Any, comm: CommLike | None = None) -> Any:
                 f"tree{keystr(path)}: convert it, register its class as a pytree, or leave it out"
             )
     workers = workers_of(comm)
-    return form.unflatten([_mean(leaf, workers) if _is_float(leaf) else leaf for _, leaf in paths])
+    numbers = {
+        keystr(path): leaf for path, leaf in paths if _is_float(leaf) and not _is_array(leaf)
+    }
+    means = _means_of_numbers(numbers, workers)
+    return form.unflatten(
+        _mean(leaf, workers)
+        if _is_array(leaf) and _is_float(leaf)
+        else means.get(keystr(path), leaf)
+        for path, leaf in paths
+    )
 
 
-def _mean(leaf: Any, comm: Communicator) -> Any:
+def _mean(leaf: Any, comm: Communicator) -> jax.Array:
     array = np.array(leaf, order="C")
     flat = array.reshape(-1)
     comm.allreduce(flat.view(flat.real.dtype), "mean", label="a pytree")
-    if isinstance(leaf, jax.Array | np.ndarray):
-        return jax.numpy.asarray(array)
-    # A setting may be infinite, and the mean of infinities is NaN.
-    return leaf if np.isinf(leaf) or array == leaf else type(leaf)(array[()])
+    return jax.numpy.asarray(array)
+
+
+def _means_of_numbers(numbers: Mapping[str, Any], comm: Communicator) -> dict[str, Any]:
+    """The means of those that differ, by their paths. One collective, whichever a worker has."""
+    own = {path: [float(number.real), float(number.imag)] for path, number in numbers.items()}
+    of_workers = comm.collect(own, label="the numbers of a pytree")
+    means = {}
+    for path, number in numbers.items():
+        if not all(path in of_worker for of_worker in of_workers):
+            warnings.warn(
+                f"tree{path} is not averaged, since it is a float only on some workers",
+                stacklevel=caller_level(),
+            )
+        elif any(of_worker[path] != own[path] for of_worker in of_workers):
+            parts = zip(*(of_worker[path] for of_worker in of_workers), strict=True)
+            real, imaginary = (sum(values) / len(values) for values in parts)
+            mean = complex(real, imaginary) if np.iscomplexobj(number) else real
+            means[path] = type(number)(mean)
+    return means
+
+
+def _is_array(leaf: Any) -> bool:
+    return isinstance(leaf, jax.Array | np.ndarray)
 
 
 def _is_float(leaf: Any) -> bool:
@@ -361,11 +392,10 @@ def _has_floats(leaf: Any, seen: set[int]) -> bool:
     seen.add(id(leaf))
     if isinstance(leaf, np.ndarray) and leaf.dtype.kind == "O":
         return any(_is_float(item) or _has_floats(item, seen) for item in leaf.flat)
-    if hasattr(leaf, "__array__"):
+    if hasattr(type(leaf), "__array__"):
+        dtype = leaf.dtype if hasattr(leaf, "dtype") else np.asarray(leaf).dtype
         # The dtypes of other libraries have only their names in common.
-        return any(
-            kind in str(getattr(leaf, "dtype", "float")) for kind in ("float", "complex", "<f")
-        )
+        return any(kind in str(dtype) for kind in ("float", "complex", "<f", "object"))
     parts = [*getattr(leaf, "__dict__", {}).values()]
     if isinstance(leaf, Mapping | list | tuple):
         parts += leaf.values() if isinstance(leaf, Mapping) else leaf

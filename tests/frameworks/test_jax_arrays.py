@@ -55,3 +55,28 @@ def test_integers_keys_and_settings_stay():
 def test_floats_that_cannot_be_averaged_are_refused(leaf):
     with pytest.raises(TypeError, match=r"in tree\['stats'\]"):
         average({"stats": leaf}, solo())
+
+
+def test_a_dict_with_attributes_and_a_table_of_integers_stay():
+    class Config(dict):
+        __getattr__ = dict.__getitem__
+
+    class Table:
+        def __array__(self, dtype=None, copy=None):
+            return np.arange(3)
+
+    leaves = [Config(layers=2), Table()]
+    assert all(new is old for new, old in zip(average(leaves, solo()), leaves, strict=True))
+
+
+def test_numbers_that_only_some_workers_have_stay_and_infinity_reaches_all():
+    def work(comm):
+        tree = {"loss": 0, "eval": None, "best": np.inf, "w": jnp.zeros(1)}
+        if comm.rank:
+            tree = {"loss": 0.5, "eval": 0.25, "best": 0.5, "w": jnp.ones(1)}
+        return average(tree, comm)
+
+    with pytest.warns(UserWarning, match=r"tree\['(loss|eval)'\] is not averaged"):
+        first, second = run_threads(2, work)
+    assert first == {"loss": 0, "eval": None, "best": np.inf, "w": 0.5}
+    assert second == {"loss": 0.5, "eval": 0.25, "best": np.inf, "w": 0.5}
