@@ -30,6 +30,8 @@ from localsgd.store import (
 
 # The entry of a state that names the rank that has saved it, since each rank saves only its part.
 SAVED_BY = "saved by"
+# The entry of a state that is saved after loading that of another rank, and before a step.
+_LACKS_ARRAYS = "lacks arrays"
 # Marks a state that was resized without the parts of some ranks, so that its arrays start again.
 _PARTIAL = "partial"
 # The module that loads an optimizer's state, in which that of the averager is an entry.
@@ -94,6 +96,8 @@ class State:
             state = {**self._state("saved"), **self._saved_by()}
         if self._trained.paths and self._arrays.are_needed:
             state["paths"] = list(self._trained.paths)
+        if self._lacks_arrays:
+            state[_LACKS_ARRAYS] = True
         return state
 
     def load(self, state_dict: Mapping[str, Any]) -> None:
@@ -124,7 +128,8 @@ class State:
             if before is not None:
                 self.put_back(before)
             raise
-        trained.frozen, self._lacks_arrays = frozen, is_foreign
+        trained.frozen = frozen
+        self._lacks_arrays = is_foreign or _LACKS_ARRAYS in state_dict
         trained.paths = list(state_dict.get("paths", trained.paths))
         self._was_partial = _PARTIAL in state_dict
         if self._was_partial:

@@ -13,7 +13,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 from localsgd import codecs, every
-from localsgd.torch import Checkpoints, DiLoCo, SlowMo, world
+from localsgd.torch import AutoSGD, Checkpoints, DiLoCo, SlowMo, world
 from released.distributed import STEPS, begin, train
 from support.torch_ranks import run_ranks
 
@@ -176,3 +176,37 @@ def test_a_state_of_rank_0_that_is_saved_again_before_a_step_resumes(has_stepped
 
     for converted, resumed in run_ranks(2, body):
         assert resumed == converted
+
+
+def test_autosgd_continues_alike_from_a_state_that_is_saved_right_after_loading():
+    settings = {0: {"period": 4, "bits": 8, "fragments": 2, "delay": 1, "outer_momentum": 0.5}}
+
+    def new_training():
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 4)
+        inner = torch.optim.SGD(model.parameters(), 0.1)
+        return {"model": model, "optimizer": AutoSGD(inner, model=model, settings=settings)}
+
+    def trained(rank, steps, model, optimizer):
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model(torch.full((4,), 1.0 + rank)).tanh().sum().backward()
+            optimizer.step()
+        optimizer.flush()
+        return model.weight.tolist()
+
+    def body(rank):
+        with tempfile.TemporaryDirectory() as own:
+            folders = [own]
+            dist.broadcast_object_list(folders)
+            saved, direct, again = (new_training() for _ in range(3))
+            trained(rank, 6, **saved)
+            dcp.save(saved, checkpoint_id=folders[0])
+            for parts in (direct, again, again):
+                dcp.load(parts, checkpoint_id=folders[0])
+            dist.barrier()
+        again["optimizer"].load_state_dict(deepcopy(again["optimizer"].state_dict()))
+        return trained(rank, 9, **direct), trained(rank, 9, **again)
+
+    for direct, again in run_ranks(2, body):
+        assert again == direct
