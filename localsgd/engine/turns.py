@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from typing import Any
 
 from localsgd.checks import caller_level
 from localsgd.comm.contract import Communicator
@@ -21,6 +22,11 @@ class Turns:
     def __init__(self, comm: Communicator) -> None:
         self.calls_left = _WATCHED_CALLS if comm.rank == 0 else 0
         self._models: list[object] = []
+
+    def overlapping(self, params: set[Any]) -> object:
+        """The earlier model that has some of these parameters, as after freezing; else these."""
+        sets = (model for model in self._models if isinstance(model, set))
+        return next((model for model in sets if model & params), params)
 
     def watch(self, model: object) -> None:
         """Warns if a step returns to an earlier model; any value that tells them apart will do."""

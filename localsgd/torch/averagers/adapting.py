@@ -708,7 +708,7 @@ class CoreAverager(ModelAverager):
             # Invalid parameters are an error in the next round.
             with suppress(NotImplementedError, KeyError, TypeError):
                 identities.update(WeakIdRef(handle_of(tensor)) for tensor in tensors_in(params))
-            self._turns.watch(identities)
+            self._turns.watch(self._turns.overlapping(identities))
         elif home is not None:
             self._checked_turns = version, ref(home)
 

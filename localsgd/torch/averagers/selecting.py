@@ -6,7 +6,7 @@ in place, and check that ranks pass the same tensors.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import torch
@@ -67,14 +67,14 @@ def tensors_in(params: Params) -> list[Tensor]:
     """The parameters of all groups in order, without names; errors as in ``params_in``."""
     found: list[Tensor] = []
     for entry in params:
-        found += entry["params"] if type(entry) is dict else params_in([entry]).values()  # type: ignore[arg-type]
+        found += _of_group(entry) if type(entry) is dict else params_in([entry]).values()  # type: ignore[arg-type]
     return found
 
 
 def names_in(index: int, group: Mapping[str, Any]) -> list[str]:
     """The names of a group's parameters; numbers if they have none."""
     names: list[str] = group.get("param_names") or [
-        f"{index}.{place}" for place in range(len(group["params"]))
+        f"{index}.{place}" for place in range(len(_of_group(group)))
     ]
     return names
 
@@ -144,13 +144,19 @@ def average_parameters_or_parameter_groups(params: Params, process_group: Proces
     average_parameters(iter(get_params_to_average(params)), process_group)
 
 
+def _of_group(group: Mapping[str, Any]) -> Sequence[Tensor]:
+    """As for an optimizer of torch, a group may have a single tensor instead of a list."""
+    params: Tensor | Sequence[Tensor] = group["params"]
+    return [params] if isinstance(params, Tensor) else params
+
+
 def _listed(params: Params) -> list[tuple[str, Tensor]]:
     listed: list[tuple[str, Tensor]] = []
     for index, entry in enumerate(params):
         if isinstance(entry, Parameter):
             listed.append((str(index), entry))
         elif isinstance(entry, Mapping):
-            listed.extend(zip(names_in(index, entry), entry["params"], strict=True))
+            listed.extend(zip(names_in(index, entry), _of_group(entry), strict=True))
         else:
             raise NotImplementedError(
                 f"params must hold parameters or parameter groups, got {type(entry)}"

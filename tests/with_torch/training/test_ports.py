@@ -1,6 +1,8 @@
 """Ported loops that would not train as their authors think get a warning."""
 
 import copy
+import pickle
+import warnings
 
 import pytest
 import torch
@@ -119,3 +121,48 @@ def test_weights_from_a_mapped_checkpoint_get_no_warning(tmp_path):
     torch.save(model.state_dict(), tmp_path / "model.pt")
     model.load_state_dict(torch.load(tmp_path / "model.pt", mmap=True), assign=True)
     ours.adopt(model, solo())
+
+
+class PicklesItsHooks(torch.optim.SGD):
+    def __getstate__(self):
+        return self.__dict__
+
+
+def test_an_inner_optimizer_that_pickles_its_hooks_can_be_saved_before_a_step():
+    model = nn.Linear(1, 1, bias=False)
+    inner = PicklesItsHooks(model.parameters(), 0.5)
+    with ours.LocalSGD(inner, 4, model=model, comm=solo()):
+        loaded = pickle.loads(pickle.dumps(inner))
+    (weight,) = loaded.param_groups[0]["params"]
+    weight.data.zero_()
+    for _ in range(4):
+        weight.grad = torch.ones(1, 1)
+        loaded.step()
+    assert weight.item() == -2
+
+
+def test_groups_with_a_single_tensor_are_averaged():
+    def work(comm):
+        weight = nn.Parameter(torch.zeros(2, 1))
+        averager = ours.PeriodicModelAverager(2, process_group=comm)
+        for _ in range(3):
+            weight.data += comm.rank
+            weight.grad = torch.ones(2, 1)
+            averager.average_parameters([{"params": weight}])
+        return weight.tolist()
+
+    assert run_threads(2, work) == [[[1.5], [1.5]]] * 2
+
+
+def test_a_layer_that_is_frozen_in_some_steps_is_no_second_model():
+    def work(comm):
+        model = nn.Linear(1, 1)
+        averager = ours.PeriodicModelAverager(4, process_group=comm)
+        for number in range(9):
+            model.bias.requires_grad_(number % 4 != 2)
+            model(torch.ones(1)).sum().backward()
+            averager.average_parameters(p for p in model.parameters() if p.requires_grad)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        run_threads(2, work)
