@@ -189,6 +189,8 @@ def main() -> None:
         parts = [[host[each] for host in of_hosts if each in host] for each in trainings]
         given.result.write_text(json.dumps([*map(merged, parts)]))
     dist.barrier()
+    # Otherwise gloo's threads can abort the process while Python exits.
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
