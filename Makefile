@@ -152,7 +152,7 @@ bench-gradients: $(TORCH)/ready ## Measure steps with gradients in 4 and 2 bits 
 bench-links: $(TORCH)/peers ## Measure the speedup over one machine on slow links, with peers (root)
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links $(ALSO)
 
-# Whole runs of wrap and post-local SGD, counted in their own passes; it takes its links from out/links.
+# Whole runs of wrap and post-local SGD, counted in their own passes, on the links of the published race.
 bench-overhead: $(TORCH)/peers
 	PYTHONPATH=examples $(TORCH)/bin/python -m benchmarks.links.overhead
 

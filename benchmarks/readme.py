@@ -23,7 +23,7 @@ _TITLES = {
     "links": "Speedup over one machine",
     "links_overhead": "The overhead of a whole run",
     "links_sizes": "What a second machine can gain",
-    "links_variants": "Settings and seconds",
+    "links_variants": "Settings and passes",
     "pace": "Time spent computing",
     "pace_baselines": "The baselines on the same links",
     "numpy_periods": "Short periods",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 from pathlib import Path
 
 from benchmarks.jobs import ROOT
@@ -37,16 +38,19 @@ def main() -> None:
     parser.add_argument(
         "--results", type=Path, default=FOLDER / "results.jsonl", help="the file to continue"
     )
+    parser.add_argument(
+        "--minutes", type=float, default=math.inf, help="start no training after so many minutes"
+    )
     given = parser.parse_args()
     tasks = [TASKS[given.task]] if given.task else [*TASKS.values()]
-    results = Results(given.results)
+    results = Results(given.results, limit_s=60 * given.minutes)
     for task in tasks:
         tune(task, results)
     if given.tune:
         return
     for task in tasks:
         race(task, results)
-    races = {task: outcomes(task, results.stored) for task in tasks}
+    races = {task: outcomes(task, results) for task in tasks}
     reports = [
         tables.speedups(races, results),
         tables.sizes(races, results),

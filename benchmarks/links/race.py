@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from benchmarks.links import sides
 from benchmarks.links.curve import Curve, schedule
-from benchmarks.links.runs import Results, Run
+from benchmarks.links.runs import Results
 from benchmarks.links.sides import SEEDS, TIMED_STEPS, Side, Training
 from benchmarks.links.task import Task
 from benchmarks.links.tuning import Tuning
 
-# One machine's schedules, in the task's samples. Each pair runs at once, at another time.
-_PAIRS_OF_LENGTHS = ((0.3, 0.5), (0.7, 0.85), (1.0, 1.3))
+# Of one machine's schedules, in the task's samples.
+_LENGTHS = (0.3, 0.5, 0.7, 0.85, 1.0, 1.3)
 
 
 class Outcome(NamedTuple):
     """That of one seed.
 
     Attributes:
-        speedup: one machine's time to the same loss, divided by ``seconds``.
+        speedup: one machine's time to the same loss, divided by ``passes``.
+        passes: the time of the run, in passes of one of two hosts.
         is_estimate: whether either of these times is extrapolated.
     """
 
     speedup: float
-    seconds: float
+    passes: float
     is_estimate: bool
     variant: str
 
@@ -43,63 +43,48 @@ def race(task: Task, results: Results) -> None:
     ddp = Side(sides.DDP, tuning.whole_batch.lr)
     wrap = Side(sides.WRAP, ddp.lr)
 
-    launches = []
+    results.relative_pass(task, single.batch)
     for seed in SEEDS:
-        of_seed = [[schedule(task, ddp, seed)]]
-        # Each seed has another order of the links, and of the rivals.
-        for ratio in task.ratios[seed:] + task.ratios[:seed]:
-            rivals = [wrap, *(winners[method][ratio] for method in sides.TUNED)]
-            for side in rivals[seed:] + rivals[:seed]:
-                of_seed.append([Training(task.name, side, task.steps, seed, ratio)])
-        launches += _spread(
-            [[schedule(task, single, seed, each) for each in pair] for pair in _PAIRS_OF_LENGTHS],
-            among=of_seed,
-        )
-
-    for trainings in launches:
-        results.runs(trainings)
+        results.runs([schedule(task, single, seed, length) for length in _LENGTHS])
+        results.runs([schedule(task, ddp, seed)])
+        for ratio in task.ratios:
+            for side in (wrap, *(winners[method][ratio] for method in sides.TUNED)):
+                results.runs([Training(task.name, side, task.steps, seed, ratio)])
     for ratio in task.ratios:
         results.runs([Training(task.name, ddp, TIMED_STEPS, SEEDS[0], ratio)])
 
 
-def _spread(
-    references: Sequence[list[Training]], *, among: Sequence[list[Training]]
-) -> list[list[Training]]:
-    """Puts each reference in the middle of an equal share of the other launches."""
-    launches = list(among)
-    for index, reference in enumerate(references):
-        earlier = round((index + 0.5) * len(among) / len(references))
-        launches.insert(earlier + index, reference)
-    return launches
-
-
-def outcomes(task: Task, stored: Mapping[Training, Run]) -> Outcomes:
+def outcomes(task: Task, results: Results) -> Outcomes:
     """Those of a finished race; the ratio 0 has DDP on an unthrottled link, and one machine."""
-    runs = {training: run for training, run in stored.items() if training.task == task.name}
+    runs = {each: run for each, run in results.stored.items() if each.task == task.name}
     slow_ddp = {
-        training.ratio: run.seconds + (task.steps - TIMED_STEPS) * run.step_s
+        training.ratio: run.passes + (task.steps - TIMED_STEPS) * run.step_s / max(run.pass_s)
         for training, run in runs.items()
         if training.side.method == sides.DDP and training.steps == TIMED_STEPS
     }
     table: Outcomes = defaultdict(list)
     for seed in SEEDS:
-        whole = [(each, run) for each, run in runs.items() if each.seed == seed and run.loss]
-        curve = _curve({each: run for each, run in whole if each.side.method == sides.ONE_MACHINE})
-        for training, run in whole:
+        whole = {each: run for each, run in runs.items() if each.seed == seed and run.loss}
+        curve = Curve(
+            (_host_passes(task, training, results), run.loss)
+            for training, run in whole.items()
+            if training.side.method == sides.ONE_MACHINE
+        )
+        for training, run in whole.items():
+            passes = _host_passes(task, training, results)
             method = training.side.method
-            single_s = curve.cost_of(run.loss)
+            single = curve.cost_of(run.loss)
             variant = run.choice or str(training.side)
             table[training.ratio, method].append(
-                Outcome(single_s / run.seconds, run.seconds, not curve.covers(run.loss), variant)
+                Outcome(single / passes, passes, not curve.covers(run.loss), variant)
             )
             if method == sides.DDP:
-                for ratio, seconds in slow_ddp.items():
-                    table[ratio, method].append(Outcome(single_s / seconds, seconds, True, variant))
+                for ratio, slow in slow_ddp.items():
+                    table[ratio, method].append(Outcome(single / slow, slow, True, variant))
     return dict(table)
 
 
-def _curve(schedules: Mapping[Training, Run]) -> Curve:
-    """All have the same kind of step, so they count with its mean time over all of them."""
-    seconds = sum(run.seconds for run in schedules.values())
-    step_s = seconds / sum(training.steps for training in schedules)
-    return Curve((training.steps * step_s, run.loss) for training, run in schedules.items())
+def _host_passes(task: Task, training: Training, results: Results) -> float:
+    """The time of a stored run, in passes with the batch of one of two hosts."""
+    batch = training.side.batch or task.batch // 2
+    return results.stored[training].passes * results.relative_pass(task, batch)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.links import sides
@@ -49,19 +52,30 @@ class Run(NamedTuple):
         return self.seconds / max(self.pass_s)
 
 
+def _is_usable(training: Training, run: Run) -> bool:
+    """A time without passes cannot be compared, but the short runs still define the links."""
+    defines_links = (
+        training.side.method == sides.ONE_MACHINE and training.steps == sides.TIMED_STEPS
+    )
+    return bool(run.pass_s) or not run.seconds or defines_links
+
+
 class Results:
     """Each line of the file has a training and its run."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, limit_s: float = math.inf) -> None:
+        """After ``limit_s``, asking for a run that the file lacks exits the program."""
         self._path = path
+        self._deadline = time.monotonic() + limit_s
         lines = path.read_text().splitlines() if path.exists() else []
-        self.stored = {
-            Training.from_json(training): Run(**run) for training, run in map(json.loads, lines)
-        }
+        pairs = [(Training.from_json(each), Run(**run)) for each, run in map(json.loads, lines)]
+        self.stored = {training: run for training, run in pairs if _is_usable(training, run)}
 
     def runs(self, trainings: Sequence[Training]) -> list[Run]:
         """The trainings must have the same task, method and link."""
         if missing := [each for each in dict.fromkeys(trainings) if each not in self.stored]:
+            if time.monotonic() >= self._deadline:
+                sys.exit(f"the time is up: repeat the command to continue from {self._path}")
             for training, run in zip(missing, self.measure(missing), strict=True):
                 self._store(training, run)
         return [self.stored[training] for training in trainings]
@@ -115,6 +129,19 @@ class Results:
     def bare_s(self, task: Task) -> float:
         """A step of one of the two hosts, without communication."""
         return self.step_times(task)[task.batch // 2]
+
+    def relative_pass(self, task: Task, batch: int) -> float:
+        """A pass with this batch, in passes of one of the two hosts."""
+        half = task.batch // 2
+        if batch == half:
+            return 1.0
+        side = Side(sides.ONE_MACHINE, task.first_lr, batch)
+        # Two of them keep both cores busy, as in the race.
+        trainings = [
+            Training(task.name, side, sides.TIMED_STEPS, seed, has_bare_copy=True)
+            for seed in sides.SEEDS[:2]
+        ]
+        return fmean(run.over_bare[0] for run in self.runs(trainings))
 
     def _link(self, task: Task, ratio: int) -> Link:
         model_bytes = 4 * sum(shape.numel() for shape in shapes(task))

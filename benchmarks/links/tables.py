@@ -62,7 +62,7 @@ def sizes(races: Mapping[Task, Outcomes], results: Results) -> Report:
 
 
 def variants(races: Mapping[Task, Outcomes]) -> Report:
-    question = "What `wrap` chose and the best variant of each baseline, with a run's mean time."
+    question = "What `wrap` chose and the best variant of each baseline, with its passes per step."
     report = Report("links_variants", question, command=_COMMAND)
     methods = (sides.WRAP, *sides.TUNED)
     report.columns = ["task, ratio", *methods]
@@ -70,8 +70,8 @@ def variants(races: Mapping[Task, Outcomes]) -> Report:
         for ratio in task.ratios:
             row = [f"{task.name}, {ratio}"]
             for method in methods:
-                seconds = fmean(outcome.seconds for outcome in table[ratio, method])
-                row.append(f"{_variants(table[ratio, method])}: {seconds:.0f} s")
+                passes = fmean(outcome.passes for outcome in table[ratio, method])
+                row.append(f"{_variants(table[ratio, method])}: {passes / task.steps:.2f}")
             report.rows.append(row)
     return report
 

@@ -207,48 +207,50 @@ def test_the_overhead_of_wrap_is_counted_in_passes_against_one_final_average(mon
     }
 
 
-def test_a_run_is_compared_with_one_machine_that_had_the_same_seed():
-    stored = {}
+def test_a_run_is_compared_in_passes_with_one_machine_that_had_the_same_seed(tmp_path):
+    class WithCheaperRows(Results):
+        def measure(self, trainings):
+            assert all(each.has_bare_copy and each.side.batch == 64 for each in trainings)
+            return [Run(over_bare=[2.5]) for _ in trainings]
 
-    def add(method, steps, seed, ratio, run):
-        stored[Training(TASK.name, Side(method, 1e-3), steps, seed, ratio)] = run
+    results = WithCheaperRows(tmp_path / "results")
 
+    def add(side, steps, seed, ratio, run):
+        results.stored[Training(TASK.name, side, steps, seed, ratio)] = run
+
+    single = Side(sides.ONE_MACHINE, 1e-3, batch=64)
+    ddp = Side(sides.DDP, 1e-3)
     for seed in sides.SEEDS:
-        # At their mean speed, they take 10 and 40 s.
-        add(sides.ONE_MACHINE, 256, seed, 0, Run(4.0, 15 * seed))
-        add(sides.ONE_MACHINE, 1024, seed, 0, Run(3.0, 35 * seed))
-        add(sides.WRAP, 512, seed, 16, Run(3.5, 10))
-        add(sides.DDP, 512, seed, 0, Run(3.0, 25))
-    # Its other 492 steps bring it to 1,000 s.
-    add(sides.DDP, sides.TIMED_STEPS, 1, 16, Run(seconds=16, step_s=2))
-    table = outcomes(TASK, stored)
+        # They take 4 and 16 of their own passes, which are 10 and 40 of a host.
+        add(single, 256, seed, 0, Run(4.0, 12 * seed, pass_s=[3]))
+        add(single, 1024, seed, 0, Run(3.0, 16 * seed, pass_s=[1]))
+        add(Side(sides.WRAP, 1e-3), 512, seed, 16, Run(3.5, 20, pass_s=[2, 1]))
+        add(ddp, 512, seed, 0, Run(3.0, 25, pass_s=[1, 1]))
+    # Its other 492 steps bring it to 1,000 passes.
+    add(ddp, sides.TIMED_STEPS, 1, 16, Run(seconds=8, step_s=1, pass_s=[0.5, 0.5]))
+    table = outcomes(TASK, results)
     assert [each.speedup for each in table[16, sides.WRAP]] == pytest.approx([2, 4, 6])
     assert [each.speedup for each in table[16, sides.DDP]] == pytest.approx([0.04, 0.08, 0.12])
     assert table[16, sides.DDP][0].is_estimate and not table[16, sides.WRAP][0].is_estimate
 
 
-def test_one_machine_runs_in_each_third_of_a_seed(tmp_path):
-    methods = []
-
-    class Recording(Invented):
+def test_a_time_without_passes_is_measured_again(tmp_path):
+    class WithoutPasses(Results):
         def measure(self, trainings):
-            if trainings[0].seed == 2:
-                methods.append(trainings[0].side.method)
-            return [Run(self.loss_of(each.side, each.steps), step_s=1) for each in trainings]
+            return [Run(3.0, seconds=10)]
 
-    race(TASK, Recording(tmp_path / "results"))
-    places = [index for index, method in enumerate(methods) if method == sides.ONE_MACHINE]
-    assert [3 * index // len(methods) for index in places] == [0, 1, 2]
+    training = Training(TASK.name, Side(sides.WRAP, 1e-3), 512, seed=1, ratio=16)
+    WithoutPasses(tmp_path / "results").runs([training])
+    assert Results(tmp_path / "results").stored == {}
 
 
-def test_each_link_comes_first_with_one_seed(tmp_path):
-    first_ratios = {}
-
-    class Recording(Invented):
+def test_a_race_that_is_out_of_time_continues_from_its_file(tmp_path):
+    class Timed(Invented):
         def measure(self, trainings):
-            if trainings[0].ratio:
-                first_ratios.setdefault(trainings[0].seed, trainings[0].ratio)
-            return [Run(self.loss_of(each.side, each.steps), step_s=1) for each in trainings]
+            times = {"seconds": 1, "step_s": 1, "pass_s": [1], "over_bare": [1]}
+            return [Run(self.loss_of(each.side, each.steps), **times) for each in trainings]
 
-    race(TASK._replace(ratios=(4, 16, 64)), Recording(tmp_path / "results"))
-    assert sorted(first_ratios[seed] for seed in sides.SEEDS) == [4, 16, 64]
+    with pytest.raises(SystemExit, match="repeat the command"):
+        race(TASK, Timed(tmp_path / "results", limit_s=0))
+    race(TASK, Timed(tmp_path / "results"))
+    race(TASK, Timed(tmp_path / "results", limit_s=0))
