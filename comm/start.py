@@ -61,8 +61,7 @@ def world(
 
     In a pool, each task trains its own model, or starts several workers with ``run_threads``. All
     errors of localsgd can be pickled, so they reach the parent. Open MPI 5.0 cannot close a pool of
-    spawned processes if ranks have several TCP connections, which localsgd asks for when it starts
-    MPI. So import ``mpi4py.futures`` before the first call, or set ``OMPI_MCA_btl_tcp_links=1``.
+    spawned processes if ranks have several TCP connections, as with ``LOCALSGD_TCP_CONNECTIONS``.
 
     Messages use a copy of ``MPI.COMM_WORLD`` with the same ranks. A rank that raises ends the job
     at once, and one that exits with a code other than 0 or 75 ends it after at most 5 seconds.

@@ -116,12 +116,11 @@ def test_the_page_lists_everything_that_the_launcher_sets() -> None:
         launcher.MPICH,
     ]
     expected = {f"{name}={value}" for group in settings for name, value in group.items()}
-    links = "OMPI_MCA_btl_tcp_links=4"
-    expected |= {"PYTHONPATH", links}
+    expected.add("PYTHONPATH")
     assert set(re.findall(r"`([^`]+)`", " ".join(rows))) == expected
     starred = {f"{name}={value}" for name, value in launcher.OPEN_MPI.items()}
     marked = " ".join(row for row in rows if row.endswith("*"))
-    assert set(re.findall(r"`([^`]+)`", marked)) == {*starred, links}
+    assert set(re.findall(r"`([^`]+)`", marked)) == starred
 
 
 def test_the_page_lists_every_public_variable_of_the_code_and_no_other() -> None:

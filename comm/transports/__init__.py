@@ -9,7 +9,6 @@ from .parent import SUCCEEDED, with_parent
 from .settings import (
     CONNECTIONS,
     DEFAULT_HOSTS,
-    LINKS,
     NETWORKS,
     NOT_NETWORKS,
     OPEN_MPI,
@@ -32,7 +31,6 @@ __all__ = [
     "CONNECTIONS",
     "DEFAULT_HOSTS",
     "FOR_DISTANT_LINKS",
-    "LINKS",
     "NETWORKS",
     "NOT_NETWORKS",
     "OPEN_MPI",

@@ -18,10 +18,9 @@ from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
-# With a single TCP connection, a pair of ranks can only send in one direction at a time. But with
-# several, Open MPI 5.0 hangs in MPI_Comm_disconnect, and so does a pool of mpi4py when it closes.
-# So a program that starts MPI itself keeps one.
-LINKS = "OMPI_MCA_btl_tcp_links"
+# It stays at 1 unless the user asks for more. With several connections, Open MPI 5.0 can hang in
+# MPI_Comm_disconnect, or leave a barrier waiting until another rank's next call of MPI.
+_LINKS = "OMPI_MCA_btl_tcp_links"
 # The number of connections on which all messages take turns. It helps only on distant links: on
 # near ones, the connections compete.
 CONNECTIONS = "LOCALSGD_TCP_CONNECTIONS"
@@ -102,8 +101,6 @@ def set_defaults() -> None:
     """Makes the settings that the user has not made, for this process, before it starts MPI."""
     set_folders()
     usual = dict(OPEN_MPI)
-    if "mpi4py.MPI" not in sys.modules:
-        usual[LINKS] = "4"
     if inner := _inner_networks():
         usual[NOT_NETWORKS] = ",".join([_NEVER_NETWORKS, *inner])
     missing = usual.keys() - os.environ.keys()
@@ -132,7 +129,7 @@ def spread_messages() -> int:
         return 1
     if "mpi4py.MPI" in sys.modules:
         raise ValueError(f"with {CONNECTIONS}, call localsgd.world() before importing mpi4py.MPI")
-    os.environ[LINKS] = given
+    os.environ[_LINKS] = given
     # Short messages take only the connections with the lowest latency. By default that is 100 for
     # the first of a network, and 200 for the others.
     for _, network in socket.if_nameindex():

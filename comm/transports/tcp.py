@@ -29,7 +29,7 @@ _FULL = 0.45
 # After a pause, a connection sends 10 packets and doubles that in each round trip. Four such
 # round trips are worth avoiding, unless they are short.
 _SLOW_START_BYTES, _SLOW_START_S = 10 * 1448 << 4, 0.01
-# The most connections that Open MPI opens to a rank with our settings, unless the user wants more.
+# Open MPI may connect to a rank over each network that both have; this allows for four.
 _USUAL_LINKS = 4
 
 

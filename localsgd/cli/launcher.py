@@ -24,7 +24,6 @@ from typing import Literal
 from localsgd.cli.messages import LaunchError
 from localsgd.comm.transports import (
     DEFAULT_HOSTS,
-    LINKS,
     NETWORKS,
     NOT_NETWORKS,
     OPEN_MPI,
@@ -169,9 +168,6 @@ class Mpirun:
         if is_open_mpi and is_here and not {NETWORKS, NOT_NETWORKS} & self.given.keys():
             # Builds for IPv6 warn many times of networks that a job on one host does not need.
             environment[NETWORKS] = "127.0.0.1/8"
-        if is_open_mpi and is_here and LINKS not in self.given:
-            # Ranks of one host gain nothing from more, and pools of mpi4py cannot close with more.
-            environment[LINKS] = "1"
         ranks_run = with_parent([*command]) if fault_tolerant else command
         return Job((*words, *ranks_run), environment, is_open_mpi)
 

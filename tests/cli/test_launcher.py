@@ -125,21 +125,20 @@ def test_a_job_that_is_to_survive_needs_a_library_that_can() -> None:
 
 def test_settings_in_files_stand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """MPI prefers variables to files, of the user and of the installation: none may be set."""
-    for name in ("OMPI_MCA_btl", "OMPI_MCA_btl_tcp_links"):
+    for name in ("OMPI_MCA_btl", "OMPI_MCA_osc"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
     mpirun = Mpirun(tmp_path / "bin" / "mpirun", "Open MPI", 5)
     before = mpirun.job(["true"], 2).environment
-    assert (before["OMPI_MCA_btl"], before["OMPI_MCA_btl_tcp_links"]) == ("^ofi", "1")
-    assert "OMPI_MCA_btl_tcp_links" not in mpirun.job(["true"], 2, hosts="a,b").environment
+    assert (before["OMPI_MCA_btl"], before["OMPI_MCA_osc"]) == ("^ofi", "^ucx")
     for name, line in (
         ("etc/openmpi-mca-params.conf", "btl = self,sm,tcp\n"),
-        (".openmpi/mca-params.conf", "# mine\nbtl_tcp_links = 2\n"),
+        (".openmpi/mca-params.conf", "# mine\nosc = sm\n"),
     ):
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).write_text(line)
     after = mpirun.job(["true"], 2).environment
-    assert {*before} - {*after} == {"OMPI_MCA_btl", "OMPI_MCA_btl_tcp_links"}
+    assert {*before} - {*after} == {"OMPI_MCA_btl", "OMPI_MCA_osc"}
 
 
 def test_settings_of_a_system_package_stand(

@@ -8,10 +8,10 @@ import pytest
 
 import localsgd
 from cli.jobs import run
-from integration.on_hosts import interpreter
+from integration.on_hosts import hosts_up, interpreter
 from localsgd.cli.launcher import find_mpirun
 from localsgd.comm import start
-from support.watchdog import run_program
+from support.watchdog import JOB_S, run_program
 
 pytestmark = pytest.mark.main
 
@@ -101,6 +101,40 @@ def test_groups_train_beside_the_communicators_of_the_program(tmp_path, library)
     assert (ended.returncode, ended.stdout) == (0, "[5.0, 5.0, 20.0]\n"), ended.stderr
 
 
+# Open MPI's barrier has synchronous sends too. The file stands for a collective of gloo or NCCL.
+SYNCHRONOUS_SENDS = """
+import itertools, pathlib, sys, time
+import numpy as np
+import localsgd
+
+localsgd.PeriodicModelAverager(1).average_parameters([np.zeros(100_000)])
+from mpi4py import MPI
+
+comm = MPI.COMM_WORLD
+for sender, receiver in itertools.permutations(range(comm.size), 2):
+    sent = pathlib.Path(sys.argv[1], f"{sender}-{receiver}")
+    if comm.rank == sender:
+        comm.Ssend(b"", receiver)
+        sent.touch()
+    elif comm.rank == receiver:
+        comm.Recv(bytearray(), sender)
+        deadline = time.monotonic() + 20
+        while not sent.exists():
+            assert time.monotonic() < deadline, f"rank {sender} still waits for rank {receiver}"
+            time.sleep(0.001)
+"""
+
+
+@pytest.mark.long
+def test_a_synchronous_send_ends_without_further_mpi_calls_of_its_receiver(tmp_path):
+    """In the first round, many pairs of hosts connect from both ends at once."""
+    with hosts_up([1] * 8) as hosts:
+        command = [sys.executable, "-c", SYNCHRONOUS_SENDS, str(tmp_path)]
+        ended = hosts.run(command, timeout_s=JOB_S)
+    assert ended.returncode == 0, ended.stderr
+    assert len([*tmp_path.iterdir()]) == 8 * 7
+
+
 POOL = """
 from mpi4py.futures import MPIPoolExecutor
 size = world().size
@@ -127,10 +161,18 @@ if found:
         (POOL, 1, []),
         (POOL, 1, ["--hosts", "localhost:3"]),
         (f"world()\n{POOL}", 1, []),
+        (f"world()\n{POOL}", 1, ["--hosts", "localhost:3"]),
         (POOL, 3, ["-m", "mpi4py.futures"]),
         (OF_RANKS, 3, []),
     ],
-    ids=["spawned", "on named hosts", "after world", "-m mpi4py.futures", "MPICommExecutor"],
+    ids=[
+        "spawned",
+        "on named hosts",
+        "after world",
+        "after world on named hosts",
+        "-m mpi4py.futures",
+        "MPICommExecutor",
+    ],
 )
 def test_each_task_of_a_pool_trains_alone_and_the_pool_closes(tmp_path, program, ranks, words):
     ended = job(tmp_path, TRAIN + program, ranks, *words)

@@ -77,7 +77,7 @@ def test_a_file_of_the_user_stands(tmp_path: Path) -> None:
     )
     found: dict[str, str] = json.loads(ended.stdout)
     assert "OMPI_MCA_btl" not in found
-    assert found["OMPI_MCA_btl_tcp_links"] == "4"
+    assert found["OMPI_MCA_osc"] == "^ucx"
 
 
 @pytest.mark.parametrize("given", ["4", "0", "many"])
@@ -87,9 +87,8 @@ def test_a_number_of_connections_that_would_not_be_used_is_refused(given, monkey
         spread_messages()
 
 
-def test_a_program_that_has_started_mpi_keeps_one_tcp_connection(monkeypatch, tmp_path):
-    """Processes that it spawns would inherit more, and could not disconnect."""
+def test_a_program_keeps_one_tcp_connection(monkeypatch, tmp_path):
     monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path)})
-    monkeypatch.setitem(sys.modules, "mpi4py.MPI", object())
+    monkeypatch.delitem(sys.modules, "mpi4py.MPI", raising=False)
     set_defaults()
     assert "OMPI_MCA_osc" in os.environ and "OMPI_MCA_btl_tcp_links" not in os.environ
