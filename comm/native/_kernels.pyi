@@ -137,7 +137,7 @@ class Kernels(Protocol):
         rank: int,
         pages: Sequence[Array],
         fields: tuple[int, ...],
-        blocks: Sequence[Sequence[Array]],
+        blocks: tuple[Sequence[Array], ...],
         itemsize: int,
         sizes: tuple[int, ...],
         windows: int,

@@ -121,9 +121,9 @@ class ReductionPlan:
         if native.kernels is not None and layout.dtype in KERNEL_DTYPES:
             self._run_native = native.kernels.run_plan
             route, sizes, dtype, windows = layout
-            board = host.board
+            pages, fields = host.board.pages, host.board.fields
             self._native = native.kernels.make_plan(
-                route, host.rank, board.pages, board.fields, blocks, dtype.itemsize, sizes, windows
+                route, host.rank, pages, fields, tuple(blocks), dtype.itemsize, sizes, windows
             )
 
     def run(self, call: Header, job: Job, arrays: Sequence[Array]) -> bool:
