@@ -15,7 +15,7 @@ from torch.optim import LBFGS, Optimizer
 
 from localsgd import methods
 from localsgd.auto import Setting
-from localsgd.comm import NON_MEMBER
+from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.gradients.exchange import codec_among
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.store import Value, weakly
@@ -270,9 +270,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             stage.forget_passes(self._own_params())
         if isinstance(self.optim, LBFGS) and loss is not None and stage.group is not None:
             # The loss decides how often it calls the closure.
-            own = loss.item() if isinstance(loss, Tensor) else float(loss)
-            mean = fmean(self._sync.hold(partial(stage.group.collect, own, label="the loss")))
-            loss = loss.new_tensor(mean) if isinstance(loss, Tensor) else mean
+            loss = self._sync.hold(partial(_mean_loss, loss, stage.group))
         return loss
 
     def _follow(self, before: Setting, after: Setting) -> None:
@@ -283,3 +281,13 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
             self._scales.make_equal(self.comm, in_step="found_inf" in vars(self))
         if isinstance(self.optim, LBFGS):
             self.optim.state.clear()
+
+
+def _mean_loss(loss: Tensor | float, group: Communicator) -> Tensor | float:
+    """The same number on all workers, also if only some of them have a tensor. Collective."""
+    own = [loss.item(), str(loss.dtype)] if isinstance(loss, Tensor) else [float(loss), "float64"]
+    losses = group.collect(own, label="the loss")
+    dtypes = (getattr(torch, name.removeprefix("torch.")) for _, name in losses)
+    shortest = min(dtypes, key=lambda dtype: dtype.itemsize)
+    mean = torch.tensor(fmean(value for value, _ in losses), dtype=shortest, device="cpu").item()
+    return loss.new_tensor(mean) if isinstance(loss, Tensor) else mean

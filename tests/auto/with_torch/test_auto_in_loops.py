@@ -144,6 +144,22 @@ def test_lbfgs_takes_the_steps_of_one_worker_with_all_data():
     torch.testing.assert_close(first, work(localsgd.solo(), (0, 1)), rtol=0, atol=1e-3)
 
 
+def test_lbfgs_gets_the_same_loss_from_a_tensor_and_from_a_number():
+    """The mean of 1 and 2**-30 fits a Python float, but is 0.5 in float32."""
+
+    def work(comm):
+        model, optimizer = start(comm, {}, LBFGS)
+
+        def closure():
+            optimizer.zero_grad()
+            loss_of(model, comm.rank, 0).backward()
+            return 2**-30 if comm.rank else torch.tensor(1.0)
+
+        return float(optimizer.step(closure))
+
+    assert run_threads(2, work, hosts="1+1") == [0.5, 0.5]
+
+
 @pytest.mark.parametrize("delay", [0, 2])
 def test_all_ranks_may_load_the_state_of_rank_0_in_local_steps(delay, caplog):
     """They continue as a new training from its model and inner state."""
