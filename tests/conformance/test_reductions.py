@@ -25,6 +25,7 @@ from support.oracle import (
 FLOATS = [np.float16, ml_dtypes.bfloat16, np.float32, np.float64]
 # Empty; fewer than ranks; not divisible; large: several chunks a rank.
 LENGTHS = [0, 1, 5, 1001, 300_003]
+OPEN_MPI_EAGER_LIMIT = int(OPEN_MPI["OMPI_MCA_btl_tcp_eager_limit"])
 
 
 def filled(comm: Communicator, count: int, dtype: Any, memory: str, seed: int = 0) -> Array:
@@ -296,13 +297,20 @@ def test_non_finite_values_reach_every_rank_and_no_other_element(
     workers.run(body)
 
 
+def eager_limit_of_mpi():
+    """Over TCP; ``UCX_PROTO_INFO=y`` prints that of UCX."""
+    from mpi4py import MPI
+
+    return 3_177_812 if "ch4:ucx" in MPI.Get_library_version() else OPEN_MPI_EAGER_LIMIT
+
+
 def test_under_mpi_the_messages_of_a_long_exact_mean_need_no_rendezvous(workers, monkeypatch):
     """Each would cost a distant link a round trip. Other transports gain from long messages."""
-    lengths, send = [0], Mail.send
+    lengths, start = [0], Mail.start
 
-    def recording(mail, data, *arguments):
-        lengths.append(data.nbytes)
-        return send(mail, data, *arguments)
+    def recording(mail, receives, sends, tag):
+        lengths.extend(data.nbytes for data, _ in sends)
+        return start(mail, receives, sends, tag)
 
     def body(comm):
         values = comm.allocate(5 << 20, np.float32)
@@ -310,7 +318,11 @@ def test_under_mpi_the_messages_of_a_long_exact_mean_need_no_rendezvous(workers,
         comm.allreduce(values, "mean")
         assert np.allclose(values, comm.size - 1)
 
-    monkeypatch.setattr(Mail, "send", recording)
+    monkeypatch.setattr(Mail, "start", recording)
     workers.run(body)
-    is_eager = max(lengths) < int(OPEN_MPI["OMPI_MCA_btl_tcp_eager_limit"])
-    assert is_eager == (workers.backend == "processes" or "+" not in workers.hosts)
+    if not {"+", "/"} & set(workers.hosts):
+        assert max(lengths) == 0
+    elif workers.backend == "processes":
+        assert 0 < max(lengths) < eager_limit_of_mpi()
+    else:
+        assert max(lengths) >= OPEN_MPI_EAGER_LIMIT
