@@ -70,6 +70,8 @@ class Stopping:
     def share(self, topic: str, value: int | None) -> None:
         """Sends a value if it is new, and receives those of the others; None withdraws it."""
         with self._lock:
+            if self._closed.is_set():
+                return
             if self._records[topic].get(self._channel.rank) != value:
                 self._send(topic, value)
             self._receive()
@@ -80,8 +82,10 @@ class Stopping:
         return {rank: value for rank, value in values.items() if value is not None}
 
     def can_agree(self) -> bool:
-        """False if a rank has ended before the next stop was agreed on."""
+        """False after ``close``, or if a rank has ended before the next stop was agreed on."""
         with self._lock:
+            if self._closed.is_set():
+                return False
             reports = self._records[f"stop {self._stops}"]
             return len(reports) == self._channel.size or not self._has_lost_rank()
 
@@ -125,8 +129,10 @@ class Stopping:
             return "this" if is_first else "other"
 
     def close(self) -> None:
-        """Stops answering. Not collective."""
-        self._closed.set()
+        """Stops answering and sharing. Not collective."""
+        # A thread that is inside gloo when Python shuts down would abort the process.
+        with self._lock:
+            self._closed.set()
         self._thread.join()
         if self._saves_alone:
             self._send("saved", True)

@@ -2,13 +2,17 @@
 
 import re
 import signal
+import threading
 from pathlib import Path
 
 import pytest
 import torch
 from torch.distributed.run import get_args_parser
 
+from localsgd import run_threads
+from localsgd.frameworks.stopping import Stopping
 from localsgd.wrap.handlers import Handlers
+from support.watchdog import WAIT_S
 from support.wrapped_jobs import run_signaled
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
@@ -19,6 +23,35 @@ pytestmark = [pytest.mark.main, pytest.mark.ci]
 def test_all_ranks_see_a_signal_once_in_the_step_after_the_fastest(tmp_path, name, hosts):
     found, _ = run_signaled(tmp_path, "stops", name, hosts=hosts)
     assert all(seen == [8] for seen in found), found
+
+
+def test_no_thread_uses_the_network_once_the_agreements_are_closed():
+    """A process aborts if its thread for signals is inside gloo when Python shuts down."""
+    is_sending, is_closed, events = threading.Event(), threading.Event(), []
+
+    def announce(record, dest):
+        is_sending.set()
+        is_closed.wait(0.5)
+        events.append("sent")
+
+    def work(comm):
+        stopping = Stopping(comm)
+        if comm.rank == 0:
+            stopping._channel.announce = announce
+            stopping._channel.check = lambda ranks: events.append("checked")
+            threading.Thread(target=stopping.share, args=("signal", 1)).start()
+            assert is_sending.wait(WAIT_S)
+            stopping.close()
+            events.append("closed")
+            is_closed.set()
+            stopping.share("signal", 2)
+            assert not stopping.can_agree()
+        else:
+            stopping.close()
+        comm.barrier()
+
+    run_threads(2, work)
+    assert events == ["sent", "closed"]
 
 
 @pytest.mark.long
