@@ -26,6 +26,8 @@ from localsgd.comm.transport import RECORD_BYTES, Transport
 Saver: TypeAlias = Literal["all", "this", "other"]
 
 _POLL_S = 0.2
+# gloo hands over one record at a time, so polls are frequent for a while after each.
+_SHORT_POLL_S, _BUSY_S = 0.005, 1.0
 # How long a rank with an exception waits for the others to have one, too.
 _FAILING_S = 10.0
 # How long it waits for answers that must come, or for another rank to save.
@@ -57,7 +59,7 @@ class Stopping:
         # What each rank has sent, by topic.
         self._records: defaultdict[str, dict[int, Any]] = defaultdict(dict)
         self._is_rank_lost = False
-        self._next_check_s = 0.0
+        self._next_check_s = self._busy_until_s = 0.0
         self._lock = threading.Condition()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._listen, name="localsgd-stop", daemon=True)
@@ -172,9 +174,12 @@ class Stopping:
     def _listen(self) -> None:
         # The training notices a lost rank by itself.
         with suppress(RankFailure):
-            while not self._closed.wait(_POLL_S) and self._is_whole():
+            while not self._closed.wait(self._pause_s()) and self._is_whole():
                 with self._lock:
                     self._answer()
+
+    def _pause_s(self) -> float:
+        return _SHORT_POLL_S if time.monotonic() < self._busy_until_s else _POLL_S
 
     def _answer(self) -> None:
         """Reports this rank's next step, if it or another rank wants to stop."""
@@ -199,6 +204,7 @@ class Stopping:
 
     def _receive(self) -> None:
         for name, topic, rank, value in map(json.loads, self._channel.news()):
+            self._busy_until_s = time.monotonic() + _BUSY_S
             if name == self._name:
                 self._records[topic][rank] = value
 
@@ -207,6 +213,6 @@ class Stopping:
         end_s = time.monotonic() + limit_s
         self._receive()
         while not is_done() and time.monotonic() < end_s:
-            self._lock.wait(0.005)
+            self._lock.wait(_SHORT_POLL_S)
             self._receive()
         return is_done()

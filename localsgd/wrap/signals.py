@@ -13,7 +13,8 @@ The program's handler runs:
   ``DataLoader``, and before it exits, destroys its process group, or sets a handler with other
   code. A new closure or object with the same code takes over the signal instead;
 - at once for a second signal, more than half a second after the first;
-- at once if steps are synchronous, a rank has no handler, or one has ended.
+- at once if steps are synchronous, a rank has no handler, or one has ended. The ranks learn of
+  each other's handlers about 0.2 seconds after their first local step.
 
 A signal without a handler has its usual effect, and Ctrl-C raises ``KeyboardInterrupt`` at once.
 Handlers of asyncio are not delayed. As always in Python, no handler runs while its rank waits

@@ -1,15 +1,17 @@
 """A program's signal handlers under ``wrap``, while its hosts are at different steps."""
 
+import json
 import re
 import signal
 import threading
 from pathlib import Path
+from statistics import median
 
 import pytest
 import torch
 from torch.distributed.run import get_args_parser
 
-from localsgd import run_threads
+from localsgd import run_threads, solo
 from localsgd.frameworks.stopping import Stopping
 from localsgd.wrap.handlers import Handlers
 from support.watchdog import WAIT_S
@@ -52,6 +54,29 @@ def test_no_thread_uses_the_network_once_the_agreements_are_closed():
 
     run_threads(2, work)
     assert events == ["sent", "closed"]
+
+
+def test_a_rank_without_steps_takes_the_records_of_many_ranks_without_long_pauses():
+    """gloo hands over one record at a time, and a signal is held only once all have arrived."""
+    stopping, pauses, has_all = Stopping(solo()), [], threading.Event()
+    records = [json.dumps([stopping._name, "handlers", rank, 1]) for rank in range(1, 16)]
+    wait = stopping._closed.wait
+
+    def news():
+        if not records:
+            has_all.set()
+        return [records.pop()] if records else []
+
+    def pause(seconds):
+        if 0 < len(records) < 15:
+            pauses.append(seconds)
+        return wait(seconds)
+
+    stopping._closed.wait, stopping._channel.news = pause, news
+    assert has_all.wait(WAIT_S)
+    stopping.close()
+    assert len(stopping.shared("handlers")) == 15
+    assert len(pauses) == 14 and median(pauses) <= 0.01
 
 
 @pytest.mark.long
