@@ -78,7 +78,8 @@ def test_a_device_that_waits_for_its_host_does_not_count_as_computing(tmp_path):
 
 @simulated
 def test_it_does_if_the_host_never_runs_ahead(tmp_path):
-    assert run(tmp_path, "reads_its_loss", options()).result("result-0.pt") == {None}
+    job = run(tmp_path, "reads_its_loss", options(debug=True))
+    assert job.result("result-0.pt") == {None}, job.said
 
 
 @simulated
