@@ -66,6 +66,8 @@ class PassBetweenHosts(Pass):
         self._length = max(1, nbytes // (len(topology.hosts) * dtype.itemsize))
         self._owned = [(i, a) for i, a in self._held if self._is_direct or a.home == self._home]
         self._lent = [(i, a) for i, a in self._held if not self._is_direct and a.home != self._home]
+        # Otherwise all hosts would send to the same one at a time.
+        self._lent.sort(key=lambda held: held[1].home < self._home)
         # The values of this host and their message, by atom and chunk, if it needs them again.
         self._sums: dict[tuple[int, int], tuple[Array, Array]] = {}
         # In chunks: the most in transit, those offered early, a batch, and the end of a window.
@@ -303,7 +305,7 @@ class PassBetweenHosts(Pass):
             if self._is_direct:
                 transfers.recycle(messages.values())
             elif job.spread:
-                others = atom.holders[: self._home] + atom.holders[self._home + 1 :]
+                others = atom.holders[self._home + 1 :] + atom.holders[: self._home]
                 transfers.send(message, others, RESULT, index)
 
     def _of_hosts(
