@@ -26,6 +26,7 @@ PYTEST, WITH_TORCH = ".venv/bin/pytest", ".venv-frameworks/bin/pytest"
 LAUNCHES = "tests/frameworks/test_launched_frameworks.py"
 # Each part imports torch again, but a long one would run by itself at the end.
 FILES_PER_PART = 5
+ERROR_LINES = 16
 
 
 def of_files(files, pytest, needs):
@@ -111,6 +112,12 @@ def plan(chosen):
     return [*preparing, *chosen(tests)]
 
 
+def last_errors(log):
+    """The last lines in which pytest names an error or a failed test; a viewer may show no more."""
+    lines = re.findall(r"^(?:E  |FAILED |ERROR ).*\S", log.read_text(errors="replace"), re.M)
+    return [f"    {it[:300]}" for it in lines[-ERROR_LINES:]]
+
+
 def report(parts, folder):
     failed = [it for it in parts if it.outcome == FAILED]
     for part in failed:
@@ -128,7 +135,7 @@ def report(parts, folder):
     totals = (f"{counts[it]} {it.lower()}" for it in (PASSED, FAILED, CUT_OFF, NOT_RUN))
     print(f"\nParts: {', '.join(totals)}. Their output is in {folder}.")
     for part in failed:
-        print(f"{FAILED}: {part.command}")
+        print(f"{FAILED}: {part.command}", *last_errors(part.log(folder)), sep="\n")
 
 
 def run(plan, folder, commit, *, resume, only="", limit_s=math.inf):

@@ -57,6 +57,14 @@ def test_a_run_continues_after_failures_and_the_next_repeats_only_these(capsys):
     assert run(plan, Path("out"), "", resume=True) and len(Path("ran").read_text()) == 4
 
 
+def test_the_report_ends_with_the_error_of_a_failed_test(capsys):
+    Path("test_a.py").write_text("def test_a():\n    raise KeyError(6 * 7)")
+    parts = of_files(["test_a.py"], f"{sys.executable} -m pytest", ())
+    assert not run(lambda chosen: chosen(parts), Path("out"), "", resume=False)
+    end = capsys.readouterr().out.partition(f"FAILED: {parts[0].command}\n")[2]
+    assert "E       KeyError: 42\n    FAILED test_a.py::test_a" in end
+
+
 def test_the_required_files_of_a_large_folder_are_divided_among_parts():
     files = [f"wrap/{name}.py" for name in "abcdefa"]
     parts = required_in_folders([*files, "auto/a.py"], "pytest", ())
