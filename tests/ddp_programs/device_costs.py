@@ -11,8 +11,8 @@ from support.accelerator import BACKEND, KIND, SIM, device_of
 
 MODULE = torch.get_device_module(KIND)
 dist.init_process_group(BACKEND)
-rank, received, receive = dist.get_rank(), [], dist.ProcessGroup.recv
-dist.ProcessGroup.recv = lambda *given: (received.append(1), receive(*given))[1]
+rank, received, receive = dist.get_rank(), [], dist.ProcessGroupGloo.recv
+dist.ProcessGroupGloo.recv = lambda *given: (received.append(1), receive(*given))[1]
 torch.accelerator.set_device_index((device := device_of(rank)).index)
 layer = torch.nn.Linear(512, 512, bias=False).to(device)
 model = torch.nn.parallel.DistributedDataParallel(layer)
@@ -26,6 +26,8 @@ for step in range(1, 21):
     if step == 5:
         found = {name: used[name] for name in ("to_host", "to_device", "syncs")}
         found.update(messages=len(received), pinned=SIM.counters()["pinned"] / layer.weight.nbytes)
+    if step == 8:
+        found.update(messages_of_step_8=len(received))
     dist.all_reduce(loss.detach())
 # The device only claims to capture, and a replay is a write to the same gradient.
 MODULE.is_current_stream_capturing = lambda: True

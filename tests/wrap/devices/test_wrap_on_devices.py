@@ -54,6 +54,7 @@ def test_steps_without_a_round_do_not_involve_the_host(tmp_path):
     )
     for costs in (of_exact, *of_local):
         assert [costs[it] for it in ("to_host", "to_device", "syncs", "messages")] == [0] * 4
+    assert of_local[2]["messages_of_step_8"] > 0
     assert of_exact["pinned"] < 0.01
     assert [costs["replayed"] for costs in of_local] == [1.5, 1.5, 3]
     assert "This host sent 21 MB, where DDP sends 21 MB" in exact.said
