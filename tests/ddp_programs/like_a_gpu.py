@@ -129,10 +129,14 @@ def reads_its_loss():
     optimizer = torch.optim.AdamW(model.parameters())
     x = torch.randn(8, 64).to(DEVICE)
     periods = set()
-    for _ in range(18):
+    for step in range(18):
         time.sleep(0.6)
         optimizer.zero_grad()
         loss = model(x).square().mean()
+        # The first guess knows only the host's time of this pass. Against a millisecond, the
+        # probe of a busy machine would seem to call for local steps.
+        if step == 0:
+            time.sleep(0.2)
         native_kernel(0.6)
         loss.backward()
         optimizer.step()
