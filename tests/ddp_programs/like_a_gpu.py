@@ -22,7 +22,7 @@ KERNELS.impl("kernel", lambda on, seconds: time.sleep(seconds), "CPU")
 
 
 def native_kernel(seconds):
-    """For rounds in the background, whose thread would deadlock on the GIL in a Python kernel."""
+    """Keeps the current stream busy, without running Python."""
     torch.ops.sim.await_work(torch.empty(1, device=DEVICE), DONE.boxed(), seconds)
 
 

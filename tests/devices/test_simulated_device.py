@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 import threading
+import time
 from copy import deepcopy
 
 import pytest
@@ -159,6 +160,22 @@ def test_only_the_device_waits_for_a_collective_and_its_events_show_how_long():
         return values.item(), begin.elapsed_time(end) >= 200
 
     assert run_ranks(2, body) == [(3, True)] * 2
+
+
+@pytest.mark.parametrize("waits_elsewhere", [False, True])
+def test_a_collective_that_needs_the_gil_ends_while_a_thread_polls(waits_elsewhere):
+    """The threads of gloo take the GIL for their tensors, and ``query`` is called with it."""
+    future, stream = torch.futures.Future(), torch.accelerator.current_stream()
+    work = torch._C._distributed_c10d._create_work_from_future(future)
+    torch.ops.sim.await_work(torch.empty(1, device=KIND), work.boxed(), 0.0)
+    event = stream.record_event()
+    threading.Timer(1, future.set_result, [[]]).start()
+    if waits_elsewhere:
+        threading.Thread(target=torch.ops.sim.peek, args=[torch.empty(1, device=KIND)]).start()
+        time.sleep(0.5)
+    while not event.query():
+        pass
+    assert future.done()
 
 
 def test_a_refusal_to_pin_memory_is_the_error_of_the_next_kernel():

@@ -189,7 +189,7 @@ void await(const Tensor& on, const c10::intrusive_ptr<c10d::Work>& work, double 
   give(queue, [&queue, work, seconds] {
     queue.clock_s += seconds;
     if (!work->isCompleted()) {
-      work->wait();
+      without_gil([&work] { work->wait(); });
       queue.clock_s = std::max(queue.clock_s, now_s());
     }
     work->wait();  // raises its error

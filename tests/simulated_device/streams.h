@@ -10,6 +10,13 @@
 #include <map>
 #include <mutex>
 
+// The interpreter has these, so its headers need not be installed.
+extern "C" {
+int PyGILState_Check();
+struct _ts* PyEval_SaveThread();
+void PyEval_RestoreThread(struct _ts*);
+}
+
 namespace {
 using c10::Device;
 using Task = std::function<void()>;
@@ -46,10 +53,23 @@ thread_local int64_t current_stream[DEVICES] = {}, waits_of_thread = 0;
 thread_local bool pending_error = false;
 thread_local std::vector<Task>* finished = nullptr;
 
+// torch calls some functions of a device with the GIL, which the threads of gloo need for a
+// collective. So no thread may keep it while it waits for one, or for a thread that does.
+void without_gil(const Task& wait) {
+  auto* thread = PyGILState_Check() ? PyEval_SaveThread() : nullptr;
+  std::exception_ptr error;
+  try { wait(); } catch (const std::exception&) { error = std::current_exception(); }
+  if (thread) PyEval_RestoreThread(thread);
+  if (error) std::rethrow_exception(error);
+}
+
 // Tasks hold arrays of Python. Freeing those takes the GIL, so it must follow the unlocking.
 struct Locked {
   std::vector<Task> mine;
-  Locked() { state.mutex.lock(); if (!depth++) finished = &mine; }
+  Locked() {
+    if (!state.mutex.try_lock()) without_gil([] { state.mutex.lock(); });
+    if (!depth++) finished = &mine;
+  }
   ~Locked() { --depth; state.mutex.unlock(); }
 };
 // Calls go straight to the CPU's kernels, whatever modes the thread is in.
