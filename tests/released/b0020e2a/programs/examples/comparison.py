@@ -1,0 +1,1 @@
+../../../b2ff26f/programs/examples/comparison.py
