@@ -7,8 +7,6 @@ import pytest
 from localsgd import run_threads
 from support.oracle import same_bits, two_level_mean
 
-pytestmark = pytest.mark.main
-
 # Two whole batches and a short one.
 NBYTES = (33 << 20) + 12
 
@@ -19,7 +17,7 @@ NBYTES = (33 << 20) + 12
         ("1+1", [1.0, 1.0], np.float32, True),
         ("1+1", [3.0, 1.0], ml_dtypes.bfloat16, False),
         ("1+1", [0.0, 2.0], np.float32, True),
-        ("2+1", [1.0, 2.0, 4.0], np.float32, True),
+        pytest.param("2+1", [1.0, 2.0, 4.0], np.float32, True, marks=pytest.mark.main),
         ("2+1", [1.0, 1.0, 1.0], np.float32, False),
         ("1+1+1", [1.0, 1.0, 1.0], np.float32, True),
     ],
