@@ -7,6 +7,7 @@ small_models.py --loss FOLDER    prints the loss of a model on the word of host 
 from __future__ import annotations
 
 import json
+import os
 import random
 import sys
 from pathlib import Path
@@ -67,6 +68,8 @@ def foreign_loss(folder):
 
 
 if __name__ == "__main__":
+    # peft asks the hub for files that a local folder lacks.
+    os.environ["HF_HUB_OFFLINE"] = "1"
     if sys.argv[1] == "--loss":
         print(foreign_loss(sys.argv[2]))
     else:
