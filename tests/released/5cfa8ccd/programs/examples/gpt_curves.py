@@ -1,1 +1,0 @@
-../../../b2ff26f/programs/examples/gpt_curves.py
