@@ -1,17 +1,15 @@
 """Reads text files that people may have edited, or named by mistake.
 
-Windows saves them with a byte order mark or as UTF-16. A file that is far too large or too deeply
-nested is refused before it fills the memory.
+A file that is far too large or too deeply nested is refused before it fills the memory.
 """
 
 from __future__ import annotations
 
-import codecs
-import io
 import json
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 # Of a file that is read as a whole, and of a line of a log.
 MOST_CHARACTERS = 16_000_000
@@ -23,7 +21,7 @@ def read_text(path: Path) -> str:
 
     Raises:
         OSError: if it cannot be read.
-        ValueError: if it is not text, or too long.
+        ValueError: if it is not UTF-8, or too long.
     """
     with _opened(path) as file:
         text = file.read(MOST_CHARACTERS + 1)
@@ -42,9 +40,9 @@ def read_json_lines(path: Path, *, unended: bool = True) -> Iterator[tuple[int, 
 
     Raises:
         OSError: if the file cannot be read.
-        ValueError: for a line that is too long or not JSON.
+        ValueError: if it is not UTF-8, and for a line that is too long or not JSON.
     """
-    with _opened(path, errors="replace") as file:
+    with _opened(path) as file:
         for number, line in enumerate(iter(lambda: file.readline(MOST_CHARACTERS + 1), ""), 1):
             if len(line) > MOST_CHARACTERS:
                 raise ValueError(
@@ -84,7 +82,10 @@ def parse_json(text: str) -> Any:
     raise ValueError(too_deep)
 
 
-def _opened(path: Path, errors: str = "strict") -> io.TextIOWrapper:
-    file = path.open("rb")
-    is_wide = file.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return io.TextIOWrapper(file, "utf-16" if is_wide else "utf-8-sig", errors)
+@contextmanager
+def _opened(path: Path) -> Iterator[TextIO]:
+    try:
+        with path.open(encoding="utf-8-sig") as file:
+            yield file
+    except UnicodeDecodeError as error:
+        raise ValueError(f"{path} must be text in UTF-8: save it in that encoding") from error

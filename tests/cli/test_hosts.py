@@ -68,7 +68,7 @@ def test_a_file_without_hosts_is_refused(tmp_path: Path) -> None:
         ("n[1-2, 5] slots=2", "n1:2,n2:2,n5:2"),
     ],
 )
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_line_is_read_as_its_tool_means_it(tmp_path, text, hosts, encoding):
     (tmp_path / "hosts").write_text(text, encoding)
     assert ",".join(hosts_of(None, tmp_path / "hosts")) == hosts

@@ -141,13 +141,12 @@ def test_another_file_says_so(tmp_path: Path, text: str, message: str) -> None:
         Machine.load(path)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_an_edited_file_may_have_units_and_a_byte_order_mark(tmp_path, encoding):
+def test_an_edited_file_may_have_units_and_a_byte_order_mark(tmp_path):
     path = tmp_path / "machine.json"
     MACHINE.save(path)
     written = json.loads(path.read_text())
     written["levels"][0].update(bandwidth_bit_s="4e10", latency_s="0")
     written["levels"][1].update(bandwidth_bit_s="2Gbit/s", latency_s="500 ms")
-    path.write_text(json.dumps(written), encoding)
+    path.write_text(json.dumps(written), "utf-8-sig")
     links = [(link.bandwidth_bit_s, link.latency_s) for link in Machine.load(path).network]
     assert links == [(4e10, 0.0), (2e9, 0.5)]

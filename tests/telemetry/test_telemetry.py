@@ -291,6 +291,6 @@ def test_files_that_were_edited_and_copied_are_the_same_run(tmp_path):
         telemetry.log(loss=1.0)
     (before,) = read_runs(tmp_path)
     text = (tmp_path / "rank-0.jsonl").read_text()
-    (tmp_path / "rank-0.jsonl").write_text(text.replace("\n", "\n\n").strip(), "utf-16")
+    (tmp_path / "rank-0.jsonl").write_text(text.replace("\n", "\n\n").strip(), "utf-8-sig")
     (tmp_path / "rank-0 (1).jsonl").write_text(text)
     assert read_runs(tmp_path) == [before] and len(before.steps) == 1
