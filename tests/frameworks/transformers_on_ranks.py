@@ -295,6 +295,16 @@ def test_workers_with_different_numbers_of_steps_get_an_error_each(comm: Communi
         made.train()
 
 
+def test_seeds_that_differ_by_rank_are_refused(comm: Communicator) -> None:
+    """Each worker would take its share of another order, so samples would repeat or be missed."""
+    made = trainer(comm, shared_folder(comm), seed=42 + comm.rank)
+    if comm.size == 1:
+        made.train()
+        return
+    with pytest.raises(MismatchError, match=r"seed=42 on rank 0; .*seed=43 on rank 1"):
+        made.train()
+
+
 def test_a_stop_on_one_rank_is_an_error_that_says_so(comm: Communicator) -> None:
     class Stop(TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
