@@ -73,10 +73,6 @@ class Topology:
             raise ValueError(f"hosts must hold {size} ranks, got {hosts!r} with {count}")
         return cls.of(listed)
 
-    @classmethod
-    def single_host(cls, size: int) -> Topology:
-        return cls((tuple(range(size)),))
-
     @cached_property
     def size(self) -> int:
         return sum(len(ranks) for ranks in self.hosts)

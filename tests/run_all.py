@@ -95,6 +95,7 @@ def plan(chosen):
     for suite in ("suite-numpy", "suite-torch"):
         tests.append(make(f"{suite} MARKS='not main and not {SLOW}'", *both, required=True))
     tests += [make(it, torch, required=True) for it in ("lint", "docs", "test-kernels")]
+    tests.append(make("test-released", torch, required=True))
     tests.append(make("test-native BUILDS=sanitizers", plain, required=True))
     # After the other part that uses apt.
     tests.append(make("test-native BUILDS='fast_math clang zig aarch64'", plain, tunnels))
@@ -164,7 +165,8 @@ def run(plan, folder, commit, *, resume, only="", limit_s=math.inf):
     def order(part):
         if part.required:
             # Suites, and parts with many files, start early, so that none runs alone at the end.
-            return not part.then, -part.jobs, "suite" not in part.name, -part.command.count(".py")
+            is_suite = "suite" in part.name or part.name == "make test-released"
+            return not part.then, -part.jobs, not is_suite, -part.command.count(".py")
         return sha256(f"{commit} {part.name}".encode()).digest()
 
     def is_late():

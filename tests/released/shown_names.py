@@ -1,0 +1,45 @@
+"""Prints the imported library's names, members and arguments that the working folder's pages show.
+
+A name counts as shown if it is a word in a page's code or in an example.
+"""
+
+import inspect
+import re
+from importlib import import_module
+from pathlib import Path
+
+
+def shown_words():
+    pages = "".join(map(Path.read_text, [Path("README.md"), *Path("docs").glob("*.md")]))
+    code = re.findall(r"```.*?```|`[^`\n]+`", pages, re.DOTALL)
+    code += map(Path.read_text, Path().glob("examples/*.py"))
+    return set(re.findall(r"\w+", " ".join(code)))
+
+
+def public_names(module):
+    names = vars(module).items()
+    defined = [name for name, value in names if inspect.getmodule(value) is module]
+    return getattr(module, "__all__", defined)
+
+
+def print_with_arguments(path, value, words):
+    print(path)
+    function = value.__init__ if inspect.isclass(value) else value
+    if inspect.isfunction(function):
+        for argument in words.intersection(inspect.signature(function).parameters):
+            print(f"{path}({argument}=)")
+
+
+def main():
+    words = shown_words()
+    for package in re.findall(r"reference/(localsgd[\w.]*)\.md", Path("mkdocs.yml").read_text()):
+        module = import_module(package)
+        for name in words.intersection(public_names(module)):
+            value = getattr(module, name)
+            print_with_arguments(f"{package}.{name}", value, words)
+            for member in words.intersection(dir(value)) if inspect.isclass(value) else ():
+                print_with_arguments(f"{package}.{name}.{member}", getattr(value, member), words)
+
+
+if __name__ == "__main__":
+    main()
