@@ -42,6 +42,7 @@ class Messages(Members):
                     self.rank,
                     count * kind.itemsize,
                     later=self._setting.later,
+                    copy_on_fork=True,
                 )
             except CannotMap as error:
                 self._warn_of_private_memory(error)
@@ -95,6 +96,7 @@ class Messages(Members):
             if dest == source == self.rank:
                 # Open MPI truncates messages from a rank to itself without an error.
                 require_length(send.nbytes, receive.nbytes, source)
+            self._collective.has_posted = True
             self._mail.exchange({dest: send}, {source: receive}, DIRECT)
 
     def exchange(self, sends: Mapping[int, Array], receives: Mapping[int, Array]) -> None:
@@ -106,6 +108,7 @@ class Messages(Members):
                     if peer == self.rank:
                         raise ValueError(f"{name} must not include this rank, {peer}")
                     require_buffer(name, buffer, writeable=name == "receives")
+            self._collective.has_posted = True
             self._mail.exchange(sends, receives, DIRECT)
 
     def gather(self, array: Array) -> list[Array]:

@@ -78,12 +78,19 @@ class CannotMap(MismatchError):
 
 
 def share(
-    collect: Collect, topology: Topology, rank: int, nbytes: int, *, later: bool = False
+    collect: Collect,
+    topology: Topology,
+    rank: int,
+    nbytes: int,
+    *,
+    later: bool = False,
+    copy_on_fork: bool = False,
 ) -> Shared:
     """Creates a zeroed block of ``nbytes`` on every rank of the group. Collective.
 
     Args:
         later: whether others can map the block later (``share_again``), even if none does now.
+        copy_on_fork: as in ``create_block``.
 
     Raises:
         MemoryError: on every rank, if a host has too little memory.
@@ -98,7 +105,9 @@ def share(
             own = np.zeros(nbytes + _LINE_BYTES, np.uint8)
             own = own[-own.ctypes.data % _LINE_BYTES :][:nbytes]
         else:
-            own, (_, fd), close = create_block(nbytes + _STEP_BYTES * _STEPS, stays_open=later)
+            own, (_, fd), close = create_block(
+                nbytes + _STEP_BYTES * _STEPS, stays_open=later, copy_on_fork=copy_on_fork
+            )
             place = place._replace(fd=fd)
             own = _within(own, place.nth, nbytes)
     except MemoryError as error:

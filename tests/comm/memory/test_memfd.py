@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import resource
@@ -56,16 +57,52 @@ def averages(comm: Communicator, count: int) -> int:
     return sum(set(buffer.tolist()) == {0.5} for buffer in buffers)
 
 
-def test_shared_memory_keeps_no_files_open() -> None:
+def test_many_blocks_keep_at_most_a_quarter_of_the_files_open() -> None:
     """700 arrays in arenas of their own are 1,400 blocks; a process may often open 1,024 files."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    before = len(os.listdir("/proc/self/fd"))
 
     def work(comm: Communicator) -> int:
-        comm.barrier()
-        before = len(os.listdir("/proc/self/fd"))
-        assert averages(comm, 20) == 20
-        return len(os.listdir("/proc/self/fd")) - before
+        buffers = [comm.allocate(3, np.float64) for _ in range(100)]
+        assert all(len(comm.neighbours(buffer)) == 2 for buffer in buffers)
+        return len(os.listdir("/proc/self/fd"))
 
-    assert max(run_threads(2, work)) <= 2
+    resource.setrlimit(resource.RLIMIT_NOFILE, (240, hard))
+    try:
+        # The other thread may be creating a block, and listing the files opens one, too.
+        assert max(run_threads(2, work)) <= max(before, 60) + 4
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    gc.collect()
+    assert len(os.listdir("/proc/self/fd")) <= before
+
+
+def passes_in_child(check) -> bool:
+    if not (child := os.fork()):
+        try:
+            os._exit(0 if check() else 1)
+        finally:
+            os._exit(2)
+    return os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize(("nbytes", "share"), [(5, 0.25), (HUGE_BYTES + 5, 0.25), (4097, 0)])
+def test_writes_of_a_forked_child_reach_its_own_children_but_not_its_parent(
+    monkeypatch, nbytes, share
+):
+    """With the share 0, the block keeps no file."""
+    monkeypatch.setattr(memfd, "_FORK_SHARE", share)
+    block, _, close = create_block(nbytes, copy_on_fork=True)
+    close()
+    block[:] = 1
+
+    def write():
+        block[-1] = 7
+        return passes_in_child(lambda: (block[:-1] == 1).all() and block[-1] == 7)
+
+    assert passes_in_child(write)
+    assert (block == 1).all()
 
 
 def test_where_workers_may_join_a_quarter_of_the_files_is_left(
