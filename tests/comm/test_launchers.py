@@ -1,4 +1,4 @@
-"""Launchers that set neither PMI_RANK nor PMIX_RANK: no rank trains alone without a warning."""
+"""Launchers that set neither PMI_RANK nor PMIX_RANK: no rank trains alone unless it should."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ def test_ranks_that_get_a_port_are_one_world_and_their_children_are_not_in_it():
     assert "trains alone" not in errors
 
 
-def test_ranks_that_get_a_port_warn_if_their_library_is_another_mpi():
-    lines, errors = by_port(sys.executable, "say(localsgd.world().size)")
-    assert lines == ["1", "1"]
-    assert errors.count("trains alone: it is one of 2") == 2
+def test_ranks_that_get_a_port_are_refused_if_their_library_is_another_mpi():
+    program = "try:\n    localsgd.world()\nexcept RuntimeError as error:\n    say(error)"
+    lines, _ = by_port(sys.executable, program)
+    assert ["would train alone: it is one of 2" in line for line in lines] == [True, True]
 
 
 # No launcher is known once MPI has read these variables and they are gone.
@@ -76,27 +76,24 @@ if os.fork() == 0:
 os.wait()
 """
 PROGRAMS = {
-    "MPI first": (START + HIDE + ALONE, ["10.0", "20.0"], 2),
+    "MPI first": (START + HIDE + ALONE, []),
     "world first": (
         f"{HIDE}localsgd.world()\nos.environ.update(variables)\n{START}{HIDE}{ALONE}",
-        ["10.0", "20.0"],
-        2,
+        [],
     ),
-    "meant": (f"{START}{HIDE}os.environ['LOCALSGD_HOSTS'] = '1'\n{ALONE}", ["10.0", "20.0"], 0),
+    "meant": (f"{START}{HIDE}os.environ['LOCALSGD_HOSTS'] = '1'\n{ALONE}", ["10.0", "20.0"]),
     "as advised": (
         f"{START}{HIDE}say(mean(10.0 * (rank + 1), MPI.COMM_WORLD))\n{FORK}",
         ["15.0", "15.0"],
-        0,
     ),
 }
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_group_of_one_in_a_larger_comm_world_warns_once_unless_it_is_meant(tmp_path, name):
-    program, means, warnings = PROGRAMS[name]
+def test_a_group_of_one_in_a_larger_comm_world_is_refused_unless_it_is_meant(tmp_path, name):
+    program, means = PROGRAMS[name]
     script = tmp_path / "job.py"
     script.write_text(HEAD + program)
     ended = run("run", "-n", "2", str(script))
-    assert (ended.returncode, sorted(ended.stdout.split())) == (0, means), ended.stderr
-    assert ended.stderr.count("trains alone") == warnings
-    assert ended.stderr.count("MPI.COMM_WORLD has 2 ranks") == warnings
+    assert sorted(ended.stdout.split()) == means, ended.stderr
+    assert (ended.returncode != 0) == ("MPI.COMM_WORLD has 2 ranks" in ended.stderr) == (not means)

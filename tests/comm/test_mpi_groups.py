@@ -1,25 +1,8 @@
 """Jobs that pass their own communicators of mpi4py start and end properly under plain mpirun."""
 
-import os
-from pathlib import Path
-
 import pytest
 
-from integration.on_hosts import interpreter
-from localsgd.cli.launcher import AS_ROOT, PLACEMENT
-from support.watchdog import JOB_S, run_program
-
-LIBRARIES = ["openmpi", "mpich"]
-
-
-def mpirun(tmp_path, library, ranks, program, timeout_s=JOB_S, runner=(), **variables):
-    python = Path(interpreter(library))
-    (tmp_path / "job.py").write_text(program)
-    command = [python.with_name("mpiexec"), "-n", ranks, python, *runner, "job.py"]
-    return run_program(
-        command, cwd=tmp_path, timeout=timeout_s, env=os.environ | AS_ROOT | PLACEMENT | variables
-    )
-
+from support.plain_mpirun import LIBRARIES, mpirun
 
 WITH_MASTER = """
 import sys
@@ -141,3 +124,42 @@ def test_an_old_mpi4py_is_refused_with_the_remedy(tmp_path):
     (tmp_path / "mpi4py.py").write_text("__version__ = '3.1.4'")
     ended = mpirun(tmp_path, "openmpi", 1, "import localsgd; localsgd.world()")
     assert "got 3.1.4" in ended.stderr and "pip install --upgrade mpi4py" in ended.stderr
+
+
+FREED = """
+import numpy as np
+import pytest
+from mpi4py import MPI
+from localsgd import PeriodicModelAverager
+
+everyone = MPI.COMM_WORLD
+
+def mean(comm):
+    w = np.full(1, 2.0 * everyone.rank)
+    PeriodicModelAverager(4, comm=comm).average_parameters(w)
+    return w.item()
+
+workers = everyone.Dup()
+# A sweep with one communicator, and a copy that outlives it.
+assert [mean(workers), mean(workers)] == [1, 1]
+copy = workers.Dup()
+workers.Free()
+with pytest.raises(ValueError, match="comm was freed"):
+    mean(workers)
+assert mean(copy) == 1
+assert mean(MPI.COMM_NULL) == 2 * everyone.rank
+for _ in range(10):
+    # A new communicator for each run, whose object may have the address of a freed one.
+    workers = everyone.Dup()
+    assert mean(workers) == 1
+    workers.Free()
+    del workers
+    outside = everyone.Split(MPI.UNDEFINED)
+    assert mean(outside) == mean(outside) == 2 * everyone.rank
+"""
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_freed_communicator_is_refused_but_null_and_new_ones_are_not(tmp_path, library):
+    ended = mpirun(tmp_path, library, 2, FREED)
+    assert ended.returncode == 0, ended.stderr

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import numpy as np
 import pytest
 
 import localsgd
@@ -186,17 +187,55 @@ def test_each_task_of_a_pool_trains_alone_and_the_pool_closes(tmp_path, program,
         ({"SLURM_STEP_NUM_TASKS": "4"}, "srun --mpi=pmix"),
         ({"SUBMITIT_LOCAL_NTASKS": "4"}, "localsgd run"),
         ({"WORLD_SIZE": "4", "TORCHELASTIC_RUN_ID": "a"}, "localsgd.torch.world()"),
-        ({"SLURM_STEP_NUM_TASKS": "4", "LOCALSGD_HOSTS": "1"}, ""),
-        ({"SLURM_STEP_NUM_TASKS": "4", "OMPI_COMM_WORLD_SIZE": "1"}, ""),
-        ({"SLURM_STEP_NUM_TASKS": "1"}, ""),
-        # As in a batch script.
-        ({"SLURM_NTASKS": "4", "SLURM_PROCID": "0"}, ""),
     ],
 )
-def test_tasks_that_are_not_connected_say_so_once(monkeypatch, capsys, variables, advice):
+def test_tasks_that_are_not_connected_are_refused_in_every_call(monkeypatch, variables, advice):
+    monkeypatch.setattr(start, "_WORLDS", {})
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    for call in (localsgd.world, lambda: localsgd.PeriodicModelAverager(4)):
+        with pytest.raises(RuntimeError, match=r"one of 4 .* set LOCALSGD_HOSTS=1") as raised:
+            call()
+        assert advice in str(raised.value)
+
+
+def test_unconnected_tasks_may_train_with_their_own_workers(monkeypatch):
+    def train(comm):
+        params = localsgd.Arena({"w": np.zeros(1)}, comm)
+        training = localsgd.AutoSGD(localsgd.optim.SGD(params, lr=1.0))
+        params.grad["w"] += 1
+        training.step()
+        return params["w"].item()
+
+    monkeypatch.setattr(start, "_WORLDS", {})
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "4")
+    assert [train(localsgd.solo()), *localsgd.run_threads(2, train)] == [-1, -1, -1]
+
+
+def test_info_shows_that_tasks_are_not_connected(monkeypatch):
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "4")
+    ended = run_program([sys.executable, "-m", "localsgd.cli", "info"])
+    assert ended.returncode == 0 and "not connected" in ended.stdout, ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("variables", "warnings"),
+    [
+        ({"SLURM_STEP_NUM_TASKS": "4", "LOCALSGD_HOSTS": "1"}, 0),
+        # The shell of ``srun --pty``, whose children also have the second variable.
+        ({"SLURM_STEP_NUM_TASKS": "4", "SLURM_PTY_PORT": "40000"}, 1),
+        ({"SLURM_STEP_NUM_TASKS": "4", "OMPI_COMM_WORLD_SIZE": "1"}, 0),
+        ({"SLURM_STEP_NUM_TASKS": "1"}, 0),
+        # As in a batch script.
+        ({"SLURM_NTASKS": "4", "SLURM_PROCID": "0"}, 0),
+    ],
+)
+def test_a_task_that_may_be_meant_to_be_alone_is_a_group_of_one(
+    monkeypatch, capsys, variables, warnings
+):
     monkeypatch.setattr(start, "_WORLDS", {})
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert localsgd.world().size == localsgd.world(deadline_s=5).size == 1
     said = capsys.readouterr().err
-    assert said.count("trains alone: it is one of 4") == bool(advice) and advice in said
+    assert said.count("trains alone: it is one of 4") == warnings
