@@ -201,28 +201,120 @@ def test_a_new_rate_begins_from_a_learning_rate_set_by_hand() -> None:
     assert [group["lr"] for group in sgd.param_groups] == [0.25, 2.0]
 
 
-def test_a_learning_rate_set_by_hand_under_a_rate_is_said_to_have_no_effect() -> None:
-    sgd = optimizer()
-    training = LocalSGD(sgd, 4, rate=lr.constant())
+def test_a_learning_rate_set_by_hand_under_a_rate_is_refused_before_the_step() -> None:
+    training, arena = training_at(0.0, lr.constant())
     training.step()
-    sgd.param_groups[0]["lr"] = 0.5
-    with pytest.warns(
-        UserWarning, match=r"set to 0.5, but constant\(1.0\) sets it .* 'initial_lr'"
+    training.param_groups[0]["lr"] = 0.5
+    arena.grad["w"] += 1.0
+    with pytest.raises(
+        ValueError, match=r"set to 0.5, but constant\(1.0\) sets it .* 'initial_lr'"
     ):
         training.step()
-    sgd.param_groups[0]["initial_lr"] = 0.5
+    assert (arena["w"], training.steps) == (0, 1)
+
+
+def test_a_rate_that_is_set_back_to_its_initial_value_is_refused() -> None:
+    training, _ = training_at(0.0, lr.decay(1, 0.5))
+    for _ in range(2):
+        training.step()
+    training.param_groups[0]["lr"] = 8.0
+    with pytest.raises(ValueError, match=r"set to 8\.0"):
+        training.step()
+
+
+def without_rate(training):
+    training.rate = None
+    training.param_groups[0]["lr"] = 3.0
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda training: training.param_groups[0].update(initial_lr=4.0), 1.0),
+        (lambda training: training.param_groups[0].update(lr=4.0, initial_lr=4.0), 1.0),
+        (lambda training: training.param_groups[0].update(lr=2.0), 2.0),
+        (lambda training: training.param_groups[0].update(weight_decay=0.0), 2.0),
+        (lambda training: training.load_state_dict(training.state_dict()), 2.0),
+        (lambda training: setattr(training, "rate", lr.constant()), 8.0),
+        (without_rate, 3.0),
+    ],
+)
+def test_changes_that_take_effect_under_a_rate_are_accepted(change, expected) -> None:
+    """The steps would have the rates 8, 4 and 2."""
+    training, arena = training_at(0.0, lr.decay(1, 0.5))
+    for _ in range(2):
+        training.step()
+    change(training)
+    arena.grad["w"] += 1.0
     training.step()
-    assert [group["lr"] for group in sgd.param_groups] == [0.5, 4.0]
+    assert arena["w"] == -expected
 
 
-def test_two_schedulers_of_one_optimizer_are_warned_of() -> None:
-    """As PyTorch's, which multiply their rates; one that follows another for good is fine."""
+def rates_of_schedulers(order: str) -> list[float]:
+    """Steps the scheduler a, which halves the rate, and b, which quarters it, in this order."""
     sgd = optim.SGD(Arena({"x": np.zeros(1)}, solo()), lr=1.0)
-    warm_up = lr.Scheduler(sgd, lr.linear(4, 0.25))
-    warm_up.step()
-    falling = lr.Scheduler(sgd, lr.cosine(10))
-    falling.step()
-    with pytest.warns(UserWarning, match=r"two Schedulers replace each other's .* lr\.chain"):
-        warm_up.step()
-    with pytest.warns(UserWarning, match="the optimizer's rate= and this Scheduler replace"):
-        lr.Scheduler(LocalSGD(sgd, 2, rate=lr.cosine(10)), lr.linear(4, 0.25))
+    schedulers = {
+        "a": lr.Scheduler(sgd, lr.decay(1, 0.5)),
+        "b": lr.Scheduler(sgd, lr.decay(1, 0.25)),
+    }
+    rates = []
+    for name in order:
+        schedulers[name].step()
+        rates.append(sgd.param_groups[0]["lr"])
+    return rates
+
+
+@pytest.mark.parametrize("order", ["aba", "aaaba"])
+def test_schedulers_that_take_turns_are_refused(order) -> None:
+    with pytest.raises(ValueError, match=r"two Schedulers replace each other's .* lr\.chain"):
+        rates_of_schedulers(order)
+
+
+@pytest.mark.parametrize(
+    ("order", "last"),
+    [("aa", 1 / 4), ("bb", 1 / 16), ("abb", 1 / 16), ("aab", 1 / 4), ("aabba", 1 / 8)],
+)
+def test_schedulers_may_follow_each_other(order, last) -> None:
+    assert rates_of_schedulers(order)[-1] == last
+
+
+def test_schedulers_of_different_optimizers_may_take_turns() -> None:
+    schedulers = [lr.Scheduler(optimizer(), lr.constant()) for _ in range(2)]
+    for scheduler in schedulers * 3:
+        scheduler.step()
+    assert [scheduler.last_step for scheduler in schedulers] == [3, 3]
+
+
+def test_a_scheduler_may_step_only_once_the_rate_of_its_training_is_gone() -> None:
+    training, _ = training_at(0.0, lr.cosine(10))
+    scheduler = lr.Scheduler(training, lr.decay(1, 0.5))
+    with pytest.raises(ValueError, match="the optimizer's rate= and this Scheduler replace"):
+        scheduler.step()
+    training.rate = None
+    scheduler.step()
+    assert training.param_groups[0]["lr"] == 4.0
+
+
+def test_a_scheduler_of_the_inner_optimizer_is_refused_under_a_rate() -> None:
+    training, arena = training_at(0.0, lr.constant())
+    scheduler = lr.Scheduler(training.optim, lr.decay(1, 0.5))
+    with pytest.raises(ValueError, match="the optimizer's rate= and this Scheduler replace"):
+        steps_with(training, arena, scheduler, 2)
+
+
+def test_a_scheduler_may_step_beside_another_training_that_has_a_rate() -> None:
+    other, _ = training_at(0.0, lr.constant())
+    training, arena = training_at(0.0)
+    scheduler = lr.Scheduler(training.optim, lr.constant())
+    for _ in range(3):
+        other.step()
+        steps_with(training, arena, scheduler, 1)
+    assert arena["w"] == -24
+
+
+def test_a_learning_rate_set_by_hand_lasts_until_the_next_step_of_a_scheduler() -> None:
+    training, arena = training_at(0.0)
+    scheduler = lr.Scheduler(training, lr.decay(1, 0.5))
+    training.param_groups[0]["lr"] = 1.0
+    with pytest.warns(UserWarning, match="this Scheduler replaces the 'lr'"):
+        assert steps_with(training, arena, scheduler, 2) == [-1.0, -5.0]

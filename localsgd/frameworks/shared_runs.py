@@ -79,6 +79,7 @@ class SiteBatches(TrainerCallback):
 
     def __iter__(self) -> Iterator[Any]:
         args = self._trainer.args
+        self._overrule_scheduler()
         yield from self._training.batches(
             self._loader,
             epochs=self._epochs,
@@ -89,6 +90,11 @@ class SiteBatches(TrainerCallback):
         control = self._trainer.control
         control.should_training_stop, self._trainer.state.epoch = True, self._epochs
         control.should_save = args.save_strategy in ("steps", "epoch")
+
+    def _overrule_scheduler(self) -> None:
+        """Lets ``rate=`` replace the values of the scheduler that every trainer has."""
+        for group in self._training.param_groups:
+            group.pop("scheduled_lr", None)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         if self._epoch is None:
@@ -107,6 +113,7 @@ class SiteBatches(TrainerCallback):
             state.max_steps = max(state.max_steps, state.global_step + 2)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        self._overrule_scheduler()
         state.epoch = self._training.progress * self._epochs
         # The trainer itself only sees the end of the last epoch.
         if (self._epoch or 0) < int(state.epoch) < self._epochs:

@@ -21,8 +21,8 @@ from localsgd import (
 )
 
 
-@pytest.mark.filterwarnings("ignore:two Schedulers replace")
-def test_samples_random_numbers_and_learning_rate_of_a_worker_that_joins() -> None:
+@pytest.mark.parametrize("interval", [1, 4])
+def test_samples_random_numbers_and_learning_rate_of_a_worker_that_joins(interval: int) -> None:
     """It has its own samples and numbers; schedulers and shared numbers are as on the others."""
     nobody_sets_it = threading.Event()
 
@@ -30,7 +30,7 @@ def test_samples_random_numbers_and_learning_rate_of_a_worker_that_joins() -> No
         me = -1 if comm.joining else comm.rank
         inner = optim.SGD(Arena({"w": np.zeros(1)}, comm), lr=1.0)
         training = LocalSGD(inner, 2)
-        every_step, sometimes = (lr.Scheduler(inner, lr.constant()) for _ in range(2))
+        scheduler = lr.Scheduler(inner, lr.constant())
         # The batch size is another one in a worker that is still alone.
         sampler = ShardSampler(1201, 6 // comm.size, seed=0, comm=comm)
         random = RandomStreams(5, comm)
@@ -45,19 +45,17 @@ def test_samples_random_numbers_and_learning_rate_of_a_worker_that_joins() -> No
                 batch.tolist(),
                 own.random(),
                 shared.random(),
-                every_step.last_step,
-                sometimes.last_step,
+                scheduler.last_step,
             )
             if comm.size == 2:
                 # Time for another to start and join.
                 nobody_sets_it.wait(0.05)
             training.step()
-            every_step.step()
             if step == 3:
                 # What is made later does not keep others from joining.
                 later.append(ShardSampler(9, 1, seed=0, comm=comm))
-            if step % 4 == 3:
-                sometimes.step()
+            if (step + 1) % interval == 0:
+                scheduler.step()
         return survival.joined, sampler.epoch, seen
 
     found = run_threads(3, body, fault_tolerant=True, respawn=True)
@@ -67,10 +65,9 @@ def test_samples_random_numbers_and_learning_rate_of_a_worker_that_joins() -> No
     for step in found[0][2]:
         taken = [seen[step] for *_, seen in found if step in seen]
         assert len({shared for _, _, shared, *_ in taken}) == 1
-        assert {count for *_, count, _ in taken} == {step}
-        if step != first and step != first + 1:
+        if interval == 1 or step not in (first, first + 1):
             # When it had joined, the others took a step of this one, which it has done by a round.
-            assert {count for *_, count in taken} == {step // 4}
+            assert {count for *_, count in taken} == {step // interval}
         batches += [sample for batch, *_ in taken for sample in batch]
         numbers += [taken[0][2], *(own for _, own, *_ in taken)]
     assert len(set(numbers)) == len(numbers) and len(set(batches)) == len(batches)
