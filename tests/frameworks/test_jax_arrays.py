@@ -69,6 +69,24 @@ def test_a_dict_with_attributes_and_a_table_of_integers_stay():
     assert all(new is old for new, old in zip(average(leaves, solo()), leaves, strict=True))
 
 
+@pytest.mark.parametrize("other", [0.5, np.float32(0.5), jnp.array(0.5), 0.5j])
+def test_a_zero_on_one_worker_is_averaged_with_the_floats_of_others(other):
+    def work(comm):
+        return average({"sum": other if comm.rank else 0, "count": comm.rank}, comm)
+
+    assert run_threads(2, work) == [{"sum": other / 2, "count": rank} for rank in range(2)]
+
+
+def test_the_empty_gradient_of_an_integer_stays():
+    def work(comm):
+        params = {"w": jnp.full(2, float(comm.rank)), "count": jnp.array([3, 4])}
+        gradients = jax.grad(lambda params: (params["w"] ** 2).sum(), allow_int=True)(params)
+        mean = average(gradients, comm)
+        return mean["w"].tolist(), mean["count"].dtype
+
+    assert run_threads(2, work) == [([1, 1], jax.dtypes.float0)] * 2
+
+
 def test_numbers_that_only_some_workers_have_stay_and_infinity_reaches_all():
     def work(comm):
         tree = {"loss": 0, "eval": None, "best": np.inf, "w": jnp.zeros(1)}
@@ -76,7 +94,7 @@ def test_numbers_that_only_some_workers_have_stay_and_infinity_reaches_all():
             tree = {"loss": 0.5, "eval": 0.25, "best": 0.5, "w": jnp.ones(1)}
         return average(tree, comm)
 
-    with pytest.warns(UserWarning, match=r"tree\['(loss|eval)'\] is not averaged"):
+    with pytest.warns(UserWarning, match=r"tree\['eval'\] is not averaged"):
         first, second = run_threads(2, work)
-    assert first == {"loss": 0, "eval": None, "best": np.inf, "w": 0.5}
-    assert second == {"loss": 0.5, "eval": 0.25, "best": np.inf, "w": 0.5}
+    assert first == {"loss": 0.25, "eval": None, "best": np.inf, "w": 0.5}
+    assert second == {"loss": 0.25, "eval": 0.25, "best": np.inf, "w": 0.5}

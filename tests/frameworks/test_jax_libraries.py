@@ -167,3 +167,69 @@ def test_the_kind_of_a_partitioned_transformation_depends_on_all_its_parts(secon
     transformation = optax.multi_transform(parts, {name: name for name in parts})
     params = {name: jnp.ones(1) for name in parts}
     assert kind_of([Optax(params, transformation, comm=solo())]) == kind
+
+
+def descend(state, x):
+    return state.apply_gradients(grads={"b": jnp.zeros(1), "w": x})
+
+
+def clamped(state, x, limit=0.75):
+    state = descend(state, x)
+    return state.replace(params={**state.params, "w": jnp.clip(state.params["w"], -limit, limit)})
+
+
+def weight_after(steps, train_step, *, transformation=None, calls=1):
+    """Starts at 0, with the gradient 1 and the rate 0.5."""
+    # The unused parameter is below the smallest normal number, which XLA takes for zero.
+    params = {"b": jnp.full(1, 1e-42), "w": jnp.zeros(1)}
+    state = train_state.TrainState.create(
+        apply_fn=None, params=params, tx=transformation or optax.sgd(0.5)
+    )
+    model = TrainStep(state, train_step, solo())
+    for _ in range(steps):
+        for _ in range(calls):
+            model.add_gradient(jnp.ones(1) / calls)
+        model.step()
+    return model.params["w"].item()
+
+
+@pytest.mark.ci
+def test_a_step_that_applies_gradients_twice_is_refused():
+    with pytest.raises(ValueError, match="apply_gradients once"):
+        weight_after(1, jax.jit(lambda state, x: descend(descend(state, x), x)))
+
+
+@pytest.mark.ci
+def test_a_clamp_is_refused_as_soon_as_it_acts():
+    assert weight_after(2, jax.jit(clamped)) == -1
+    with pytest.raises(ValueError, match=r"a change of 'w': .* optax\.chain"):
+        weight_after(3, jax.jit(clamped))
+
+
+def with_a_trial(state, x):
+    """As SAM, which evaluates other parameters first."""
+    moved = descend(state, x)
+    return descend(state, x + 0 * moved.params["w"])
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("train_step", "options", "expected"),
+    [
+        (descend, {}, -1.5),
+        (jax.jit(descend, donate_argnums=0), {}, -1.5),
+        (jax.jit(descend), {"calls": 2}, -1.5),
+        (jax.jit(with_a_trial), {}, -1.5),
+        (jax.jit(lambda state, x: descend(state, x).replace(step=state.step + 4)), {}, -1.5),
+        (jax.jit(lambda state, x: clamped(state, x, limit=9)), {}, -1.5),
+        (
+            jax.jit(descend),
+            {"transformation": optax.chain(optax.sgd(0.5), optax.keep_params_nonnegative())},
+            0,
+        ),
+    ],
+)
+def test_steps_that_change_parameters_only_by_their_gradients_are_accepted(
+    train_step, options, expected
+):
+    assert weight_after(3, train_step, **options) == expected
