@@ -22,6 +22,7 @@ from localsgd import (
     StreamingDiLoCo,
     optim,
     run_threads,
+    solo,
 )
 from localsgd.simulate import simulate
 
@@ -140,15 +141,52 @@ def test_a_worker_that_stops_early_has_only_the_weight_of_its_steps(warmup_steps
     assert found == [pytest.approx(((2 + 3 * 5) if warmup_steps else (24 + 32 * 20) / 56) / 4)] * 2
 
 
-def test_steps_after_the_whole_sampler_was_read_give_a_warning() -> None:
+def test_the_first_step_on_a_list_of_the_batches_is_refused() -> None:
     def loop(sampler: ShardSampler, training: Any, step: Callable[[], None]) -> None:
-        for _ in [*sampler]:
+        assert [*sampler]
+        with pytest.raises(ValueError, match=r"by list\(\) .* record_samples\(len\(batch\)\)"):
+            step()
+        assert training.steps == 0
+
+    mean_gradient(local, loop)
+
+
+def test_a_list_of_the_batches_has_the_recorded_weights() -> None:
+    def loop(sampler: ShardSampler, training: Any, step: Callable[[], None]) -> None:
+        for batch in [*sampler]:
+            training.record_samples(len(batch))
             step()
 
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        assert mean_gradient(local, loop) == [3, 3]
-    assert ["call record_samples(len(batch))" in str(it.message) for it in said] == [True, True]
+    assert mean_gradient(local, loop) == [2, 2]
+
+
+def test_a_list_of_equal_batches_needs_no_weights() -> None:
+    def loop(sampler: ShardSampler, training: Any, step: Callable[[], None]) -> None:
+        for _ in [*ShardSampler(32, 4, seed=0)]:
+            step()
+
+    assert mean_gradient(local, loop) == [3, 3]
+
+
+@pytest.mark.filterwarnings("ignore:a ShardSampler with unequal batches")
+def test_a_training_with_other_data_may_evaluate_with_unequal_batches() -> None:
+    def loop(sampler: ShardSampler, training: Any, step: Callable[[], None]) -> None:
+        for _ in range(4):
+            step()
+            assert [*sampler]
+
+    assert mean_gradient(local, loop) == [3, 3]
+
+
+@pytest.mark.filterwarnings("ignore:a ShardSampler with unequal batches")
+def test_a_model_of_one_worker_may_train_on_a_list_of_unequal_batches() -> None:
+    def loop(sampler: ShardSampler, training: Any, step: Callable[[], None]) -> None:
+        probe = local(optim.SGD(Arena({"w": np.zeros(1)}, solo()), lr=1.0))
+        for _ in [*sampler]:
+            probe.step()
+        assert probe.steps == 4
+
+    mean_gradient(local, loop)
 
 
 def epochs(sampler: ShardSampler) -> Iterator[Any]:
@@ -186,7 +224,6 @@ KNOWN_LOOPS: dict[str, Callable[..., Any]] = {
     "a new iterator for each batch": lambda it, _: ([next(iter(it))] for _ in range(12)),
 }
 UNKNOWN_LOOPS: dict[str, Callable[..., Any]] = {
-    "cycle": lambda it, _: grouped(cycle(it), 1),
     "reading ahead": lambda it, _: ([batch] for batch, _ in pairwise(epochs(it))),
     "reading in chunks": lambda it, _: grouped(chain.from_iterable(grouped(epochs(it), 3)), 1),
     "reading in a thread": lambda it, _: in_a_thread(it),
@@ -234,6 +271,16 @@ def test_a_step_has_the_weight_of_the_samples_that_it_trained_on(name: str) -> N
 def test_each_worker_warns_once_if_these_are_unknown_and_not_recorded(name: str) -> None:
     assert weights_of(UNKNOWN_LOOPS[name])[2] == 2
     weights, parts, warned = weights_of(UNKNOWN_LOOPS[name], records=True)
+    assert weights == pytest.approx(parts) and not warned
+
+
+def test_the_second_pass_of_cycle_is_refused_unless_samples_are_recorded() -> None:
+    def loop(sampler: ShardSampler, make: object) -> Iterator[list[Any]]:
+        return grouped(cycle(sampler), 1)
+
+    with pytest.raises(ValueError, match=r"itertools\.cycle"):
+        weights_of(loop)
+    weights, parts, warned = weights_of(loop, records=True)
     assert weights == pytest.approx(parts) and not warned
 
 

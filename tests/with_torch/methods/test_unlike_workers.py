@@ -177,7 +177,7 @@ def test_a_step_whose_gradients_were_cleared_counts_once(ending, bad):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
-def test_a_cycled_loader_warns_also_if_only_one_worker_reads_in_a_process():
+def test_a_cycled_loader_is_refused_also_if_only_one_worker_reads_in_a_process():
     def work(comm):
         model, optimizer = start(comm, SYNCHRONOUS[0])
         sampler = ShardSampler(8, (3, 1)[comm.rank], comm=comm)
@@ -186,5 +186,5 @@ def test_a_cycled_loader_warns_also_if_only_one_worker_reads_in_a_process():
             model(batch).mean().backward()
             optimizer.step()
 
-    with pytest.warns(UserWarning, match="as by itertools.cycle"):
+    with pytest.raises(ValueError, match=r"itertools\.cycle"):
         run_threads(2, work)
