@@ -32,8 +32,8 @@ class FullRate:
 
     Attributes:
         is_needed: whether one has; equal on all ranks.
-        sees_writes: whether this rank has, or None if rounds are about to restart. Only
-            safeguards provide this function.
+        sees_writes: whether this rank has, or None if rounds are about to restart. Whatever
+            watches the weights provides this function.
     """
 
     def __init__(self, comm: Communicator, plan: AutoSchedule, trainee: Trainee) -> None:

@@ -105,12 +105,12 @@ class Rounds:
             elif not averager.begun:
                 of_engine.frozen = self._frozen
                 safeguards.follow()
-                safeguards.run(partial(begin, self.arenas))
+                safeguards.restarts.run(partial(begin, self.arenas))
             elif self._frozen != of_engine.frozen:
                 safeguards.settle()
                 if averager.begun:
                     change = partial(of_engine.continue_with, self.arenas, self._frozen, begin)
-                    safeguards.run(partial(change, by_name=True))
+                    safeguards.restarts.run(partial(change, by_name=True))
                 safeguards.follow()
 
     def flush(self) -> None:
@@ -119,7 +119,7 @@ class Rounds:
             self.safeguards.take_mean()
             return
         with self.safeguards.flushing(looks=True):
-            self.safeguards.run(partial(self._averager.flush, self.arenas, self.along))
+            self.safeguards.restarts.run(partial(self._averager.flush, self.arenas, self.along))
 
     def trained(self) -> dict[str, Tensor]:
         """The parameters that are not frozen, by the names that messages show."""

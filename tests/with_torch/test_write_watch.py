@@ -5,8 +5,8 @@ import math
 import pytest
 import torch
 
-from localsgd.torch.device import writes
-from localsgd.torch.device.writes import WriteWatch
+from localsgd.auto import writes
+from localsgd.torch.device import sampling
 
 WRITES = {
     "clamp": lambda weights: weights.clamp_(-1, 1),
@@ -25,7 +25,7 @@ WRITTEN_STEPS = {3, 4, 5, 10, 15, 20, 60, 61, 70}
 def findings(write):
     torch.manual_seed(0)
     tensors = [torch.randn(16, 16), torch.randn(5)]
-    watch = WriteWatch(lambda: tensors, [False, False])
+    watch = sampling.watch_writes(sampling.Sampler(tensors), lambda: tensors, [False, False])
     alarms = []
     for step in range(80):
         if step in WRITTEN_STEPS:
@@ -40,6 +40,6 @@ def findings(write):
 @pytest.mark.parametrize("name", WRITES)
 def test_alarms_and_history_are_those_of_a_device(name, monkeypatch):
     on_cpu = findings(WRITES[name])
-    monkeypatch.setattr(writes, "is_readable", lambda tensor: False)
+    monkeypatch.setattr(sampling, "is_readable", lambda tensor: False)
     monkeypatch.setattr(writes, "_MOST_UNMEASURED", 1)
     assert on_cpu == findings(WRITES[name])

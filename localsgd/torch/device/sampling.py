@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Callable, Sequence
+from types import ModuleType
 
 import torch
 from torch import Tensor
 from torch.nn import Parameter
 
-from localsgd.torch.device.transfers import to_device
-
-SAMPLES = 64
+from localsgd.auto.sampling import SAMPLES, Values, stride_in
+from localsgd.auto.writes import WriteWatch
+from localsgd.comm.contract import Array
+from localsgd.torch.device.transfers import to_device, to_host
 
 
 class Sampler:
@@ -27,7 +27,7 @@ class Sampler:
         """There must be at least one tensor, and none may be empty."""
         self.device = tensors[0].device
         self._shapes = [(min(tensor.numel(), SAMPLES),) for tensor in tensors]
-        self._strides = [(_stride_in(tensor.numel()),) for tensor in tensors]
+        self._strides = [(stride_in(tensor.numel()),) for tensor in tensors]
         # On a GPU, cat takes one kernel for many tensors only if they have one dtype.
         groups: dict[object, list[int]] = {}
         for row, tensor in enumerate(tensors):
@@ -64,8 +64,55 @@ def layout_of(tensor: Tensor) -> object:
     return tensor.numel() if tensor.is_contiguous() else (tensor.shape, tensor.stride())
 
 
-@cache
-def _stride_in(numel: int) -> int:
-    """The stride of a view that reaches different rows and columns."""
-    strides = range(numel // SAMPLES, 1, -1)
-    return next((stride for stride in strides if math.gcd(stride, numel) == 1), 1)
+def is_readable(tensor: Tensor) -> bool:
+    """Whether the host can read a tensor without waiting for a device."""
+    return tensor.is_cpu
+
+
+class TensorOperations:
+    """The ``Operations`` of ``auto/sampling.py`` for tensors on one device."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+
+    @property
+    def xp(self) -> ModuleType:
+        return torch
+
+    def from_host(self, array: Array) -> Tensor:
+        return to_device([torch.from_numpy(array)], [self._device])[0]
+
+    def to_host(self, arrays: Sequence[Tensor]) -> list[Array]:
+        return [tensor.numpy() for tensor in to_host(arrays)]
+
+    def is_readable(self, array: Tensor) -> bool:
+        return is_readable(array)
+
+    def norms(self, array: Tensor) -> Values:
+        return torch.linalg.vector_norm(array, dim=-1)
+
+    def scaled(self, arrays: Sequence[Tensor], factors: Sequence[float]) -> Sequence[Tensor]:
+        return torch._foreach_mul(list(arrays), factors)
+
+    def add(self, array: Tensor, other: Tensor, factor: float) -> Tensor:
+        return array.add(other, alpha=factor)
+
+    def filled(self, array: Tensor, mask: Tensor, value: int) -> Tensor:
+        return array.masked_fill(mask, value)
+
+    def median(self, vector: Tensor) -> Tensor:
+        return vector.median()
+
+
+def watch_writes(
+    sampler: Sampler, tensors: Callable[[], Sequence[Tensor]], has_max_norm: Sequence[bool]
+) -> WriteWatch:
+    """A watch of the tensors that this function returns, which the sampler can read."""
+    first = tensors()
+    return WriteWatch(
+        lambda: sampler(tensors()),
+        TensorOperations(sampler.device),
+        [tensor.numel() for tensor in first],
+        [torch.finfo(tensor.dtype).eps for tensor in first],
+        has_max_norm,
+    )

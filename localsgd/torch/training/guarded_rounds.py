@@ -11,6 +11,7 @@ from torch.nn import Module
 
 from localsgd.arrays import Arena
 from localsgd.auto import AutoAverager
+from localsgd.auto.restarts import can_fail_by_nan
 from localsgd.engine import Streams
 from localsgd.store import Value, weakly
 from localsgd.torch.arrays import local_of
@@ -98,9 +99,8 @@ class GuardedRounds:
             if not is_due:
                 return count()
             self._protect(arenas)
-            self.safeguards.meet(
-                lambda: self._preserving(count, self._arriving()), asks=not self._can_fail_by_nan
-            )
+            asks = not can_fail_by_nan(self._averager)
+            self.safeguards.meet(lambda: self._preserving(count, self._arriving()), asks=asks)
             return True
         finally:
             hand_back()
@@ -124,11 +124,6 @@ class GuardedRounds:
             self.safeguards.before_step()
         else:
             self.safeguards.follow()
-
-    @property
-    def _can_fail_by_nan(self) -> bool:
-        """Not a blocking round, which may work in the parameters' own memory."""
-        return self._averager.plan.setting.delay > 0 and self._averager.guard.not_finite == "raise"
 
     def _protect(self, arenas: Sequence[Arena]) -> None:
         for arena in (*arenas, *self.arenas):

@@ -14,8 +14,7 @@ from torch import Tensor
 from localsgd.auto import AutoAverager
 from localsgd.torch.arrays import local_of
 from localsgd.torch.device import to_device
-from localsgd.torch.device.sampling import layout_of
-from localsgd.torch.device.writes import WriteWatch
+from localsgd.torch.device.sampling import Sampler, layout_of, watch_writes
 from localsgd.torch.training.round_check import RoundCheck, Step
 
 # Once rounds have held for a cycle of so many periods, only the first of each cycle are checked.
@@ -48,9 +47,10 @@ class Observer:
         """
         self._averager = averager
         self.params = params
-        self._watch = WriteWatch(in_use, [id(param) in tables for param in params.values()])
+        self._sampler = sampler = Sampler(in_use())
+        has_max_norm = [id(param) in tables for param in params.values()]
+        self._watch = watch_writes(sampler, in_use, has_max_norm)
         self.history = self._watch.history
-        sampler = self._watch.sampler
         self.check = RoundCheck(sampler, self.sample, has_peers=averager.comm.size > 1)
         self.is_stale = torch.zeros((), dtype=torch.bool, device=sampler.device)
         # The samples of the current step; the last exists only if the workers meet after it.
@@ -67,7 +67,8 @@ class Observer:
     @property
     def sample(self) -> Tensor:
         """The values that it has seen last, shape ``(parameters, 64)``."""
-        return self._watch.sample
+        sample: Tensor = self._watch.sample
+        return sample
 
     @property
     def _checks_rounds(self) -> bool:
@@ -171,7 +172,7 @@ class Observer:
         if not any(are_there):
             return torch.zeros_like(self.sample)
         pairs = zip(grads, params, strict=True)
-        sample = self._watch.sampler([param if grad is None else grad for grad, param in pairs])
+        sample = self._sampler([param if grad is None else grad for grad, param in pairs])
         if all(are_there):
             return sample
         (rows,) = to_device([torch.tensor(are_there, device="cpu")], [sample.device])

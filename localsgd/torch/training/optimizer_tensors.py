@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
+from localsgd.auto.sampling import SAMPLES
 from localsgd.torch.arrays import local_of
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import to_host
-from localsgd.torch.device.sampling import SAMPLES, Sampler, layout_of
+from localsgd.torch.device.sampling import Sampler, layout_of
 
 # Enough for the state of an optimizer within another one.
 _MOST_DEPTH = 6

@@ -33,8 +33,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from localsgd.auto.sampling import SAMPLES
 from localsgd.torch.device import to_device, to_host
-from localsgd.torch.device.sampling import SAMPLES, Sampler
+from localsgd.torch.device.sampling import Sampler
 
 # A parameter is named after this many rounds in a row, so the next one is the fourth.
 _ROUNDS = 3

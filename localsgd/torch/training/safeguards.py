@@ -1,14 +1,8 @@
 """``Safeguards``: protects a program from rounds, and rounds from the program.
 
 ``wrap`` and ``AutoSGD`` both have one. When a rank sees a large write to the weights, or that
-rounds have no effect, it sends NaN in its next round. That round then fails on all ranks at the
-same step, and only then do they tell each other what they have seen. After a write they start again
-from their mean. If rounds do not hold, they average gradients from then on.
-
-So a healthy training sends no extra message, and does not wait for its device. There are two
-exceptions. Before a round of ``AutoSGD`` that cannot fail in this way, because it blocks or has
-another guard, the ranks ask each other. And while a chosen setting lowers the rate,
-``auto/full_rate.py`` asks about every 256 steps whether the program writes regularly.
+rounds have no effect, its weights are stale, and ``auto/restarts.py`` lets all ranks know. After a
+write they start again from their mean. If rounds do not hold, they average gradients from then on.
 
 The safeguards never run the program's code, and only read numbers around the real step.
 """
@@ -16,7 +10,6 @@ The safeguards never run the program's code, and only read numbers around the re
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -28,8 +21,8 @@ from torch.optim import Optimizer
 
 from localsgd.arrays import Arena
 from localsgd.auto import AutoAverager, Setting
+from localsgd.auto.restarts import Restarts
 from localsgd.auto.states import Event, State
-from localsgd.comm import NotFiniteError
 from localsgd.comm.log import log
 from localsgd.comm.waiting import ADVICE
 from localsgd.store import weakly
@@ -47,7 +40,7 @@ from localsgd.torch.training.state import is_schedule_free
 from localsgd.torch.training.untouched import Pruned, Resting
 
 # A worker that has skipped a step without saying so is now missed before the round.
-ADVICE["pruned weights"] = ADVICE["writes to the weights"] = ADVICE["round of fragment"]
+ADVICE["pruned weights"] = ADVICE["round of fragment"]
 
 
 class Guarded(Protocol):
@@ -72,6 +65,7 @@ class Safeguards:
 
     Attributes:
         protection: what rounds must leave as it is.
+        restarts: runs whatever may end with a failed round.
         tables: the ids of the embeddings with ``max_norm``; set it before the first step.
     """
 
@@ -99,6 +93,7 @@ class Safeguards:
         self.tables: set[int] = set()
         self._repair = None if repair is None else weakly(repair)
         self._repairs_nan = repair is not None
+        self.restarts = Restarts(averager, self, repairs_nan=self._repairs_nan)
         self._switch = averager.switch
         self._switch.followers.append(weakly(self._follow_switch))
         self._switch.allows_local_steps = weakly(self._allows_local_steps)
@@ -158,18 +153,18 @@ class Safeguards:
                 self._observer = Observer(self._averager, params, in_use, self.tables)
                 self._observer.history.load([*params], self._earlier_writes)
             self.protection.is_stale = self._observer.is_stale
-            self._set_stale(self._was_stale)
+            self.is_stale = self._was_stale
 
     def stop_watching(self) -> None:
         """Ignores writes until the next ``follow``; what was seen before still counts."""
-        self._was_stale = self._is_stale
+        self._was_stale = self.is_stale
         self._earlier_writes = self._writes
         self._observer = self.protection.is_stale = None
         self.protection.resting = self.protection.pruned = ()
 
     def accept_writes(self) -> None:
         """Call it if the program restarts the rounds itself."""
-        self._set_stale(False)
+        self.is_stale = False
         self.stop_watching()
         self.seek_pruned()
 
@@ -185,7 +180,7 @@ class Safeguards:
             self._resting.record_rates(self._averager.step)
         if not self._deferral.is_pending:
             return
-        if self._is_stale:
+        if self.is_stale:
             self._deferral.drop()
         elif self._observer is None:
             self._deferral.apply()
@@ -208,7 +203,7 @@ class Safeguards:
         if self._observer is not None:
             self._observer.after_step()
             if self._collectives.has_communicated:
-                self._set_stale(True)
+                self.is_stale = True
 
     @contextmanager
     def deferring(self) -> Iterator[None]:
@@ -244,7 +239,7 @@ class Safeguards:
     def saved(self) -> dict[str, Any]:
         """What a checkpoint needs."""
         return {
-            "is stale": self._is_stale,
+            "is stale": self.is_stale,
             "communicates": self._collectives.has_communicated,
             "pruned": [*self._pruned.names],
             "pruned step": self._pruned.next_step,
@@ -256,7 +251,7 @@ class Safeguards:
 
     @saved.setter
     def saved(self, saved: Mapping[str, Any]) -> None:
-        self._set_stale(saved.get("is stale", False))
+        self.is_stale = saved.get("is stale", False)
         self._collectives.has_communicated |= saved.get("communicates", False)
         if saved.get("has fallen back"):  # in states of 0.5.0
             self._switch.report(Event.HARM)
@@ -276,18 +271,19 @@ class Safeguards:
         return self._observer.history.save([*self._observer.params])
 
     @property
-    def _is_stale(self) -> bool:
+    def is_stale(self) -> bool:
         """Waits for the device."""
         return self._was_stale if self._observer is None else bool(self._observer.is_stale)
 
-    def _set_stale(self, is_stale: bool) -> None:
+    @is_stale.setter
+    def is_stale(self, is_stale: bool) -> None:
         self._was_stale = is_stale
         if self._observer is not None:
             self._observer.is_stale.fill_(is_stale)
 
     def _sees_regular_writes(self) -> bool | None:
         """None if rounds must restart first. Waits for the device."""
-        if self._is_stale:
+        if self.is_stale:
             return None
         return self._observer is not None and self._observer.history.is_habit
 
@@ -310,38 +306,17 @@ class Safeguards:
         elif self._is_untested and self._averager.step >= 2 * self._sought_step:
             self._seek_copies()
         if self._is_untested and self._copied:
-            self._set_stale(True)
+            self.is_stale = True
         self._observer.before_meeting(self._copied, self.protection.resting)
 
     def meet(self, count_step: Callable[[], object], *, asks: bool = False) -> None:
-        """Counts a step after which the averager is due.
-
-        Args:
-            count_step: lets the averager do that, with its rounds or its switch.
-            asks: whether the workers first ask each other, since this round cannot fail by NaN.
-        """
-        averager = self._averager
+        """Counts a step after which the averager is due; see ``Restarts.meet``."""
         self._prepare_meeting()
-        step = averager.step + 1
-        is_paused = self._switch.state is State.PAUSED
-        if is_paused or (asks and averager.plan.setting.period and self._is_restart_needed()):
-            averager.engine.counting.count_batch()
-            averager.count_step()
-            self._recover()
-        elif not self._succeeds(count_step):
-            averager.step = step
-            self._recover()
-
-    def run(self, work: Callable[[], object]) -> None:
-        """Runs something of the averager that counts no step, and may end with a failed round."""
-        if not self._succeeds(work):
-            self._recover()
+        self.restarts.meet(count_step, asks=asks)
 
     def settle(self) -> None:
         """Applies running rounds, and recovers now if the next round would fail."""
-        land = partial(self._averager.land, self._guarded.arenas)
-        if not self._succeeds(land) or self._is_restart_needed():
-            self._recover()
+        self.restarts.settle(partial(self._averager.land, self._guarded.arenas))
 
     def take_mean(self) -> bool:
         """Makes the workers equal; False if none has finite weights.
@@ -355,17 +330,7 @@ class Safeguards:
                 self._averager.equalize(arenas)
         return arenas is not None
 
-    def _succeeds(self, work: Callable[[], object]) -> bool:
-        """False if a round has failed, and a restart must follow."""
-        try:
-            work()
-        except NotFiniteError:
-            if self._repairs_nan or self._is_restart_needed():
-                return False
-            raise
-        return True
-
-    def _recover(self) -> None:
+    def recover(self) -> None:
         """Continues from the workers' mean: with new rounds, or without if they do not hold."""
         averager = self._averager
         with averager.stopwatch.paused():
@@ -374,7 +339,7 @@ class Safeguards:
             if not self.take_mean():
                 self._switch.report(Event.ALL_NAN)
                 return
-            self._set_stale(False)
+            self.is_stale = False
             self.seek_pruned()
             if self._observer is not None:
                 self._observer.check_all_rounds()
@@ -382,33 +347,16 @@ class Safeguards:
                 self._announce_fallback(cause, averager.step)
                 averager.fall_back()
                 return
-            averager.restart(self._guarded.arenas)
+            is_write = cause is None and not is_false_alarm
+            self.restarts.start_again(self._guarded.arenas, logs=is_write)
         if cause is not None:
             self._say_once(
                 "lost", f"{cause.seen}, but the setting cannot change now. {cause.remedy}"
             )
-        elif not is_false_alarm:
-            self._say_once(
-                "restart",
-                f"after step {averager.step}, rounds start again from the mean of the workers, "
-                "since weights had NaN or were changed outside of optimizer.step(). Each such "
-                "restart may send the whole model",
-                logging.INFO,
-            )
 
-    def _is_restart_needed(self) -> bool:
-        comm = self._averager.comm
-        with self._averager.communicating():
-            if not any(comm.collect_ranks(self._is_stale, label="writes to the weights")):
-                return False
-        if self._repairs_nan:
-            return True
+    def has_finite_weights(self) -> bool:
         hand_back()
-        is_finite = all_finite(map(local_of, self._guarded.trained().values()))
-        if all(comm.collect_ranks(is_finite, label="finite weights")):
-            return True
-        self._set_stale(False)
-        return False
+        return all_finite(map(local_of, self._guarded.trained().values()))
 
     # What the switch calls; all of this is collective
 
@@ -472,8 +420,8 @@ class Safeguards:
             ):
                 self._copied.update(map(id, params_in_order(optimizer)))
 
-    def _say_once(self, topic: str, message: str, level: int = logging.WARNING) -> None:
+    def _say_once(self, topic: str, message: str) -> None:
         comm = self._averager.comm
         if topic not in self._messages and comm.rank == comm.part == 0:
-            log.log(level, message)
+            log.warning(message)
         self._messages.add(topic)

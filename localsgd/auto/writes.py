@@ -1,7 +1,8 @@
 """``WriteWatch``: notices that a program loads, resets or merges weights between its steps.
 
-Rounds would take such a change for progress, and outer momentum would repeat it. Writes to ``data``
-leave no trace in torch, so a few values of each tensor are compared, on their device.
+Rounds would take such a change for progress, and outer momentum would repeat it. Writes leave no
+trace, so a few values of each tensor are compared, on their device. The same code runs on numpy's
+arrays and on torch's tensors.
 
 After a large change, the rounds restart. These writes cause no restart, or only the first time:
 
@@ -20,13 +21,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-import torch
-from torch import Tensor
-from torch.linalg import vector_norm
+import numpy as np
 
-from localsgd.torch.device.sampling import SAMPLES, Sampler
-from localsgd.torch.device.transfers import to_device
-from localsgd.torch.device.write_history import WriteHistory
+from localsgd.auto.sampling import SAMPLES, Operations, Values
+from localsgd.auto.write_history import WriteHistory
 
 # A clamp takes back at most the last step, in some of the values. So a write counts if it is this
 # many times as long as a step, or the smaller multiple if it changes nearly all that moved.
@@ -44,65 +42,63 @@ _TRACE_OF_STEP = 1e-4
 _MOST_UNMEASURED = 16
 
 
-def is_readable(tensor: Tensor) -> bool:
-    """Whether the host can read a tensor without waiting for a device."""
-    return tensor.is_cpu
-
-
 class _Bounds(NamedTuple):
     """For each tensor, the multiples above of its recent steps, writes and moved values."""
 
-    partial: Tensor
-    whole: Tensor
-    clamped: Tensor
-    trace: Tensor
-    usual: Tensor
-    rare: Tensor
-    next_write: Tensor
-    nearly_all: Tensor
+    partial: Values
+    whole: Values
+    clamped: Values
+    trace: Values
+    usual: Values
+    rare: Values
+    next_write: Values
+    nearly_all: Values
 
 
 class WriteWatch:
     """Detects writes to the weights between steps, by comparing a sample. It never waits.
 
     Attributes:
-        sampler: reads the sample.
+        read: returns the current sample, without recording it.
         sample: the values that it has seen last, shape ``(tensors, 64)``.
         history: the program's earlier writes.
     """
 
     def __init__(
-        self, tensors: Callable[[], Sequence[Tensor]], has_max_norm: Sequence[bool]
+        self,
+        read: Callable[[], Values],
+        operations: Operations,
+        sizes: Sequence[int],
+        epsilons: Sequence[float],
+        has_max_norm: Sequence[bool] = (),
     ) -> None:
         """
         Args:
-            tensors: returns them as they are now; at least one, and none that is empty.
+            read: samples at least one tensor, and none that is empty.
+            sizes, epsilons: for each tensor, its number of values and its dtype's precision.
             has_max_norm: for each, whether forward passes shorten its rows, however much.
         """
-        self._tensors = tensors
-        first = tensors()
-        self.sampler = Sampler(first)
-        device = self.sampler.device
+        self.read = read
+        self._ops = operations
+        xp = operations.xp
         # An optimizer that switches to other weights and back changes their last bits.
-        roundings = [max(1e-5, torch.finfo(tensor.dtype).eps / 2) for tensor in first]
-        (self._rounding,) = to_device([torch.tensor(roundings, device="cpu")], [device])
-        self._has_max_norm: Tensor | None = None
+        roundings = np.maximum(1e-5, np.divide(epsilons, 2))
+        self._rounding = operations.from_host(roundings.astype(np.float32))
+        self._has_max_norm: Values | None = None
         if any(has_max_norm):
-            (self._has_max_norm,) = to_device([torch.tensor(has_max_norm, device="cpu")], [device])
-        self._fewest = _ENOUGH_VALUES * self.sampler.repeats
-        self._step = self._write = self._moved = torch.zeros(len(first), device=device)
-        self._no_write = torch.zeros((), dtype=torch.bool, device=device)
+            self._has_max_norm = operations.from_host(np.array(has_max_norm))
+        # The values of a small tensor appear several times in its row.
+        fewest = _ENOUGH_VALUES * SAMPLES / np.minimum(sizes, SAMPLES)
+        self._fewest = operations.from_host(fewest.astype(np.float32))
+        self._step = self._write = self._moved = xp.zeros_like(self._rounding)
+        self._no_write = xp.zeros_like(self._rounding[0], dtype=bool)
         self._checks = 0
         # The samples around the steps that ``_step`` and ``_moved`` do not include yet.
-        self._unmeasured: list[tuple[Tensor, Tensor]] = []
-        self.sample = self.read()
-        self.history = WriteHistory(self.sample)
+        self._unmeasured: list[tuple[Values, Values]] = []
+        self.sample = read()
+        self.history = WriteHistory(self.sample, operations)
 
-    def read(self) -> Tensor:
-        """The current values, without recording them."""
-        return self.sampler(self._tensors())
-
-    def before_step(self, step: int, period: int) -> Tensor | None:
+    def before_step(self, step: int, period: int) -> Values | None:
         """Returns whether there was a harmful write or NaN, as a boolean on the device.
 
         None means that no value has changed, which is known without a wait only on the CPU.
@@ -115,35 +111,37 @@ class WriteWatch:
         self.sample = self.read()
         change = self.sample - before
         # NaN and infinity count as a change.
-        if not is_readable(change) or change.count_nonzero():
+        if not self._ops.is_readable(change) or self._ops.xp.count_nonzero(change):
             return self._judge(before, change, step, period)
         self._checks += 1
         self._write = self._write * _WRITE_MEMORY
         self.history.count_step(self._no_write)
         return None
 
-    def _judge(self, before: Tensor, change: Tensor, step: int, period: int) -> Tensor:
+    def _judge(self, before: Values, change: Values, step: int, period: int) -> Values:
         self._measure_steps()
+        ops = self._ops
+        xp = ops.xp
         history = self.history
-        changed = change.count_nonzero(1)
+        changed = xp.count_nonzero(change, 1)
         # On a GPU each operation is a launch, so those of one kind are taken together.
-        vectors = torch.stack([change, self.sample, before, before - history.values])
-        write, size, size_before, way = vector_norm(vectors, dim=2)
+        vectors = xp.stack([change, self.sample, before, before - history.values])
+        write, size, size_before, way = ops.norms(vectors)
         bounds = self._bounds()
         rounding = self._rounding * size
         interval = history.interval_until(step)
 
         regular = history.harmless_length(way, size_before, interval, period)
-        limit = torch.maximum(self._limit(write, changed, bounds), regular) + rounding
-        unexplained = change.masked_fill(self._is_clamped(change, changed, write, bounds), 0)
+        limit = xp.maximum(self._limit(write, changed, bounds), regular) + rounding
+        unexplained = ops.filled(change, self._is_clamped(change, changed, write, bounds), 0)
 
-        history.count_step((write > bounds.trace.add(size, alpha=_TRACE_OF_WEIGHTS)).any())
-        history.record(write > rounding.add(self._write, alpha=2), self.sample, step, interval)
-        self._write = torch.maximum(write.nan_to_num(0, 0), bounds.next_write)
-        return torch.all(vector_norm(unexplained, dim=1) <= limit).logical_not()
+        history.count_step((write > ops.add(bounds.trace, size, _TRACE_OF_WEIGHTS)).any())
+        history.record(write > ops.add(rounding, self._write, 2), self.sample, step, interval)
+        self._write = xp.maximum(xp.nan_to_num(write, nan=0, posinf=0), bounds.next_write)
+        return xp.logical_not(xp.all(ops.norms(unexplained) <= limit))
 
     def _bounds(self) -> _Bounds:
-        tensors, factors = zip(
+        lengths, factors = zip(
             (self._step, _STEPS_IF_PARTIAL),
             (self._step, _STEPS_IF_WHOLE),
             (self._step, _STEPS_IF_CLAMPED),
@@ -154,22 +152,23 @@ class WriteWatch:
             (self._moved, _NEARLY_ALL),
             strict=True,
         )
-        return _Bounds(*torch._foreach_mul(tensors, factors))
+        return _Bounds(*self._ops.scaled(lengths, factors))
 
-    def _limit(self, write: Tensor, changed: Tensor, bounds: _Bounds) -> Tensor:
+    def _limit(self, write: Values, changed: Values, bounds: _Bounds) -> Values:
         """For each tensor, the length up to which a write is a part of the last step."""
+        xp = self._ops.xp
         limit = bounds.partial
         if self._checks > 1:
-            is_whole = changed >= torch.maximum(bounds.nearly_all, self._fewest)
+            is_whole = changed >= xp.maximum(bounds.nearly_all, self._fewest)
             # A projection changes all values, too, but after every step.
             is_whole &= write > bounds.rare
-            limit = torch.where(is_whole, bounds.whole, limit)
+            limit = xp.where(is_whole, bounds.whole, limit)
         self._checks += 1
-        return torch.maximum(limit, bounds.usual)
+        return xp.maximum(limit, bounds.usual)
 
     def _is_clamped(
-        self, change: Tensor, changed: Tensor, write: Tensor, bounds: _Bounds
-    ) -> Tensor:
+        self, change: Values, changed: Values, write: Values, bounds: _Bounds
+    ) -> Values:
         """True for values that were only kept within a bound, as by a clamp or by ``max_norm``.
 
         They have returned a part of their way since the last write, or have shrunk, but not to 0.
@@ -193,10 +192,11 @@ class WriteWatch:
             self._measure_steps()
 
     def _measure_steps(self) -> None:
+        xp = self._ops.xp
         for before, after in self._unmeasured:
             change = after - before
-            length = vector_norm(change, dim=1).nan_to_num(0, 0)
-            self._step = torch.maximum(length, self._step / 2)
-            moved = change.count_nonzero(1)
-            self._moved = torch.where(moved > 0, moved, self._moved)
+            length = xp.nan_to_num(self._ops.norms(change), nan=0, posinf=0)
+            self._step = xp.maximum(length, self._step / 2)
+            moved = xp.count_nonzero(change, 1)
+            self._moved = xp.where(moved > 0, moved, self._moved)
         self._unmeasured.clear()
