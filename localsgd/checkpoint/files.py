@@ -51,6 +51,16 @@ def name_of(rank: int) -> str:
     return f"rank-{rank:05d}.safetensors"
 
 
+def parameters_key(name: str) -> str:
+    """Where a file has those parameters of a training that no other part has."""
+    return f"{name}:parameters"
+
+
+def notes_key(name: str) -> str:
+    """Where a file lists which arrays of a part are tied, and which are averaged."""
+    return f"{name}:notes"
+
+
 def write(path: Path, value: Any, arrays: Arrays) -> RankFile:
     """Writes a ``flattened`` state; returns when it is on the disk."""
     path.touch()
@@ -98,7 +108,7 @@ def read(path: Path, expected: RankFile, parts: Collection[str]) -> dict[str, An
             values = json.loads((saved.metadata() or {})[_STATE])
             names = [name for name in saved.keys() if name.startswith(paths)]  # noqa: SIM118
             arrays = {name: saved.get_tensor(name) for name in names}
-        return {part: restored(values[part], arrays) for part in parts}
+        return _states(values, arrays, parts)
 
 
 def read_bytes(
@@ -108,7 +118,14 @@ def read_bytes(
     _check(io.BytesIO(data), len(data), path, expected)
     with _parsing(path):
         values, arrays = unpacked(data)
-        return {part: restored(values[part], arrays) for part in parts}
+        return _states(values, arrays, parts)
+
+
+def _states(values: Mapping[str, Any], arrays: Arrays, parts: Collection[str]) -> dict[str, Any]:
+    """The states of these parts, and what the file has beside them."""
+    extras = [key(part) for part in parts for key in (parameters_key, notes_key)]
+    names = [*parts, *(name for name in extras if name in values)]
+    return dict(zip(names, restored([values[name] for name in names], arrays), strict=True))
 
 
 def packed(value: Any, arrays: Arrays) -> bytes:

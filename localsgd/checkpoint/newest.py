@@ -6,12 +6,11 @@ the files that they lack over the network. If a disk is gone, the remaining file
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from itertools import chain, takewhile
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -48,7 +47,6 @@ class Found:
         saved: the states of all ranks that saved it; None if number and topology are the same.
         lost: the saved ranks whose files no host has.
         problems: why newer checkpoints were skipped.
-        is_other_run: whether those are not known to continue this one.
     """
 
     manifest: Manifest
@@ -56,7 +54,6 @@ class Found:
     saved: SavedStates | None
     lost: Sequence[int] = ()
     problems: Sequence[str] = ()
-    is_other_run: bool = False
 
 
 class OtherWorkers(ValueError):
@@ -113,11 +110,9 @@ def newest(
     while True:
         # List them again each time, since a job that saves here may have removed some meanwhile.
         paths = folder.paths(folder.complete_pending(comm))
-        listed, foreign, earlier = _survey(folder.path, paths, comm)
+        listed, foreign = _survey(folder.path, paths, comm)
         continued = {it for own, out in zip(listed, foreign, strict=True) for it in {*own} - out}
         steps = sorted(continued if wanted is None else {*chain(*listed)}, reverse=True)
-        if wanted is None and not in_part and continued <= problems.keys():
-            steps += sorted(earlier - continued, reverse=True)
         ignored = foreign[comm.topology.neighbours(comm.rank)[0]] & continued
         if wanted is not None:
             if wanted not in steps:
@@ -148,20 +143,22 @@ def newest(
                         at, f"step {at}, rank {rank}: this run does not continue it"
                     )
             skipped = [text for at, text in problems.items() if at > step]
-            is_other_run = wanted is None and step not in continued
-            return replace(found, problems=skipped, is_other_run=is_other_run)
+            return replace(found, problems=skipped)
     if problems:
-        raise CheckpointError(f"no checkpoint is complete: {'; '.join(problems.values())}")
+        text = f"no checkpoint is complete: {'; '.join(problems.values())}"
+        if others := sorted({*chain(*listed)} - problems.keys()) if wanted is None else []:
+            text += (
+                f". Other objects or another job have saved step {others[-1]}: if that was this "
+                f"training, continue from it with load({others[-1]})"
+            )
+        raise CheckpointError(text)
     return None
 
 
 def _survey(
     folder: Path, paths: Mapping[int, Path], comm: Communicator
-) -> tuple[list[list[int]], list[set[int]], set[int]]:
+) -> tuple[list[list[int]], list[set[int]]]:
     """By the first rank of each host: its steps, and those that the run does not continue.
-
-    A training that makes new objects for each save leaves a row of runs with one checkpoint each.
-    The third result has the steps of such a row before the newest, which are a last resort.
 
     Collective. Raises CheckpointError unless one disk is known to be ahead of all others.
     """
@@ -170,7 +167,7 @@ def _survey(
     disks = _disks(own, comm)
     foreign: list[set[int]] = [set() for _ in listed]
     if not disks:
-        return [*listed], foreign, set()
+        return [*listed], foreign
 
     def rivals(rank: int) -> list[int]:
         """The ranks with progress that would be lost if the job continued from this one's."""
@@ -188,9 +185,7 @@ def _survey(
         )
     for rank, disk in disks.items():
         foreign[rank] = {each.step for each in disk.lineages if not each.may_precede(head)}
-    runs = Counter(each.run for each in disks[best].lineages)
-    singles = takewhile(lambda each: runs[each.run] == 1, disks[best].lineages)
-    return [*listed], foreign, {each.step for each in singles if each.is_in(head.superseded)}
+    return [*listed], foreign
 
 
 def _disks(paths: Mapping[int, Path], comm: Communicator) -> dict[int, Disk]:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 
 from localsgd.comm.contract import Array
+
+# The keys and indices that lead to an entry.
+KeyPath: TypeAlias = tuple[Any, ...]
 
 # Checksums copy so many values at a time.
 _BLOCK = 1 << 14
@@ -28,7 +31,7 @@ def nodes(tree: object) -> Iterator[object]:
             yield from nodes(child)
 
 
-def arrays_in(tree: object, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], Array]:
+def arrays_in(tree: object, path: KeyPath = ()) -> dict[KeyPath, Array]:
     """The arrays by the keys and indices that lead to them."""
     if isinstance(tree, np.ndarray):
         return {path: tree}
@@ -38,10 +41,9 @@ def arrays_in(tree: object, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...],
     return arrays
 
 
-def array_pairs(first: object, second: object) -> list[tuple[Array, Array]]:
-    """The arrays that have the same place in two trees."""
-    others = arrays_in(second)
-    return [(array, others[path]) for path, array in arrays_in(first).items() if path in others]
+def name_entry(path: KeyPath) -> str:
+    """An entry of the parts as the program would write it."""
+    return "parts" + "".join(f"[{key!r}]" for key in path)
 
 
 def memory_of(array: Array) -> Array:
@@ -51,8 +53,8 @@ def memory_of(array: Array) -> Array:
     return array
 
 
-def checksum(tree: object, by_id: dict[int, int] | None = None) -> int:
-    """A hash of the values, which is valid in this process; ``by_id`` gets those of all parts."""
+def checksum(tree: object) -> int:
+    """A hash of the values, which is valid in this process."""
     if isinstance(tree, np.ndarray):
         array = np.asarray(tree)
         flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
@@ -61,10 +63,7 @@ def checksum(tree: object, by_id: dict[int, int] | None = None) -> int:
         blocks = (flat[start : start + _BLOCK] for start in range(0, array.size, _BLOCK))
         parts = [hash(np.asarray(block, dtype).tobytes()) for block in blocks]
     elif isinstance(tree, Mapping | list | tuple):
-        parts = [hash((key, checksum(child, by_id))) for key, child in children(tree).items()]
+        parts = [hash((key, checksum(child))) for key, child in children(tree).items()]
     else:
         return hash(repr(tree))
-    result = hash(tuple(parts))
-    if by_id is not None:
-        by_id[id(tree)] = result
-    return result
+    return hash(tuple(parts))

@@ -169,18 +169,18 @@ def test_a_dict_whose_arrays_are_replaced_is_one_training(tmp_path: Path, is_nes
     assert names(tmp_path) == ["2", "3", "20", "30"]
 
 
-def test_a_training_with_new_objects_for_each_save_falls_back_with_a_warning(
+def test_a_training_with_new_objects_for_each_save_falls_back_only_if_it_names_the_step(
     tmp_path: Path,
 ) -> None:
     for step in (10, 20, 30, 40):
         save_weights(tmp_path, {"w": np.full(2, step)}, step)
     damage(tmp_path, 30, 40)
     weights = {"w": np.full(2, 0)}
-    with (
-        Checkpoints(tmp_path, {"weights": weights}, solo(), when=every(1)) as saves,
-        pytest.warns(UserWarning, match="If that was another training"),
-    ):
-        assert saves.load() == 20
+    with Checkpoints(tmp_path, {"weights": weights}, solo(), when=every(1)) as saves:
+        with pytest.raises(CheckpointError, match=r"if that was this training, .* load\(30\)"):
+            saves.load()
+        assert not weights["w"].any()
+        assert saves.load(20) == 20
     assert weights["w"].tolist() == [20, 20]
 
 

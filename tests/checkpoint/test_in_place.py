@@ -4,14 +4,15 @@ import gc
 import re
 import tracemalloc
 import weakref
-from contextlib import nullcontext
+from contextlib import ExitStack
 from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from localsgd import Arena, Checkpoints, every, solo
+from localsgd import Arena, Checkpoints, every, run_threads, solo
+from localsgd.checkpoint.trees import arrays_in
 
 pytestmark = pytest.mark.main
 
@@ -23,8 +24,8 @@ def transfer(folder, saved, current):
         assert saves.load() == 1
 
 
-def replaces(names):
-    return pytest.warns(UserWarning, match=re.escape(f"load() has replaced {names}"))
+def refuses(words):
+    return pytest.raises(ValueError, match=re.escape(words))
 
 
 def test_arrays_and_lists_at_any_depth_keep_their_identity(tmp_path):
@@ -49,23 +50,139 @@ def test_what_does_not_fit_is_replaced_and_a_configuration_stays(tmp_path):
     assert state == saved and configuration == {"epochs": 20, "milestones": [15]}
 
 
-def test_entries_that_start_as_one_object_get_their_own_values(tmp_path):
-    def parts(model, initial, w, best, train, test):
-        state = {"w": w, "best": best, "train": train, "test": test}
-        return {"model": {"w": model}, "state": state, "other": {"initial": initial, "step": 0}}
+def resumed(folder, build, train, stops=(10, 20, 30)):
+    """What the last of several jobs has, each of which builds its parts and continues."""
+    for stop in stops:
+        parts, *kept = build()
+        with Checkpoints(folder, parts, solo(), when=every(10)) as saves:
+            for step in range((saves.load() or 0) + 1, stop + 1):
+                train(parts, step, *kept)
+                saves.after(step)
+    return parts, *kept
 
-    saved = parts(*np.arange(1.0, 5.0).reshape(4, 1), [5], [6])
-    model = np.zeros(1)
-    w = np.zeros(1)
+
+@pytest.mark.parametrize("best_step", [3, 10])
+@pytest.mark.parametrize("order", [("best", "w"), ("w", "best")])
+def test_an_array_of_the_program_in_two_entries_is_refused_unchanged(tmp_path, order, best_step):
+    """At step 10, the two are saved with equal values."""
+    w = np.zeros(2)
+
+    def build():
+        w[:] = 0
+        return [{"state": {**dict.fromkeys(order, w), "step": 0}}]
+
+    def train(parts, step):
+        w[:] += 1
+        if step == best_step:
+            parts["state"]["best"] = w.copy()
+
+    with refuses("begin the one that you do not train with a copy"):
+        resumed(tmp_path, build, train)
+    assert not w.any()
+
+
+@pytest.mark.parametrize("others", [{}, {"step": 0}])
+def test_a_moving_average_that_begins_with_the_arrays_of_the_model_gets_its_own(tmp_path, others):
+    def build():
+        params = {"w": np.zeros(2)}
+        return [{"params": params, "average": {**params, **others}}]
+
+    def train(parts, step):
+        parts["params"]["w"] += 1
+        parts["average"]["w"] = (parts["average"]["w"] + parts["params"]["w"]) / 2
+
+    (whole,) = resumed(tmp_path / "whole", build, train, [30])
+    (parts,) = resumed(tmp_path / "parts", build, train)
+    assert parts["params"]["w"][0] == 30 and parts["average"]["w"][0] == whole["average"]["w"][0]
+
+
+@pytest.mark.parametrize("best_of", [dict, lambda params: {"params": params, "loss": 9}])
+def test_an_arena_keeps_its_memory_from_the_best_weights_that_begin_with_it(tmp_path, best_of):
+    def build():
+        params = Arena({"w": np.zeros(2)}, solo())
+        return {"best": best_of(params), "params": params}, params["w"]
+
+    def train(parts, step, w):
+        w += 1
+        if step == 3:
+            parts["best"].update(best_of(parts["params"].copy()))
+
+    parts, w = resumed(tmp_path, build, train)
+    assert (w[0], parts["best"].get("params", parts["best"])["w"][0]) == (30, 3)
+
+
+def model_of(w):
+    return SimpleNamespace(state_dict=lambda: w, load_state_dict=partial(np.copyto, w))
+
+
+LOOK_ALIKES = {
+    "tied weights": lambda w: {"model": {"embedding": w, "head": w}},
+    "tied and transposed": lambda w: {"state": {"encoder": w, "decoder": w.T, "step": 0}},
+    "views of a buffer": lambda w: {"views": {"a": w[0], "b": w[1], "step": 0}, "all": {"w": w}},
+    "columns": lambda w: {"state": {"a": w[:, 0], "b": w[:, 1], "step": 0}},
+    "initial weights": lambda w: {"state": {"w": w, "initial": w.copy(), "step": 0}},
+    "one dict twice": lambda w: {"model": (model := {"w": w}), "state": {"model": model, "n": 0}},
+    "one list twice": lambda w: {"state": {"a": (layers := [w]), "b": layers, "step": 0}},
+    "an object and its array": lambda w: {"model": model_of(w), "state": {"w": w, "step": 0}},
+    "an object with a row": lambda w: {"row": model_of(w[0]), "state": {"w": w, "step": 0}},
+    "a read-only view": lambda w: {
+        "state": {"w": w, "seen": np.broadcast_to(w, (1, 2, 2)), "n": 0}
+    },
+}
+
+
+@pytest.mark.parametrize("name", LOOK_ALIKES)
+def test_entries_that_always_share_their_memory_resume_and_stay_tied(tmp_path, name):
+    def build():
+        w = np.arange(4.0).reshape(2, 2).copy()
+        parts = LOOK_ALIKES[name](w)
+        return parts, w, arrays_in(parts)
+
+    def train(parts, step, w, arrays):
+        w += 1
+
+    parts, w, arrays = resumed(tmp_path, build, train)
+    assert w.tolist() == [[30, 31], [32, 33]]
+    now = arrays_in(parts)
+    assert all(now[path] is array for path, array in arrays.items() if array.flags.writeable)
+
+
+@pytest.mark.parametrize(
+    "first", [np.zeros(0), np.zeros(1), np.zeros(3, int), np.broadcast_to(0.0, 1), None]
+)
+def test_a_history_that_grows_gets_a_new_array(tmp_path, first):
+    def build():
+        is_plain = first is not None and first.flags.carray and first.size and first.dtype == float
+        return [{"log": {"losses": first.copy() if is_plain else first, "step": 0}}]
+
+    def train(parts, step):
+        parts["log"]["losses"] = np.arange(float(step))
+
+    (parts,) = resumed(tmp_path, build, train, [10, 10])
+    assert parts["log"]["losses"].tolist() == [*range(10)]
+
+
+def test_garbage_that_refers_to_an_array_does_not_stop_a_load(tmp_path):
+    save(tmp_path, state={"w": np.ones(3), "step": 1})
+    state = {"w": np.zeros(2), "step": 0}
+    with Checkpoints(tmp_path, {"state": state}, solo(), when=every(1)) as saves:
+        garbage = [state["w"]]
+        garbage.append(garbage)
+        gc.collect()
+        del garbage
+        saves.load()
+    assert state["w"].tolist() == [1, 1, 1]
+
+
+def test_lists_that_start_as_one_get_their_own_values(tmp_path):
     losses = []
-    current = parts(model, model, w, w[:], losses, losses)
-    with replaces("parts['state']['best'], parts['other']['initial']"):
-        transfer(tmp_path, saved, current)
-    assert current == saved and (model, w, losses) == (1, 3, [5])
+    state = {"train": losses, "test": losses}
+    transfer(tmp_path, {"state": {"train": [5], "test": [6]}}, {"state": state})
+    assert state == {"train": [5], "test": [6]} and losses == [5]
 
 
 @pytest.mark.parametrize("order", [("model", "log"), ("log", "model")])
-def test_an_array_stays_with_a_model_whose_state_is_a_copy(tmp_path, order):
+def test_an_array_that_an_object_loads_too_is_refused_unchanged(tmp_path, order):
     def parts(w, best):
         model = SimpleNamespace(state_dict=w.copy, load_state_dict=partial(np.copyto, w))
         by_name = {"model": model, "log": {"best": best, "step": 0}}
@@ -73,9 +190,38 @@ def test_an_array_stays_with_a_model_whose_state_is_a_copy(tmp_path, order):
 
     w = np.zeros(1)
     current = parts(w, w)
-    with replaces("parts['log']['best']"):
+    with refuses("parts['log']['best'] and parts['model'] share an array"):
         transfer(tmp_path, parts(np.full(1, 2.0), np.ones(1)), current)
-    assert (w, current["log"]["best"]) == (2, 1)
+    assert w == 0 and current["log"]["best"] is w
+
+
+def test_an_object_that_begins_with_the_array_may_take_another_one(tmp_path):
+    def parts(w, average):
+        kept = {"average": average}
+        tracker = SimpleNamespace(state_dict=kept.copy, load_state_dict=kept.update)
+        return {"model": {"w": w}, "tracker": tracker}
+
+    w = np.zeros(1)
+    current = parts(w, w)
+    transfer(tmp_path, parts(np.full(1, 2.0), np.ones(1)), current)
+    assert (w, current["tracker"].state_dict()["average"]) == (2, 1)
+
+
+def test_all_ranks_refuse_if_one_must(tmp_path):
+    def work(comm):
+        w = np.zeros(1)
+        state = {"w": w, "best": w.copy(), "step": 0}
+        with Checkpoints(tmp_path, {"state": state}, comm, when=every(1)) as saves:
+            w += 1
+            saves.save(1)
+            w += 1
+            if comm.rank == 1:
+                state["best"] = w
+            with refuses("with a copy"):
+                saves.load()
+        return w.item()
+
+    assert run_threads(2, work) == [2, 2]
 
 
 def test_a_part_may_have_no_state_until_an_earlier_one_is_loaded(tmp_path):
@@ -90,29 +236,6 @@ def test_a_part_may_have_no_state_until_an_earlier_one_is_loaded(tmp_path):
     heads = {"a": 0}
     transfer(tmp_path, parts("a", {"a": 1}), parts(None, heads))
     assert heads == {"a": 1}
-
-
-@pytest.mark.parametrize("keeps", [False, True])
-def test_overwriting_initial_values_that_the_program_keeps_warns(tmp_path, recwarn, keeps):
-    state = {"w": np.zeros(1), "step": 0}
-    _initial = state["w"] if keeps else None
-    with Checkpoints(tmp_path, {"state": state}, solo(), when=every(1)) as saves:
-        saves.save(1)
-        saves.load()
-        state["w"] = state["w"] + 1
-        saves.save(2)
-    assert ["in place" in str(warning.message) for warning in recwarn] == [True] * keeps
-
-
-@pytest.mark.parametrize("keeps", [False, True])
-def test_overwriting_the_kept_result_of_an_earlier_load_warns(tmp_path, recwarn, keeps):
-    state = {"w": np.zeros(1), "step": 0}
-    with Checkpoints(tmp_path, {"state": state}, solo(), when=every(1)) as saves:
-        saves.save(1)
-        saves.load()
-        _first = state["w"] if keeps else None
-        saves.load()
-    assert ["in place" in str(warning.message) for warning in recwarn] == [True] * keeps
 
 
 def save(folder, step=1, **parts):
@@ -131,7 +254,7 @@ def values_of(kind, value):
 
 
 @pytest.mark.parametrize("kind", ["array", "dict", "list", "numbers"])
-def test_collecting_the_results_of_loads_warns_unless_they_are_new_objects(tmp_path, kind):
+def test_collecting_the_results_of_loads_works_with_new_objects(tmp_path, kind):
     def collected(state, **options):
         results = []
         for step in (1, 2):
@@ -144,73 +267,102 @@ def test_collecting_the_results_of_loads_warns_unless_they_are_new_objects(tmp_p
     initial = values_of(kind, 0)
     results = collected({"params": initial, "step": 0}, in_place=False)
     assert [initial, *results] == [values_of(kind, step) for step in range(3)]
-    for params in (initial, None):
-        with pytest.warns(UserWarning, match="in_place=False"):
-            collected({"params": params, "step": 0})
 
 
-@pytest.mark.parametrize("kind", ["array", "dict", "list", "numbers"])
+@pytest.mark.parametrize("is_open", [False, True])
+@pytest.mark.parametrize("kind", ["array", "dict", "list"])
 @pytest.mark.parametrize("others", [{}, {"step": 0}])
-def test_dicts_of_two_folders_that_begin_with_one_object_get_their_own(tmp_path, kind, others):
-    save(tmp_path / "last", state={"w": values_of(kind, 1), **others})
-    save(tmp_path / "best", state={"w": values_of(kind, 2), "loss": 0})
+def test_a_run_does_not_go_on_with_the_weights_of_another_folder(tmp_path, kind, others, is_open):
+    save(tmp_path / "last", 10, state={"w": values_of(kind, 10), **others})
+    save(tmp_path / "best", 4, state={"w": values_of(kind, 4), "loss": 0})
+    last = {"w": values_of(kind, 0), **others}
+    best = {"w": last["w"], "loss": 9}
+    with ExitStack() as stack:
+        for name, state in (("last", last), ("best", best)):
+            saves = Checkpoints(tmp_path / name, {"state": state}, solo(), when=every(100))
+            stack.enter_context(saves).load()
+            if not is_open:
+                stack.close()
+        saves = stack.enter_context(
+            Checkpoints(tmp_path / "last", {"state": last}, solo(), when=every(100))
+        )
+        for call in (saves.after, saves.save):
+            with refuses("overwritten by parts['state']['w']"):
+                call(11)
+        saves.load()
+        saves.after(11)
+    assert last["w"] == values_of(kind, 10)
+
+
+def test_the_best_weights_keep_their_values_when_the_model_is_resumed_later(tmp_path):
+    save(tmp_path / "last", 10, state={"w": np.full(1, 10.0)})
+    save(tmp_path / "best", 4, state={"w": np.full(1, 4.0), "loss": 0})
+    model = {"w": np.zeros(1)}
+    best = {**model, "loss": 9}
+    load(tmp_path / "best", best)
+    load(tmp_path / "last", model)
+    save(tmp_path / "last", 11, state=model)
+    assert (model["w"], best["w"]) == (10, 4)
+
+
+@pytest.mark.parametrize("kind", ["array", "dict", "list"])
+@pytest.mark.parametrize("way", ["same dict", "alias", "nested", "with numbers", "still open"])
+def test_pretrained_weights_are_replaced_by_those_of_the_resumed_run(tmp_path, kind, way):
+    def state_of(model):
+        return {"same dict": model, "nested": {"model": model, "epoch": 0}}.get(
+            way, {**model, "epoch": 0}
+        )
+
+    numbers = {"epoch": 90} if way == "with numbers" else {}
+    save(tmp_path / "pretrained", 900, state={"w": values_of(kind, 1), **numbers})
+    save(tmp_path / "run", state=state_of({"w": values_of(kind, 7)}))
     w = values_of(kind, 0)
-    last = {"w": w, **others}
-    best = {"w": w, "loss": 9}
-    load(tmp_path / "last", last)
-    is_flat = kind == "array" and not others
-    keeps_arrays = is_flat or kind == "numbers"
-    with nullcontext() if keeps_arrays else replaces("the earlier loaded parts['state']['w']"):
-        load(tmp_path / "best", best)
-    expected = (2 if is_flat else 1, 2, 2)
-    assert [last["w"], best["w"], w] == [values_of(kind, value) for value in expected]
-    save(tmp_path / "last", 2, state=last)
-
-
-@pytest.mark.filterwarnings("ignore:load.. has replaced the earlier loaded")
-@pytest.mark.parametrize("replaces", [False, True])
-def test_two_dicts_of_a_model_that_is_trained_in_place_both_follow_it(tmp_path, replaces):
-    params = values_of("dict", 0)
-    dicts = {name: {"params": params, "step": 0} for name in ("best", "last")}
-    for value, (name, state) in enumerate(dicts.items(), 1):
-        save(tmp_path / name, state={"params": values_of("dict", value), "step": 1})
-        load(tmp_path / name, state)
-    save(tmp_path / "best", 2, state=dicts["best"])
-    params["w"] = np.add(params["w"], 1, out=None if replaces else params["w"])
-    with pytest.warns(UserWarning, match="saves the current values"):
-        save(tmp_path / "best", 3, state=dicts["best"])
-    for step, value in ((2, 1), (3, 3)):
-        load(tmp_path / "best", dicts["best"], step)
-        assert params["w"] == value
-
-
-def test_a_flat_model_with_pretrained_weights_resumes_its_own_run(tmp_path):
-    save(tmp_path / "pretrained", state={"w": np.ones(1)})
-    save(tmp_path / "run", state={"w": np.full(1, 7.0), "epoch": 3})
-    w = np.zeros(1)
     model = {"w": w}
-    load(tmp_path / "pretrained", model)
-    load(tmp_path / "run", {**model, "epoch": 0})
-    assert model["w"] is w and w == 7
+    first = {**model, **numbers} if numbers else model
+    pretrained = Checkpoints(tmp_path / "pretrained", {"state": first}, solo(), when=every(1))
+    pretrained.load()
+    if way != "still open":
+        pretrained.close()
+    state = state_of(model)
+    load(tmp_path / "run", state)
+    save(tmp_path / "run", 2, state=state)
+    pretrained.close()
+    assert model["w"] is w and w == values_of(kind, 7)
 
 
-def test_a_nested_model_that_keeps_its_pretrained_weights_is_named(tmp_path):
-    save(tmp_path / "pretrained", state={"layer": {"w": np.ones(1)}})
-    save(tmp_path / "run", state={"layer": {"w": np.full(1, 7.0)}, "epoch": 3})
-    model = {"layer": {"w": np.zeros(1)}}
-    load(tmp_path / "pretrained", model)
-    state = {**model, "epoch": 0}
-    with replaces("the earlier loaded parts['state']['layer']['w']"):
-        load(tmp_path / "run", state)
+@pytest.mark.parametrize("make", [dict, partial(Arena, comm=solo())])
+def test_two_folders_of_one_model_both_go_on_from_the_later_step(tmp_path, make):
+    params = make(values_of("dict", 0))
+    dicts = {name: {"params": params, "step": 0} for name in ("best", "last")}
+    for step, (name, state) in enumerate(dicts.items(), 1):
+        save(tmp_path / name, step, state={"params": values_of("dict", step), "step": step})
+        load(tmp_path / name, state)
+    for name, state in dicts.items():
+        save(tmp_path / name, 3, state=state)
+        assert state["params"] is params and params["w"] == 2
+
+
+def test_a_run_may_continue_from_its_best_weights_in_the_same_dict(tmp_path):
+    save(tmp_path / "last", 10, state={"w": np.full(1, 10.0)})
+    save(tmp_path / "best", 4, state={"w": np.full(1, 4.0)})
+    model = {"w": np.zeros(1)}
+    load(tmp_path / "last", model)
+    load(tmp_path / "best", model)
+    save(tmp_path / "last", 11, state=model)
+    assert model["w"] == 4
 
 
 @pytest.mark.parametrize("saved", [{"w": np.ones(2, np.float32)}, {"w": np.ones(3)}, {}])
-def test_an_array_that_does_not_fit_is_named_if_the_program_has_its_memory(tmp_path, saved):
+def test_an_array_that_does_not_fit_is_refused_if_the_program_has_its_memory(tmp_path, saved):
     save(tmp_path, state={**saved, "step": 1})
     load(tmp_path, {"w": np.zeros(2), "step": 0})
     flat = np.zeros(5)
-    with replaces("parts['state']['w'], but"):
-        load(tmp_path, {"w": flat[:2], "step": 0})
+    state = {"w": flat[:2], "step": 0}
+    with refuses("the array of parts['state']['w'], which cannot be filled"):
+        load(tmp_path, state)
+    assert state["step"] == 0 and state["w"].base is flat
+    load(tmp_path, state, in_place=False)
+    assert state["step"] == 1
 
 
 def test_going_back_to_the_best_weights_after_training_keeps_them_shared(tmp_path):
@@ -225,7 +377,7 @@ def test_going_back_to_the_best_weights_after_training_keeps_them_shared(tmp_pat
 
 
 @pytest.mark.parametrize("state_of", [np.asarray, np.copy])
-def test_loading_one_part_leaves_the_array_of_another(tmp_path, state_of):
+def test_loading_one_part_never_changes_the_array_of_another(tmp_path, state_of):
     save(tmp_path, best={"w": np.ones(1), "b": np.ones(2), "loss": 0})
     w = np.zeros(1)
     b = np.zeros(2)
@@ -237,21 +389,26 @@ def test_loading_one_part_leaves_the_array_of_another(tmp_path, state_of):
     }
     with (
         Checkpoints(tmp_path, parts, solo(), when=every(1)) as saves,
-        replaces("parts['best']['w'],"),
+        refuses("parts['best']['w']"),
     ):
+        saves.load(parts=["best"])
+    assert (w, b[0], best["loss"]) == (0, 0, 9)
+    best["w"] = w.copy()
+    with Checkpoints(tmp_path, parts, solo(), when=every(1)) as saves:
         saves.load(parts=["best"])
     assert (w, best["w"], b[0]) == (0, 1, 1)
 
 
-def test_a_slice_of_a_mapped_file_is_replaced_and_a_whole_one_is_filled(tmp_path):
+def test_a_slice_of_a_mapped_file_is_refused_and_a_whole_one_is_filled(tmp_path):
     data = np.memmap(tmp_path / "data", float, "w+", shape=4)
     buffer = np.memmap(tmp_path / "buffer", float, "w+", shape=1)
     copied = data.copy()[:1]
-    state = {"arrays": [data[:1], np.asarray(data)[2:][:1], buffer, copied]}
-    saved = {"arrays": list(np.ones((4, 1)))}
-    with replaces("parts['state']['arrays'][0], parts['state']['arrays'][1], but"):
-        transfer(tmp_path / "run", {"state": saved}, {"state": state})
-    assert state == saved and not data.any() and buffer == copied == 1
+    save(tmp_path / "run", state={"arrays": list(np.ones((2, 1)))})
+    for piece in (data[:1], np.asarray(data)[2:][:1]):
+        with refuses("a slice of a mapped file"):
+            load(tmp_path / "run", {"arrays": [piece, buffer]})
+    load(tmp_path / "run", {"arrays": [copied, buffer]})
+    assert not data.any() and buffer == copied == 1
 
 
 @pytest.mark.parametrize("order", ["C", "F"])

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from localsgd import Arena, Checkpoints, Communicator, ModelAverager, every
@@ -58,5 +59,30 @@ def test_resuming_at_any_step_is_never_having_stopped(workers: Workers, name: st
     def body(comm: Communicator) -> None:
         with shared_folder(comm) as folder:
             resume(KINDS[name], comm, folder)
+
+    workers.run(body)
+
+
+def test_all_ranks_refuse_arrays_that_a_checkpoint_would_lose(workers: Workers) -> None:
+    def body(comm: Communicator) -> None:
+        with shared_folder(comm) as folder:
+            w = np.zeros(3)
+            averager = ModelAverager(every(4), comm)
+            state = {"w": w, "best": w.copy(), "step": 0}
+            parts = {"state": state, "averager": averager}
+            with Checkpoints(folder, parts, comm, when=every(1)) as saves:
+                w += 1
+                averager.average_parameters([w])
+                saves.after(1)
+                # Only the last rank makes the mistakes.
+                errs = comm.rank == comm.size - 1
+                state["best"] = w if errs else w.copy()
+                with pytest.raises(ValueError, match="with a copy"):
+                    saves.load()
+                averager.average_parameters([w])
+                w = np.add(w, 1, out=None if errs else w)
+                averager.average_parameters([w])
+                with pytest.raises(ValueError, match="still an earlier array"):
+                    saves.save(3)
 
     workers.run(body)

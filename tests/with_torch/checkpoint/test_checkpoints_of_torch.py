@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.numpy import load_file
 from torch import nn
 
 import localsgd.torch as ours
@@ -268,3 +269,34 @@ def test_frozen_weights_of_8_bits_are_saved_and_loaded(dtype, tmp_path):
     run_threads(2, save)
     for size in (2, 3):
         assert run_threads(size, load) == [[[2.0, -0.5], [3.0, 0.0]]] * size
+
+
+@pytest.mark.parametrize("has_model", [False, True])
+def test_a_training_saves_the_parameters_that_no_module_has(
+    tmp_path: Path, has_model: bool
+) -> None:
+    def job(comm: Communicator, folder: Path, steps: int) -> list[Any]:
+        model = nn.Linear(2, 2)
+        nn.init.ones_(model.weight)
+        nn.init.zeros_(model.bias)
+        tied = nn.Sequential(model, model)
+        scale = nn.Parameter(torch.ones(1))
+        params = [*tied.parameters(), scale]
+        training = ours.DiLoCo(torch.optim.AdamW(params, lr=0.05), 2, comm=comm)
+        parts = {"training": training, **({"model": tied} if has_model else {})}
+        with ours.Checkpoints(folder, parts, comm, when=every(3)) as saves:
+            saves.load()
+            while training.steps < steps:
+                training.zero_grad()
+                (scale * tied(torch.full((2,), 1.0 + comm.rank))).square().sum().backward()
+                training.step()
+                saves.after(training.steps)
+        return [param.tolist() for param in params]
+
+    run_threads(2, job, tmp_path / "stopped", 3)
+    assert run_threads(2, job, tmp_path / "stopped", 5) == run_threads(2, job, tmp_path / "a", 5)
+    names = load_file(next(tmp_path.glob("a/step-*/rank-00000.safetensors")))
+    assert sum(":parameters" in name for name in names) == (1 if has_model else 3)
+    with pytest.warns(UserWarning, match="saved by 2 ranks"):
+        first, *others = run_threads(3, job, tmp_path / "a", 3)
+    assert others == [first, first] and first[2] != [1.0]
