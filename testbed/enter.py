@@ -15,6 +15,8 @@ import os
 import signal
 import socket
 import sys
+import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -51,7 +53,7 @@ def main() -> None:
     name = words[0].rpartition("@")[2]
     address, host = aliases.get(name, (name, name))
     _require_answer(address)
-    sys.exit(_ask(host, [*(_connection(address) if name in aliases else []), *words[1:]]))
+    sys.exit(_ask(host, address, [*(_connection(address) if name in aliases else []), *words[1:]]))
 
 
 def _connection(address: str) -> list[str]:
@@ -74,18 +76,30 @@ def door(host: str) -> str:
     return f"/dev/shm/door-{host}"
 
 
-def _ask(host: str, words: Sequence[str]) -> int:
+def _ask(host: str, address: str, words: Sequence[str]) -> int:
     """The exit code of a line of the shell on a host; 255 if the host was lost meanwhile.
 
-    Its standard files are those of this process.
+    It has the output files of this process, and gets its input while the host can be reached.
     """
+    theirs, ours = os.pipe()
+    threading.Thread(target=_pass_input, args=(address, ours), daemon=True).start()
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as wire:
         wire.connect(door(host))
-        socket.send_fds(wire, [b"."], [0, 1, 2])
+        socket.send_fds(wire, [b"."], [theirs, 1, 2])
+        os.close(theirs)
         wire.sendall(" ".join(words).encode())
         wire.shutdown(socket.SHUT_WR)
         answer = b"".join(iter(lambda: wire.recv(16), b""))
     return int(answer) if answer else _LOST
+
+
+def _pass_input(address: str, pipe: int) -> None:
+    with suppress(OSError), open(pipe, "wb") as file:
+        while data := os.read(0, 1 << 16):
+            while _why_unreachable(address):
+                time.sleep(0.1)
+            file.write(data)
+            file.flush()
 
 
 def kill_all(host: str) -> None:
@@ -102,14 +116,19 @@ def kill_all(host: str) -> None:
 
 def _require_answer(host: str) -> None:
     """Ends as ssh would, after as long, unless packets go to the host and back."""
+    if reason := _why_unreachable(host):
+        print(f"agent: connect to host {host} port {_SSH}: {reason}", file=sys.stderr)
+        sys.exit(_LOST)
+
+
+def _why_unreachable(host: str) -> str:
     try:
-        with socket.create_connection((host, _SSH)):
-            pass
+        socket.create_connection((host, _SSH)).close()
     except ConnectionRefusedError:
         pass
     except OSError as error:
-        print(f"agent: connect to host {host} port {_SSH}: {error.strerror}", file=sys.stderr)
-        sys.exit(_LOST)
+        return str(error.strerror)
+    return ""
 
 
 def join(process: int, kinds: Sequence[str]) -> None:

@@ -1,7 +1,7 @@
 """Memory that the ranks of a host share."""
 
 from .available import available_bytes
-from .memfd import Bytes, free_pages, inherited_bytes, use_huge_pages, why_not_shared
+from .memfd import Bytes, create_file, free_pages, inherited_bytes, use_huge_pages, why_not_shared
 from .sharing import ONE_CONTAINER, CannotMap, Collect, Regions, share, share_again
 
 __all__ = [
@@ -11,6 +11,7 @@ __all__ = [
     "Collect",
     "Regions",
     "available_bytes",
+    "create_file",
     "free_pages",
     "inherited_bytes",
     "share",

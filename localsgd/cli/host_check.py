@@ -21,10 +21,11 @@ from tempfile import TemporaryFile
 from typing import Any
 
 from localsgd.cli import on_host
-from localsgd.cli.host_watch import Agent, is_here, last_line
+from localsgd.cli.host_watch import Agent, last_line
 from localsgd.cli.messages import LaunchError
 from localsgd.cli.on_host import MARK, MISSING
 from localsgd.cli.processes import dying_with_parent
+from localsgd.cli.remote_shell import is_here
 from localsgd.comm import addresses, network, probe
 from localsgd.comm.network import ATTEMPT_S, Network
 

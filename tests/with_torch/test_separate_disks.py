@@ -55,6 +55,14 @@ with optimizer, Checkpoints(folder, parts, when=every(30)) as saves:
 if comm.rank == 0:
     print(f"ends with loss {loss(...):.6f}, and {len(rows)} of 16 samples")
 """
+# While the host is switched off, logins fail, and open connections end.
+SWITCHED_AGENT = f"""#!/bin/sh
+[ -e {{off}} ] && exit 255
+while IFS= read -r line || [ "$line" ]; do
+    [ -e {{off}} ] && exit
+    printf '%s\\n' "$line"
+done | {AGENT} "$@"
+"""
 
 
 def test_a_job_survives_the_loss_of_either_disk_and_uses_a_host_again(
@@ -63,9 +71,7 @@ def test_a_job_survives_the_loss_of_either_disk_and_uses_a_host_again(
     monkeypatch.delenv("LOCALSGD_LISTEN", raising=False)
     (tmp_path / "disk").mkdir()
     (script := tmp_path / "train.py").write_text(PROGRAM)
-    (agent := tmp_path / "agent").write_text(
-        f'#!/bin/sh\n[ -e {tmp_path}/off ] && exit 255\nexec {AGENT} "$@"\n'
-    )
+    (agent := tmp_path / "agent").write_text(SWITCHED_AGENT.format(off=tmp_path / "off"))
     agent.chmod(0o755)
     command = [sys.executable, "-m", "localsgd.cli", "run", "--hosts", "h0,h1", "--restarts", "3"]
     command += ["--min-hosts", "1", "--host-deadline-s", "5", str(script), str(tmp_path)]
