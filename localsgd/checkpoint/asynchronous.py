@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import proxy
 
-from localsgd.checkpoint.preemption import Notice, Preempted
+from localsgd.checkpoint.preemption import Notice
 from localsgd.comm import RankFailure, all_ranks
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
@@ -191,8 +191,7 @@ class AsynchronousSaver:
 
     def _stop(self, step: int) -> None:
         self._is_closed = True
-        self._saves.close()
-        raise Preempted(step)
+        self._saves._end_preempted(step)
 
     @property
     def _is_signaled(self) -> bool:

@@ -142,7 +142,7 @@ class TrainedArrays:
             ValueError: if they lack an array of an averager.
         """
         result = {name: state for name, state in states.items() if name in self._given}
-        trained = [array for _, calls in self._calls for array in calls.arrays().values()]
+        trained = self.last_averaged()
         saved = list(arrays_in(result).values())
         # A model takes its parameters before the training that wraps it.
         for name in sorted(self._given, key=lambda name: _is_training(self._given[name])):
@@ -162,7 +162,12 @@ class TrainedArrays:
         self._require_averaged(result)
         return result
 
-    def _program_arrays(self, states: Mapping[str, Any]) -> dict[KeyPath, Array]:
+    def last_averaged(self) -> list[Array]:
+        """The arrays of the last call of each averager that the program calls itself."""
+        return [array for _, calls in self._calls for array in calls.arrays().values()]
+
+    def program_arrays(self, states: Mapping[str, Any]) -> dict[KeyPath, Array]:
+        """The arrays in those states that may have the model."""
         return arrays_in({name: states[name] for name in states if self._may_have_model(name)})
 
     def _may_have_model(self, name: str) -> bool:
@@ -179,7 +184,7 @@ class TrainedArrays:
         """Adds the entries that share the memory of a trained array, or are a copy of one."""
         entries = {
             path: array
-            for path, array in self._program_arrays(states).items()
+            for path, array in self.program_arrays(states).items()
             if has_mean(array) and path[0] in self._given and not self._parts[path[0]].is_fixed
         }
         if not entries or not trained:
@@ -201,12 +206,12 @@ class TrainedArrays:
         self.averaged.update(path for path in candidates if checksum(entries[path]) in copies)
 
     def _note_seen(self, entries: Mapping[KeyPath, Array]) -> None:
-        averaged = {id(array) for _, calls in self._calls for array in calls.arrays().values()}
+        averaged = set(map(id, self.last_averaged()))
         self._seen |= {path: ref(array) for path, array in entries.items() if id(array) in averaged}
 
     def _require_averaged(self, states: Mapping[str, Any]) -> None:
         for _, calls in self._calls:
-            entries = self._program_arrays(states)
+            entries = self.program_arrays(states)
             self._note_seen(entries)
             if missing := _missing(calls, entries):
                 self._require_other_form(calls, missing, states)
@@ -218,7 +223,7 @@ class TrainedArrays:
         held = calls.held_paths()
         arrays = calls.arrays()
         averaged = Memory(arrays.values())
-        entries = self._program_arrays(states)
+        entries = self.program_arrays(states)
         others = {path: array for path, array in entries.items() if not averaged.covers(array)}
         stale = {path: array for path, array in others.items() if self._is_stale(path, array)}
         changed = [array for path, array in others.items() if path not in stale]

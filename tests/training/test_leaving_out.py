@@ -89,7 +89,8 @@ def test_another_number_of_workers_resumes_without_the_one_with_nan(
 ):
     def work(comm, steps):
         params = Arena({"w": np.zeros(2)}, comm)
-        training = LocalSGD(optim.SGD(params, lr=1.0, momentum=1e-30), 8, guard=LEAVES)
+        # Without a guard, NaN is saved, as it was by earlier releases.
+        training = LocalSGD(optim.SGD(params, lr=1.0, momentum=1e-30), 8, guard=None)
         parts = {"params": params, "training": training}
         saves = Checkpoints(tmp_path, parts, comm, when=every(6))
         for step in range(saves.load() or 0, steps):

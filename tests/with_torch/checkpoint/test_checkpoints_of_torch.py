@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 from torch import nn
 
 import localsgd.torch as ours
-from localsgd import Communicator, every, run_threads, solo
+from localsgd import Communicator, NotFiniteError, every, run_threads, solo
 
 STEPS = 6
 
@@ -300,3 +300,23 @@ def test_a_training_saves_the_parameters_that_no_module_has(
     with pytest.warns(UserWarning, match="saved by 2 ranks"):
         first, *others = run_threads(3, job, tmp_path / "a", 3)
     assert others == [first, first] and first[2] != [1.0]
+
+
+@pytest.mark.parametrize("spoiled", ["weight", "exp_avg_sq"])
+def test_only_trained_parameters_and_optimizer_state_must_be_finite(tmp_path, spoiled):
+    model = nn.Linear(2, 2)
+    model.register_buffer("least", torch.zeros(2))
+    model.frozen = nn.Parameter(torch.zeros(2), requires_grad=False)
+    model.mask = nn.Parameter(torch.tensor([0, -torch.inf]))
+    optimizer = torch.optim.Adam([model.weight, model.bias])
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+    parts = {"model": model, "optimizer": optimizer, "plateau": plateau}
+    with ours.Checkpoints(tmp_path, parts, solo(), when=every(1)) as saves:
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        model.least += torch.inf
+        model.frozen += torch.nan
+        assert saves.after(1)
+        optimizer.state[model.weight].get(spoiled, model.weight.data)[0] = torch.inf
+        with pytest.raises(NotFiniteError, match=spoiled):
+            saves.after(2)
