@@ -154,8 +154,8 @@ def averager_of(kind: str, comm: Communicator, fate: Fate) -> ModelAverager:
     return averager
 
 
-def fails_to_save(saves: Checkpoints, step: int, no_room: Callable[[], Any]) -> bool:
-    """Whether a checkpoint fails for which some workers have no room on the disk."""
+def saves_or_raises(saves: Checkpoints, path: Path, step: int, no_room: Callable[[], Any]) -> bool:
+    """Whether a checkpoint without room on the disk raises, or takes that of an older one."""
     saves.wait()
     with no_room():
         try:
@@ -163,7 +163,7 @@ def fails_to_save(saves: Checkpoints, step: int, no_room: Callable[[], Any]) -> 
             saves.wait()
         except CheckpointError:
             return True
-    return False
+    return (path / f"step-{step:09d}").exists()
 
 
 @contextmanager
@@ -233,7 +233,7 @@ def work(plan: dict[str, Any], comm: Communicator) -> dict[str, Any]:
             no_room = partial(no_room_for_one, affected)
             if room["disk"]:
                 no_room = partial(no_room_for_all, comm, folder / "saves", affected)
-            full = survival.hold(lambda: fails_to_save(saves, step, no_room))  # noqa: B023
+            full = survival.hold(partial(saves_or_raises, saves, folder / "saves", step, no_room))
         if step == plan["waits"] and os.environ.get("LOCALSGD_RESTART") == "0":
             saves.wait()
             comm.barrier()
