@@ -136,9 +136,10 @@ class BySpeed(Mean[ProportionalAverager]):
         if comm.simulated:
             counting.jumped += counting.step - before[0]
         self._by_steps = counting.ledger.samples[0] is None
-        if self._by_steps:
-            counting.ledger.record(taken)
         try:
+            if self._by_steps:
+                self.engine.rounds.sample_check.check_round(0, comm, counting.step + 1)
+                counting.ledger.record(taken)
             yield
         except BaseException:
             counting.step, counting.jumped, counting.ledger = before

@@ -103,6 +103,11 @@ class CompressedRounds:
         """Whether anything is compressed: there are a codec and more than one host."""
         return self.kept.is_needed
 
+    @property
+    def codec(self) -> Codec | None:
+        """The codec, if it ``acts``."""
+        return self._codec if self.acts else None
+
     def begin(self, buffers: Sequence[Flat], *, are_equal: bool = False) -> None:
         """Starts from the current values of the buffers, or from loaded ones. Collective.
 
@@ -168,10 +173,7 @@ def require_equal(
             raise
         advice = "To resume between two rounds, call load_state_dict() before begin()"
         if has_begun:
-            advice = (
-                "This averager has already begun, so it needs no begin() after load_state_dict(). "
-                "To start again from the workers' mean, call reset() before begin()"
-            )
+            advice = "To start again from the workers' mean, call reset() before begin()"
         raise MismatchError(f"{error}. {advice}") from None
 
 

@@ -1,45 +1,62 @@
-"""``Turns``: warns if one averager gets several models in turn."""
+"""``Turns``: refuses steps that pass several models, or the parts of one, in turn."""
 
 from __future__ import annotations
 
-import warnings
-from typing import Any
+from collections.abc import Hashable
+from collections.abc import Set as AbstractSet
 
-from localsgd.checks import caller_level
-from localsgd.comm.contract import Communicator
+from localsgd.comm import NON_MEMBER
+from localsgd.engine.engine import Engine
 
 # A program that passes parts of its model in turn shows that within so many calls.
 _WATCHED_CALLS = 100
 
 
 class Turns:
-    """Watches the first steps on rank 0.
+    """Watches the first steps after the warm-up.
 
     Attributes:
         calls_left: how many more steps should call ``watch``.
     """
 
-    def __init__(self, comm: Communicator) -> None:
-        self.calls_left = _WATCHED_CALLS if comm.rank == 0 else 0
-        self._models: list[object] = []
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        comm = engine.counting.comm
+        self.calls_left = _WATCHED_CALLS if comm is not NON_MEMBER and comm.size > 1 else 0
+        # The parameters of earlier steps; those of the last step are at the end.
+        self._models: list[AbstractSet[Hashable]] = []
+        # The number of rounds and flushes before the steps with the last model.
+        self._rounds_before = 0
 
-    def overlapping(self, params: set[Any]) -> object:
+    def overlapping(self, params: AbstractSet[Hashable]) -> AbstractSet[Hashable]:
         """The earlier model that has some of these parameters, as after freezing; else these."""
-        sets = (model for model in self._models if isinstance(model, set))
-        return next((model for model in sets if model & params), params)
+        return next((model for model in self._models if model & params), params)
 
-    def watch(self, model: object) -> None:
-        """Warns if a step returns to an earlier model; any value that tells them apart will do."""
-        has_returned = model in self._models and model != self._models[-1]
-        if model not in self._models:
-            self._models.append(model)
-        self.calls_left = 0 if has_returned else self.calls_left - 1
+    def watch(self, model: AbstractSet[Hashable]) -> None:
+        """Call it before a step, with a value that identifies each parameter.
+
+        Raises:
+            ValueError: if the step returns to an earlier model, and leaves out parameters of the
+                last one, which has had neither a round nor a flush.
+        """
+        counting = self._engine.counting
+        if counting.step < counting.initial_steps:
+            return
+        if model and self._models[-1:] != [model]:
+            self._change_to(model)
+        self.calls_left -= 1
         if not self.calls_left:
             self._models.clear()
-        if has_returned:
-            warnings.warn(
-                "average_parameters() gets different arrays in turn, but each call counts as a "
-                "step, so some of them may never be averaged: pass all arrays in one list, or make "
-                "an averager for each model",
-                stacklevel=caller_level(),
-            )
+
+    def _change_to(self, model: AbstractSet[Hashable]) -> None:
+        rounds = self._engine.rounds.count
+        if model in self._models:
+            if self._models[-1] - model and rounds == self._rounds_before:
+                raise ValueError(
+                    "average_parameters() must get the whole model, since each call counts as a "
+                    "step, got different arrays in turn: pass all arrays in one list, or make an "
+                    "averager for each model. To freeze an array, call flush() first"
+                )
+            self._models.remove(model)
+        self._models.append(model)
+        self._rounds_before = rounds

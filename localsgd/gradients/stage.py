@@ -135,6 +135,7 @@ class GradientStage:
             Whether to take a step; False if all workers of the group skip it.
 
         Raises:
+            ValueError: if the step lacks ``record_samples`` after one that had it.
             MismatchError: on every rank of the group, if steps differ, or only some record samples.
             RankFailure: if a worker has died.
         """
@@ -159,24 +160,13 @@ class GradientStage:
                 return False
         elif self._max_own_norm is not None:
             self.own_norm = self._clip(covered, self._max_own_norm)
-        if group is not None:
-            seen = group.weight_of(samples)
-            weight = 1.0 if seen is None else float(seen)
-            label = f"gradients of step {averager.step + 1}"
-            if seen is not None:
-                label += ", weighted by samples"
-            codec = codec_among(group, averager.gradient_codec)
-            try:
-                with measured(averager, group, group.traffic), group.as_one():
-                    _average(group, arenas, codec, 0.0 if skip else weight, label)
-                    for arena in arenas:
-                        # In JAX, workers with the same gradient also need the same random keys.
-                        if hasattr(arena, "share_keys"):
-                            arena.share_keys(group)
-            except NoWeight:
-                if group is self.comm:
-                    averager.forget_samples()
-                return False
+        sample_check = averager.engine.rounds.sample_check
+        if sample_check.is_active and group is self.comm and not skip:
+            sample_check.check("gradients", samples, group, averager.step + 1)
+        if group is not None and not average_gradients(group, arenas, averager, samples, skip=skip):
+            if group is self.comm:
+                averager.forget_samples()
+            return False
         if self._max_norm is not None:
             self.norm = self._clip(covered, self._max_norm)
         if group is self.comm:
@@ -194,6 +184,33 @@ class GradientStage:
             for flat in gradients:
                 _divide(flat, norm / limit)
         return norm
+
+
+def average_gradients(
+    group: Communicator,
+    arenas: Sequence[Arena],
+    averager: ModelAverager,
+    samples: int | None,
+    *,
+    skip: bool,
+) -> bool:
+    """Sets ``arena.grad`` to the mean by samples; False if all weights are 0. Collective."""
+    seen = group.weight_of(samples)
+    weight = 1.0 if seen is None else float(seen)
+    label = f"gradients of step {averager.step + 1}"
+    if seen is not None:
+        label += ", weighted by samples"
+    codec = codec_among(group, averager.gradient_codec)
+    try:
+        with measured(averager, group, group.traffic), group.as_one():
+            _average(group, arenas, codec, 0.0 if skip else weight, label)
+            for arena in arenas:
+                # In JAX, workers with the same gradient also need the same random keys.
+                if hasattr(arena, "share_keys"):
+                    arena.share_keys(group)
+    except NoWeight:
+        return False
+    return True
 
 
 def _average(

@@ -31,16 +31,18 @@ def train(comm: Communicator, changed_at: int, factor: float, steps: int, settin
         (100, 512, {}, "after step 512"),
     ],
 )
-def test_parameters_that_differ_are_named_once(
-    changed_at: int, steps: int, settings: Any, when: str, caplog: pytest.LogCaptureFixture
+def test_parameters_that_differ_are_refused_on_every_rank(
+    changed_at: int, steps: int, settings: Any, when: str
 ) -> None:
-    run_threads(2, train, changed_at, 1.01, steps, settings, hosts="1+1")
-    (message,) = caplog.messages
-    assert f"parameters differ {when}, where they must be equal: 'head'" in message
+    def work(comm: Communicator) -> None:
+        with pytest.raises(MismatchError, match=f"equal parameters, but 'head' differs {when}"):
+            train(comm, changed_at, 1.01, steps, settings)
+
+    run_threads(2, work, hosts="1+1")
 
 
 @pytest.mark.parametrize(("factor", "settings"), [(1.0001, {}), (1.0, {0: {"period": 5}})])
-def test_rounding_and_local_steps_are_no_reason_to_warn(
+def test_rounding_and_local_steps_are_accepted(
     factor: float, settings: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     run_threads(2, train, 0, factor, 70, settings, hosts="1+1")

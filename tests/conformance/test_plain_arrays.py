@@ -228,13 +228,6 @@ def test_a_step_without_a_round_copies_nothing():
     assert deepcopy(averager).flush(strided)
 
 
-def test_a_call_for_each_array_causes_one_warning():
-    averager = PeriodicModelAverager(4, comm=solo())
-    with pytest.warns(UserWarning, match="pass all arrays in one list") as caught:
-        list(map(averager.average_parameters, [np.zeros((2, 2)), np.zeros(2)] * 8))
-    assert len(caught) == 1
-
-
 def test_the_first_call_refuses_what_cannot_work_also_without_a_round():
     flat = np.zeros(4)
     with pytest.raises(ValueError, match="'0' and '1' on the same bytes"):

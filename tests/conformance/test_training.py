@@ -34,9 +34,18 @@ def follow(
     groups_after: Callable[[int], Sequence[Sequence[int]]],
     *,
     weights: Callable[[int], Sequence[float]] | None = None,
+    warmup: int = 0,
 ) -> None:
     """Trains with each rank's own gradients and compares every rank's values after every step."""
-    expected = reference(comm.size, STEPS, groups_after, lr=0.1, momentum=0.9, weights=weights)
+    expected = reference(
+        comm.size,
+        STEPS,
+        groups_after,
+        lr=0.1,
+        momentum=0.9,
+        weights=weights,
+        gradient_groups=lambda step: [range(comm.size)] if step <= warmup else [],
+    )
     view = arena["w"]
     for step in range(1, STEPS + 1):
         if weights is not None and isinstance(training, LocalSGD):
@@ -68,6 +77,7 @@ def test_periodic_training_equals_the_reference(workers: Workers, period: int, w
             PostLocalSGDOptimizer(inner, averager),
             arena,
             lambda step: everyone if step in due else [],
+            warmup=warmup,
         )
 
     workers.run(body)

@@ -1,4 +1,4 @@
-"""The comparison after a warm-up does not disturb a program's own groups and schedules."""
+"""A warm-up does not disturb a program's own groups and schedules."""
 
 import numpy as np
 import pytest

@@ -157,14 +157,48 @@ def test_a_worker_joins_after_the_others_have_frozen_a_parameter(name):
 
 
 @pytest.mark.parametrize("name", ["Sign", "weight decay", "sparse"])
-def test_a_parameter_without_an_optimizer_is_reported_if_rounds_would_move_it(name):
+def test_a_parameter_without_an_optimizer_is_refused_if_rounds_would_move_it(name):
     def work(comm):
         params = Arena({"head": np.zeros(3), "body": np.ones(9)}, comm)
-        inner = optim.SGD(params.subset("head"), lr=0.1)
-        PostLocalSGDOptimizer(inner, AVERAGERS[name](comm)).step()
+        training = PostLocalSGDOptimizer(
+            optim.SGD(params.subset("head"), lr=0.1), AVERAGERS[name](comm)
+        )
+        with pytest.raises(ValueError, match=r"no optimizer trains 'body'.* another Arena"):
+            training.step()
 
-    with pytest.warns(UserWarning, match="no optimizer trains 'body'.* another Arena"):
-        run_threads(2, work, hosts="1+1")
+    run_threads(2, work, hosts="1+1")
+
+
+@pytest.mark.parametrize(
+    ("name", "hosts", "way"),
+    [
+        ("Int8", "1+1", "unlisted"),
+        ("Sign", "2", "unlisted"),
+        ("weight decay", "1+1", "another arena"),
+        ("weight decay", "1+1", "frozen"),
+        ("weight decay", "1+1", "a rate of 0"),
+        ("Sign", "1+1", "thawed"),
+    ],
+)
+def test_a_parameter_that_does_not_train_is_accepted_otherwise(name, hosts, way):
+    def work(comm):
+        arrays = {"head": np.zeros(3), "body": np.ones(9)}
+        params = Arena({"head": arrays["head"]} if way == "another arena" else arrays, comm)
+        inner = optim.SGD(params.subset("head"), lr=0.1)
+        if way in ("frozen", "a rate of 0", "thawed"):
+            inner.add_param_group({"params": params.subset("body"), "lr": 0.0})
+        if way in ("frozen", "thawed"):
+            inner.param_groups[1]["params"] = []
+        training = PostLocalSGDOptimizer(inner, AVERAGERS[name](comm))
+        train(params, training, 4, comm.rank)
+        if way in ("unlisted", "frozen", "thawed"):
+            assert (params["body"] == 1).all()
+        if way == "thawed":
+            inner.param_groups[1]["params"] = ["body"]
+        train(params, training, 2, comm.rank)
+        return training.rounds
+
+    assert run_threads(2, work, hosts=hosts) == [3, 3]
 
 
 def test_only_one_part_of_a_worker_has_a_frozen_parameter_from_the_start():

@@ -87,7 +87,7 @@ def test_training_is_the_written_out_reference_after_every_step(
 
 
 def test_the_anchor_is_where_the_warm_up_ends() -> None:
-    """Without a gradient stage workers drift apart in it: a round of the mean ends it."""
+    """With SGD, the mean of the gradients in it gives the mean of the steps."""
 
     def work(comm: Communicator) -> np.ndarray:
         return train(*begun(comm, warmup_steps=3), range(1, 8))[-1]
@@ -95,7 +95,7 @@ def test_the_anchor_is_where_the_warm_up_ends() -> None:
     x = [np.zeros(5), np.zeros(5)]
     for step in range(1, 8):
         x = [values - 0.05 * gradient(rank, step, values) for rank, values in enumerate(x)]
-        if step == 3:
+        if step <= 3:
             anchor = sum(x) / 2
             x = [anchor.copy(), anchor.copy()]
     delta = anchor - sum(x) / 2

@@ -34,6 +34,7 @@ def test_samples_seen_since_the_last_round_are_the_weights_of_the_next(
         averager.average_parameters(arena)
         weighted = arena.flat.tolist()
         arena.flat[...] = comm.rank
+        averager.record_samples(1)
         averager.average_parameters(arena)
         return weighted, arena.flat.tolist()
 

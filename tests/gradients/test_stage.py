@@ -43,8 +43,7 @@ def test_gradients_weigh_by_the_samples_of_the_step() -> None:
         training, arena = begin(comm, 9, synchronous_steps=2, gradients=stage)
         seen = []
         for step in range(2):
-            if step == 0:
-                training.record_samples(comm.rank + 1)
+            training.record_samples(comm.rank + 1 if step == 0 else 1)
             arena.grad["x"] += comm.rank + 1.0
             training.step()
             seen.append(float(arena["x"][0]))
@@ -138,7 +137,8 @@ def test_after_the_warmup_nothing_is_sent_for_gradients() -> None:
             seen.append(comm.traffic.calls - calls)
         return seen
 
-    assert run_threads(2, work) == [[1, 1, 0, 0]] * 2
+    # The first step also compares the parameters.
+    assert run_threads(2, work) == [[2, 1, 0, 0]] * 2
 
 
 def test_the_warmup_is_the_schedules_whatever_the_averager() -> None:

@@ -11,7 +11,10 @@ from support.pages import ROOT
 
 # Trainings whose results the release had wrong, by the beginning of their name and of their line
 # in the changelog.
-CORRECTED = {}
+CORRECTED = dict.fromkeys(
+    ["numpy, periodic", "numpy, hierarchical"],
+    "In numpy, `PostLocalSGDOptimizer` without `gradients=` averaged nothing in the warm-up",
+)
 
 pytestmark = pytest.mark.limit_s(900)
 

@@ -1,6 +1,7 @@
 """A period that grows during training, and schedules as the period of a method."""
 
 import re
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,9 +11,13 @@ from localsgd import (
     SCAFFOLD,
     AdaComm,
     Arena,
+    Checkpoints,
     DiLoCo,
+    HierarchicalModelAverager,
     LocalSGD,
     ModelAverager,
+    PeriodicModelAverager,
+    PostLocalSGDOptimizer,
     ProportionalAverager,
     SlowMo,
     every,
@@ -51,20 +56,128 @@ def test_an_averager_that_counts_from_step_0_gets_advice_that_it_can_follow():
     assert averager.period == 4
 
 
-def test_new_schedules_that_are_due_early_keep_their_rounds_and_warn_once():
-    def grow(averager):
-        averager.schedule = every(averager.period + 1)
-
-    with pytest.warns(UserWarning, match=r"every\(5\), set after step 4.*after=") as caught:
-        assert run_threads(2, rounds_with, grow) == [list(range(2, 21))] * 2
-    assert len(caught) == 1
+def grow(averager):
+    averager.schedule = every(averager.period + 1)
 
 
-def test_a_schedule_that_is_set_again_in_each_step_gets_no_warning():
-    averager = ModelAverager(every(3), solo())
-    for step in range(40):
-        averager.schedule = every(3 if step < 10 else 16)
-        averager.average_parameters(np.zeros(1))
+def test_a_new_period_counts_from_the_last_round():
+    assert run_threads(2, rounds_with, grow) == [[2, 5, 9, 14, 20]] * 2
+
+
+def rounds_until(averager, last_step, before_step=lambda: None):
+    rounds = []
+    while averager.step < last_step:
+        before_step()
+        if averager.average_parameters(np.zeros(1)):
+            rounds.append(averager.step)
+    return rounds
+
+
+@pytest.mark.parametrize(
+    ("schedule", "expected"),
+    [
+        (every(3), [3, 6, 9, 25]),
+        (every(3, warmup_steps=8), [24]),
+        (when(lambda step: step == 7), [7, 23]),
+    ],
+)
+def test_a_schedule_may_be_set_again_in_each_step(schedule, expected):
+    averager = ModelAverager(schedule, solo())
+
+    def set_schedule():
+        averager.schedule = schedule if averager.step < 10 else every(16)
+
+    assert rounds_until(averager, 30, set_schedule) == expected
+
+
+@pytest.mark.main
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_resumed_job_keeps_its_grown_period(tmp_path, is_wrapped):
+    def job(comm, steps):
+        params = {"x": np.zeros(1)}
+        averager = part = ModelAverager(every(2), comm)
+        if is_wrapped:
+            inner = SimpleNamespace(param_groups=[{"params": params}], step=lambda: None)
+            part = PostLocalSGDOptimizer(inner, averager)
+        rounds = []
+        with Checkpoints(tmp_path, {"params": params, "part": part}, when=every(15)) as saves:
+            for step in range((saves.load() or 0) + 1, steps + 1):
+                part.step() if is_wrapped else averager.average_parameters(params)
+                if averager.rounds > len(rounds):
+                    rounds.append(step)
+                    grow(averager)
+                saves.after(step)
+        return rounds
+
+    jobs = [run_threads(2, job, steps)[0] for steps in (15, 30, 45)]
+    assert jobs == [[2, 5, 9, 14], [20, 27], [35, 44]]
+
+
+def state_after_step_5(schedule):
+    averager = ModelAverager(every(2), solo())
+    rounds_until(averager, 5)
+    averager.schedule = schedule
+    return averager.state_dict()
+
+
+@pytest.mark.parametrize("by_constructor", [False, True])
+def test_a_job_that_starts_with_another_period_keeps_it(by_constructor):
+    averager = ModelAverager(every(7 if by_constructor else 2), solo())
+    if not by_constructor:
+        averager.schedule = every(7)
+    with pytest.warns(UserWarning, match=r"continues with every\(7\)"):
+        averager.load_state_dict(state_after_step_5(every(3)))
+    assert rounds_until(averager, 14) == [7, 14]
+
+
+def test_a_job_that_sets_the_saved_period_itself_gets_the_saved_rounds():
+    averager = ModelAverager(every(2), solo())
+    averager.schedule = every(3)
+    averager.load_state_dict(state_after_step_5(every(3)))
+    assert rounds_until(averager, 10) == [7, 10]
+
+
+def test_going_back_to_an_earlier_state_restores_its_schedule():
+    averager = PeriodicModelAverager(4, comm=solo())
+    state = averager.state_dict()
+    rounds_until(averager, 6)
+    averager.schedule = every(9)
+    averager.load_state_dict(state)
+    assert rounds_until(averager, 9) == [1, 5, 9]
+
+
+LATE = when(lambda step: step == 9)
+
+
+@pytest.mark.parametrize(
+    "calls", ["load", "set load", "load set", "load other", "train load set", "load back"]
+)
+def test_a_schedule_that_no_load_can_restore_must_be_set_again(calls):
+    averager = ModelAverager(every(2), solo())
+    start = averager.state_dict()
+    actions = {
+        "load": lambda: averager.load_state_dict(state_after_step_5(LATE)),
+        "set": lambda: setattr(averager, "schedule", LATE),
+        "other": lambda: setattr(averager, "schedule", every(5)),
+        "train": lambda: rounds_until(averager, 5),
+        "back": lambda: averager.load_state_dict(start),
+    }
+    for call in calls.split():
+        actions[call]()
+    if calls == "load":
+        with pytest.raises(ValueError, match="set the averager's schedule on all ranks after"):
+            rounds_until(averager, 9)
+    else:
+        assert rounds_until(averager, 9) == ([2, 4, 6, 8] if "back" in calls else [9])
+
+
+def test_a_numpy_integer_is_a_step():
+    def work(comm):
+        averager = HierarchicalModelAverager({5: "host", 20: "world"})
+        averager.step = np.uint32(100)
+        return rounds_until(averager, 121)
+
+    assert run_threads(4, work, hosts="2+2")[0] == [101, 106, 111, 116, 121]
 
 
 @pytest.mark.parametrize("options", [{"after": -1}, {"after": 2, "warmup_steps": 3}])

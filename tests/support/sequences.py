@@ -141,7 +141,10 @@ class Worker:
 
     def set_period(self, period):
         if period and self.by_hand:
-            self.training.averager.period = self.training.averager.first = period
+            averager = self.training.averager
+            since_round = (averager.step - averager.first) % averager.period
+            averager.first = max(0, averager.step - since_round)
+            averager.period = period
         elif period:
             self.training.averager.schedule = every(period)
 
@@ -503,6 +506,4 @@ def check_sequences(kind, count, *, twin=None, same=None, first_seed=0):
     with warnings.catch_warnings():
         for expected in ("the checkpoint was saved by", ".*NaN or infinity", "invalid value"):
             warnings.filterwarnings("ignore", expected)
-        # Random periods are counted from step 0.
-        warnings.filterwarnings("ignore", ".*new schedules in a row")
         run_state_machine_as_test(machine, settings=how)

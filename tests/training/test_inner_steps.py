@@ -1,4 +1,4 @@
-"""A loop that steps the inner optimizer instead of its wrapper gets one warning."""
+"""A loop that steps the inner optimizer instead of its wrapper is refused."""
 
 import copy
 import gc
@@ -61,26 +61,24 @@ def wrapped(inner, comm=None):
         (lambda comm: namespace(), wrapped),
     ],
 )
-def test_one_warning_comes_in_the_third_step(make, wrap):
+def test_the_third_step_raises_on_every_rank(make, wrap):
     def work(comm):
         inner = make(comm)
-        counts = []
-        with wrap(inner, comm):
-            for _ in range(6):
-                inner.step()
-                comm.barrier()
-                counts.append(len(caught))
-                comm.barrier()
-        return counts
+        training = wrap(inner, comm)
+        inner.step()
+        inner.step()
+        with pytest.raises(RuntimeError, match=ADVICE):
+            inner.step()
+        training.step()
 
-    with pytest.warns(UserWarning, match=ADVICE) as caught:
-        assert run_threads(2, work) == [[0, 0, 1, 1, 1, 1]] * 2
-    assert caught[0].filename == __file__
+    run_threads(2, work)
 
 
 @pytest.mark.parametrize("make", [sgd, Descent])
-@pytest.mark.parametrize("way", ["before", "after", "closed", "own calls", "unused wrapper"])
-def test_other_steps_of_the_inner_optimizer_get_no_warning(make, way, recwarn):
+@pytest.mark.parametrize(
+    "way", ["before", "after", "closed", "own calls", "flushes", "unused wrapper", "deleted"]
+)
+def test_other_steps_of_the_inner_optimizer_are_accepted(make, way):
     inner = make()
     for _ in range(5 * (way == "before")):
         inner.step()
@@ -89,13 +87,16 @@ def test_other_steps_of_the_inner_optimizer_get_no_warning(make, way, recwarn):
         training.step()
     elif way == "closed":
         training.close()
+    elif way == "deleted":
+        training = None
     other = wrapped(inner) if way == "unused wrapper" else inner
     for _ in range(5):
         other.step()
         if way == "own calls":
             params = getattr(inner, "arenas", inner.param_groups[0]["params"])
             training.averager.average_parameters(params)
-    assert not recwarn
+        elif way == "flushes":
+            training.flush()
 
 
 @pytest.mark.parametrize("make", [sgd, Descent, Inheriting, namespace])

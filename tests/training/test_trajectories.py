@@ -47,12 +47,15 @@ def history(
 
 
 def assert_follows(
-    seen: list[np.ndarray], expected: Sequence[np.ndarray], rounds: Mapping[int, Any]
+    seen: list[np.ndarray],
+    expected: Sequence[np.ndarray],
+    rounds: Mapping[int, Any],
+    warmup: int = 0,
 ) -> None:
     """Values after every step; bits equal within each group after its round; different else."""
     for step, (values, wanted) in enumerate(zip(seen, expected, strict=True), start=1):
         np.testing.assert_allclose(values, wanted, rtol=1e-12, atol=1e-14, err_msg=f"step {step}")
-        groups = rounds.get(step, ())
+        groups = [range(len(values))] if step <= warmup else rounds.get(step, ())
         for ranks in groups:
             assert len({values[rank].tobytes() for rank in ranks}) == 1
         if not groups and len(values) > 1:
@@ -67,7 +70,14 @@ def test_periodic_training_equals_the_written_out_reference_after_every_step(
     size: int, hosts: str, period: int, warmup: int, momentum: float
 ) -> None:
     rounds = {step: [range(size)] for step in range(warmup + 1, 13, period)}
-    expected = reference(size, 12, lambda step: rounds.get(step, []), lr=0.1, momentum=momentum)
+    expected = reference(
+        size,
+        12,
+        lambda step: rounds.get(step, []),
+        lr=0.1,
+        momentum=momentum,
+        gradient_groups=lambda step: [range(size)] if step <= warmup else [],
+    )
     seen = history(
         size,
         hosts,
@@ -76,7 +86,7 @@ def test_periodic_training_equals_the_written_out_reference_after_every_step(
         ),
         momentum=momentum,
     )
-    assert_follows(seen, expected, rounds)
+    assert_follows(seen, expected, rounds, warmup)
 
 
 @pytest.mark.parametrize(("period", "synchronous"), [(4, 3), *long((1, 0), (4, 0), (1, 3))])
@@ -106,7 +116,14 @@ def test_hierarchical_training_equals_the_written_out_reference_after_every_step
         for call in range(12)
         if call >= warmup and call % 2 == 0
     }
-    expected = reference(4, 12, lambda step: rounds.get(step, []), lr=0.1, momentum=0.9)
+    expected = reference(
+        4,
+        12,
+        lambda step: rounds.get(step, []),
+        lr=0.1,
+        momentum=0.9,
+        gradient_groups=lambda step: everyone if step <= warmup else [],
+    )
     for hosts in ("2+2", "3+1", "0,2/1,3"):
         seen = history(
             4,
@@ -116,7 +133,7 @@ def test_hierarchical_training_equals_the_written_out_reference_after_every_step
             ),
             momentum=0.9,
         )
-        assert_follows(seen, expected, rounds)
+        assert_follows(seen, expected, rounds, warmup)
 
 
 @pytest.mark.parametrize(("size", "hosts"), LAYOUTS)

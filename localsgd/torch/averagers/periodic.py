@@ -18,6 +18,7 @@ from localsgd import averagers as core
 from localsgd.averagers import GroupSize
 from localsgd.comm import Communicator
 from localsgd.engine import Companion
+from localsgd.engine.replaced_schedule import ReplacedSchedule
 from localsgd.schedules import post_local
 from localsgd.torch.averagers.adapting import CoreAverager
 from localsgd.torch.averagers.selecting import Params
@@ -96,6 +97,8 @@ class PeriodicModelAverager(CoreAverager):
     def _set(self, **changed: int) -> None:
         arguments = {**self._arguments, **changed}
         self.averager.schedule = post_local(**arguments)
+        # As in torch, a load does not restore these numbers.
+        self.averager.engine.state.replaced = ReplacedSchedule(self.schedule)
         self._arguments = arguments
 
 

@@ -84,6 +84,7 @@ def test_the_rank_whose_state_all_have_loaded_keeps_its_samples_and_the_others_o
                 dcp.save(saved, checkpoint_id=folders[0], planner=planner)
                 dcp.load(resumed, checkpoint_id=folders[0])
                 resumed["optimizer"].record_samples(1 + rank)
+                resumed["optimizer"].register_step_post_hook(lambda own, *_: own.record_samples(1))
                 train(**resumed)
             weights.append(resumed["model"].weight.tolist())
         return weights

@@ -1,4 +1,4 @@
-"""Ported loops that would not train as their authors think get a warning."""
+"""Ported loops that would not train as their authors think are refused."""
 
 import copy
 import pickle
@@ -24,24 +24,24 @@ def step(model, optimizer):
 
 
 @pytest.mark.parametrize("method", [ours.DiLoCo, ours.SCAFFOLD, ours.AutoSGD])
-def test_stepping_the_inner_optimizer_as_in_torchft_gets_one_early_warning(method):
+def test_stepping_the_inner_optimizer_as_in_torchft_is_refused_early(method):
     def work(comm):
         model = nn.Linear(1, 1)
         inner = sgd(model)
         scheduler = torch.optim.lr_scheduler.StepLR(inner, 2)
         options = {"settings": {}} if method is ours.AutoSGD else {"period": 100}
         with method(inner, model=model, comm=comm, **options):
-            for _ in range(5):
+            for _ in range(2):
                 step(model, inner)
                 scheduler.step()
+            with pytest.raises(RuntimeError, match=r"call step\(\) of the wrapper"):
+                step(model, inner)
         assert not inner._optimizer_step_pre_hooks
 
-    with pytest.warns(UserWarning, match=r"call step\(\) of the wrapper") as caught:
-        run_threads(2, work)
-    assert len(caught) == 1
+    run_threads(2, work)
 
 
-def test_a_warm_up_and_steps_that_create_state_get_no_warning_and_leave_no_hook():
+def test_a_warm_up_and_steps_that_create_state_are_accepted_and_leave_no_hook():
     model = nn.Linear(1, 1)
     inner = sgd(model)
     for _ in range(5):
@@ -57,7 +57,7 @@ def test_a_warm_up_and_steps_that_create_state_get_no_warning_and_leave_no_hook(
 
 
 @pytest.mark.parametrize("wraps", [False, True])
-def test_one_averager_for_an_actor_and_a_critic_gets_one_warning(wraps):
+def test_one_averager_for_an_actor_and_a_critic_is_refused(wraps):
     def work(comm):
         averager = ours.PeriodicModelAverager(8, comm=comm)
         nets = [nn.Linear(1, 1, bias=False) for _ in range(2)]
@@ -72,19 +72,24 @@ def test_one_averager_for_an_actor_and_a_critic_gets_one_warning(wraps):
                 if not wraps:
                     averager.average_parameters(net.parameters())
 
-    with pytest.warns(UserWarning, match="an averager for each model") as caught:
+    with pytest.raises(ValueError, match="an averager for each model"):
         run_threads(2, work)
-    assert len(caught) == 1
 
 
-def test_layers_that_are_frozen_in_turn_or_added_are_one_model():
-    model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
-    averager = ours.PeriodicModelAverager(4, comm=solo())
-    for index in range(12):
-        model[1].requires_grad_(index % 2 == 0)
-        if index == 6:
-            model.append(nn.Linear(1, 1))
-        averager.average_parameters(model.parameters())
+@pytest.mark.parametrize("passes_frozen", [True, False])
+def test_layers_that_are_frozen_in_turn_or_added_are_one_model(passes_frozen):
+    def work(comm):
+        model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
+        averager = ours.PeriodicModelAverager(4, comm=comm)
+        for index in range(12):
+            model[1].requires_grad_(index % 2 == 0)
+            if index == 6:
+                model.append(nn.Linear(1, 1))
+            params = [param for param in model.parameters() if param.requires_grad or passes_frozen]
+            averager.average_parameters(params)
+        return averager.step
+
+    assert run_threads(2, work) == [12, 12]
 
 
 @pytest.mark.parametrize("when", ["before", "after"])

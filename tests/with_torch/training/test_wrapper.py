@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import warnings
 from typing import Any
 
 import pytest
@@ -173,34 +172,6 @@ def test_a_step_that_moves_nothing_is_counted() -> None:
         return param.item(), averager.step
 
     assert run_threads(2, body) == [(0.5, 1)] * 2
-
-
-def test_an_averager_of_two_optimizers_counts_the_steps_of_both() -> None:
-    """P7: period 2 is one step of either; the second one's parameter is never averaged."""
-
-    def body(rank: int) -> Any:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", ".*an averager for each model")
-            return with_both_classes(rank)
-
-    def with_both_classes(rank: int) -> Any:
-        found = []
-        for wrapper, kind in (
-            (ours.PostLocalSGDOptimizer, ours.PeriodicModelAverager),
-            (TorchOptimizer, torch_averagers.PeriodicModelAverager),
-        ):
-            averager: Any = kind(2)
-            params = [Parameter(torch.zeros(1)) for _ in range(2)]
-            optimizers = [wrapper(torch.optim.SGD([param], lr=1.0), averager) for param in params]
-            for _ in range(3):
-                for param, optimizer in zip(params, optimizers, strict=True):
-                    param.grad = torch.full((1,), 1.0 + rank)
-                    optimizer.step()
-            found.append((averager.step, [param.item() for param in params]))
-        return found
-
-    for rank, found in enumerate(run_ranks(2, body)):
-        assert found == [(6, [-4.5, -3.0 - 3.0 * rank])] * 2
 
 
 class Counter:
