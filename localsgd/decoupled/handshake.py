@@ -15,6 +15,7 @@ import ssl
 import struct
 import subprocess
 import tempfile
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
 from importlib.metadata import version
@@ -28,6 +29,7 @@ _GREETING = struct.Struct("<8s32s32s")
 _NAME, _PROOF_BYTES = b"localsgd", 32
 # For connecting, and for the handshake.
 TIMEOUT_S = 5.0
+_CLOSING_S = 2.0
 _CERTIFICATE_CONFIG = "[req]\ndistinguished_name = name\nprompt = no\n[name]\nCN = localsgd\n"
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME: the clocks of the hosts may differ.
 _AT_ANY_TIME = 0x200000
@@ -103,7 +105,8 @@ def _new_certificate() -> tuple[str, str]:
         except (OSError, subprocess.CalledProcessError) as error:
             reason = getattr(error, "stderr", None) or str(error)
             raise RuntimeError(
-                f"TLS needs the program openssl on the host of rank 0, got: {reason.strip()}"
+                f"TLS needs the program openssl on the host of rank 0, got: {reason.strip()}. "
+                "Install it, or set LOCALSGD_TLS=0 to send the model in clear text"
             ) from None
         return certificate.read_text(), private_key.read_text()
 
@@ -157,12 +160,24 @@ async def accept(wire: socket.socket, secret: Secret) -> Streams:
     return streams
 
 
+async def close(writer: asyncio.StreamWriter) -> None:
+    """Sends the rest and closes a connection. With TLS, it would otherwise outlive the loop."""
+    # After a second call of ``close``, asyncio cannot abort a connection with TLS.
+    if not writer.is_closing():
+        writer.close()
+    try:
+        with suppress(OSError, asyncio.TimeoutError):
+            await asyncio.wait_for(writer.wait_closed(), _CLOSING_S)
+    finally:
+        writer.transport.abort()
+
+
 async def _check(streams: Streams, secret: Secret, *, accepts: bool) -> None:
     """Closes the connection unless the other side proves itself in time."""
     try:
         await asyncio.wait_for(_prove(*streams, secret.key, accepts), TIMEOUT_S)
     except BaseException:
-        streams[1].close()
+        streams[1].transport.abort()
         raise
 
 

@@ -20,6 +20,7 @@ from localsgd.decoupled.handshake import (
     HandshakeError,
     ReleaseError,
     Secret,
+    close,
     connect,
 )
 
@@ -172,4 +173,4 @@ async def _ask(invitation: Invitation, request: Mapping[str, Any] | None) -> dic
             each.cancel()
         for streams in await asyncio.gather(*tries, return_exceptions=True):
             if not isinstance(streams, BaseException):
-                streams[1].close()
+                await close(streams[1])

@@ -21,7 +21,7 @@ from localsgd.comm.log import log
 from localsgd.comm.transports import ThreadTransport
 from localsgd.decoupled.admission import Admission
 from localsgd.decoupled.frames import LONGEST_HEAD, FrameError, decode, encode, receive
-from localsgd.decoupled.handshake import TIMEOUT_S, Secret, accept, connect
+from localsgd.decoupled.handshake import TIMEOUT_S, Secret, accept, close, connect
 from localsgd.decoupled.invitation import Endpoint
 from localsgd.decoupled.mirror import Mirror
 from localsgd.decoupled.roster import GONE
@@ -228,7 +228,7 @@ class TcpLinks(Links):
             if head["kind"] == "welcome":
                 await self._keep(worker, reader, writer)
         finally:
-            writer.close()
+            await close(writer)
 
     def _accept(self, listener: socket.socket) -> None:
         """Accepts new connections. If too many have not proved themselves, the oldest is closed."""
@@ -266,7 +266,7 @@ class TcpLinks(Links):
                     writer.write(encode({"kind": "welcome"}))
                     await self._keep(worker, reader, writer)
         finally:
-            writer.close()
+            await close(writer)
 
     def _who(self, head: Mapping[str, Any]) -> int | None:
         """The worker that has sent this greeting, possibly a new one; None if it is invalid."""

@@ -10,10 +10,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from cli.jobs import invoke
-from integration.on_hosts import hosts_up
+from integration.on_hosts import RECORD_LINK, hosts_up
+from localsgd import Arena, Communicator, DecoupledDiLoCo, optim, run_threads
+from localsgd.decoupled import DOOR
 
 LIMIT_S = 120
 PROGRAM = """
@@ -85,7 +88,11 @@ def test_a_process_joins_a_job_and_leaves_and_one_of_another_shape_is_told_so(
 
 @pytest.mark.long
 @pytest.mark.limit_s(2 * LIMIT_S)
-def test_a_process_joins_from_another_machine(tmp_path: Path) -> None:
+@pytest.mark.parametrize("tls", ["", "0"])
+def test_a_process_joins_from_another_machine_with_tls_unless_that_is_turned_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tls: str
+) -> None:
+    monkeypatch.setenv("LOCALSGD_TLS", tls)
     script, door, over = (tmp_path / name for name in ("job.py", "door", "over"))
     script.write_text(PROGRAM)
     with hosts_up([2, 1]) as hosts:
@@ -94,12 +101,30 @@ def test_a_process_joins_from_another_machine(tmp_path: Path) -> None:
         try:
             while not door.exists() and job.poll() is None:
                 nap.wait(0.05)
-            joined = hosts.run_on(1, localsgd("join", door, script, over, 5), timeout_s=LIMIT_S)
+            record = [sys.executable, "-c", RECORD_LINK, str(tmp_path / "link")]
+            join = localsgd("join", door, script, over, 5)
+            joined = hosts.run_on(1, [*record, *join], timeout_s=LIMIT_S)
         finally:
             over.touch()
             output = job.communicate(timeout=LIMIT_S)[0]
     assert (joined.returncode, joined.stdout) == (0, "joined 2\n"), joined
     assert (job.returncode, output) == (0, "ran 2\nran 2\n")
+    assert (b"parameter 'w'" in (tmp_path / "link").read_bytes()) == (tls == "0")
+
+
+def test_a_door_without_openssl_is_refused_instead_of_opened_in_clear_text(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("LOCALSGD_TLS", raising=False)
+    monkeypatch.setenv(DOOR, str(tmp_path / "door"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    def train(comm: Communicator) -> None:
+        DecoupledDiLoCo(optim.SGD(Arena({"w": np.zeros(4)}, comm), lr=0.1), 4, 1).step()
+
+    with pytest.raises(RuntimeError, match=r"needs the program openssl .* set LOCALSGD_TLS=0"):
+        run_threads(2, train)
+    assert not (tmp_path / "door").exists()
 
 
 @pytest.fixture

@@ -16,6 +16,23 @@ ROOT = Path(__file__).resolve().parents[2]
 
 NOT_RUN: set[str] = set()
 
+# With a file and a command as arguments: saves the packets of a host's link while the command runs.
+# The stand-in for ssh does not use the link.
+RECORD_LINK = """
+import socket, subprocess, sys
+with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as link:
+    link.bind(("eth0", 0))
+    link.settimeout(0.1)
+    job = subprocess.Popen(sys.argv[2:])
+    with open(sys.argv[1], "wb") as file:
+        while True:
+            try:
+                file.write(link.recv(1 << 17))
+            except TimeoutError:
+                if job.poll() is not None:
+                    sys.exit(job.returncode)
+"""
+
 
 def not_run(reason: str) -> None:
     """Ends a test that this system cannot run, and has the run say so at its end.

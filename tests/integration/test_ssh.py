@@ -8,25 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from integration.on_hosts import hosts_up, interpreter
+from integration.on_hosts import RECORD_LINK, hosts_up, interpreter
 from support.watchdog import JOB_S
 from testbed.enter import AGENT, TEMPORARY
 
-# Runs a command, and saves the packets of the testbed's link, which the stand-in for ssh avoids.
-RECORD_LINK = """
-import socket, subprocess, sys
-with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as link:
-    link.bind(("eth0", 0))
-    link.settimeout(0.1)
-    job = subprocess.Popen(sys.argv[2:])
-    with open(sys.argv[1], "wb") as file:
-        while True:
-            try:
-                file.write(link.recv(1 << 17))
-            except TimeoutError:
-                if job.poll() is not None:
-                    sys.exit(job.returncode)
-"""
 SHOW_VARIABLES = """
 import json, os, socket, sys
 from contextlib import suppress
