@@ -41,6 +41,15 @@ def through_text(state: Any) -> Any:
     return restored(json.loads(json.dumps(value, allow_nan=False)), kept)
 
 
+@pytest.mark.parametrize("order", "<>")
+@pytest.mark.parametrize("dtype", ["i2", "u8", "f2", "f8", "c8", "c16", ml_dtypes.bfloat16])
+def test_both_byte_orders_keep_their_values(dtype: Any, order: str) -> None:
+    native = np.array([1, 2, 96], dtype)
+    values = native.byteswap() if order == ">" else native
+    loaded = through_text(values.view(native.dtype.newbyteorder(order)))
+    assert same(loaded, native)
+
+
 def same(one: Any, other: Any) -> bool:
     """Equal in type and to the bit."""
     if type(one) is not type(other):

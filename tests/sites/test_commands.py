@@ -1,6 +1,7 @@
 """``localsgd status``, ``export`` and ``replay``, and jobs that are processes."""
 
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -86,6 +87,18 @@ def test_export_writes_the_current_model_of_a_run_that_is_still_training(tmp_pat
     wanted = np.zeros(64)
     wanted[only.trained[1][: only.training.merged_samples]] = 1
     assert load_file(path)["seen"].tolist() == wanted.tolist()
+
+
+@pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o644), (0o077, 0o600)])
+def test_an_exported_model_follows_the_umask(tmp_path, umask, mode):
+    with SharedDiLoCo(optim.SGD(Arena({"w": np.zeros(4)}, solo()), lr=1.0), tmp_path) as training:
+        next(training.batches(9, 1))
+    before = os.umask(umask)
+    try:
+        invoke("export", tmp_path, tmp_path / "model")
+    finally:
+        os.umask(before)
+    assert (tmp_path / "model").stat().st_mode & 0o777 == mode
 
 
 def test_export_keeps_bfloat16(tmp_path):
