@@ -103,6 +103,23 @@ def test_an_exit_code_is_written_down_as_the_system_returns_it(
     assert [json.loads(path.read_text())["code"] for path in notes.glob("*-exit.json")] == found
 
 
+@pytest.mark.parametrize("kind", ["of another user", "a link"])
+def test_a_rank_writes_only_into_a_folder_of_its_user(tmp_path: Path, kind: str) -> None:
+    notes, folder = tmp_path / "notes", tmp_path / "folder"
+    folder.mkdir()
+    if kind == "a link":
+        notes.symlink_to(folder)
+    elif os.geteuid() == 0:
+        notes = folder
+        os.chown(folder, 65_534, 65_534)
+    else:
+        pytest.skip("only root can make a folder for another user")
+    (tmp_path / "job.py").write_text(PROGRAMS["an error"])
+    _, _, said = ended(tmp_path, as_rank.__file__, "job.py", notes=notes)
+    assert "no such batch" in said
+    assert not any(folder.iterdir())
+
+
 def test_what_cannot_be_written_down_is_printed(tmp_path: Path) -> None:
     """On a host that has no such folder, or once it is gone."""
     (tmp_path / "job.py").write_text(PROGRAMS["an error"])

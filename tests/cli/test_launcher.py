@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from cli.jobs import SHARED, run, script
+from integration.on_hosts import interpreter
 from localsgd.cli.connections import port_variables
 from localsgd.cli.launcher import ALLOCATIONS, MAPPING, PLACEMENT, Mpirun, find_mpirun
 from localsgd.cli.messages import LaunchError, Misused
@@ -91,6 +92,21 @@ def test_placement_of_the_user_stands(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, value)
     job = find_mpirun().job(["true"], 2)
     assert {name: job.environment[name] for name in own} == own
+
+
+@pytest.mark.parametrize(
+    ("library", "words"),
+    [
+        ("openmpi", ["--rank-by", "a b", "--map-by", "", "--bind-to", "'", "--runtime-options"]),
+        ("openmpi", ["--pmixmca", "name", "$value"]),
+        ("openmpi", ["--separator", ":", "--lr", "0.1"]),
+        ("mpich", ["--separator", ":"]),
+    ],
+)
+def test_a_program_gets_words_that_mpirun_would_take(tmp_path, library, words):
+    (program := tmp_path / "job.py").write_text("import json, sys\nprint(json.dumps(sys.argv[1:]))")
+    ended = run("run", "-n", "1", str(program), *words, python=interpreter(library))
+    assert (ended.returncode, ended.stdout.strip()) == (0, json.dumps(words)), ended.stderr
 
 
 def test_a_job_on_one_host_uses_no_other_network(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,6 +52,9 @@ def _import_hidden() -> None:
         sys.modules[__name__] = this
 
 
-sys.exit = _exit
-atexit.register(_abort_if_failed)
+# Such a job continues without a rank that fails.
+if "LOCALSGD_FAULT_TOLERANT" not in os.environ:
+    sys.exit = _exit
+    atexit.register(_abort_if_failed)
+import_module("localsgd_loopback").confine_open_mpi()
 _import_hidden()

@@ -41,8 +41,13 @@ _POLL_S = 0.02
 
 
 def use_interface(interface: str | None) -> None:
-    """Makes the groups of torch that are made from now on use it, unless the user has chosen."""
-    if interface:
+    """Makes the groups of torch that are made from now on use it, unless the user has chosen.
+
+    An empty name means that all ranks are on this machine, and None leaves the choice to torch.
+    """
+    if interface == "" and not os.environ.get(LISTEN):
+        os.environ.setdefault(GLOO_INTERFACE, "lo")
+    elif interface:
         address = own_interfaces()[interface]
         for name, value in variables_for(address, interface, is_vpn=is_tunnel(interface)).items():
             os.environ.setdefault(name, value)
@@ -68,7 +73,10 @@ def interface_to_first_host() -> str | None:
 
 
 def interface_by_routes(comm: Communicator) -> str | None:
-    """The interface that leads to the other hosts; None if there is not exactly one. Collective."""
+    """The interface that leads to the other hosts; None if there is not exactly one. Collective.
+
+    An empty name means that there are no others.
+    """
     hosts = {
         (name, *known) for name, known in comm.collect([socket.gethostname(), own_addresses()])
     }
@@ -81,7 +89,7 @@ def interface_by_routes(comm: Communicator) -> str | None:
             named = resolved(name) if len(unique) > 1 else ""
             others += [named] if named in unique else unique
     if not others and not os.environ.get(LISTEN):
-        return None
+        return "" if len(hosts) == 1 else None
     return interface_with(listening_address(others, anyone=False)) or None
 
 
