@@ -8,10 +8,12 @@ refused if they span machines or process namespaces.
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
 
+from . import native
 from .contract import Transport
 from .group import Group
 from .log import log
@@ -78,8 +80,13 @@ def _placement(mail: Mail, hosts: HostsLike | None, size: int, identity: str) ->
         problem = str(error)
     # Every rank gets the names of all, perhaps a thousand, so they must be short.
     name = "" if requested is None else _shortened(str(requested))
-    answers = mail.collect([identity, name, problem])
-    for rank, (_, theirs, wrong) in enumerate(answers):
+    without_kernels = [os.getpid()] if identity and native.must_report else []
+    answers = mail.collect([identity, name, problem, *without_kernels])
+    # Only the first process that lacks kernels says so.
+    reporters = [(host, *process) for host, _, _, *process in answers if process]
+    if reporters and reporters[0] != (identity, os.getpid()):
+        native.must_report = False
+    for rank, (_, theirs, wrong, *_) in enumerate(answers):
         if wrong:
             raise ValueError(f"rank {rank}: {wrong}")
         if theirs != answers[0][1]:

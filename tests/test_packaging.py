@@ -106,6 +106,33 @@ def test_a_wheel_has_the_kernels(wheel: Path, tmp_path: Path) -> None:
     assert kernels_of(wheel, tmp_path).startswith("compiled, with vectors of")
 
 
+@pytest.mark.long
+@pytest.mark.ci
+def test_a_used_clone_installs_kernels_that_its_own_scripts_find(tmp_path, monkeypatch):
+    """The clone was packed on a Mac, and has the build folder of a release with other files."""
+    generated = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "*.so", "failure.txt")
+    clone = tmp_path / "clone"
+    for name in ("localsgd", "comm"):
+        shutil.copytree(ROOT / name, clone / name, symlinks=True, ignore=generated)
+    for name in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, clone)
+    (clone / "comm/native/._cast.c").write_bytes(b"\0\5\26\7\0\2\0\0Mac OS X")
+    platform = f"{sysconfig.get_platform()}-{sys.implementation.cache_tag}"
+    earlier = clone / f"build/lib.{platform}/localsgd/comm/native"
+    earlier.mkdir(parents=True)
+    (earlier / "removed.c").write_text("typedef int unused;\n")
+    program = f"from setuptools import build_meta; build_meta.build_wheel({str(tmp_path)!r})"
+    run(sys.executable, "-c", program, cwd=clone)
+    installed = tmp_path / "installed"
+    assert kernels_of(next(tmp_path.glob("*.whl")), installed).startswith("compiled")
+    (clone / "train.py").write_text("from localsgd.comm import native\nprint(native.describe())")
+    monkeypatch.setenv("PYTHONPATH", str(installed))
+    assert run(sys.executable, "train.py", cwd=clone).startswith("compiled")
+    with (clone / "comm/native/cast.c").open("a") as file:
+        file.write("\n")
+    assert "sources have changed" in run(sys.executable, "train.py", cwd=clone)
+
+
 @pytest.mark.parametrize(
     ("variables", "reason"),
     [
