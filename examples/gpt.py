@@ -109,7 +109,7 @@ def synchronous(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSG
 
 def auto(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSGDOptimizer:
     """Measures steps and network, and synchronizes as often as they allow."""
-    return AutoSGD(inner, model=model)
+    return AutoSGD(inner, model=model, synchronous=False)
 
 
 def recipe(model: nn.Module, inner: Optimizer, of: Settings) -> PostLocalSGDOptimizer:

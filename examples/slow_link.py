@@ -28,7 +28,7 @@ from localsgd.simulate import simulate
 WORKERS, BATCH, STEP_S, MOMENTS = 4, 64, 0.02, 20
 # The best of 0.004, 0.008 and 0.016 for synchronous training.
 LEARNING_RATE = 0.016
-# Without settings, AutoSGD chooses; with none in the dict, it stays synchronous.
+# Without settings, AutoSGD chooses, here also local steps; empty ones keep exact gradients.
 METHODS: dict[str, dict[int, dict[str, float]] | None] = {"synchronous": {}, "AutoSGD": None}
 
 
@@ -45,7 +45,8 @@ def train(comm: Communicator, method: str, windows: chars.Bytes, steps: int) -> 
     """The program of one worker."""
     params = Arena(chars.start_values(seed=0), comm)
     inner = optim.AdamW(params, lr=LEARNING_RATE)
-    training = AutoSGD(inner, settings=METHODS[method], rate=chars.learning_rate(steps))
+    rate = chars.learning_rate(steps)
+    training = AutoSGD(inner, settings=METHODS[method], synchronous=False, rate=rate)
     sampler, moments = ShardSampler(len(windows), BATCH, seed=0, comm=comm), list[Moment]()
     while training.steps < steps:
         for indices in sampler:

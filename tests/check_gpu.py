@@ -171,7 +171,9 @@ def wrap_is_like_ddp(kind):
 
     try:
         assert_like_ddp(
-            result(), result(*WRAP, "--settings", "{}"), result(*WRAP, "--debug", **SLOW_LINK)
+            result(),
+            result(*WRAP, "--settings", "{}"),
+            result(*WRAP, "--debug", "--local-steps", **SLOW_LINK),
         )
     except (AssertionError, subprocess.CalledProcessError):
         traceback.print_exc()

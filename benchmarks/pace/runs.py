@@ -59,7 +59,7 @@ class Job(NamedTuple):
 
     def chosen(self, number: int) -> Run:
         """Under ``wrap``, which chooses the settings."""
-        return self.run(WRAP, str(number))
+        return self.run((*WRAP, "--local-steps"), str(number))
 
     def given(self, setting: Setting) -> Run:
         steps = 4 * (setting.period or 2)

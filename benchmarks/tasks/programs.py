@@ -26,7 +26,7 @@ def share_of_computing() -> float:
 
     def train(comm: Communicator) -> float:
         params = Arena({f"w{i}": np.zeros(values // 20, np.float32) for i in range(20)}, comm)
-        training = AutoSGD(optim.SGD(params, lr=0.1))
+        training = AutoSGD(optim.SGD(params, lr=0.1), synchronous=False)
         noise = np.random.default_rng(comm.rank).standard_normal(values, np.float32)
         for _ in range(steps):
             params.grad.flat[:] = noise

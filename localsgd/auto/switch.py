@@ -20,10 +20,10 @@ from dataclasses import replace
 from typing import Any
 
 from localsgd.arrays import Arena
-from localsgd.auto.full_rate import FullRate
 from localsgd.auto.schedule import AutoSchedule
 from localsgd.auto.setting import Setting, can_continue, phase_of
 from localsgd.auto.states import TRANSITIONS, Event, State
+from localsgd.comm.log import log
 from localsgd.engine import Companion, InPhases, Phase
 from localsgd.engine.engine import Engine
 
@@ -38,12 +38,17 @@ class Switch:
     """
 
     def __init__(
-        self, plan: AutoSchedule, engine: Engine, phases: InPhases, full_rate: FullRate
+        self,
+        plan: AutoSchedule,
+        engine: Engine,
+        phases: InPhases,
+        adapt: Callable[[Setting], Setting],
     ) -> None:
+        """``adapt`` returns the setting that the program can take instead of a wanted one."""
         self._plan = plan
         self._engine = engine
         self._phases = phases
-        self._full_rate = full_rate
+        self._adapt = adapt
         self._state = _state_with(plan.setting)
         self._is_held = False
         self.followers: list[Callable[[Setting, Setting], None]] = []
@@ -82,11 +87,16 @@ class Switch:
 
     def is_due(self, step: int) -> bool:
         """Whether the setting may change after this step."""
-        return self._is_reviewed(step) or self._given_after(step) not in (None, self._plan.setting)
+        if self._is_ruled_out or self._is_reviewed(step):
+            return True
+        return self._given_after(step) not in (None, self._plan.setting)
 
     def wanted_after(self, step: int, arenas: Sequence[Arena]) -> Setting | None:
         """The given setting, or a new choice; None if there is neither. Collective in a review."""
         plan = self._plan
+        if self._is_ruled_out:
+            self._log_end_of_local_steps(step)
+            return self._fallback(step)
         if plan.chooser is None or not self._is_reviewed(step):
             return self._given_after(step)
         has_round = bool(plan.setting.period and plan.streaming.leaving(step))
@@ -94,12 +104,33 @@ class Switch:
             step,
             plan.setting,
             arenas,
-            self._full_rate.instead_of,
+            self._adapt,
             has_round=has_round,
             may_fail=self._may_fail,
             has_fallen_back=self._state is State.FALLEN_BACK,
         )
         return None if chosen is None else self._with_one_model(chosen)
+
+    @property
+    def _is_ruled_out(self) -> bool:
+        """Whether local steps are not allowed now, as when a checkpoint has brought them."""
+        plan = self._plan
+        if plan.setting.period is None or self._is_held:
+            return False
+        has_one_host = len(self._engine.counting.comm.topology.hosts) == 1
+        return plan.is_synchronous or (plan.given is None and has_one_host)
+
+    def _log_end_of_local_steps(self, step: int) -> None:
+        comm = self._engine.counting.comm
+        if comm.rank or comm.part:
+            return
+        reason = "all workers are on one host now"
+        if self._plan.is_synchronous:
+            reason = "this job does not allow them, which synchronous=False would"
+        log.info(
+            f"the training was in local steps, but {reason}. So the workers merge their models "
+            f"after step {step}, and continue synchronously"
+        )
 
     def _is_reviewed(self, step: int) -> bool:
         return not self._is_held and self._plan.is_reviewed(step)
@@ -110,7 +141,7 @@ class Switch:
         if self._state is State.FALLEN_BACK:
             return self._plan.given_fallback(step)
         given = self._plan.given_after(step)
-        return None if given is None else self._full_rate.instead_of(given)
+        return None if given is None else self._adapt(given)
 
     # The switch; all of this is collective
 
@@ -184,8 +215,8 @@ class Switch:
         if plan.is_automatic and plan.needs_exact_gradients:
             return self._with_one_model(Setting())
         if plan.chooser is not None:
-            return self._with_one_model(plan.chooser.gradients_instead())
-        default = Setting(bits=2 if plan.is_rehearsal else None)
+            return self._with_one_model(self._adapt(plan.chooser.gradients_instead()))
+        default = self._adapt(Setting(bits=2 if plan.is_rehearsal and plan.has_gradients else None))
         return self._with_one_model(plan.given_fallback(step) or default)
 
     def _with_one_model(self, setting: Setting) -> Setting:

@@ -58,6 +58,8 @@ class WatchingAverager(AutoAverager):
         is_stale: whether this rank has seen a write that must restart the rounds.
     """
 
+    arguments = "optimizer"
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
         """As ``AutoAverager``."""
         self.is_stale = False

@@ -133,6 +133,11 @@ def show_plan(
     click.echo(f"Model {model}: {MODELS[model]}.")
     if troubles is not None:
         click.echo(_in_words(troubles, job.cluster))
+    if (default := made.synchronous) is not None:
+        click.echo(
+            f"By default AutoSGD stays synchronous, and would choose {default.candidate.settings}. "
+            "synchronous=False, or --local-steps under localsgd wrap, allows local steps."
+        )
     if made.automatic is not None:
         click.echo(f"Of the methods with fixed settings: {made.reason}")
         if (needs := made.needs) is not None:
@@ -201,7 +206,7 @@ def _plan_table(made: Plan) -> Table:
             "many workers without communication or failures; bytes are those of one worker."
         )
     table.caption_justify = "left"
-    for row in filter(None, (*made.rows, made.automatic)):
+    for row in filter(None, (*made.rows, made.synchronous, made.automatic)):
         taken = row is (made.automatic or made.recommended)
         table.add_row(
             ">" if taken else "",

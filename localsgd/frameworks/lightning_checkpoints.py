@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -101,19 +102,22 @@ class RankFiles:
                 f"{name_ranks(others)}: copy it to the host of rank 0"
             )
         if not paths[0]:
-            self._warn_of_leftover(last)
+            self._set_leftover_aside(last)
         return given or paths[0] or None
 
-    def _warn_of_leftover(self, last: str | None) -> None:
-        """Warns if only other ranks than 0 have a file of the last checkpoint. Collective."""
+    def _set_leftover_aside(self, last: str | None) -> None:
+        """Keeps the files of a last checkpoint that only other ranks than 0 have. Collective."""
         own = last and (self.own(last) if self._comm.rank else last)
-        first, *others = self._comm.collect(own if own and _exists(own) else None)
-        if last and not first and self._comm.rank == 0 and (left := next(filter(None, others), "")):
-            log.warning(
-                f"training starts from scratch, and will overwrite {left} of another rank. To "
-                f"resume from that file instead, stop now, and move it to {last} on the host of "
-                "rank 0"
-            )
+        files = self._comm.collect(own if own and _exists(own) else None)
+        if files[0] or not (own and files[self._comm.rank]):
+            return
+        names = (f"{own}.set-aside-{number}" for number in count(1))
+        aside = next(name for name in names if not _exists(name))
+        url_to_fs(own)[0].mv(own, aside)
+        log.warning(
+            f"training starts from scratch, so rank {self._comm.rank} has renamed {own} to "
+            f"{aside}. To resume from that file instead, move it to {last} on the host of rank 0"
+        )
 
     def from_first(self, given: Any, load: Callable[[str], Any]) -> dict[str, Any] | None:
         """Rank 0's checkpoint if other hosts have no file of it; otherwise None. Collective."""

@@ -120,6 +120,7 @@ def automatic(setting: Setting, *, has_levels: bool, waiting: float) -> Candidat
     # Gradients in 4 and 2 bits go from each host to all others, as direct rounds do.
     is_exchanged = setting.period is None and setting.bits in (4, 2)
     option = "" if math.isclose(waiting, 0.1) else f", waiting={waiting:.3g}"
+    option += ", synchronous=False" * (setting.period is not None)
     return Candidate(
         "automatic",
         ", ".join(words),

@@ -123,9 +123,10 @@ class Plan:
         recommended: the best of these rows.
         reason: the reason for the recommendation, in a sentence.
         troubles: slow and failing workers, if there are any.
-        automatic: what ``AutoSGD`` would choose; None with troubles, which its rule ignores, and if
-            the training would have fewer than ten rounds.
+        automatic: what ``AutoSGD`` would choose if it may take local steps; None with troubles,
+            which its rule ignores, and if the training would have fewer than ten rounds.
         needs: what the rounds of that choice take; None if it has none.
+        synchronous: what it would choose by default, if that differs; None with troubles.
     """
 
     job: Workload
@@ -136,6 +137,7 @@ class Plan:
     troubles: Troubles | None = None
     automatic: Row | None = None
     needs: Needs | None = None
+    synchronous: Row | None = None
 
 
 def plan(
@@ -173,12 +175,24 @@ def plan(
     chosen, needs = _automatic(job, target)
     is_left_out = troubles is not None or not _has_enough_rounds(chosen, job)
     row = None if is_left_out else _row(chosen, job, model, None)
+    default, _ = _automatic(job, target, synchronous=True)
+    has_default = troubles is None and default != chosen
     return Plan(
-        job, model, rows, recommended, reason, troubles, row, None if is_left_out else needs
+        job,
+        model,
+        rows,
+        recommended,
+        reason,
+        troubles,
+        automatic=row,
+        needs=None if is_left_out else needs,
+        synchronous=_row(default, job, model, None) if has_default else None,
     )
 
 
-def _automatic(job: Workload, target: float) -> tuple[Candidate, Needs | None]:
+def _automatic(
+    job: Workload, target: float, *, synchronous: bool = False
+) -> tuple[Candidate, Needs | None]:
     cluster, waiting = job.cluster, min(max(1 - target, 0.001), 0.999)
     exact_s = cluster.round_of(job.parameters, job.dtype).seconds
     compressed_s, latency_s = (
@@ -188,8 +202,8 @@ def _automatic(job: Workload, target: float) -> tuple[Candidate, Needs | None]:
     costs = Costs(job.step_time_s, exact_s, compressed_s if cluster.hosts > 1 else None, latency_s)
     has_levels = 1 < cluster.hosts < cluster.size
     trainee = Trainee(value_bytes=np.dtype(job.dtype).itemsize, has_levels=has_levels)
-    trainee = trainee.among(cluster.size, cluster.hosts)
-    setting = choose(costs, trainee, waiting, may_block=cluster.hosts == 1)
+    trainee = replace(trainee, synchronous=synchronous).among(cluster.size, cluster.hosts)
+    setting = choose(costs, trainee, waiting, may_block=False)
     size = Size(int(trainee.value_bytes) * job.parameters, job.parameters, 1)
     copies = cluster.hosts / 2 if setting.direct else 1
     needs = Needs(

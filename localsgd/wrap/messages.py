@@ -13,7 +13,7 @@ from localsgd.comm.log import log
 _LINE = re.compile(r"AutoSGD\(optimizer, model=model, settings=(\{.*\})\)")
 _ADVICE = {
     "pass settings={}": "pass --settings {}",
-    "synchronous=True": "--synchronous",
+    "synchronous=False": "--local-steps",
     "; or use Checkpoints, which sends it": "",
 }
 _SAID: set[str] = set()

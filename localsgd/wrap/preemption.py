@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import sys
-import traceback
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -13,6 +12,7 @@ from weakref import ref
 from localsgd.comm.patches import Feature
 from localsgd.torch.versions import is_older
 from localsgd.wrap import ranks
+from localsgd.wrap.callers import LIGHTNING_PACKAGES, calling_lightning, calling_transformers
 from localsgd.wrap.signals import Signals
 
 _JIT = "transformers.trainer_jit_checkpoint"
@@ -40,7 +40,7 @@ _LIGHTNING = {
             ],
         },
     )
-    for package in ("lightning.pytorch", "pytorch_lightning")
+    for package in LIGHTNING_PACKAGES
 }
 
 
@@ -53,7 +53,7 @@ def check_trainers() -> None:
 
 def follow_trainers(signals: Signals, number: int, is_local: Callable[[], bool]) -> None:
     """Changes the calling trainer, if any. Call it when all ranks start a training."""
-    trainer = _calling("transformers.trainer", "train")
+    trainer = calling_transformers()
     if trainer is not None and (not _has_builtin_jit(trainer) or ranks.all_have(_TRANSFORMERS)):
         _follow_transformers(trainer, signals, number)
     for feature, trainer in _calling_trainers().items():
@@ -64,11 +64,11 @@ def follow_trainers(signals: Signals, number: int, is_local: Callable[[], bool])
 def _calling_trainers() -> dict[Feature, Any]:
     """Those that react to ``SIGTERM``."""
     trainers = {}
-    trainer = _calling("transformers.trainer", "train")
+    trainer = calling_transformers()
     if trainer is not None and _has_builtin_jit(trainer):
         trainers[_TRANSFORMERS] = trainer
     for package, feature in _LIGHTNING.items():
-        trainer = _calling(package, "_run") or _calling(package, "fit")
+        trainer = calling_lightning(package)
         if trainer is None:
             continue
         # Lightning began to broadcast the signal in a release of 2.5.
@@ -90,17 +90,6 @@ def _jit_managers(trainer: Any) -> list[Any]:
     return [
         callback.jit_manager for callback in callbacks if getattr(callback, "jit_manager", None)
     ]
-
-
-def _calling(module: str, method: str) -> Any:
-    """The ``Trainer`` of a module that is running this method, or None."""
-    kind = getattr(sys.modules.get(module), "Trainer", ())
-    for frame, _ in traceback.walk_stack(None):
-        # Reading a frame's variables keeps them alive, so only methods are read.
-        is_method = frame.f_code.co_name == method and frame.f_code.co_varnames[:1] == ("self",)
-        if kind and is_method and isinstance(frame.f_locals.get("self"), kind):
-            return frame.f_locals["self"]
-    return None
 
 
 def _follow_transformers(trainer: Any, signals: Signals, number: int) -> None:

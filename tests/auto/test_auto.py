@@ -31,9 +31,9 @@ def gradient(params, rank, step):
     return (params.flat - 1 + noise).astype(np.float32)
 
 
-def start(comm, inner=optim.AdamW, **options):
+def start(comm, inner=optim.AdamW, synchronous=False, **options):
     params = Arena({name: np.zeros(size, np.float32) for name, size in SIZES.items()}, comm)
-    return params, AutoSGD(inner(params, lr=0.01), **options)
+    return params, AutoSGD(inner(params, lr=0.01), synchronous=synchronous, **options)
 
 
 def train(params, training, until, rank=None):
@@ -101,7 +101,7 @@ def test_a_first_guess_probes_no_compression_and_needs_no_correction(workers, me
 
     def work(comm):
         params = Arena({name: np.zeros(1 << 18, np.float32) for name in "abcd"}, comm)
-        training = AutoSGD(optim.AdamW(params, lr=0.01))
+        training = AutoSGD(optim.AdamW(params, lr=0.01), synchronous=False)
         params.grad.flat[:] = comm.rank + 1
         for _ in range(48):
             training.step()
@@ -168,14 +168,17 @@ def test_a_slow_worker_is_not_taken_for_a_slow_link():
 def test_a_long_ping_gives_a_period_that_hides_it():
     def work(comm):
         params, training = start(comm)
-        train(params, training, 8)
-        begin_s = comm.computed()
-        train(params, training, 32)
-        return training.setting, comm.computed() - begin_s
+        ends_s = []
+        for step in (8, 32, 40, 64):
+            train(params, training, step)
+            ends_s.append(comm.computed())
+        return training.setting, np.diff(ends_s)
 
-    setting, seconds = on_link(0.05, work, ping=2.8).results[0]
+    setting, (first_s, _, later_s) = on_link(0.05, work, ping=2.8).results[0]
     assert (setting.period, setting.fragments, setting.delay) == (8, 1, 2)
-    assert seconds < 24 / 0.9
+    assert later_s < 24 / 0.9
+    # After the first period, workers ask each other whether the program writes to its weights.
+    assert first_s < 24 / 0.9 + 2.8
 
 
 def test_the_logged_line_repeats_the_run_bit_for_bit(messages):

@@ -24,7 +24,7 @@ VALUES = 20_000
 
 def start(comm, **options):
     params = Arena({f"w{i}": np.zeros(VALUES // 4, np.float32) for i in range(4)}, comm)
-    return params, AutoSGD(optim.SGD(params, lr=0.01), **options)
+    return params, AutoSGD(optim.SGD(params, lr=0.01), synchronous=False, **options)
 
 
 def step(params, training):
@@ -191,7 +191,7 @@ def test_waiting_for_rare_rounds_does_not_count_as_computation():
 
     def work(comm):
         params = Arena({f"w{i}": np.zeros(16, np.float32) for i in range(4)}, comm)
-        training = AutoSGD(optim.SGD(params, lr=0.01))
+        training = AutoSGD(optim.SGD(params, lr=0.01), synchronous=False)
         chooser = training._auto.plan.chooser
         for _ in range(600):
             step(params, training)
@@ -307,7 +307,9 @@ def test_ranks_that_come_last_in_different_passes_of_a_step_wait_only_for_the_li
 
 def test_one_long_step_that_waits_for_half_as_long_is_enough_for_a_choice():
     def work(comm):
-        training = AutoSGD(optim.SGD(Arena({"w": np.zeros(100_000, np.float32)}, comm), 0.1))
+        training = AutoSGD(
+            optim.SGD(Arena({"w": np.zeros(100_000, np.float32)}, comm), 0.1), synchronous=False
+        )
         for _ in range(2):
             training.step()
         return training.setting

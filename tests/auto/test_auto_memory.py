@@ -75,7 +75,7 @@ def test_a_later_setting_that_does_not_fit_is_an_error_before_the_first_step():
 def test_a_running_training_compresses_its_gradients_if_rounds_do_not_fit(caplog):
     def work(comm):
         params = model(comm)
-        training = AutoSGD(optim.SGD(params, 1.0))
+        training = AutoSGD(optim.SGD(params, 1.0), synchronous=False)
         for _ in range(5):
             params.grad.flat[:] = comm.rank
             training.step()
@@ -94,7 +94,7 @@ def test_a_running_training_compresses_its_gradients_if_rounds_do_not_fit(caplog
 def test_so_does_one_whose_first_step_finds_a_hopeless_link(caplog):
     def work(comm):
         params = model(comm)
-        training = AutoSGD(optim.SGD(params, 1.0))
+        training = AutoSGD(optim.SGD(params, 1.0), synchronous=False)
         training.averager.plan.chooser.prober.exact = lambda size: Costs(0, exact_s=1e6)
         params.grad.flat[:] = comm.rank
         training.step()
@@ -109,7 +109,7 @@ def test_it_takes_more_fragments_if_those_of_its_choice_do_not_fit(monkeypatch):
 
     def work(comm):
         params = model(comm)
-        training = AutoSGD(optim.AdamW(params, 1.0))
+        training = AutoSGD(optim.AdamW(params, 1.0), synchronous=False)
         training.step()
         return training.setting.fragments, training.setting.delay > 0
 

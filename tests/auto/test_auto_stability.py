@@ -14,8 +14,8 @@ import pytest
 from localsgd import Arena, AutoSGD, optim, run_threads, solo
 from localsgd.auto import AutoAverager
 from localsgd.auto.inner import trainee_of
-from localsgd.auto.local_numbers import caution, keeping_speed, shortest_period, with_numbers
-from localsgd.auto.rule import best_local
+from localsgd.auto.local_numbers import keeping_speed, shortest_period, with_numbers
+from localsgd.auto.rule import best_local, choose
 from localsgd.tuning import Costs, Setting, Trainee
 
 pytestmark = [pytest.mark.main, pytest.mark.ci]
@@ -112,14 +112,14 @@ def test_a_higher_momentum_gets_longer_periods_that_are_as_stable(momentum):
     for inner, workers, link_steps in product(("adam", "sgd"), (2, 4), (2, 30, 100, 400)):
         trainee = Trainee(inner, workers=workers, hosts=workers, momentum=momentum)
         setting = best_local(Costs(1, link_steps, 0.1, 0.1), trainee, 0.1)
-        assert momentum**setting.period <= 0.9**8 and caution(setting, 2, momentum) is None
+        assert momentum**setting.period <= 0.9**8
         assert not unstable_shares(setting, trainee, momentum).size, (trainee, str(setting))
 
 
-def test_it_warns_of_a_momentum_that_no_useful_period_outlasts():
-    trainee = Trainee("sgd", momentum=0.999)
-    setting = best_local(Costs(1, 100, 0.1, 0.1), trainee, 0.1)
-    assert setting.period == 128 and "momentum of 0.999" in caution(setting, 2, 0.999)
+@pytest.mark.parametrize(("momentum", "is_local"), [(0.99, True), (0.999, False)])
+def test_a_momentum_that_no_useful_period_outlasts_gets_no_local_steps(momentum, is_local):
+    setting = choose(Costs(1, 100, 0.1, 0.1), Trainee("sgd", momentum=momentum), 0.1)
+    assert (setting.period is not None) == is_local
 
 
 def test_the_rule_reads_the_momentum_of_the_optimizer():
@@ -136,7 +136,8 @@ def test_ranks_with_different_momenta_choose_for_the_highest(monkeypatch):
     monkeypatch.setenv("LOCALSGD_SLOW_LINK", "1")
 
     def work(comm):
-        return AutoAverager(comm, Trainee(momentum=[0.9, 0.99][comm.rank])).plan.setting.period
+        trainee = Trainee(momentum=[0.9, 0.99][comm.rank])
+        return AutoAverager(comm, trainee, synchronous=False).plan.setting.period
 
     assert run_threads(2, work, hosts="1+1") == [84, 84]
 

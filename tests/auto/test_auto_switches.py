@@ -13,7 +13,7 @@ FIRST = {"period": 2, "bits": 8, "outer_momentum": 0.5}
 
 def start(comm, **options):
     params = Arena({name: np.zeros(512, np.float32) for name in "ab"}, comm)
-    return params, AutoSGD(optim.SGD(params, lr=0.5), **options)
+    return params, AutoSGD(optim.SGD(params, lr=0.5), synchronous=False, **options)
 
 
 def train(params, training, until):

@@ -22,7 +22,7 @@ def slow_link(monkeypatch, caplog):
 
 def begin(comm, start, lr):
     params = Arena({"w": start, "empty": start[:0]}, comm)
-    return params, AutoSGD(optim.SGD(params, lr=lr))
+    return params, AutoSGD(optim.SGD(params, lr=lr), synchronous=False)
 
 
 def test_a_lasso_finds_its_solution():
@@ -93,7 +93,7 @@ def test_a_job_that_is_resumed_during_the_failed_round_restarts_in_the_next(capl
 def test_flushes_skipped_steps_and_frozen_layers_are_no_writes(caplog):
     def work(comm):
         params = Arena({"w": np.zeros(8), "head": np.zeros(8)}, comm)
-        training = AutoSGD(optim.SGD([params.subset(["w"])], lr=0.005))
+        training = AutoSGD(optim.SGD([params.subset(["w"])], lr=0.005), synchronous=False)
         for step in range(1, 121):
             params.grad.flat[:] = params.flat - comm.rank
             if step % 7 == comm.rank:

@@ -9,12 +9,12 @@ from localsgd.simulate import Link, simulate
 SHAPE = (256, 256)
 
 
-def train(seconds, exact_s, **options):
+def train(seconds, exact_s, synchronous=False, **options):
     """Returns the settings by step, and the weights. ``seconds`` are those of forward passes."""
 
     def work(comm):
         params = Arena({"w": np.zeros(SHAPE, np.float32)}, comm)
-        optimizer = AutoSGD(optim.Adam(params, lr=1e-3), **options)
+        optimizer = AutoSGD(optim.Adam(params, lr=1e-3), synchronous=synchronous, **options)
         plan = optimizer.averager.plan
         random = np.random.default_rng(comm.rank)
         for _ in seconds:

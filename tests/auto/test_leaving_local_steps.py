@@ -91,7 +91,7 @@ def train(first, last, states=None, step_s=1.0):
 
     def work(comm):
         params = Arena({"w": np.zeros((128, 128), np.float32)}, comm)
-        training = AutoSGD(optim.Adam(params, lr=1e-3))
+        training = AutoSGD(optim.Adam(params, lr=1e-3), synchronous=False)
         if states is not None:
             training.load_state_dict(states[comm.rank])
         for step in range(first, last):

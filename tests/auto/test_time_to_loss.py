@@ -50,9 +50,9 @@ def test_efficiencies_lie_between_those_of_the_table():
     assert efficiency(Setting(period=16), workers=8) == pytest.approx((0.63 + 0.435) / 2)
 
 
-def train(comm, steps=24, inner=optim.AdamW, state=None, **options):
+def train(comm, steps=24, inner=optim.AdamW, state=None, synchronous=False, **options):
     params = Arena({f"w{i}": np.zeros(SHAPE[1:], np.float32) for i in range(SHAPE[0])}, comm)
-    training = AutoSGD(inner(params, lr=0.01), **options)
+    training = AutoSGD(inner(params, lr=0.01), synchronous=synchronous, **options)
     if state is not None:
         training.load_state_dict(state[comm.rank])
     random = np.random.default_rng(comm.rank)
@@ -126,7 +126,7 @@ def test_each_trial_has_one_line_and_the_choice_has_their_times(caplog):
     gradients, local, notes = details.split("\n  ")
     assert first.endswith(f"from step 5 on workers use {rounds}. To repeat this run:")
     assert gradients.startswith("With synchronous steps in 2 bits, a step took 1.68 s")
-    assert local == f"With {rounds}, a step took 1 s, for about 88% of DDP's progress."
+    assert local == f"With {rounds}, a step took 1 s, for an assumed 88% of DDP's progress."
     assert "outer momentum" in notes and trials[-1].endswith(line.strip())
     assert "Local steps assume similar data on all hosts" in notes
 

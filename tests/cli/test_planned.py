@@ -72,7 +72,9 @@ def test_the_line_to_paste_trains() -> None:
 def test_model_and_target_are_options() -> None:
     text = said("--hosts", "4x8", *NETWORK, "--model", "per-layer", "--target", "0.7")
     assert "Model per-layer" in text and "2501.18512" in text
-    assert "DiLoCo (period 500) is the first" in text and text.endswith(", waiting=0.3)\n")
+    assert "DiLoCo (period 500) is the first" in text and text.endswith(
+        ", waiting=0.3, synchronous=False)\n"
+    )
     assert "no method" in said("--hosts", "4x8", "--network", "a=1MB/s,1s; b=1kB/s,1s")
 
 

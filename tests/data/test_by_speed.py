@@ -107,7 +107,7 @@ def test_auto_sgd_chooses_for_the_steps_that_the_shares_have_shortened(times, ex
 
     def work(comm):
         params = Arena({f"w{i}": np.zeros(values // 4, np.float32) for i in range(4)}, comm)
-        training, ends_s = AutoSGD(optim.SGD(params, lr=0.01)), []
+        training, ends_s = AutoSGD(optim.SGD(params, lr=0.01), synchronous=False), []
         sampler = ShardSampler(60 * steps, 30, seed=0, comm=comm, by_speed=True)
         for step, batch in enumerate(sampler, 1):
             delays[comm.rank, step] = slower(times)(comm.rank, step, len(batch))

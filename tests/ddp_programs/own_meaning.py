@@ -1,6 +1,6 @@
 """Programs whose gradients must stay exact, and some that may be rounded.
 
-Saves for each the last gradient of a matrix.
+Runs those that its arguments name, or all, and saves for each the last gradient of a matrix.
 """
 
 import gc
@@ -71,5 +71,6 @@ PROGRAMS = {
 dist.init_process_group("gloo")
 # Each new training collects garbage.
 gc.freeze()
-torch.save({name: program() for name, program in PROGRAMS.items()}, f"result-{dist.get_rank()}.pt")
+results = {name: PROGRAMS[name]() for name in sys.argv[1:] or PROGRAMS}
+torch.save(results, f"result-{dist.get_rank()}.pt")
 dist.barrier()

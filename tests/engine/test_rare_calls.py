@@ -82,7 +82,7 @@ def test_a_flag_that_is_read_later_takes_back_the_samples_of_its_step(samples, w
 def test_samples_count_if_their_step_turns_out_to_be_the_first_local_one():
     def work(comm):
         params = Arena({"w": np.zeros((64, 64), np.float32)}, comm)
-        training = AutoSGD(optim.AdamW(params, lr=0.1))
+        training = AutoSGD(optim.AdamW(params, lr=0.1), synchronous=False)
         training.record_samples(1 + 2 * comm.rank)
         training.step()
         assert training.setting.period

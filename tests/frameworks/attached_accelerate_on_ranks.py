@@ -107,6 +107,16 @@ def test_accumulated_gradients_are_averaged_once(comm):
     assert equal == [False, False, False, True]
 
 
+def test_workers_have_one_model_after_they_have_waited_for_everyone(comm):
+    made, model = attach(Accelerator(), partial(LocalSGD, period=100)), Model()
+    model, optimizer = made.prepare(model, sgd(model.parameters()))
+    made.backward(model(**Samples()[comm.rank])["loss"])
+    optimizer.step()
+    assert len({*comm.collect(digest(model.state_dict()))}) == comm.size
+    made.wait_for_everyone()
+    assert len({*comm.collect(digest(model.state_dict()))}) == 1
+
+
 def epoch(made, model, optimizer, loader):
     """Returns how much torch.distributed has done after each step."""
     counts = []

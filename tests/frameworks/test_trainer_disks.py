@@ -39,7 +39,8 @@ def test_the_disk_of_rank_0_is_enough(tmp_path: Path) -> None:
     assert said.count("checkpoint-20 is missing for rank 1, so all workers continue with") == 2
     assert said.count("last.ckpt is missing for rank 1, so all workers continue with") == 1
     assert not [*tmp_path.glob("1/*/checkpoint-20/**/*.[pb][ti]*")], "pickles were sent"
-    assert said.count("training starts from scratch, and will overwrite") == 1
+    assert said.count("training starts from scratch, so rank 1 has renamed") == 1
+    assert len([*tmp_path.glob("*/last.ckpt.rank-1.set-aside-1")]) == 1
     assert said.count("state is missing for rank 1, so all workers continue with") == 1
     assert said.count("train_dataset differs between rank 0 and rank 1 (1024 and 1000 sam") == 1
     assert said.count("a loader differs between rank 0 and rank 1 (the same length, but") == 1

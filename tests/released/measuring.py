@@ -22,7 +22,7 @@ NETWORKS = {"fast": "10GB/s", "medium": "30kbit/s", "slow": "100bit/s"}
 
 def begin(comm):
     params = Arena({name: np.zeros(128, np.float32) for name in "ab"}, comm)
-    return params, AutoSGD(optim.AdamW(params, lr=0.125))
+    return params, AutoSGD(optim.AdamW(params, lr=0.125), synchronous=False)
 
 
 def train(params, training, until):

@@ -23,7 +23,7 @@ LINKS = (("12kbit/s",), ("400bit/s", "10GB/s"))
 
 def begin(comm, samples):
     params = Arena({"w": np.zeros((32, 32), np.float32)}, comm)
-    training = AutoSGD(optim.SGD(params, lr=0.125))
+    training = AutoSGD(optim.SGD(params, lr=0.125), synchronous=False)
     if samples is not None:
         params.flat[:] = samples[comm.rank]["params"]
         training.load_state_dict(samples[comm.rank]["state"])

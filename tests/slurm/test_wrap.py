@@ -18,7 +18,7 @@ export MASTER_ADDR=$(scontrol show hostnames | head -n 1) MASTER_PORT=29500 WORL
 PREFIXES = {
     "ddp": "GLOO_SOCKET_IFNAME=eth0",
     "synchronous": f"{BIN}/localsgd wrap --settings {{}}",
-    "local": f"LOCALSGD_SLOW_LINK=1 {BIN}/localsgd wrap",
+    "local": f"LOCALSGD_SLOW_LINK=1 {BIN}/localsgd wrap --local-steps",
 }
 # The tests' own Python has no torch.
 COMPARE = """

@@ -53,7 +53,7 @@ class Job:
     latency_s: float = 2e-4
     shapes: tuple[tuple[int, ...], ...] = ((128, 128),)
 
-    def run(self, **options):
+    def run(self, synchronous=False, **options):
         hosts, steps = self.seconds.shape
         bandwidth = 64 * sum(map(np.prod, self.shapes)) * (1 - 1 / hosts) / self.exact_s
         link = Link("wan", float(bandwidth), self.latency_s)
@@ -61,15 +61,15 @@ class Job:
         def work(comm):
             arrays = {f"w{i}": np.zeros(shape, np.float32) for i, shape in enumerate(self.shapes)}
             params = Arena(arrays, comm)
-            optimizer = AutoSGD(optim.Adam(params, lr=1e-3), **options)
-            gradient = np.random.default_rng(comm.rank).normal(size=params.flat.size)
+            optimizer = AutoSGD(optim.Adam(params, lr=1e-3), synchronous=synchronous, **options)
+            random = np.random.default_rng(comm.rank)
             settings = []
             ends_s = []
             for step in range(steps):
                 settings.append(optimizer.setting)
                 if comm.rank == 0:
                     vars(link)["bandwidth_bit_s"] = bandwidth / self.slowdown(step, settings[-1])
-                params.grad.flat[:] = gradient
+                params.grad.flat[:] = random.standard_normal(params.flat.size, np.float32)
                 optimizer.step()
                 ends_s.append(comm.computed())
             return settings, ends_s

@@ -19,7 +19,8 @@ from torch import nn
 from localsgd.frameworks import attach
 from localsgd.torch import AutoSGD
 
-METHOD = partial(AutoSGD, settings=json.loads(os.environ.get("SETTINGS", "null")))
+SETTINGS = json.loads(os.environ.get("SETTINGS", "null"))
+METHOD = partial(AutoSGD, settings=SETTINGS, synchronous=False)
 WRAPPERS = []
 
 

@@ -7,7 +7,10 @@ from support.wrapped_jobs import SLOW_LINK, Job, assert_no_fallback, run_forked
 MODES = {
     "plain": {},
     "exact": {"LOCALSGD_WRAP": json.dumps({"shard_per_host": True, "settings": {}})},
-    "local": {"LOCALSGD_WRAP": json.dumps({"shard_per_host": True}), **SLOW_LINK},
+    "local": {
+        **SLOW_LINK,
+        "LOCALSGD_WRAP": json.dumps({"shard_per_host": True, "synchronous": False}),
+    },
 }
 # Hosts are equal after every second step.
 PERIOD_2 = {"LOCALSGD_WRAP": json.dumps({"shard_per_host": True, "settings": {0: {"period": 2}}})}

@@ -17,7 +17,10 @@ from support.watchdog import JOB_S
 PROGRAMS = Path(__file__).parents[1] / "ddp_programs"
 WRAP = [sys.executable, "-m", "localsgd.cli", "wrap"]
 SYNCHRONOUS = {"LOCALSGD_WRAP": json.dumps({"settings": {}})}
-SLOW_LINK = {"LOCALSGD_SLOW_LINK": "1"}
+LOCAL_STEPS = {"LOCALSGD_WRAP": json.dumps({"synchronous": False})}
+# The choice on a slow link: without options, and with --local-steps.
+REHEARSAL = {"LOCALSGD_SLOW_LINK": "1"}
+SLOW_LINK = {**REHEARSAL, **LOCAL_STEPS}
 
 
 def fixed(**setting):

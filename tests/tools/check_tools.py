@@ -1,6 +1,6 @@
 """Runs training tools from PyPI, unchanged, with DDP and under ``localsgd wrap``: make test-tools.
 
-    check_tools.py [TOOL…]
+    check_tools.py [--local-steps] [TOOL…]
 
 Each tool gets an environment of its own, without MPI, and trains a small model on two hosts of the
 testbed, which needs root. Models, logs and checkpoints are in ``out/tools``.
@@ -31,6 +31,7 @@ from testbed import Hosts  # noqa: E402
 from testbed.network import address  # noqa: E402
 
 STEPS, LIMIT_S = 96, 1800
+OPTIONS = [word for word in sys.argv[1:] if word == "--local-steps"]
 # What the tools print before their first step.
 BEGINNING = f" 0/{STEPS} "
 # A job whose rounds have no effect says this, and then learns as with DDP.
@@ -226,7 +227,7 @@ class Check:
         print(f"{self.name}: {text}", flush=True)
 
     def all(self):
-        wrap = ["localsgd", "wrap"]
+        wrap = ["localsgd", "wrap", *OPTIONS]
         self.run("synchronous", [*wrap, "--settings", "{}"], {})
         own_s, ddp_s = self.run("wrapped", wrap, SLOW), self.run("ddp", [], SLOW)
         pairs = zip(self.losses("synchronous"), self.losses("ddp"), strict=True)
@@ -252,7 +253,7 @@ class Check:
 class Sharded:
     """The runs of a Trainer of the tests' own environment, on two hosts with two ranks each."""
 
-    WRAP = (str(OWN_PROGRAMS / "localsgd"), "wrap", "--shard-per-host")
+    WRAP = (str(OWN_PROGRAMS / "localsgd"), "wrap", "--shard-per-host", *OPTIONS)
 
     def __init__(self, kind):
         self.kind, self.folder = kind, ROOT / "out/tools" / kind
@@ -309,7 +310,9 @@ class Sharded:
         taught = foreign_share(OWN_PYTHON, self.folder, runs[2], runs[0])
         self.say(f"{taught:.0%} of the fall in the loss on the other host's word")
         assert off < 1e-3 and taught > 0.3 and FALLBACK not in log
-        assert np.linalg.norm(self.weights(runs[2]) - plain) > 0.05 * np.linalg.norm(plain - first)
+        if OPTIONS:
+            distance = np.linalg.norm(self.weights(runs[2]) - plain)
+            assert distance > 0.05 * np.linalg.norm(plain - first)
 
     def weights(self, model):
         tensors = load_file(self.folder / model / "model.safetensors")
@@ -360,7 +363,8 @@ def check_preempted(kind):
 
 
 if __name__ == "__main__":
-    for name in sys.argv[1:] or [*TOOLS, *SHARDED, *PREEMPTED]:
+    names = [word for word in sys.argv[1:] if word not in OPTIONS]
+    for name in names or [*TOOLS, *SHARDED, *PREEMPTED]:
         if name in SHARDED:
             Sharded(name).learns() if name == "offload" else Sharded(name).resumes()
         elif name in PREEMPTED:

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from support.wrapped_jobs import Job, run_forked
+from support.wrapped_jobs import LOCAL_STEPS, Job, run_forked
 
 pytestmark = pytest.mark.long
 
@@ -13,8 +13,8 @@ OF_DDP = ["static_graph", "unused", "bucket_views", "no_sync", "accumulation", "
 OF_LOOPS = ["checkpointing", "scaler", "autocast", "evaluation", "clamping"]
 
 
-def run(folder, cold_steps, situations, variables=None, hosts="2"):
-    job = Job(["cold_starts.py", str(cold_steps), *situations], folder, variables or {}, hosts)
+def run(folder, cold_steps, situations, variables=LOCAL_STEPS, hosts="2"):
+    job = Job(["cold_starts.py", str(cold_steps), *situations], folder, variables, hosts)
     run_forked([job], wrapped=True)
     return [job.result(f"result-{rank}.pt") for rank in range(len(job.codes))], job.said
 

@@ -73,7 +73,7 @@ def test_on_a_slow_link_to_a_named_host_only_long_steps_send_exact_gradients(tmp
             f"mount --bind {file} /etc/hosts && mount --bind /dev/null /etc/resolv.conf && "
             f"env -u LOCALSGD_LISTEN -u GLOO_SOCKET_IFNAME RANK={host} WORLD_SIZE=2 "
             "LOCAL_WORLD_SIZE=1 MASTER_ADDR=h0 MASTER_PORT=29500 OMP_NUM_THREADS=1 "
-            f"{' '.join(WRAP)} {sys.executable} {PROGRAMS / 'first_steps.py'}"
+            f"{' '.join(WRAP)} --local-steps {sys.executable} {PROGRAMS / 'first_steps.py'}"
         )
         return hosts.run_on(host, ["unshare", "--mount", "sh", "-c", script], timeout_s=JOB_S)
 

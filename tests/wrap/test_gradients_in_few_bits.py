@@ -7,7 +7,14 @@ import torch
 
 from support import sharded_jobs
 from support.rounded_gradients import assert_formula, gradient_of, mean_by_hand
-from support.wrapped_jobs import SLOW_LINK, Job, assert_known_gradients, fixed, run_forked
+from support.wrapped_jobs import (
+    REHEARSAL,
+    SYNCHRONOUS,
+    Job,
+    assert_known_gradients,
+    fixed,
+    run_forked,
+)
 
 SITUATIONS = [
     *("options_of_ddp", "accumulation", "skipped_last_bucket", "join", "overflow_on_one_rank"),
@@ -77,8 +84,7 @@ def test_gradients_follow_switches_with_any_option_and_accumulation(
 
 @pytest.mark.main
 def test_a_synchronous_job_gets_2_bits_unless_that_changes_its_meaning(tmp_path):
-    variables = {"LOCALSGD_WRAP": json.dumps({"synchronous": True}), **SLOW_LINK}
-    run_forked([job := Job(["own_meaning.py"], tmp_path, variables)], wrapped=True)
+    run_forked([job := Job(["own_meaning.py"], tmp_path, REHEARSAL)], wrapped=True)
     given = [gradient_of(0), gradient_of(1)]
     for rank in range(2):
         found = {name: grad.numpy() for name, grad in job.result(f"result-{rank}.pt").items()}
@@ -93,12 +99,22 @@ def test_a_synchronous_job_gets_2_bits_unless_that_changes_its_meaning(tmp_path)
 
 @pytest.mark.long
 @pytest.mark.ci
-def test_a_given_setting_holds_for_own_hooks_and_lbfgs(tmp_path):
-    run_forked([job := Job(["own_meaning.py"], tmp_path, fixed(bits=4))], wrapped=True)
+def test_a_given_setting_holds_for_hooks_of_torch_and_lbfgs(tmp_path):
+    names = ["pass after step", "lbfgs", "hook of torch", "partial hook of torch"]
+    run_forked([job := Job(["own_meaning.py", *names], tmp_path, fixed(bits=4))], wrapped=True)
     wanted = mean_by_hand([gradient_of(0), gradient_of(1)], [[0], [1]], 4)
     for found in job.result("result-0.pt").values():
         assert_formula(found.numpy(), wanted)
     assert "communication hook is ignored" in job.said
+
+
+@pytest.mark.parametrize("name", ["own hook", "late own hook"])
+def test_settings_that_would_drop_an_own_hook_are_refused_and_empty_ones_keep_it(tmp_path, name):
+    refused = Job(["own_meaning.py", name], tmp_path, fixed(bits=4))
+    exact = Job(["own_meaning.py", name], tmp_path, SYNCHRONOUS)
+    run_forked([refused, exact], wrapped=True)
+    assert all(refused.codes) and all("remove the hook" in said for said in refused.errors)
+    assert_formula(exact.result("result-0.pt")[name].numpy(), gradient_of(0) + gradient_of(1))
 
 
 def sharded(bits):

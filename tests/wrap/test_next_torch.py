@@ -100,7 +100,7 @@ def test_all_ranks_refuse_to_shard_if_one_lacks_a_name(tmp_path, name):
     job = run(tmp_path, name, "1", "fsdp")
     assert job.codes == [1, 1]
     for output in job.errors:
-        assert "--shard-per-host" in output and f" lacks {name}" in output, output
+        assert "UnsupportedVersionError" in output and f" lacks {name}" in output, output
 
 
 @pytest.mark.long

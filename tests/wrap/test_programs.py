@@ -14,6 +14,7 @@ from localsgd.torch.versions import SHARDING_TORCH, is_older
 from support.watchdog import run_program
 from support.wrapped_jobs import (
     PROGRAMS,
+    REHEARSAL,
     SLOW_LINK,
     SYNCHRONOUS,
     WRAP,
@@ -92,7 +93,9 @@ def test_so_does_a_subclass_in_spawned_processes(tmp_path):
         assert ended.stderr.count("AutoSGD took 128 steps") == bool(prefix)
         return results_in(tmp_path, ended.stderr)
 
-    assert_like_ddp(result(), result(*WRAP, "--settings", "{}"), result(*WRAP, **SLOW_LINK))
+    assert_like_ddp(
+        result(), result(*WRAP, "--settings", "{}"), result(*WRAP, "--local-steps", **REHEARSAL)
+    )
 
 
 @pytest.mark.parametrize("name", ["to wrap", "to ddp"])

@@ -55,8 +55,8 @@ def test_no_model_raises_an_alarm(tmp_path, way, optimizer, decay, bits):
 @pytest.mark.long
 @pytest.mark.ci
 @pytest.mark.parametrize(("way", "optimizer"), [("wrap", "adam"), ("AutoSGD", "sgd")])
-def test_with_synchronous_all_ranks_have_one_model(tmp_path, way, optimizer):
-    first, second = train_zoo(tmp_path, way, {"synchronous": True}, optimizer, 1e-3)
+def test_by_default_all_ranks_have_one_model(tmp_path, way, optimizer):
+    first, second = train_zoo(tmp_path, way, {}, optimizer, 1e-3)
     for name in first:
         assert first[name]["gradients"].equal(second[name]["gradients"]), name
         # As under DDP, each rank's forward pass shortens the rows that it reads.

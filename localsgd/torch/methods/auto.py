@@ -50,9 +50,10 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
     >>> optimizer.steps
     3
 
-    **It may change your learning rate**, momentum, betas and weight decay inside ``step()``, if it
-    chooses local steps. It logs these changes, and ``synchronous=True`` rules them out. Schedulers
-    and checkpoints see your own values. ``localsgd.AutoSGD`` describes how it chooses.
+    By default it only quantizes gradients. ``synchronous=False`` allows local steps, in which **it
+    may change your learning rate**, momentum, betas and weight decay inside ``step()``. It logs
+    these changes; schedulers and checkpoints see your own values. ``localsgd.AutoSGD`` describes
+    how it chooses.
 
     In a local step, ``zero_grad()`` on unused gradients counts as a skipped step if they have NaN,
     or if other workers use theirs. The worker waits to learn that, for at most 10 seconds plus the
@@ -77,7 +78,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
     none can be unfrozen.
     """
 
-    _synchronizes_norms = False
+    _sync_norms: Sequence[SyncBatchNorm] = ()
     # The optimizers of a framework's model share the newest stage, which only its own follows.
     _stage: GradientStage | None = None
     # The steps when ``zero_grad`` last discarded gradients, and whether it counted that as one.
@@ -90,7 +91,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
         model: Module,
         waiting: float = 0.1,
         settings: Mapping[int, Mapping[str, Any]] | None = None,
-        synchronous: bool = False,
+        synchronous: bool | None = None,
         **options: Unpack[AutoOptions],
     ) -> None:
         """Collective. Arguments and errors are as in ``localsgd.AutoSGD``.
@@ -111,14 +112,13 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
                 settings,
                 has_gradients=has_gradients,
                 levels=levels,
-                synchronous=synchronous and comm is not NON_MEMBER,
+                synchronous=synchronous,
                 has_safeguards=True,
             )
             return made(comm, *others)
 
         FrontDoor.__init__(self, inner, recipe, model=model, **given)
         averager, comm = self._auto, self.comm
-        averager.arguments = "optimizer, model=model"
         self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
         self._scales = Scales()
         averager.engine.state.declare(
@@ -145,12 +145,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
                 if isinstance(entry, ModuleBuffers) and entry.affecting_steps():
                     stage.mirror = Mirror(entry)
         averager.switch.followers.append(weakly(self._follow))
-        self._synchronizes_norms = any(isinstance(it, SyncBatchNorm) for it in model.modules())
-        if self._synchronizes_norms and comm.size > 1 and not dist.is_initialized():
-            self._sync.say_once(
-                "SyncBatchNorm only sees each worker's own batch, since torch.distributed was not "
-                "started: call localsgd.frameworks.connect() first"
-            )
+        self._sync_norms = [each for each in model.modules() if isinstance(each, SyncBatchNorm)]
 
     def _prepare_kernels(self, model: Module) -> None:
         """For all settings that may come, since the first is chosen within a backward pass."""
@@ -243,17 +238,32 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
                 ends_in_eval=stage.changes_after_pass is not None, has_other_pass=stage.has_passed
             )
 
+    def _has_outer_state(self) -> bool:
+        return self.setting.period is not None
+
+    def _check_sync_norms(self) -> None:
+        """Those in eval mode neither communicate nor need to."""
+        if self.comm.size == 1 or not any(module.training for module in self._sync_norms):
+            return
+        if not dist.is_initialized():
+            raise ValueError(
+                "SyncBatchNorm needs torch.distributed to see the batches of all workers, but it "
+                "has not been started: call localsgd.frameworks.connect() first, or use BatchNorm"
+            )
+        if self.setting.period:
+            self._sync.say_once(
+                "SyncBatchNorm waits for all workers also in local steps: on a slow link, use "
+                "BatchNorm, whose statistics AutoSGD averages"
+            )
+
     def _with_gradients(self, loss: Any) -> Any:
         """Makes a synchronous step equal on all workers, however the loop has got its gradients."""
         stage, found_inf = self.gradients, vars(self).get("found_inf")
         if found_inf is not None:
             self._scales.find_scaler()
         self._record_step()
-        if self._synchronizes_norms and self.setting.period and dist.is_initialized():
-            self._sync.say_once(
-                "SyncBatchNorm waits for all workers also in local steps: on a slow link, use "
-                "BatchNorm, whose statistics AutoSGD averages"
-            )
+        if self._sync_norms:
+            self._check_sync_norms()
         if stage is None:
             if self.comm is not NON_MEMBER and not self._auto.uneven:
                 self._auto.before_gradients(self._sync.hold)

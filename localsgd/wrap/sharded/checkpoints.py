@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-from copy import copy
 from importlib import import_module
 from typing import Any
 
 from torch import Tensor
 
-from localsgd.comm.patches import Feature, has
+from localsgd.comm.patches import Feature
 from localsgd.wrap.sharded import hosts
 
 _PACKAGE = "torch.distributed.checkpoint"
-_PLANNERS = f"{_PACKAGE}.default_planner"
-_EXECUTOR = f"{_PACKAGE}._async_process_executor:_ProcessBasedAsyncCheckpointExecutor"
 _CUTTING = "torch.distributed.fsdp._shard_utils"
 
-SAVE_FIRST_HOST = Feature(
-    "wrap --shard-per-host: saving the first host's model",
-    lost="with --shard-per-host, a checkpoint would mix the different models of the hosts",
-    is_required=True,
-    attributes={_PLANNERS: ["dedup_save_to_lowest_rank"]},
-)
 # FSDP1 gathers an optimizer's state within a host, however that was divided.
 LOAD_ON_EACH_HOST = Feature(
     "wrap --shard-per-host: loading FSDP1's optimizer on each host",
@@ -29,22 +20,6 @@ LOAD_ON_EACH_HOST = Feature(
     is_required=True,
     needs={_CUTTING: ["_create_chunk_dtensor"]},
 )
-
-
-@SAVE_FIRST_HOST.patch(_PLANNERS, "dedup_save_plans")
-def _keep_lowest_ranks(original: Any, plans: Any, *others: Any, **named: Any) -> Any:
-    return original(plans, True)
-
-
-def _save_in_process(original: Any, /, *arguments: Any, planner: Any = None, **named: Any) -> Any:
-    """Another process plans the save, and gets only the planner from this one."""
-    planner = import_module(_PLANNERS).DefaultSavePlanner() if planner is None else copy(planner)
-    planner.dedup_save_to_lowest_rank = True
-    return original(*arguments, planner=planner, **named)
-
-
-if has(f"{_PACKAGE}.state_dict_saver", "AsyncCheckpointerType"):
-    SAVE_FIRST_HOST.patch(_EXECUTOR, "execute_save")(_save_in_process)
 
 
 @LOAD_ON_EACH_HOST.patch(f"{_PACKAGE}.optimizer", "_create_chunk_sharded_tensor")

@@ -10,9 +10,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from localsgd.torch.averagers.distributed_saves import SAVE_FIRST_WORKER
 from localsgd.torch.versions import current_accelerator
 from localsgd.wrap.sharded import hosts
-from localsgd.wrap.sharded.checkpoints import LOAD_ON_EACH_HOST, SAVE_FIRST_HOST
+from localsgd.wrap.sharded.checkpoints import LOAD_ON_EACH_HOST
 from localsgd.wrap.sharded.shards import Shards
 
 _HYBRID = {"FULL_SHARD": "HYBRID_SHARD", "SHARD_GRAD_OP": "_HYBRID_SHARD_ZERO2"}
@@ -67,7 +68,7 @@ def _construct(shards: Shards, original: Any, /, *arguments: Any, **named: Any) 
     if not isinstance(device, torch.device):
         device = current_accelerator() or torch.device("cpu")
     _alone()
-    hosts.use_on_all(SAVE_FIRST_HOST)
+    hosts.use_on_all(SAVE_FIRST_WORKER)
     hosts.use_on_all(LOAD_ON_EACH_HOST, device.type)
     hybrid, mesh = ShardingStrategy[_HYBRID.get(strategy, strategy)], hosts.mesh_of(device.type)
     original(**{**given, "process_group": None, "device_mesh": mesh, "sharding_strategy": hybrid})

@@ -10,9 +10,9 @@ from typing import Any
 from torch import Tensor
 
 from localsgd.comm.patches import Feature, Name, has
+from localsgd.torch.averagers.distributed_saves import SAVE_FIRST_WORKER
 from localsgd.wrap.features import uncompiled
 from localsgd.wrap.sharded import hosts
-from localsgd.wrap.sharded.checkpoints import SAVE_FIRST_HOST
 from localsgd.wrap.sharded.shards import Shards
 
 _PACKAGE = "torch.distributed.fsdp._fully_shard"
@@ -60,7 +60,7 @@ _signature_of = cache(signature)
 
 def _per_host(shards: Shards, mesh: Any) -> Any:
     hosts.require_all_ranks(mesh.size())
-    hosts.use_on_all(SAVE_FIRST_HOST)
+    hosts.use_on_all(SAVE_FIRST_WORKER)
     hosts.use_on_all(_DISTRIBUTE_ONCE, shards)
     hosts.use_on_all(_CONTEXTS)
     return mesh if hosts.is_grid(mesh) else hosts.mesh_of(mesh.device_type)

@@ -63,7 +63,9 @@ def test_it_has_the_bits_of_the_cpu(hosts, options, mode):
 def test_it_measures_the_link_between_devices_and_the_copies_to_the_host():
     def body(comm, device):
         model = nn.Linear(40, 40, device=device)
-        optimizer = AutoSGD(torch.optim.SGD(model.parameters()), model=model, comm=comm)
+        optimizer = AutoSGD(
+            torch.optim.SGD(model.parameters()), model=model, comm=comm, synchronous=False
+        )
         chooser = optimizer.averager.averager.plan.chooser
         costs = chooser.prober.exact(chooser._size)
         assert costs.copy_s > 0 and costs.gradients_s(None, 4) == costs.direct_s > 0

@@ -23,7 +23,12 @@ def options(**given):
 )
 def test_it_chooses_local_steps_on_two_hosts_and_its_line_repeats_them_on_the_cpu(tmp_path, form):
     imports = [pytest.importorskip("transformers").__name__ + ".trainer"] * (form == "trainer")
-    job = Job(["first_job.py", form], tmp_path, options(waiting=0.002, debug=True), "2+2")
+    job = Job(
+        ["first_job.py", form],
+        tmp_path,
+        options(waiting=0.002, debug=True, synchronous=False),
+        "2+2",
+    )
     run_forked([job], wrapped=True, imports=imports)
     # pytest shows it if the test fails.
     print(job.said)
@@ -67,24 +72,26 @@ def test_so_are_the_collectives_of_the_program_whose_line_is_named(tmp_path):
 
 @simulated
 def test_the_first_mean_does_not_count_as_the_second_forward_pass(tmp_path):
-    assert run(tmp_path, "slow_first_pass", options()).result("result-0.pt") == 1
+    assert run(tmp_path, "slow_first_pass", options(synchronous=False)).result("result-0.pt") == 1
 
 
 @simulated
 @pytest.mark.ci
 def test_a_device_that_waits_for_its_host_does_not_count_as_computing(tmp_path):
-    assert run(tmp_path, "slow_loader", options()).result("result-0.pt") is not None
+    assert (
+        run(tmp_path, "slow_loader", options(synchronous=False)).result("result-0.pt") is not None
+    )
 
 
 @simulated
 def test_it_does_if_the_host_never_runs_ahead(tmp_path):
-    job = run(tmp_path, "reads_its_loss", options(debug=True))
+    job = run(tmp_path, "reads_its_loss", options(debug=True, synchronous=False))
     assert job.result("result-0.pt") == {None}, job.said
 
 
 @simulated
 def test_groups_are_made_after_the_last_mean_and_in_no_timed_step(tmp_path):
-    job = run(tmp_path, "slow_connection", options(waiting=0.001), "2+1")
+    job = run(tmp_path, "slow_connection", options(waiting=0.001, synchronous=False), "2+1")
     longest_s, had_ended = job.result("result-0.pt")
     assert 0 < longest_s < 3 and had_ended == [True, True]
 

@@ -19,7 +19,13 @@ def train(comm, kind, settings=None, resumes_after=()):
     nn.init.ones_(model.weight)
 
     def new_optimizer():
-        return AutoSGD(kind(model.parameters(), 0.01), model=model, comm=comm, settings=settings)
+        return AutoSGD(
+            kind(model.parameters(), 0.01),
+            model=model,
+            comm=comm,
+            settings=settings,
+            synchronous=False,
+        )
 
     optimizer = new_optimizer()
     generator = torch.Generator().manual_seed(comm.rank)
@@ -49,7 +55,9 @@ def test_its_line_and_a_resumed_run_have_the_same_bits(kind, monkeypatch):
 def test_settings_that_are_chosen_by_measuring_get_it_too(caplog):
     def work(comm):
         model = nn.Linear(64, 64, bias=False)
-        optimizer = AutoSGD(torch.optim.SGD(model.parameters(), 0.05), model=model, comm=comm)
+        optimizer = AutoSGD(
+            torch.optim.SGD(model.parameters(), 0.05), model=model, comm=comm, synchronous=False
+        )
         for _ in range(150):
             optimizer.zero_grad()
             ((model.weight - 1 - 2 * comm.rank).square().sum() / 2).backward()
@@ -71,7 +79,9 @@ def test_settings_that_are_chosen_by_measuring_get_it_too(caplog):
 def test_adam_at_a_delay_of_1_has_a_lower_rate_unless_the_program_writes(shrinking, factor):
     def work(comm):
         model = nn.Linear(64, 64, bias=False)
-        optimizer = AutoSGD(torch.optim.AdamW(model.parameters(), 0.01), model=model, comm=comm)
+        optimizer = AutoSGD(
+            torch.optim.AdamW(model.parameters(), 0.01), model=model, comm=comm, synchronous=False
+        )
         for _ in range(60):
             optimizer.zero_grad()
             (model.weight - 1 - comm.rank).square().sum().backward()

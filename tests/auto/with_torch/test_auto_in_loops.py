@@ -29,7 +29,9 @@ def start(comm, settings, inner=AdamW, *more, lr=0.01, **options):
     for param in model.parameters():
         param.data = torch.randn(param.shape, generator=random)
     optimizer = inner(model.parameters(), lr=lr)
-    return model, AutoSGD(optimizer, model=model, comm=comm, settings=settings, **options)
+    return model, AutoSGD(
+        optimizer, model=model, comm=comm, settings=settings, synchronous=False, **options
+    )
 
 
 def loss_of(model, rank, step):
@@ -281,9 +283,15 @@ def test_a_worker_that_replaces_a_lost_one_takes_over_the_setting(settings):
         assert loss < loss_of(start(localsgd.solo(), {}, AdamW, nn.BatchNorm1d(8))[0], 0, 0)
 
 
-def test_sync_batch_norm_without_torch_distributed_is_reported():
-    with pytest.warns(UserWarning, match="SyncBatchNorm only sees each worker's own batch"):
-        run_threads(2, lambda comm: start(comm, {}, SGD, nn.SyncBatchNorm(8)) and None)
+def test_sync_batch_norm_without_torch_distributed_is_refused_unless_it_is_frozen_or_alone():
+    def work(comm, is_training):
+        model, optimizer = start(comm, {}, SGD, nn.SyncBatchNorm(8).train(is_training))
+        train(model, optimizer, comm.rank, 1)
+        return optimizer.steps
+
+    with pytest.raises(ValueError, match=r"SyncBatchNorm needs torch\.distributed"):
+        run_threads(2, work, True)
+    assert run_threads(2, work, False) == [1, 1] and run_threads(1, work, True) == [1]
 
 
 def test_the_class_for_numpy_names_the_one_for_torch():
@@ -327,7 +335,9 @@ def test_a_first_step_that_turns_local_within_its_closure_has_the_lower_rate():
     def work(comm):
         model = torch.nn.Linear(256, 256, bias=False)
         torch.nn.init.zeros_(model.weight)
-        optimizer = AutoSGD(torch.optim.Adam(model.parameters(), lr=1), model=model, comm=comm)
+        optimizer = AutoSGD(
+            torch.optim.Adam(model.parameters(), lr=1), model=model, comm=comm, synchronous=False
+        )
         optimizer.step(lambda: model(torch.ones(256)).sum().backward())
         return optimizer.setting.lr_factor, model.weight[0, 0].item()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from copy import deepcopy
 from unittest.mock import patch
 
@@ -84,7 +85,7 @@ def test_on_a_slow_link_the_choice_resumes_and_is_repeated_by_its_line(tmp_path)
         optimizer.flush()
         return values(model), optimizer.line, optimizer.setting
 
-    automatic = "AutoSGD(optimizer, model=model)"
+    automatic = "AutoSGD(optimizer, model=model, synchronous=False)"
     (whole, line, setting), *_ = on_link(lambda comm: work(comm, automatic, 24, "a"), "2kbit/s")
     assert setting.delay and setting.outer_momentum and setting.lr_factor < 1
     on_link(lambda comm: work(comm, automatic, 11, "b"), "2kbit/s")
@@ -177,7 +178,9 @@ def test_while_it_is_synchronous_all_ranks_may_load_the_state_of_rank_0():
 def test_with_sgd_outer_momentum_just_makes_up_for_the_lower_rate():
     def work(comm):
         model = model_of()
-        optimizer = AutoSGD(SGD(model.parameters(), lr=0.1, momentum=0.9), model=model, comm=comm)
+        optimizer = AutoSGD(
+            SGD(model.parameters(), lr=0.1, momentum=0.9), model=model, comm=comm, synchronous=False
+        )
         train(model, optimizer, comm.rank, range(3))
         return optimizer.setting
 
@@ -210,9 +213,11 @@ def test_sharded_workers_choose_alike_and_train_like_whole_ones():
 
     # On this fast link, local steps would not pay.
     @patch("localsgd.auto.rule.WORTH_A_CHANGE", 100)
+    @patch.dict(os.environ)
     def body(rank, shard):
+        os.environ["LOCALSGD_HOSTS"] = f"{shard}+{shard}"
         found = []
-        for options in ({"settings": settings}, {"waiting": 1e-6}):
+        for options in ({"settings": settings}, {"waiting": 1e-6, "synchronous": False}):
             model = model_of()
             if shard > 1:
                 fully_shard(

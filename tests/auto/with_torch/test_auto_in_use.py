@@ -191,7 +191,7 @@ def test_bfloat16_learns_more_at_its_full_rate_than_at_the_lower_one_of_float32(
 def test_backward_passes_outside_no_sync_do_not_lengthen_the_period():
     def work(comm, skips):
         model = network()
-        optimizer = AutoSGD(AdamW(model.parameters()), model=model, comm=comm)
+        optimizer = AutoSGD(AdamW(model.parameters()), model=model, comm=comm, synchronous=False)
         for step in range(10):
             optimizer.zero_grad()
             for index in range(8):
@@ -208,7 +208,9 @@ def test_backward_passes_outside_no_sync_do_not_lengthen_the_period():
 def test_two_models_that_share_a_link_both_learn_to_wait_little():
     def work(comm):
         models = network(), network()
-        optimizers = [AutoSGD(AdamW(it.parameters()), model=it, comm=comm) for it in models]
+        optimizers = [
+            AutoSGD(AdamW(it.parameters()), model=it, comm=comm, synchronous=False) for it in models
+        ]
         for step in range(140):
             if step == 60:
                 begin_s = comm.computed()

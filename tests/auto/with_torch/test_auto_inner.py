@@ -126,7 +126,9 @@ def test_a_switch_in_the_second_step_allows_workers_that_round_differently():
 
     def work(comm):
         model = nn.ParameterList([torch.ones(64, 64)])
-        optimizer = AutoSGD(optim.AdamW(model.parameters()), model=model, comm=comm)
+        optimizer = AutoSGD(
+            optim.AdamW(model.parameters()), model=model, comm=comm, synchronous=False
+        )
         for step in range(4):
             optimizer.zero_grad()
             model[0].square().sum().backward()
@@ -144,7 +146,7 @@ def schedule_free(comm, settings, steps):
     """The setting, the bytes of each step, and the parameters to evaluate after a flush."""
     model, sent = nn.ParameterList([torch.zeros(64, 64)]), []
     inner = ScheduleFreeSGD(model.parameters(), lr=0.1)
-    optimizer = AutoSGD(inner, model=model, comm=comm, settings=settings)
+    optimizer = AutoSGD(inner, model=model, comm=comm, settings=settings, synchronous=False)
     optimizer.train()
     for _ in range(steps):
         before = comm.traffic.sent

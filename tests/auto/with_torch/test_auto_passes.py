@@ -32,7 +32,9 @@ def new_model():
 def start(comm, settings, **options):
     model = new_model()
     inner = SGD(model.parameters(), lr=RATE)
-    return model, AutoSGD(inner, model=model, comm=comm, settings=settings, **options)
+    return model, AutoSGD(
+        inner, model=model, comm=comm, settings=settings, synchronous=False, **options
+    )
 
 
 def loss_of(model, rank, step):

@@ -157,7 +157,9 @@ def test_a_job_that_chooses_falls_back_to_compressed_gradients_and_its_line_repe
     def work(comm, settings=None):
         model = nn.Linear(64, 64, bias=False)
         model.weight.data = torch.randn(64, 64, generator=torch.Generator().manual_seed(0)) / 8
-        optimizer = AutoSGD(sgd(model.parameters()), model=model, comm=comm, settings=settings)
+        optimizer = AutoSGD(
+            sgd(model.parameters()), model=model, comm=comm, settings=settings, synchronous=False
+        )
         for x in torch.randn(72, 32, 64, generator=torch.Generator().manual_seed(comm.rank)):
             optimizer.zero_grad()
             (model(x) - x).square().mean().backward()

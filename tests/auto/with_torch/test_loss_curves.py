@@ -72,7 +72,9 @@ def trained(training, hosts):
 
     def work(comm):
         model, losses = deepcopy(start), []
-        optimizer = AutoSGD(training.inner(model.parameters()), model=model, comm=comm)
+        optimizer = AutoSGD(
+            training.inner(model.parameters()), model=model, comm=comm, synchronous=False
+        )
         scheduler = LinearLR(optimizer, 1.0, training.last_rate, STEPS)
         for step in range(1, STEPS + 1):
             optimizer.zero_grad()

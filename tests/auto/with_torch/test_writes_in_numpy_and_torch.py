@@ -39,7 +39,7 @@ def normalize_regularly(weights, step, rank):
 
 def in_numpy(comm, options):
     params = Arena({"w": np.zeros_like(TARGET)}, comm)
-    training = localsgd.AutoSGD(optim.SGD(params, lr=2**-6), **options)
+    training = localsgd.AutoSGD(optim.SGD(params, lr=2**-6), synchronous=False, **options)
 
     def step(gradient):
         params.grad["w"] += gradient
@@ -51,7 +51,7 @@ def in_numpy(comm, options):
 def in_torch(comm, options):
     model = torch.nn.ParameterDict({"w": torch.zeros(TARGET.shape, dtype=torch.float64)})
     inner = torch.optim.SGD(model.parameters(), lr=2**-6)
-    training = localsgd.torch.AutoSGD(inner, model=model, comm=comm, **options)
+    training = localsgd.torch.AutoSGD(inner, model=model, comm=comm, synchronous=False, **options)
 
     def step(gradient):
         training.zero_grad()

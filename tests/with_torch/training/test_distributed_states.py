@@ -1,10 +1,12 @@
-"""``torch.distributed.checkpoint`` keeps outer momentum if each rank gets its own state back."""
+"""``torch.distributed.checkpoint`` saves one worker's model, and each rank's outer state."""
 
 import inspect
 import os
 import tempfile
 import warnings
 from copy import deepcopy
+from functools import partial
+from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -17,6 +19,8 @@ from localsgd.torch import AutoSGD, Checkpoints, DiLoCo, SlowMo, world
 from released.distributed import STEPS, begin, train
 from support.torch_ranks import run_ranks
 
+LOCAL_AUTO = partial(AutoSGD, settings={0: {"period": 8, "outer_momentum": 0.5}})
+
 
 def resume(rank, folder, name, way):
     """The weights without a break and with one, and whether the rank was warned."""
@@ -24,7 +28,6 @@ def resume(rank, folder, name, way):
     place = {"checkpoint_id": folder}
     if way == "own folder":
         place = {"checkpoint_id": f"{folder}/{rank}", "no_dist": True}
-    planner = dcp.DefaultSavePlanner(dedup_save_to_lowest_rank=way == "first rank's")
 
     def named(model, optimizer, sampler):
         return {f"model {rank}": model, key: optimizer, "sampler": sampler}
@@ -37,7 +40,7 @@ def resume(rank, folder, name, way):
         train(**second)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        dcp.save(named(**first), planner=planner, **place)
+        dcp.save(named(**first), **place)
         dcp.load(named(**second), **place)
         train(**first)
         train(**second)
@@ -53,44 +56,47 @@ def on_rank(rank, name, way):
 
 
 @pytest.mark.parametrize(
-    ("name", "way"), [("DiLoCo", "own key"), ("DiLoCo", "own folder"), ("rounds", "own key")]
+    ("name", "way"),
+    [*product(["DiLoCo", "rounds"], ["shared key", "own key"]), ("DiLoCo", "own folder")],
 )
-def test_a_state_that_was_saved_for_each_rank_continues_bit_for_bit(name, way):
+def test_each_rank_gets_its_own_outer_state_and_continues_bit_for_bit(name, way):
     if way == "own folder" and "no_dist" not in inspect.signature(dcp.save).parameters:
         pytest.skip("in torch 2.6, a rank cannot save by itself")
     for unbroken, resumed, was_warned in run_ranks(2, on_rank, name, way):
         assert resumed == unbroken and not was_warned
 
 
-def test_if_all_get_the_state_of_the_first_rank_all_restart_their_momentum():
-    mixed = run_ranks(2, on_rank, "DiLoCo", "shared key")
-    assert run_ranks(2, on_rank, "DiLoCo", "first rank's") == mixed
-    assert all(was_warned for *_, was_warned in mixed)
+@pytest.mark.parametrize("method", [partial(DiLoCo, period=8), LOCAL_AUTO], ids=["DiLoCo", "auto"])
+def test_between_rounds_it_saves_the_model_of_rank_0_and_all_outer_states(method):
+    def new_training():
+        model = torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(4)))
+        optimizer = method(torch.optim.SGD(model.parameters(), 0.1), model=model)
+        return {"model": model, "optimizer": optimizer}
 
+    def take_steps(rank, steps, model, optimizer):
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model(torch.full((8,), 1.0 + rank)).tanh().sum().backward()
+            optimizer.step()
+        return [param.tolist() for param in model.parameters()]
 
-def test_the_rank_whose_state_all_have_loaded_keeps_its_samples_and_the_others_outer_rate():
+    @patch.dict(os.environ, LOCALSGD_HOSTS="1+1")
     def body(rank):
-        saved = begin("DiLoCo")
-        saved["optimizer"].averager.outer.lr = 0.25
-        train(**saved)
-        weights = []
-        for has_one_writer in (False, True):
-            planner = dcp.DefaultSavePlanner(dedup_save_to_lowest_rank=has_one_writer)
-            resumed = begin("DiLoCo")
-            with tempfile.TemporaryDirectory() as own, warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                folders = [own]
-                dist.broadcast_object_list(folders)
-                dcp.save(saved, checkpoint_id=folders[0], planner=planner)
-                dcp.load(resumed, checkpoint_id=folders[0])
-                resumed["optimizer"].record_samples(1 + rank)
-                resumed["optimizer"].register_step_post_hook(lambda own, *_: own.record_samples(1))
-                train(**resumed)
-            weights.append(resumed["model"].weight.tolist())
-        return weights
+        saved, resumed = new_training(), new_training()
+        own = take_steps(rank, 11, **saved)
+        with tempfile.TemporaryDirectory() as own_folder:
+            folders = [own_folder]
+            dist.broadcast_object_list(folders)
+            dcp.save(saved, checkpoint_id=folders[0])
+            dcp.load(resumed, checkpoint_id=folders[0])
+            dist.barrier()
+        loaded = take_steps(rank, 0, **resumed)
+        saved["model"].load_state_dict(resumed["model"].state_dict())
+        return own, loaded, take_steps(rank, 8, **saved) == take_steps(rank, 8, **resumed)
 
-    for of_several_writers, of_one_writer in run_ranks(2, body):
-        assert of_one_writer == of_several_writers
+    (of_first, *results), (of_second, *of_other) = run_ranks(2, body)
+    assert results == of_other == [of_first, True]
+    assert all(first != second for first, second in zip(of_first, of_second, strict=True))
 
 
 def resume_with_other_state(rank, folder, way):
@@ -177,6 +183,31 @@ def test_a_state_of_rank_0_that_is_saved_again_before_a_step_resumes(has_stepped
 
     for converted, resumed in run_ranks(2, body):
         assert resumed == converted
+
+
+def test_all_ranks_can_load_the_file_into_which_rank_0_has_converted_a_checkpoint():
+    def body(rank):
+        saved, converted, resumed = (begin("DiLoCo") for _ in range(3))
+        train(**saved)
+        with tempfile.TemporaryDirectory() as own:
+            folders = [own]
+            dist.broadcast_object_list(folders)
+            dcp.save(saved, checkpoint_id=folders[0])
+            dcp.load(converted, checkpoint_id=folders[0])
+            dist.barrier()
+        of_first = [converted["optimizer"].state_dict()]
+        dist.broadcast_object_list(of_first)
+
+        def resume():
+            resumed["optimizer"].load_state_dict(of_first[0])
+            train(**resumed)
+
+        with pytest.warns(UserWarning, match="these restart"):
+            resume()
+        return resumed["optimizer"].steps, resumed["model"].weight.tolist()
+
+    first, second = run_ranks(2, body)
+    assert first == second and first[0] == 2 * STEPS
 
 
 def test_autosgd_continues_alike_from_a_state_that_is_saved_right_after_loading():

@@ -41,11 +41,14 @@ def test_trainers_give_the_weights_of_ddp_and_learn_in_local_steps(tmp_path):
     run_forked(forked, wrapped=True, imports=imports)
     # Without the variables of torchrun, Lightning starts the other rank.
     last.folder.mkdir()
-    command = [*WRAP, sys.executable, PROGRAMS / programs[-1]]
+    command = [*WRAP, "--local-steps", sys.executable, PROGRAMS / programs[-1]]
     ended = run_program(command, cwd=last.folder, env=environment(**SLOW_LINK))
     last.codes, last.errors = [ended.returncode] * 2, [ended.stderr]
     for of_program in zip(*jobs.values(), strict=True):
         assert_like_ddp(*(job.results() for job in of_program))
+    # Each trainer has flushed at its end.
+    for first, second in (job.results() for job in jobs["local"]):
+        assert first["weights"].equal(second["weights"])
 
 
 def test_the_command_of_trl_gives_the_weights_of_ddp_and_then_takes_local_steps(tmp_path):
