@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from itertools import cycle, islice
 from pathlib import Path
 
 from localsgd.checks import read_text
@@ -60,6 +62,24 @@ class Placement:
             return self
         most = left.room * max(self.ranks, self.room) // self.room
         return Placement(min(self.ranks, most), left.hosts)
+
+    def counted(self, is_here: Callable[[str], bool]) -> Placement:
+        """The same job with each host that has ranks once, and exactly their number as its slots.
+
+        Every mpirun then gives a host consecutive ranks. Ranks beyond the slots are spread evenly.
+        """
+        if not self.hosts:
+            return self
+        here = [name for name in self.names if is_here(name)]
+        counts = Counter[str]()
+        left = self.ranks
+        for host in self.hosts:
+            count = min(left, Placement(0, (host,)).room)
+            left -= count
+            if count:
+                counts[here[0] if _name(host) in here else _name(host)] += count
+        counts.update(islice(cycle([*counts]), left))
+        return Placement(self.ranks, tuple(f"{name}:{count}" for name, count in counts.items()))
 
     def __str__(self) -> str:
         where = f" on {','.join(self.hosts)}" if self.hosts else ""

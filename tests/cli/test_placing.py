@@ -38,5 +38,21 @@ def test_where_nothing_is_lost_everything_stays() -> None:
     assert there.without(["c"]) == there
 
 
+@pytest.mark.parametrize(
+    ("ranks", "hosts", "counted"),
+    [
+        (4, "a,a,b,b", "a:2,b:2"),
+        (4, "a,b,a,b", "a:2,b:2"),
+        (4, "a,b", "a:2,b:2"),
+        (7, "a:3,b", "a:5,b:2"),
+        (3, "a:2,b:2,c:2", "a:2,b:1"),
+        (3, "here,a,also-here", "here:2,a:1"),
+    ],
+)
+def test_each_host_gets_the_number_of_its_ranks(ranks: int, hosts: str, counted: str) -> None:
+    placement = Placement(ranks, hosts_of(hosts)).counted(lambda name: "here" in name)
+    assert placement == Placement(ranks, hosts_of(counted))
+
+
 def test_every_host_is_named_once() -> None:
     assert Placement(5, hosts_of("a:2,b,a:2")).names == ("a", "b")
