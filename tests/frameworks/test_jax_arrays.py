@@ -87,14 +87,13 @@ def test_the_empty_gradient_of_an_integer_stays():
     assert run_threads(2, work) == [([1, 1], jax.dtypes.float0)] * 2
 
 
-def test_numbers_that_only_some_workers_have_stay_and_infinity_reaches_all():
+def test_numbers_that_only_some_workers_have_get_their_mean_and_infinity_reaches_all():
     def work(comm):
         tree = {"loss": 0, "eval": None, "best": np.inf, "w": jnp.zeros(1)}
         if comm.rank:
-            tree = {"loss": 0.5, "eval": 0.25, "best": 0.5, "w": jnp.ones(1)}
+            tree = {"loss": 0.75, "eval": comm.rank / 4, "best": 0.5, "w": jnp.full(1, 3.0)}
         return average(tree, comm)
 
-    with pytest.warns(UserWarning, match=r"tree\['eval'\] is not averaged"):
-        first, second = run_threads(2, work)
-    assert first == {"loss": 0.25, "eval": None, "best": np.inf, "w": 0.5}
-    assert second == {"loss": 0.25, "eval": 0.25, "best": np.inf, "w": 0.5}
+    first, second, third = run_threads(3, work)
+    assert first == {"loss": 0.5, "eval": None, "best": np.inf, "w": 2}
+    assert second == third == {"loss": 0.5, "eval": 0.375, "best": np.inf, "w": 2}
