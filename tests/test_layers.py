@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 
 LAYERS = (
-    "on_demand",
+    *("on_demand", "progress"),
     *("comm", "checks", "dependents", "resizing", "folder_lock", "schedules", "lr", "arrays"),
     *("data", "optim", "outer", "store", "engine", "averagers", "gradients", "training"),
     # So the core names neither of the averagers that differ most from the others.

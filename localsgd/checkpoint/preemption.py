@@ -31,7 +31,7 @@ from localsgd.comm.patches import Feature, Function
 
 # EX_TEMPFAIL of sysexits.h: a temporary failure, try again later.
 EXIT_CODE = 75
-SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
 # How long a child may need to take a signal.
 _TAKEN_WITHIN_S = 5.0
 
@@ -64,7 +64,7 @@ class Preempted(SystemExit):
 
 
 class Notice:
-    """Records ``SIGTERM`` and ``SIGUSR1`` until ``forget``; not in child processes.
+    """Records ``SIGTERM``, ``SIGUSR1`` and ``SIGHUP`` until ``forget``; not in child processes.
 
     Attributes:
         name: the name of the first signal; empty if there was none.
@@ -73,7 +73,12 @@ class Notice:
 
     def __init__(self) -> None:
         self.name, self.ends = "", False
-        self._before = {number: signal.signal(number, self._take) for number in SIGNALS}
+        # ``nohup`` ignores SIGHUP, and a program may have its own use for it.
+        is_hangup_free = signal.getsignal(signal.SIGHUP) == signal.SIG_DFL or _is_noticed(
+            signal.SIGHUP
+        )
+        numbers = [number for number in SIGNALS if number != signal.SIGHUP or is_hangup_free]
+        self._before = {number: signal.signal(number, self._take) for number in numbers}
         protect_children()
         # Forked children get the default action; Python drops signals that come before that.
         os.register_at_fork(
@@ -107,9 +112,13 @@ class Notice:
     @staticmethod
     def _reset() -> None:
         for number in SIGNALS:
-            if isinstance(getattr(signal.getsignal(number), "__self__", None), Notice):
+            if _is_noticed(number):
                 signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+
+
+def _is_noticed(number: int) -> bool:
+    return isinstance(getattr(signal.getsignal(number), "__self__", None), Notice)
 
 
 def protect_children() -> None:

@@ -87,3 +87,24 @@ def test_children_end_when_their_parent_wants_it_and_not_before(method, tmp_path
     (script := tmp_path / "job.py").write_text(PROGRAM)
     ended = run_program([sys.executable, str(script), method])
     assert (ended.returncode, ended.stdout) == (0, "ended\n"), ended.stderr
+
+
+HANGUP = """
+import signal, sys
+from localsgd import Checkpoints, every, solo
+
+handlers = {"default": signal.SIG_DFL, "nohup": signal.SIG_IGN, "own": lambda *_: print("own")}
+signal.signal(signal.SIGHUP, handlers[sys.argv[2]])
+with Checkpoints(sys.argv[1], {"state": {}}, solo(), when=every(9), preemption=every(1)) as saves:
+    signal.raise_signal(signal.SIGHUP)
+    saves.after(1)
+"""
+
+
+@pytest.mark.parametrize(
+    ("handler", "code", "output"), [("default", 75, ""), ("nohup", 0, ""), ("own", 0, "own\n")]
+)
+def test_a_closed_terminal_saves_unless_the_program_handles_it(tmp_path, handler, code, output):
+    ended = run_program([sys.executable, "-c", HANGUP, tmp_path, handler])
+    assert (ended.returncode, ended.stdout) == (code, output), ended.stderr
+    assert (tmp_path / "step-000000001").exists() == (code == 75)

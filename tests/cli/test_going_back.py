@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
+from urllib.parse import unquote
 
 import pytest
 
 from localsgd.cli.attempt import Ended
 from localsgd.cli.hosts import Placement
 from localsgd.cli.output import JobOutput
-from localsgd.cli.supervise import Restarts
+from localsgd.cli.restarts import Restarts
+from localsgd.progress import Runs
 
 
 def saved_in(notes: Path, *said: str) -> int:
@@ -32,5 +35,15 @@ def test_what_was_saved_last_counts_not_the_highest_step(
     assert saved == [100, 85, 95]
     restarts = Restarts(9)
     for step in saved:
-        assert restarts.after(Ended(1, saved=step), Placement(2)) is not None
-        assert f"from step {step}" in capsys.readouterr().err
+        assert restarts.after(Ended(1, saved=step), 0.0, lambda: Placement(2), lambda _: True)
+        assert f"1 of 9, from step {step}" in capsys.readouterr().err
+
+
+def test_a_report_counts_once_however_its_line_is_cut(tmp_path: Path) -> None:
+    runs = Runs()
+    output = JobOutput(tmp_path, runs)
+    output.started()
+    for piece in ("localsgd: began at step 1 in /a\nlocalsgd: saved step 4 in /", "a\n", "loss\n"):
+        output.remember(piece.encode())
+    output.close(with_messages=False)
+    assert json.loads(unquote(runs.encoded())) == {"/a": [1, 4, False]}

@@ -99,6 +99,12 @@ def to_launcher(job: subprocess.Popen[str]) -> None:
     job.terminate()
 
 
+def hang_up(job: subprocess.Popen[str]) -> None:
+    """As systemd ends a login session."""
+    job.send_signal(signal.SIGHUP)
+    job.terminate()
+
+
 def to_all(_job: subprocess.Popen[str]) -> None:
     """As Slurm and systemd do."""
     for pid in descendants():
@@ -110,6 +116,7 @@ def to_all(_job: subprocess.Popen[str]) -> None:
     [
         ("openmpi", to_all),
         ("mpich", to_launcher),
+        ("openmpi", hang_up),
         pytest.param("openmpi", to_launcher, marks=pytest.mark.long),
     ],
 )

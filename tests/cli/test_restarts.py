@@ -94,22 +94,43 @@ def test_a_job_whose_rank_is_killed_ends_with_the_bits_of_an_undisturbed_one(
     )
 
 
-def test_a_job_is_started_again_no_more_often_than_it_may_be(tmp_path: Path) -> None:
-    always = "if (comm.rank, step % 3) == (1, 2): saves.wait(); os.kill(os.getpid(), 9)"
-    further = always.replace("== (1, 2)", "== (1, 2) and step > 3 * int(start)")
-    code, output = job(tmp_path, "killed", further, "--restarts", "2")
-    assert code == 128 + signal.SIGKILL
-    assert starts(output) == [(0, 0), (1, 0), (2, 3)]
-    assert "not started again: all 2 restarts are used" in output
+def test_a_job_that_progresses_never_uses_up_its_restarts(tmp_path: Path) -> None:
+    trouble = "if step % 3 == 1 and step > 3 * int(start) + 1: saves.wait(); sys.exit(1)"
+    code, output = job(tmp_path, "failed", trouble, "--restarts", "1")
+    assert code == 0, output
+    assert starts(output) == [(0, 0), (1, 3), (2, 6), (3, 9)]
 
 
-def test_a_job_that_fails_twice_without_a_new_checkpoint_is_given_up(tmp_path: Path) -> None:
+def test_a_job_that_fails_without_a_new_checkpoint_uses_up_its_restarts(tmp_path: Path) -> None:
     """The first start has saved step 3; the next two fail where it did."""
-    code, output = job(tmp_path, "failed", RAISES, "--restarts", "9")
+    code, output = job(tmp_path, "failed", RAISES, "--restarts", "2")
     assert code == 1
     assert starts(output) == [(0, 0), (1, 3), (2, 3)]
-    assert "rank 1 raised (exit code 1): not started again: 2 times in a row it saved" in output
+    assert "rank 1 raised (exit code 1): not started again: all 2 restarts are used" in output
     assert "KeyError: 'no such batch'" in output
+
+
+@pytest.mark.parametrize("library", ["openmpi", "mpich"])
+def test_a_restart_without_its_folder_does_not_start_over(tmp_path: Path, library: str) -> None:
+    trouble = (
+        "if step == 5: saves.wait(); comm.rank or os.rename(folder, folder + '.away'); "
+        "comm.barrier(); sys.exit(1)"
+    )
+    code, output = job(tmp_path, "a run", trouble, "--restarts", "1", python=interpreter(library))
+    assert code == 1
+    assert starts(output) == [(0, 0)]
+    assert f"this job had step 3 in {tmp_path / 'a run'} before its restart" in output
+
+
+def test_a_signal_ends_a_pause() -> None:
+    program = "echo localsgd: saved step 1 >&2; exit 1"
+    words = ["run", "-n", "1", "--restarts", "9", "sh", "-c", program]
+    with started(*words, errors=subprocess.STDOUT) as launcher:
+        assert launcher.stdout is not None
+        assert any("trying again in" in line for line in launcher.stdout)
+        launcher.terminate()
+        assert launcher.wait(JOB_S) == 128 + signal.SIGTERM
+        assert "started again" not in launcher.stdout.read()
 
 
 def test_without_restarts_a_job_is_started_once_and_not_told_otherwise(tmp_path: Path) -> None:
