@@ -94,12 +94,21 @@ def test_every_sample_is_dealt_once_an_epoch_whatever_happens(
             assert left_out < (group if remainder == "drop" else 1), "an epoch ended early"
             seen, epoch = set(), epoch + 1
         assert workers[0].sampler.epoch == epoch
-        assert all(least <= len(batch) <= max(batch_size, 2) for batch in batches)
+        own = workers[0].sampler
+        fewest = own.batch_size if remainder == "drop" else 1
+        most = max(-(-own._global_batch // len(workers)), 2)
+        assert all(fewest <= len(batch) <= most for batch in batches)
         dealt = Counter(sample for batch in batches for sample in batch)
         assert not seen & set(dealt), "dealt again"
         assert max(dealt.values()) == 1 or samples - len(seen) < len(workers)
         seen |= set(dealt)
-        group = len(workers) * batch_size
+        group = own._global_batch
+
+    def has_samples_for(joining: int) -> bool:
+        own = workers[0].sampler
+        if remainder == "drop":
+            return own._global_batch + joining * own.batch_size <= samples
+        return len(workers) + joining <= samples
 
     for event, number in [*events, ("steps", 20)]:
         if event == "steps":
@@ -110,7 +119,7 @@ def test_every_sample_is_dealt_once_an_epoch_whatever_happens(
                 worker.leave_loop()
         elif event == "lose" and len(workers) > 1:
             del workers[number % len(workers)]
-        elif event == "join" and (len(workers) + number) * least <= samples:
+        elif event == "join" and has_samples_for(number):
             state = workers[0].sampler.state_dict()
             for _ in range(number):
                 alone = {**options, "batch_size": min(samples, batch_size * len(workers))}
@@ -124,7 +133,7 @@ def test_every_sample_is_dealt_once_an_epoch_whatever_happens(
         if event in ("lose", "join"):
             for rank, worker in enumerate(workers):
                 worker.sit(rank, len(workers))
-        group = max(group, len(workers) * batch_size)
+        group = max(group, workers[0].sampler._global_batch)
 
 
 @pytest.mark.long

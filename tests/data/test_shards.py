@@ -253,7 +253,7 @@ def test_an_epoch_ends_though_its_finished_loop_is_still_there() -> None:
 def test_trainings_end_and_resume_where_the_last_group_is_small(tmp_path: Path) -> None:
     """65 samples in batches of 32 for two workers: 33 in the first step of an epoch, then 32.
 
-    Stopped in the third epoch, and resumed by two ranks and by three, which take one step an epoch.
+    Stopped in the third epoch, and resumed by two ranks and by three, which keep these steps.
     """
 
     def train(comm: Communicator, until: int, folder: str) -> tuple[int, int, int]:
@@ -274,11 +274,11 @@ def test_trainings_end_and_resume_where_the_last_group_is_small(tmp_path: Path) 
         training.flush()
         return training.averager.step, sampler.epoch, sampler.position
 
-    for size, steps in ((2, 8), (3, 7)):
+    for size in (2, 3):
         assert run_threads(2, train, 3, str(size)) == [(5, 2, 33)] * 2
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "the checkpoint was saved by 2 ranks")
-            assert run_threads(size, train, 4, str(size)) == [(steps, 4, 0)] * size
+            assert run_threads(size, train, 4, str(size)) == [(8, 4, 0)] * size
 
 
 def test_positions_that_had_drifted_apart_are_loaded() -> None:

@@ -7,8 +7,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from torch.utils.data import DataLoader
 
+import localsgd.torch
 from localsgd import Arena, LocalSGD, ShardSampler, optim, solo
 from support.watchdog import WAIT_S
 from support.workers import Seat
@@ -158,3 +160,37 @@ def test_a_stateful_loader_resumes_after_any_batch(workers):
         second = made()
         second.load_state_dict(states[count - 1])
         assert [batch.tolist() for _ in range(2) for batch in second] == whole[count:]
+
+
+@pytest.mark.parametrize(
+    ("stop", "options"),
+    [
+        (1, {}),
+        (2, {}),
+        (3, {}),
+        (1, {"num_workers": 1}),
+        (2, {"num_workers": 1}),
+        (3, {"num_workers": 1}),
+        (3, {"num_workers": 1, "persistent_workers": True}),
+        (4, {"num_workers": 1, "persistent_workers": True}),
+    ],
+)
+def test_random_numbers_of_steps_resume_bit_for_bit(stop, options):
+    def job(saved: Any = None) -> list[Any]:
+        """After each step: its random number, and what a checkpoint has."""
+        torch.manual_seed(0)
+        sampler = localsgd.torch.ShardSampler(6, 2, comm=solo())
+        batches = loader(sampler, **options)
+        if saved is not None:
+            sampler.load_state_dict(saved[1])
+            torch.set_rng_state(saved[2])
+        if sampler.position == 2:
+            next(iter(batches))  # a look at the shapes must not change anything either
+        return [
+            (torch.rand(1).item(), sampler.state_dict(), torch.get_rng_state())
+            for _ in range(sampler.epoch, 3)
+            for _ in batches
+        ]
+
+    whole = job()
+    assert [step[0] for step in job(whole[stop - 1])] == [step[0] for step in whole[stop:]]
