@@ -18,7 +18,11 @@ REMOVED_NAMES = {
     "localsgd.comm.world(reduction=)": "pass `reduction=` to `world()`",
     "localsgd.torch.ModelAverager.comm": "read `comm` in a subclass",
 }
-FAILING_TESTS = {}
+FAILING_TESTS = {
+    "tests/test_examples.py::test_the_demo_reaches_about_the_synchronous_loss_much_sooner": (
+        "rely on `wrap`, `AutoSGD` or `attach` to take local steps"
+    ),
+}
 
 TESTS_OF_PAGES = [
     "tests/test_pages.py::test_program_runs",
