@@ -142,7 +142,7 @@ def test_a_generator_moves_between_runs_with_and_without_devices(saves_device, t
 
 @pytest.mark.parametrize("registers", ["yes", "no"])
 def test_fsdp_with_cpu_offload_trains_like_without(registers):
-    """Two workers of one rank; FSDP2 pins its shards again at the first forward pass."""
+    """Two workers of one rank; FSDP2's shards stay in its own pinned memory."""
 
     def body(comm, device):
         if SIM:
@@ -170,4 +170,4 @@ def test_fsdp_with_cpu_offload_trains_like_without(registers):
 
     for plain, offloaded, is_pinned in on_connected_devices(2, body):
         assert offloaded == pytest.approx(plain, rel=1e-4) and plain[-1] < plain[0]
-        assert not SIM or is_pinned == (registers == "yes")
+        assert not SIM or is_pinned

@@ -28,6 +28,7 @@ SOURCES = sorted({*ADAPTER.glob("**/*.py")} - {*ADAPTER.glob("device/*.py")})
 WIDTH = 64
 # What moves memory or looks at it in another shape.
 MOVES = {
+    "_foreach_copy_",
     "alias",
     "clone",
     "copy_",

@@ -1,4 +1,4 @@
-"""Torch tensors that share the memory of ``localsgd.arrays``, without copies."""
+"""Connects torch tensors to the arenas of ``localsgd.arrays``."""
 
 from localsgd.torch.arrays.adoption import adopt, adopt_whole, adopted_models, buffer_rules
 from localsgd.torch.arrays.arrangement import (
@@ -11,10 +11,8 @@ from localsgd.torch.arrays.arrangement import (
 from localsgd.torch.arrays.buffers import ModuleBuffers
 from localsgd.torch.arrays.forms import (
     Form,
-    Home,
     Place,
     holds,
-    move_home,
     place_of,
     with_arrays,
     with_shards,
@@ -36,7 +34,6 @@ from localsgd.torch.arrays.workers import check_workers, workers, workers_of, wo
 __all__ = [
     "Arrangement",
     "Form",
-    "Home",
     "ModuleBuffers",
     "Place",
     "Placed",
@@ -55,7 +52,6 @@ __all__ = [
     "loaded_arrangement",
     "local_of",
     "memory_of",
-    "move_home",
     "on_host",
     "pipelines_of",
     "place_of",

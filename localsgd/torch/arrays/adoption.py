@@ -1,7 +1,6 @@
-"""Moves the parameters of a model to shared memory.
+"""Makes a model equal on all workers, and prepares the shared memory for its rounds.
 
-Parameters are the same objects afterwards, and their addresses do not change again. If models
-differ between ranks, the error names the first parameter that differs.
+If models differ between ranks, the error names the first parameter that differs.
 """
 
 from __future__ import annotations
@@ -54,14 +53,13 @@ def adopt(
     start: Start = "broadcast",
     rules: Mapping[str, Rule] | None = None,
 ) -> Adopted:
-    """Copies the model of rank 0 to all workers, and moves its parameters to shared memory.
+    """Copies the model of rank 0 to all workers, and prepares its parameters for rounds.
 
     A method does this for its ``model=``; call it before only to choose ``rules``.
 
-    Collective. Parameters stay the same objects, with the same memory format and tied weights. Only
-    those that require a gradient are moved. A second call for the same model returns the same
-    result, and moves parameters that were added since. If it has other ``rules``, the result has
-    new ``buffers``.
+    Collective. Parameters keep their memory; those that require a gradient get room for a copy in
+    shared memory. A second call for the same model returns the same result, and includes parameters
+    that were added since. If it has other ``rules``, the result has new ``buffers``.
 
     Args:
         model: the model; names, shapes, dtypes and memory formats must be equal on all ranks.

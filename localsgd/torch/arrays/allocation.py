@@ -44,7 +44,7 @@ def keep_freed_memory() -> None:
 
 
 def return_freed_memory() -> None:
-    """Returns what glibc's malloc keeps, such as the memory from which a model was moved."""
+    """Returns what glibc's malloc keeps, such as that of a temporary copy of a model."""
     if _is_glibc():
         ctypes.CDLL(None).malloc_trim(0)
 

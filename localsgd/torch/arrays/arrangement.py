@@ -50,7 +50,7 @@ def restore_layout(
     named: Mapping[str, Tensor],
     comm: Communicator,
 ) -> None:
-    """Moves tensors to arenas with a ``saved_layout``, unless they are there. Collective.
+    """Gives tensors the places of a ``saved_layout``, unless they have them. Collective.
 
     Args:
         params: the parameters of the optimizer when the layout was loaded.
@@ -116,7 +116,7 @@ def are_same(one: Arrangement, other: Arrangement) -> bool:
 
 
 def arranged(arrangement: Arrangement, params: Mapping[str, Tensor], comm: Communicator) -> Placed:
-    """Moves tensors to arenas with this arrangement, unless they are there. Collective.
+    """Gives tensors places with this arrangement, unless they have them. Collective.
 
     Args:
         params: all parameters of the optimizer, by name.

@@ -3,10 +3,9 @@
 Arenas keep the elements of a tensor in their memory order, so a ``channels_last`` weight keeps its
 layout. Arrays see bfloat16 as bits and complex numbers as pairs. Nothing is converted or copied.
 
-A tensor gets its place in an arena once, keeps it, and remains the same object, so the module, the
-optimizer's state and the user's references stay valid. Each tensor has its own storage, so that
-saving one tensor does not save all of them. A tensor on another device stays there, and its place
-has a copy of it.
+A tensor gets its place in an arena once, and keeps it. That place only has a copy for rounds: the
+tensor keeps its own memory, on the CPU as on any other device, so all references to that memory
+follow the training.
 """
 
 from __future__ import annotations
@@ -25,17 +24,8 @@ from torch import Tensor
 
 from localsgd.arrays import Arena
 from localsgd.comm.contract import Array
-from localsgd.torch.arrays.kept_states import warn_if_shared
 from localsgd.torch.arrays.quantized import CLASS_KEY, has_parts, put_together, taken_apart
-from localsgd.torch.arrays.shards import (
-    handle_of,
-    is_sharded,
-    local_of,
-    memory_of,
-    move,
-    sharded_like,
-)
-from localsgd.torch.comm import outside_modes
+from localsgd.torch.arrays.shards import handle_of, is_sharded, local_of, memory_of, sharded_like
 
 _NUMPY: dict[torch.dtype, np.dtype[Any]] = {
     torch.float16: np.dtype(np.float16),
@@ -166,50 +156,25 @@ def without_repeats(tensor: Tensor) -> Tensor:
     return tensor
 
 
-class Home:
-    """The shared memory of a tensor, or of its copy if the tensor is on another device.
-
-    ``share_memory_`` and torch.multiprocessing can move a storage elsewhere, with all tensors that
-    share it. So a tensor's address is compared to find out whether it is still here.
-    """
-
-    def __init__(self, form: Form, array: Array) -> None:
-        """Takes memory of ``form.array_shape``."""
-        self._form, self._array = form, array
-        self._tensor = form.tensor(array)
-        self._address = self._tensor.data_ptr()
-
-    @property
-    def tensor(self) -> Tensor:
-        """A tensor of this form with this memory; all such tensors share one storage."""
-        if self._tensor.data_ptr() != self._address:
-            self._tensor = self._form.tensor(self._array)
-        return self._tensor
-
-    def holds(self, tensor: Tensor) -> bool:
-        """Whether this is the memory of a tensor with the same form."""
-        return tensor.data_ptr() == self._address
-
-
 @dataclass(frozen=True)
 class Place:
-    """One tensor's memory in an arena.
+    """The memory for one tensor's copy in an arena.
 
     Attributes:
         arena: the arena.
         name: the tensor's name there.
         form: how its memory is read.
-        home: this memory.
+        host: this memory.
     """
 
     arena: Arena
     name: str
     form: Form
-    home: Home
+    host: Tensor
 
-    def gradient(self) -> Home:
+    def gradient(self) -> Tensor:
         """The gradient's memory in the arena, in the form of the parameter."""
-        return Home(self.form, self.arena.grad[self.name])
+        return self.form.tensor(self.arena.grad[self.name])
 
 
 @dataclass(frozen=True, eq=False)
@@ -225,30 +190,16 @@ class ParameterSlot:
 
     @property
     def memory(self) -> Tensor:
-        return memory_of(self.tensor)
+        # ``data`` leaves the version, which graphs that are still needed have recorded.
+        return memory_of(self.tensor).data
 
     @property
     def host(self) -> Tensor:
-        return self.place.home.tensor
+        return self.place.host
 
     @property
     def buffer(self) -> Array:
         return self.place.arena.flat
-
-    def move_to_host(self) -> None:
-        home = self.place.home
-        if self.tensor.is_cpu and not home.holds(memory_of(self.tensor)) and self.is_current:
-            move_home(self.tensor, home)
-
-
-def move_home(tensor: Tensor, home: Home) -> None:
-    """Lets a CPU tensor use shared memory, with the values that it has."""
-    memory = memory_of(tensor)
-    if not home.holds(memory):
-        warn_if_shared([tensor])
-        with outside_modes():
-            home.tensor.copy_(memory.detach())
-            move(tensor, home.tensor)
 
 
 _PLACES: dict[int, tuple[ref[Tensor], Place]] = {}
@@ -269,7 +220,8 @@ def place_of(tensor: Tensor) -> Place | None:
     memory = memory_of(tensor)
     if not place.form.fits(memory):
         return None
-    return place if place.home.holds(memory) or place.form.orders(memory) else None
+    has_same_strides = memory.stride() == place.host.stride()
+    return place if has_same_strides or place.form.orders(memory) else None
 
 
 def remember(tensor: Tensor, place: Place) -> None:

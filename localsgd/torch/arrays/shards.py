@@ -3,8 +3,7 @@
 It also finds the pipelines of ``torch.distributed.pipelining`` to which parameters belong.
 
 FSDP2 gathers weights from a flat, padded buffer, and the parameter's local tensor is a view of it.
-So the buffer moves to an arena, and the view is made again. All private names of torch that this
-needs are in this file.
+So rounds average that buffer. All private names of torch that this needs are in this file.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ _FSDP2 = Feature(
     attributes={
         f"{_PACKAGE}._fsdp_param": [
             *("_module_info", "_sharded_param_data", "_unsharded_param", "_fsdp_orig_uid"),
-            *("padded_sharded_param_size", "fsdp_placement", "pin_memory"),
+            *("padded_sharded_param_size", "fsdp_placement"),
         ],
         f"{_PACKAGE}._fsdp_state": ["_fsdp_param_groups"],
         f"{_PACKAGE}._fully_shard": ["_is_fsdp_managed_module"],
@@ -164,27 +163,6 @@ def memory_of(tensor: Tensor) -> Tensor:
     if record is None:
         return local_of(tensor)
     return cast(Tensor, record._sharded_param_data)
-
-
-def move(tensor: Tensor, memory: Tensor) -> None:
-    """Moves a tensor to other memory on the host, which has the form of ``memory_of(tensor)``."""
-    if not is_sharded(tensor):
-        tensor.data = memory
-        return
-    record = _record(tensor)
-    if record is not None:
-        # Do not use ``.data``: a view would keep the old memory.
-        record._sharded_param_data = memory
-        if record.pin_memory and not memory.is_pinned():
-            # FSDP2 would give the parameter a pinned copy, and still gather this memory.
-            record.pin_memory = False
-    cast(Any, tensor)._local_tensor = _without_padding(tensor, memory)
-
-
-def pinned_for(tensor: Tensor) -> torch.device | None:
-    """The device for which FSDP2 wants an offloaded parameter in pinned memory, if there is one."""
-    record = _record(tensor)
-    return record.device if record is not None and record.pin_memory else None
 
 
 def with_padding(tensor: Tensor, param: Tensor) -> Tensor:

@@ -83,7 +83,7 @@ def names_in(index: int, group: Mapping[str, Any]) -> list[str]:
 def average_parameters(params: Iterable[Tensor], process_group: ProcessGroup) -> None:
     """Replaces tensors by their mean over all workers, in place. Collective.
 
-    The first call moves parameters to shared memory, where they stay. Integers are averaged in
+    Parameters keep the shared memory for a copy from the first call. Integers are averaged in
     floating point and truncated; at least one tensor must be floating point.
 
     Args:
@@ -165,7 +165,7 @@ def _listed(params: Params) -> list[tuple[str, Tensor]]:
 
 
 def _check_floats(comm: Communicator, tensors: list[Tensor]) -> None:
-    """Checks that tensors are equal on all ranks, before any is moved to shared memory."""
+    """Checks that tensors are equal on all ranks, before any gets a place in an arena."""
 
     def prepare() -> list[Tensor]:
         if not tensors:

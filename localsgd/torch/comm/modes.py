@@ -2,7 +2,7 @@
 
 Modes change new tensors and results: tensors made in ``inference_mode`` cannot be trained, autocast
 rounds products, and with ``torch.func`` or a ``FakeTensorMode`` tensors have no memory. They are
-meant for the user's computations, not for moving and averaging parameters.
+meant for the user's computations, not for copying and averaging parameters.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ class TensorArena(Arena):
             return super().sampled(count)
         with outside_modes():
             flats = (flat_of(slot.memory, slot.host) for slot in slots.values())
-            found = to_host([flat[:: -(-len(flat) // count)].contiguous() for flat in flats])
+            found = to_host([flat[:: -(-len(flat) // count)].clone() for flat in flats])
         values = (it.view(torch.uint8).numpy().view(self.dtype) for it in found)
         return dict(zip(slots, values, strict=True))
 
@@ -91,11 +91,17 @@ class TensorArena(Arena):
 
     def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
         slots = self._slots_of(into)
-        if _device_of(slots) is None or is_fetched(slots):
+        device = _device_of(slots)
+        if device is None or is_fetched(slots):
             return self.protection.mark(into.flat, super().start_read(into))
         with outside_modes():
-            copy = Outgoing([flat_of(it.memory, it.host) for it in slots], [into.flat])
-            return self.protection.mark(into.flat, copy.wait)
+            flats = [flat_of(slot.memory, slot.host) for slot in slots]
+            if device.type == "cpu":
+                torch.cat(
+                    flats, out=torch.from_numpy(into.flat.view(np.uint8)).view(flats[0].dtype)
+                )
+                return self.protection.mark(into.flat, None)
+            return self.protection.mark(into.flat, Outgoing(flats, [into.flat]).wait)
 
     def digest(self) -> str:
         return f"stale on {self.comm.rank}" if self.protection.is_stale else super().digest()
@@ -149,8 +155,8 @@ def share_of(change: Tensor, mixing: float, dtype: np.dtype[Any]) -> Tensor:
 
 
 def _device_of(slots: Sequence[Slot]) -> torch.device | None:
-    """The accelerator with all these parameters; None if there is none."""
-    if not slots or slots[0].tensor.is_cpu:
+    """The device with all these parameters; None if there is none."""
+    if not slots:
         return None
     device = slots[0].tensor.device
     return device if all(slot.tensor.device == device for slot in slots) else None

@@ -35,8 +35,7 @@ class Download:
         self._staged: dict[torch.device, list[Pair]] = {}
         for device, own in _by_device(pairs).items():
             if device.type == "cpu":
-                for tensor, host in own:
-                    host.copy_(tensor.detach())
+                torch._foreach_copy_([host for _, host in own], [tensor for tensor, _ in own])
                 continue
             for tensor, host in own:
                 there, here = _bytes(flat_of(tensor, host)), _bytes(flat_of(host, host))
@@ -69,8 +68,8 @@ def upload(pairs: Iterable[Pair]) -> None:
     """
     for device, own in _by_device(pairs).items():
         if device.type == "cpu":
-            for tensor, host in own:
-                tensor.detach().copy_(host)
+            targets = [tensor.detach() for tensor, _ in own]
+            torch._foreach_copy_(targets, [host for _, host in own])
             continue
         with ExitStack() as stack:
             staged = []

@@ -30,7 +30,7 @@ from localsgd.checks import agreed_among
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.contract import Array, Communicator
 from localsgd.engine import Companion, ModelAverager
-from localsgd.torch.arrays import Form, Home, ModuleBuffers, local_of, move_home
+from localsgd.torch.arrays import Form, ModuleBuffers, local_of
 from localsgd.torch.averagers import names_in
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import (
@@ -153,17 +153,15 @@ class ParamState:
                 self._state[key] = value.clone().requires_grad_(False)
 
     def buffers(self) -> Sequence[Array]:
-        """The state's shared memory; for state on a device, ``TorchState`` copies the values."""
-        tensor, home = self._state[self._key], self._home
-        if tensor.is_cpu:
-            move_home(tensor, home)
-        return [self._memory[self.place]]
+        """The state's shared memory, to and from which ``TorchState`` copies the values."""
+        return [self._array]
 
     def copies(self) -> list[tuple[Tensor, Tensor]]:
-        """The state with its shared memory, if it exists and is on a device."""
-        if not self.exists or self._state[self._key].is_cpu:
+        """The state with its shared memory, if it exists."""
+        if not self.exists:
             return []
-        return [(local_of(self._state[self._key]), self._home.tensor)]
+        host = self.form.tensor(self._array.reshape(self.form.array_shape))
+        return [(local_of(self._state[self._key]).data, host)]
 
     @property
     def tensors(self) -> tuple[Tensor, Tensor]:
@@ -171,10 +169,10 @@ class ParamState:
         return local_of(self._state[self._key]), local_of(self._param)
 
     @property
-    def _home(self) -> Home:
+    def _array(self) -> Array:
         if self.place not in self._memory:
             self._memory[self.place] = np.zeros(self.size, self.form.array_dtype)
-        return Home(self.form, self._memory[self.place].reshape(self.form.array_shape))
+        return self._memory[self.place]
 
     @property
     def _state(self) -> dict[str, Any]:

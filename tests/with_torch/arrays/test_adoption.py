@@ -49,24 +49,21 @@ def addresses(model: nn.Module) -> list[int]:
     return [tensor.data_ptr() for tensor in [*model.parameters(), *model.buffers()]]
 
 
-def test_nothing_moves_after_adoption() -> None:
+def test_nothing_moves() -> None:
     """Through training, rounds, loads and both manners of forgetting gradients."""
 
     def body(comm: Any) -> Any:
         model = Network(seed=comm.rank)
         before = list(model.parameters())
-        ours.adopt(model, comm)
         places = addresses(model)
+        ours.adopt(model, comm)
         averager = ours.PeriodicModelAverager(2, 4, comm)
         ours.GradientStage(model, averager)
         inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         optimizer = ours.PostLocalSGDOptimizer(inner, averager)
-        gradients = set()
         for step in range(6):
             optimizer.zero_grad(set_to_none=step % 2 == 0)
             loss_of(model, comm.rank).backward()
-            if step < 4:
-                gradients.add(model.convolution.weight.grad.data_ptr())
             optimizer.step()
             optimizer.load_state_dict(optimizer.state_dict())
             model.load_state_dict(model.state_dict())
@@ -74,9 +71,8 @@ def test_nothing_moves_after_adoption() -> None:
         assert all(one is other for one, other in zip(before, model.parameters(), strict=True))
         assert model.convolution.weight.is_contiguous(memory_format=torch.channels_last)
         assert model.head.weight is model.embedding.weight
-        return len(gradients)
 
-    assert run_threads(3, body) == [1, 1, 1]
+    run_threads(3, body)
 
 
 def test_all_start_from_the_values_of_rank_0() -> None:

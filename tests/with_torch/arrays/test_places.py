@@ -17,6 +17,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import MismatchError, run_threads, solo
+from localsgd.torch.arrays import place_of
 from support.torch_ranks import run_ranks
 
 RARELY = 1_000_000
@@ -50,8 +51,7 @@ def test_parameters_and_buffers_that_went_to_another_process_are_averaged_still(
         optimizer.flush()
         return [tensor.tolist() for tensor in tensors]
 
-    with pytest.warns(UserWarning, match="keep the old values"):
-        assert run_threads(2, body) == [[[2.0, 2.0]] * 2] * 2
+    assert run_threads(2, body) == [[[2.0, 2.0]] * 2] * 2
 
 
 @pytest.mark.parametrize("move", MOVES)
@@ -103,15 +103,15 @@ def test_a_memory_format_that_came_later_is_kept() -> None:
 
 
 @pytest.mark.parametrize("shape", [(4, 1, 3, 3), (4, 3, 1, 1), (1, 3, 3, 3), (1, 1, 1, 1)])
-def test_dimensions_of_one_element_do_not_move_a_parameter(shape: tuple[int, ...]) -> None:
+def test_dimensions_of_one_element_leave_a_parameter_its_place(shape: tuple[int, ...]) -> None:
     """Such a tensor is in several memory formats at once."""
     param = Parameter(torch.randn(shape).to(memory_format=torch.channels_last))
     averager = ours.PeriodicModelAverager(RARELY, 0, solo())
     averager.average_parameters([param])
-    home = param.data_ptr()
+    place = place_of(param)
     param.data = param.detach().clone()
     averager.flush([param])
-    assert param.data_ptr() == home
+    assert place is not None and place_of(param) is place
 
 
 @pytest.mark.parametrize("size", [2, 3, 4])
@@ -245,19 +245,17 @@ def test_a_deep_copy_is_on_its_own() -> None:
     assert torch.equal(copied.weight, model.weight)
 
 
-def test_a_parameter_that_was_moved_away_comes_back() -> None:
-    """A library that re-points ``.data`` costs one copy and breaks nothing."""
+def test_a_parameter_is_averaged_in_the_memory_that_a_library_has_given_it() -> None:
 
     def body(comm: Any) -> Any:
         param = Parameter(torch.full((1,), float(comm.rank)))
         averager = ours.PeriodicModelAverager(1_000_000, 0, comm)
         averager.average_parameters([param])
-        home = param.data_ptr()
-        param.data = torch.tensor([4.0 + comm.rank])
+        param.data = memory = torch.tensor([4.0 + comm.rank])
         averager.flush([param])
-        return param.item(), param.data_ptr() == home
+        return param.item(), memory.item()
 
-    assert run_threads(2, body) == [(4.5, True)] * 2
+    assert run_threads(2, body) == [(4.5, 4.5)] * 2
 
 
 @pytest.mark.parametrize("method", ["DiLoCo", "OverlappedSGD", "DecoupledDiLoCo"])

@@ -230,7 +230,7 @@ def test_a_step_that_all_leave_out_is_none() -> None:
 
 
 @pytest.mark.parametrize(("hosts", "set_to_none"), [("1+1", True), ("2", True), ("1+1", False)])
-def test_local_steps_free_the_memory_of_averaged_gradients_unless_they_use_it(hosts, set_to_none):
+def test_local_steps_free_the_memory_of_averaged_gradients(hosts, set_to_none):
     """Freed pages read as zeros. Rank r has the gradient r + 1; steps 1 and 3 are averaged."""
 
     def body(comm):
@@ -244,5 +244,4 @@ def test_local_steps_free_the_memory_of_averaged_gradients_unless_they_use_it(ho
         return found
 
     for rank, found in enumerate(run_threads(2, body, hosts=hosts)):
-        local = [1.0 + rank], 0.0 if set_to_none else 1.0 + rank
-        assert found == [([1.5], 1.5), local, ([1.5], 1.5)]
+        assert found == [([1.5], 1.5), ([1.0 + rank], 0.0), ([1.5], 1.5)]

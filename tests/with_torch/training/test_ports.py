@@ -1,6 +1,5 @@
 """Ported loops that would not train as their authors think are refused."""
 
-import copy
 import pickle
 import warnings
 
@@ -90,42 +89,6 @@ def test_layers_that_are_frozen_in_turn_or_added_are_one_model(passes_frozen):
         return averager.step
 
     assert run_threads(2, work) == [12, 12]
-
-
-@pytest.mark.parametrize("when", ["before", "after"])
-def test_moving_parameters_that_other_processes_share_warns(when):
-    def train():
-        model = nn.Linear(1, 1, bias=when == "before")
-        if when == "before":
-            model.share_memory()
-        optimizer = ours.LocalSGD(sgd(model), 2, model=model, comm=solo())
-        if when == "after":
-            model.share_memory()
-        for _ in range(6):
-            step(model, optimizer)
-
-    with pytest.warns(UserWarning, match=r"from share_memory\(\) keep the old values") as caught:
-        train()
-    assert len(caught) == 1
-
-
-def test_the_shared_copy_that_the_warning_advises_follows_the_training():
-    model = nn.Linear(1, 1, bias=False)
-    nn.init.zeros_(model.weight)
-    shared = copy.deepcopy(model).share_memory()
-    address = shared.weight.data_ptr()
-    optimizer = ours.LocalSGD(sgd(model), 2, model=model, comm=solo())
-    for _ in range(4):
-        step(model, optimizer)
-        shared.load_state_dict(model.state_dict())
-    assert (shared.weight.item(), shared.weight.data_ptr()) == (-2, address)
-
-
-def test_weights_from_a_mapped_checkpoint_get_no_warning(tmp_path):
-    model = nn.Linear(1, 1)
-    torch.save(model.state_dict(), tmp_path / "model.pt")
-    model.load_state_dict(torch.load(tmp_path / "model.pt", mmap=True), assign=True)
-    ours.adopt(model, solo())
 
 
 class PicklesItsHooks(torch.optim.SGD):
