@@ -185,6 +185,10 @@ class Hosts:
         """Cuts a host's link: what it sends and is sent is lost, and nobody is told."""
         self._apply(f"from testbed.network import unplug; unplug({host})")
 
+    def reconnect(self, host: int) -> None:
+        """Restores a host's link after ``cut``."""
+        self._apply(f"from testbed.network import reconnect; reconnect({host})")
+
     def kill(self, host: int) -> None:
         """Kills all processes of a host; it is up, and new ones may be started."""
         self._apply(f"from testbed.enter import kill_all; kill_all('h{host}')")

@@ -88,6 +88,12 @@ def unplug(host: int) -> None:
         route.link("set", index=_index(route, f"port{host}"), master=0)
 
 
+def reconnect(host: int) -> None:
+    """Puts a host's port back on the bridge after ``unplug``."""
+    with IPRoute() as route:
+        route.link("set", index=_index(route, f"port{host}"), master=_index(route, _BRIDGE))
+
+
 def _limit(route: IPRoute, name: str, link: Link) -> None:
     if link.bytes_per_s is not None:
         route.tc(

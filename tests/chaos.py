@@ -1,12 +1,15 @@
 """Does training go on? Faults of all kinds, at random moments, in real processes.
 
-    python tests/chaos.py [--faults 100] [--seed 0] [--from 0] [--averager streaming]
+    python tests/chaos.py [--faults 100] [--seed 0] [--from 0] [--averager streaming] [--restarts]
 
 A job trains while its workers meet what a seeded plan has for them (``chaos_job.py``), or is killed
 as a whole and started again from checkpoints of which the newest was damaged, or loses a host of
 three and is started again on those that are left (as root; ``chaos_hosts.py``). After each: it has
 ended in time and without an error, those that are left are alike to the bit and have taken all
 steps, loss has fallen, the newest checkpoint is whole, and no process, file or segment is left.
+
+Every other job runs under ``--restarts`` and meets NaN, full and vanishing disks, or a host that
+returns (``chaos_restarts.py``). With MPICH, which cannot continue without a rank, all jobs do.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from chaos_decoupled import struck
 from chaos_hosts import severed
 from chaos_job import AVERAGERS, ENDS, ENDS_OF_A_THREAD
-from chaos_run import STEPS, Outcome, Run, size_of
+from chaos_restarts import host_returns, unattended
+from chaos_run import IS_OPEN_MPI, STEPS, Outcome, Run, size_of
 
 LAYOUTS = ("4", "2+2", "3+1", "1+1+1+1", "3", "2+1")
 # Is not drawn: jobs of a seed stay what they are.
@@ -40,8 +44,10 @@ _IS_ROOT = os.geteuid() == 0
 DAMAGES = ("a torn file", "a flipped bit", "a lost file", "a torn manifest")
 
 
-def outcomes(seed: int, first: int, averagers: Sequence[str]) -> Iterator[Outcome]:
-    """Of jobs without end; each depends on the seed, its number and the averagers alone."""
+def outcomes(
+    seed: int, first: int, averagers: Sequence[str], *, only_restarts: bool
+) -> Iterator[Outcome]:
+    """Of jobs without end; each depends only on its number and the arguments."""
     for number in itertools.count(first):
         rng = random.Random(f"{seed} {number}")
         averager = rng.choice(averagers)
@@ -49,8 +55,11 @@ def outcomes(seed: int, first: int, averagers: Sequence[str]) -> Iterator[Outcom
             yield struck(rng)
             continue
         # Hosts take root and half a minute.
-        kinds = (damaged, replaced, lost, severed if number % 16 == 15 and _IS_ROOT else lost)
-        yield kinds[number % 4](rng, averager)
+        if number % 2 or only_restarts:
+            yield (host_returns if number % 12 == 11 and _IS_ROOT else unattended)(rng, averager)
+            continue
+        kinds = (damaged, replaced, lost, severed if number % 32 == 30 and _IS_ROOT else lost)
+        yield kinds[number // 2 % 4](rng, averager)
 
 
 def replaced(rng: random.Random, averager: str) -> Outcome:
@@ -179,6 +188,7 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument(
         "--averager", choices=(*AVERAGERS, DECOUPLED), help="of all jobs; drawn unless given"
     )
+    parser.add_argument("--restarts", action="store_true", help="draw only jobs with --restarts")
     asked = parser.parse_args(words)
     averagers = tuple(AVERAGERS) if asked.averager is None else (asked.averager,)
     faults: Counter[str] = Counter()
@@ -191,7 +201,8 @@ def main(words: Sequence[str]) -> int:
     )
     with Progress(*columns, TimeElapsedColumn()) as progress:
         bar = progress.add_task("faults", total=asked.faults)
-        jobs = outcomes(asked.seed, asked.first, averagers)
+        only_restarts = asked.restarts or not IS_OPEN_MPI
+        jobs = outcomes(asked.seed, asked.first, averagers, only_restarts=only_restarts)
         for number, outcome in enumerate(jobs, asked.first):
             faults.update(outcome.faults)
             recoveries += [(s, f"job {number}, {what}") for s, what in outcome.recoveries_s]

@@ -11,10 +11,10 @@ import subprocess
 import sys
 import tempfile
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from chaos_run import STEPS, Outcome, Run
+from chaos_run import IS_OPEN_MPI, STEPS, Outcome, Run
 from soak import MARK, SHARED, Soaked
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -56,15 +56,14 @@ def severed(rng: random.Random, averager: str) -> Outcome:
     return outcome
 
 
-def _watched(run: Run, hosts: Hosts, waits: int, strike: Callable[[], None]) -> list[str]:
-    """Runs a job that is struck once all wait; returns what was wrong with it."""
-    places = ",".join(f"h{host}:{count}" for host, count in enumerate(HOSTS))
-    words = ["run", "-n", str(sum(HOSTS)), "--hosts", places, "--restarts", "1"]
-    words += ["--host-deadline-s", str(DEADLINE_S), *run.job({}, waits=waits)]
+def start_on(hosts: Hosts, sizes: Sequence[int], run: Run, arguments: Sequence[str]) -> Soaked:
+    """Starts ``localsgd run`` with these arguments, and so many ranks on each host."""
+    places = ",".join(f"h{host}:{count}" for host, count in enumerate(sizes))
+    words = ["run", "-n", str(sum(sizes)), "--hosts", places, *arguments]
     mark, segments = uuid.uuid4().hex, set(SHARED.iterdir())
     environment = {
         **os.environ,
-        **settings("openmpi"),
+        **settings("openmpi" if IS_OPEN_MPI else "mpich"),
         "PRTE_MCA_plm_ssh_agent": AGENT,
         "HYDRA_LAUNCHER_EXEC": AGENT,
         MARK: mark,
@@ -77,7 +76,14 @@ def _watched(run: Run, hosts: Hosts, waits: int, strike: Callable[[], None]) -> 
             stdout=out,
             stderr=out,
         )
-    job = Soaked(mark, run.temporary, segments, launcher)
+    return Soaked(mark, run.temporary, segments, launcher)
+
+
+def _watched(run: Run, hosts: Hosts, waits: int, strike: Callable[[], None]) -> list[str]:
+    """Runs a job that is struck once all wait; returns what was wrong with it."""
+    options = ["--restarts", "1", "--host-deadline-s", str(DEADLINE_S)]
+    job = start_on(hosts, HOSTS, run, [*options, *run.job({}, waits=waits)])
+    launcher = job.launcher
     try:
         problems = []
         run.until(lambda: (run.folder / "waiting").exists() or launcher.poll() is not None)

@@ -14,8 +14,10 @@ from typing import Any
 
 from chaos_job import STOPPED_S
 from localsgd.checkpoint.files import Manifest, name_of, read
+from localsgd.cli.launcher import find_mpirun
 from soak import Soaked
 
+IS_OPEN_MPI = find_mpirun().library == "Open MPI"
 LIMIT_S = 300.0
 STEPS = 14
 JOB = Path(__file__).with_name("chaos_job.py")

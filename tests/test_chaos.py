@@ -52,6 +52,21 @@ def test_training_goes_on_from_damaged_checkpoints(averager: str) -> None:
     assert chaos.damaged(random.Random(0), averager).violations == []
 
 
+@pytest.mark.faults
+@pytest.mark.parametrize(("number", "averager"), list(enumerate(chaos.AVERAGERS)))
+def test_a_job_with_restarts_ends_with_its_bits_or_its_last_checkpoint(number, averager) -> None:
+    outcome = chaos.unattended(random.Random(number), averager)
+    assert outcome.faults and not outcome.violations, "\n".join(outcome.violations)
+
+
+@pytest.mark.faults
+def test_a_job_with_restarts_waits_for_a_host_that_returns() -> None:
+    with hosts_up([1]):
+        pass
+    outcome = chaos.host_returns(random.Random(0), "plain")
+    assert outcome.faults and not outcome.violations, "\n".join(outcome.violations)
+
+
 def test_what_is_wrong_is_said(tmp_path: Path) -> None:
     """Reports of a job that has taken too few steps, whose ranks differ and whose loss rises."""
     report = {"steps": STEPS, "size": 2, "digest": "a", "losses": [2.0, 1.0], "start": 0}
