@@ -122,6 +122,43 @@ def test_a_restart_without_its_folder_does_not_start_over(tmp_path: Path, librar
     assert f"this job had step 3 in {tmp_path / 'a run'} before its restart" in output
 
 
+ASYNCHRONOUS = """
+import os, sys
+import numpy as np
+from localsgd import Arena, Checkpoints, DecoupledDiLoCo, every, optim, world
+
+folder, start, comm = sys.argv[1], int(os.environ["LOCALSGD_RESTART"]), world()
+if (start, comm.rank) == (2, 0):
+    os.rename(folder + ".away", folder)
+comm.barrier()
+params = Arena({"a": np.zeros(2), "b": np.zeros(2)}, comm)
+training = DecoupledDiLoCo(optim.SGD(params, lr=0.1), 4, 2, staleness=10**9)
+with training, Checkpoints(folder, {"training": training}, comm, when=every(99)) as saves:
+    step = saves.load() or 0
+    if comm.rank == 0:
+        print(f"start {start} begins after step {step}", flush=True)
+    for _ in range(6):
+        params.grad.flat[:] = 1
+        training.step()
+    saves.save(training.steps)
+    saves.wait()
+    if start == 0:
+        comm.rank or os.rename(folder, folder + ".away")
+        comm.barrier()
+        raise KeyError("no such batch")
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--fault-tolerant"]])
+def test_asynchronous_training_waits_for_its_folder(tmp_path: Path, options: list[str]) -> None:
+    (path := tmp_path / "job.py").write_text(ASYNCHRONOUS)
+    words = ["run", "-n", "2", "--restarts", "2", *options, str(path), str(tmp_path / "saved")]
+    ended = run(*words, python=interpreter("openmpi"))
+    assert ended.returncode == 0, ended.stderr
+    assert starts(ended.stdout) == [(0, 0), (2, 6)]
+    assert "would start over" in ended.stderr
+
+
 def test_a_signal_ends_a_pause() -> None:
     program = "echo localsgd: saved step 1 >&2; exit 1"
     words = ["run", "-n", "1", "--restarts", "9", "sh", "-c", program]
