@@ -155,6 +155,7 @@ class Members(Communicator):
         self._handshake = Handshake(
             self._board, self._mail, monitor, self._waiter, topology, self.rank
         )
+        progress.groups[self._number] = self._handshake
         self._one_host = len(topology.hosts) == 1
         self._collective = Collective(
             self._background,

@@ -15,6 +15,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 import numpy as np
 
@@ -22,6 +23,7 @@ from ..contract import Array
 from ..errors import RankFailure
 from ..memory import Bytes
 from ..memory.ordering import all_reached, publish
+from .deadlock import Membership
 
 SMALL_BYTES = 16_384
 PAGE_BYTES = 4096 + 2 * SMALL_BYTES
@@ -99,6 +101,10 @@ class Board:
     def sequence(self) -> int:
         """The number of this rank's last collective."""
         return self._words[self._index][_NUMBER]
+
+    def is_behind(self, rank: int) -> bool:
+        """Whether a rank of this host has not begun this rank's last collective."""
+        return self._words[self.ranks.index(rank)][_NUMBER] < self.sequence
 
     def arrive(self) -> None:
         """Enters a barrier; ``all_here`` tells whether all ranks have."""
@@ -265,11 +271,13 @@ class Note(NamedTuple):
         group: the number of the group in which it waits.
         ranks: the ranks it is waiting for.
         at: when the note was written.
+        blocked_in: the number of its collective, if it can make no other call meanwhile; else 0.
     """
 
     group: int
     ranks: list[int]
     at: float
+    blocked_in: int = 0
 
 
 class Progress:
@@ -280,21 +288,23 @@ class Progress:
 
     Attributes:
         steps: one integer, this rank's count of local steps, for the caller to write.
+        groups: this rank's groups by their numbers.
     """
 
     def __init__(self, pages: Mapping[int, Bytes], rank: int) -> None:
         """``pages`` are the pages of this host's ranks; ``rank`` is this one."""
         self._bytes = {number: page.data for number, page in pages.items()}
         self._own = self._bytes[rank]
+        self.groups = WeakValueDictionary[int, Membership]()
         self.steps = self._own.cast("q")[_STEP // 8 : _STEP // 8 + 1]
 
     def step_of(self, rank: int) -> int:
         """The local steps that a rank has taken; 0 if it does not count them."""
         return int.from_bytes(self._bytes[rank][_STEP : _STEP + 8], "little")
 
-    def show(self, group: int, ranks: Sequence[int], now: float) -> None:
+    def show(self, group: int, ranks: Sequence[int], now: float, blocked_in: int = 0) -> None:
         """Publishes the ranks that this one is waiting for; none if empty."""
-        data = json.dumps(Note(group, list(ranks), now)).encode() if ranks else b""
+        data = json.dumps(Note(group, list(ranks), now, blocked_in)).encode() if ranks else b""
         if len(data) <= _DATA - _NOTE - 8:
             self._own[_NOTE + 8 : _NOTE + 8 + len(data)] = data
             self._own[_NOTE : _NOTE + 8] = len(data).to_bytes(8, "little")

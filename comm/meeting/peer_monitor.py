@@ -11,15 +11,16 @@ import json
 import math
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from ..contract import RECORD_BYTES, Transport
-from ..errors import RankFailure, RankSilent, name_ranks
+from ..errors import MismatchError, RankFailure, RankSilent, name_ranks
 from ..topology import Topology
 from ..waiting import Clock, Late, Monitor
 from .board import Board, Progress, Sighting
+from .deadlock import Blocked, Membership, is_only_caller
 
 # The kinds of messages between hosts.
 _FORMAT = struct.Struct("<4q")
@@ -63,6 +64,7 @@ class HostMessages:
         answers: the answers to this rank's last question, by rank.
         reported: the ranks that others have reported as late, since it was last emptied.
         unanswered: the ranks that have asked this one, and the collective in which they wait.
+        blocked: what ranks have said with their last question, if they can make no other call.
     """
 
     def __init__(self, transport: Transport) -> None:
@@ -72,11 +74,16 @@ class HostMessages:
         self.answers: dict[int, Answer] = {}
         self.reported: set[int] = set()
         self.unanswered: dict[int, int] = {}
+        self.blocked: dict[int, Blocked] = {}
 
-    def ask(self, sequence: int, dests: Sequence[int]) -> None:
-        """Asks ranks which ranks they are waiting for, in collective number ``sequence``."""
+    def ask(self, sequence: int, dests: Sequence[int], begun: Mapping[int, int]) -> None:
+        """Asks ranks which ranks they are waiting for, in collective number ``sequence``.
+
+        ``begun`` is that of ``Blocked``; empty if this rank is not blocked.
+        """
         self.answers.clear()
-        self.tell(_ASKS, sequence, "", dests)
+        text = json.dumps([*begun.items()])
+        self.tell(_ASKS, sequence, text if len(text) <= _TEXT_BYTES else "[]", dests)
 
     def answer(self, answer: Answer) -> None:
         """Answers all ranks that have asked."""
@@ -96,6 +103,16 @@ class HostMessages:
                 it is not among them, since other ranks wait for it.
             sequence: the number of the current collective.
         """
+        self.read(sequence)
+        for rank, reason in self._failed.items():
+            raise RankFailure(f"rank {self._transport.names[rank]} failed: {reason}", [rank])
+        for rank in missing:
+            # Messages that a rank sent before it left may still arrive.
+            if self._left.get(rank, sequence) < sequence:
+                raise RankFailure(self.gone(rank), [rank])
+
+    def read(self, sequence: int) -> None:
+        """Reads new messages, in or after collective number ``sequence``."""
         for record in self._transport.news():
             rank, state, number, length = _FORMAT.unpack_from(record)
             text = record[_FORMAT.size : _FORMAT.size + length].decode(errors="replace")
@@ -103,18 +120,14 @@ class HostMessages:
                 self._left[rank] = number
             elif state == FAILED:
                 self._failed.setdefault(rank, text)
+                self.blocked.pop(rank, None)
             elif state == _ASKS:
                 self.unanswered[rank] = number
+                self.blocked[rank] = Blocked(number, dict(json.loads(text)))
             elif state == _WAITS and number == sequence:
                 self.answers[rank] = Answer(*json.loads(text))
             elif state == _REPORTED and number == sequence:
                 self.reported.update(json.loads(text))
-        for rank, reason in self._failed.items():
-            raise RankFailure(f"rank {self._transport.names[rank]} failed: {reason}", [rank])
-        for rank in missing:
-            # Messages that a rank sent before it left may still arrive.
-            if self._left.get(rank, sequence) < sequence:
-                raise RankFailure(self.gone(rank), [rank])
 
     def gone(self, rank: int) -> str:
         """How a rank of another host has left the group; empty if it has not."""
@@ -196,12 +209,15 @@ class PeerMonitor(Monitor):
         self._stopped = ConditionTimer(stopped_s, clock)
         self._gone = ConditionTimer(on_its_way_s, clock)
         self._noted = 0.0
+        # The collective in which this rank has last asked other hosts.
+        self._asked_in = -1
         self._others = [r for r in board.ranks if r != self.rank]
         self._steps: dict[int, int] = {}
 
     def check(self, missing: Sequence[int]) -> None:
         self.check_failed(missing)
         self._check_gone(missing)
+        self._check_deadlock(missing)
 
     def check_failed(self, missing: Sequence[int]) -> None:
         """As ``check``, but ranks may have closed the group."""
@@ -238,6 +254,53 @@ class PeerMonitor(Monitor):
             if self._gone.too_long(rank, is_so=bool(reason)):
                 raise RankFailure(reason, [rank])
 
+    def _check_deadlock(self, missing: Sequence[int]) -> None:
+        """Raises MismatchError if a rank waits for this one in another group."""
+        found = self._blocked_here(missing) or self._blocked_elsewhere()
+        if found is None or not is_only_caller():
+            return
+        world_rank, other = found
+        error = MismatchError(
+            f"all ranks must make the same call, but {self._names([self.rank])} waits in "
+            f"{self._board.sighting(self.rank).name} for {name_ranks([world_rank])}, which "
+            "waits for it in another group: have they taken different numbers of steps?"
+        )
+        # Neither collective can be taken back.
+        self._progress.groups[self._number].fail(error)
+        other.fail(error)
+        raise error
+
+    def _blocked_here(self, missing: Sequence[int]) -> tuple[int, Membership] | None:
+        """The world rank of a late rank of this host that is blocked by this one, and where."""
+        for rank in set(missing).intersection(self._board.ranks):
+            note = self._progress.note(self._world_ranks[rank], self._clock())
+            if note is None or note.group == self._number:
+                continue
+            other = self._progress.groups.get(note.group)
+            if other and other.sequence < note.blocked_in and self._board.is_behind(rank):
+                return self._world_ranks[rank], other
+        return None
+
+    def _blocked_elsewhere(self) -> tuple[int, Membership] | None:
+        """The same for other hosts, once both ranks have waited long enough to ask."""
+        sequence = self._board.sequence
+        # No other thread may be reading the messages of the other groups.
+        if self._asked_in != sequence or not is_only_caller():
+            return None
+        for number, other in [*self._progress.groups.items()]:
+            for world_rank, blocked in other.blocked().items() if number != self._number else ():
+                is_late = blocked.begun.get(self._number, sequence) < sequence
+                if is_late and other.sequence < blocked.sequence:
+                    return world_rank, other
+        return None
+
+    def blocked(self) -> dict[int, Blocked]:
+        """The ranks of other hosts that have said that they are blocked here, by world rank."""
+        if not self._elsewhere or self._transport.is_outdated():
+            return {}
+        self.messages.read(self._board.sequence)
+        return {self._world_ranks[rank]: said for rank, said in self.messages.blocked.items()}
+
     def computed_s(self) -> float:
         """The seconds between the last call and this one; 0 if it was already read."""
         entered, left = self._board.moments
@@ -248,7 +311,8 @@ class PeerMonitor(Monitor):
 
     def show(self, missing: Sequence[int]) -> None:
         ranks = [self._world_ranks[rank] for rank in missing]
-        self._progress.show(self._number, ranks, self._clock())
+        blocked_in = self._board.sequence if missing and is_only_caller() else 0
+        self._progress.show(self._number, ranks, self._clock(), blocked_in)
         for rank in missing:
             if rank in self._board.ranks:
                 self._steps.setdefault(rank, self._step_of(rank))
@@ -259,9 +323,10 @@ class PeerMonitor(Monitor):
         away = [rank for rank in missing if rank not in self._board.ranks]
         # Other ranks of their hosts may know what those do that do not answer.
         hosts = {self._host_of[rank] for rank in away}
-        self.messages.ask(
-            self._board.sequence, [rank for host in hosts for rank in self._hosts[host]]
-        )
+        dests = [rank for host in hosts for rank in self._hosts[host]]
+        groups = [*self._progress.groups.items()] if is_only_caller() else []
+        self._asked_in = self._board.sequence
+        self.messages.ask(self._asked_in, dests, {number: each.sequence for number, each in groups})
         first = next(rank for rank in self._board.ranks if rank == self.rank or rank not in missing)
         delay_s = 0.0 if self.rank == first else _SECOND_S
         if len(away) == len(missing):

@@ -17,6 +17,9 @@ from .waiter import AWAITED
 
 T = TypeVar("T")
 
+# The work of all groups of this process that has not ended.
+_RUNNING: set[Future[None]] = set()
+
 
 class Work:
     """A request for work that runs, or has run, in the background."""
@@ -97,7 +100,14 @@ class Background:
         self.issued = [future for future in self.issued if not future.done()]
         future = self._executor.submit(run)
         self.issued.append(future)
+        _RUNNING.add(future)
+        future.add_done_callback(_RUNNING.discard)
         return Work(future, self)
+
+    @staticmethod
+    def are_all_idle() -> bool:
+        """Whether no group of this process has work in the background."""
+        return not _RUNNING
 
     def is_unseen(self, error: BaseException) -> bool:
         """Whether background work has raised this error, and no caller has seen it."""
