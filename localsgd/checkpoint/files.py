@@ -11,6 +11,7 @@ import errno
 import io
 import json
 import os
+import weakref
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -36,6 +37,9 @@ _LONGEST_BYTES = 1 << 26
 _LONGEST_HEADER_BYTES = 100_000_000
 _STATE = "state"
 _PIECE_BYTES = 1 << 20
+_DESCRIPTORS = Path("/proc/self/fd")
+# A process may usually have 1,024 open files.
+_MOST_OPEN = 256
 
 
 @dataclass(frozen=True)
@@ -84,9 +88,24 @@ def write(path: Path, value: Any, arrays: Arrays) -> RankFile:
         return RankFile(os.fstat(file.fileno()).st_size, _digest(file))
 
 
-def check_file(path: Path, expected: RankFile) -> None:
-    """Raises Broken if a file has another length or digest."""
-    with path.open("rb") as file:
+class OpenFiles:
+    """Keeps files open, so that they can be read again after a job that saves has removed them."""
+
+    def __init__(self) -> None:
+        self._sources: dict[Path, Path] = {}
+
+    def source_of(self, path: Path) -> Path:
+        """A path with the content that the file had at the first call."""
+        if path not in self._sources and len(self._sources) < _MOST_OPEN and _DESCRIPTORS.is_dir():
+            descriptor = os.open(path, os.O_RDONLY)
+            weakref.finalize(self, os.close, descriptor)
+            self._sources[path] = _DESCRIPTORS / str(descriptor)
+        return self._sources.get(path, path)
+
+
+def check_file(path: Path, expected: RankFile, source: Path | None = None) -> None:
+    """Raises Broken if a file has another length or digest; ``source`` is another path to it."""
+    with (source or path).open("rb") as file:
         _check(file, os.fstat(file.fileno()).st_size, path, expected)
 
 
@@ -99,12 +118,14 @@ def _check(file: Any, nbytes: int, path: Path, expected: RankFile) -> None:
         )
 
 
-def read(path: Path, expected: RankFile, parts: Collection[str]) -> dict[str, Any]:
-    """Reads the states of some parts from a file, by name."""
-    check_file(path, expected)
+def read(
+    path: Path, expected: RankFile, parts: Collection[str], source: Path | None = None
+) -> dict[str, Any]:
+    """Reads the states of some parts from a file, by name; ``source`` is another path to it."""
+    check_file(path, expected, source)
     paths = tuple(f"state/{part}" for part in parts)
     with _parsing(path):
-        with safe_open(path, "np") as saved:
+        with safe_open(source or path, "np") as saved:
             values = json.loads((saved.metadata() or {})[_STATE])
             names = [name for name in saved.keys() if name.startswith(paths)]  # noqa: SIM118
             arrays = {name: saved.get_tensor(name) for name in names}

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import cached_property
 from typing import TypeAlias
 from uuid import uuid4
 
@@ -34,15 +35,15 @@ class Lineage:
     def run(self) -> str:
         return next(iter(self.history))
 
-    @property
+    @cached_property
     def branch(self) -> str:
         return [*self.history][-1]
 
-    @property
+    @cached_property
     def step(self) -> int:
         return self.history[self.branch]
 
-    @property
+    @cached_property
     def is_known(self) -> bool:
         return not self.branch.startswith(UNKNOWN)
 

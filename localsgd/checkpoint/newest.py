@@ -18,6 +18,7 @@ from localsgd.checkpoint.disks import read_piece, send_bytes
 from localsgd.checkpoint.files import (
     LaterFormat,
     Manifest,
+    OpenFiles,
     check_file,
     digest_of,
     name_of,
@@ -325,13 +326,15 @@ def _read(
     files = [comm.rank] if is_same else _attempt(comm, manifest.step, files_of_workers)
     needed = {files[0], files[group.rank % len(files)], *files[group.rank :: group.size]}
     received = _fetch(path, located, comm, needed)
+    opened = OpenFiles()
 
     # Room for two files: that of the rank whose state this one continues, and one for lookups.
     @lru_cache(maxsize=2)
     def of(rank: int) -> Any:
+        file = path / name_of(rank)
         if rank in received:
-            return read_bytes(received[rank], path / name_of(rank), manifest.files[rank], parts)
-        return read(path / name_of(rank), manifest.files[rank], parts)
+            return read_bytes(received[rank], file, manifest.files[rank], parts)
+        return read(file, manifest.files[rank], parts, opened.source_of(file))
 
     def found() -> Found:
         if is_same:

@@ -7,6 +7,8 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from localsgd.arrays.trees import too_deep
+from localsgd.checks import MOST_LEVELS
 from localsgd.comm.contract import Array
 
 # The keys and indices that lead to an entry.
@@ -35,6 +37,8 @@ def arrays_in(tree: object, path: KeyPath = ()) -> dict[KeyPath, Array]:
     """The arrays by the keys and indices that lead to them."""
     if isinstance(tree, np.ndarray):
         return {path: tree}
+    if len(path) > MOST_LEVELS:
+        raise too_deep(path)
     arrays = {}
     for key, child in children(tree).items():
         arrays.update(arrays_in(child, (*path, key)))
