@@ -63,6 +63,20 @@ def test_restarted_ranks_do_not_connect_to_the_addresses_of_earlier_attempts(tmp
         assert job.codes == [0, 0], job.said
 
 
+def test_ranks_meet_after_a_host_has_rebooted_and_counts_its_restarts_from_0(tmp_path):
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    variables = {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
+    (program := tmp_path / "own_loop.py").write_text(
+        "import os, sys\n"
+        "os.environ['TORCHELASTIC_RESTART_COUNT'] = sys.argv[1][int(os.environ['RANK'])]\n"
+        "from localsgd.torch import world\n"
+        "assert world().collect(1) == [1, 1]\n"
+    )
+    for restarts in ("00", "10"):
+        run_forked([job := Job([program, restarts], tmp_path, variables)], wrapped=False)
+        assert job.codes == [0, 0], job.said
+
+
 def test_on_a_slow_link_to_a_named_host_only_long_steps_send_exact_gradients(tmp_path):
     """The first machine's name means 127.0.1.1 there, as on Debian."""
 
