@@ -9,7 +9,7 @@ and updates only its parts, and broadcasts the result to the other devices of it
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from localsgd.arrays import Arena
 from localsgd.auto import AutoAverager
 from localsgd.auto.states import State
-from localsgd.comm.errors import name_ranks
+from localsgd.comm.errors import NotFiniteError, name_ranks
 from localsgd.engine import Companion
 from localsgd.torch.arrays import local_of
 from localsgd.torch.arrays.places import tied_tensors
@@ -45,6 +45,9 @@ class Rounds:
         along: what else rounds carry.
         safeguards: must see every step.
     """
+
+    # Whether any training of this job has taken a step. From then on, a program may repair NaN.
+    _has_stepped = False
 
     def __init__(
         self,
@@ -83,6 +86,7 @@ class Rounds:
             self.along.append(CopiedBuffers(replica.buffers))
         self._trained = optimizers.trained(None, 0)
         averager.engine.trained.frozen = self._frozen
+        self._begins_spoiled = not any(self._are_finite(self.trained())) and not Rounds._has_stepped
 
     def prepare(self, optimizer: Optimizer | None) -> None:
         """Call it before a step changes the weights.
@@ -91,9 +95,12 @@ class Rounds:
         """
         averager = self._averager
         safeguards = self.safeguards
+        if self._begins_spoiled:
+            self._refuse_nan(optimizer)
         trained = self._optimizers.trained(optimizer, averager.step)
         if averager.begun and trained == self._trained:
             return
+        Rounds._has_stepped = True
         self._trained = trained
         of_engine = averager.engine.trained
         begin = averager.begin_from_mean
@@ -132,6 +139,25 @@ class Rounds:
     def in_use(self, params: Sequence[Tensor]) -> Sequence[Tensor]:
         return self._replica.in_use(params)
 
+    def _are_finite(self, params: Mapping[str, Tensor]) -> list[bool]:
+        """For each rank, whether its worker has only finite values in these. Collective."""
+        comm = self._averager.comm
+        is_finite = all(comm.within(all_finite(map(local_of, params.values()))))
+        return comm.collect_ranks(is_finite, label="finite weights")
+
+    def _refuse_nan(self, optimizer: Optimizer | None) -> None:
+        """Raises NotFiniteError if the first step trains NaN; an unused parameter may have it."""
+        # A step that is skipped may have no gradients yet.
+        self._begins_spoiled = optimizer is None
+        for name, param in self.trained().items():
+            tensors = [param, param.grad]
+            if all(tensor is not None and local_of(tensor).isnan().any() for tensor in tensors):
+                raise NotFiniteError(
+                    f"the job's first step begins with NaN in {name}, and no host has finite "
+                    "weights: resume from an earlier checkpoint",
+                    [(1, 0)] * self._averager.comm.size,
+                )
+
     def _repair(self) -> Sequence[Arena] | None:
         """If only some workers have NaN, gives all the mean of the others. Collective.
 
@@ -143,8 +169,8 @@ class Rounds:
         frozen = {*averager.engine.trained.frozen}
         trained = {name: it for name, it in self._params.items() if name not in frozen}
         arenas = weights_of(trained, comm)
-        is_finite = all(comm.within(all_finite(map(local_of, trained.values()))))
-        are_finite = comm.collect_ranks(is_finite, label="finite weights")
+        are_finite = self._are_finite(trained)
+        is_finite = are_finite[comm.ranks_of(comm.rank)[comm.part]]
         if not any(are_finite):
             say_once("all ranks have NaN or infinity in their weights, so rounds pause")
             return None

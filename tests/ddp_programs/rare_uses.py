@@ -234,6 +234,35 @@ def nan_in_first_pass():
     return train(model, optimizer)
 
 
+def resumed_from_nan():
+    net = Net()
+    net.weight.data.fill_(torch.nan)
+    model = DistributedDataParallel(net)
+    optimizer = sgd(model)
+    (model(1) ** 2).backward()
+    optimizer.step()
+
+
+def resumed_from_nan_with_a_scaler():
+    net = Net()
+    net.weight.data.fill_(torch.nan)
+    model = DistributedDataParallel(net)
+    optimizer = sgd(model)
+    scaler = torch.amp.GradScaler("cpu")
+    for _ in range(3):
+        optimizer.zero_grad()
+        scaler.scale(model(1) ** 2).backward()
+        scaler.step(optimizer)
+        scaler.update()
+
+
+def unused_nan():
+    net = Net()
+    net.placeholder = nn.Parameter(torch.full((2,), torch.nan))
+    model = DistributedDataParallel(net, find_unused_parameters=True)
+    return train(model, sgd(model))
+
+
 def write_after_skipped_round():
     model = DistributedDataParallel(net := Net())
     optimizer = sgd(model)

@@ -91,6 +91,17 @@ def test_a_host_that_skips_its_first_step_after_nan_does_not_miss_the_round(job)
     assert of_ranks(job, "nan_in_first_pass") == pytest.approx([(3 + 3 + 4.5) / 3] * 3)
 
 
+@pytest.mark.parametrize("use", ["resumed_from_nan", "resumed_from_nan_with_a_scaler"])
+@pytest.mark.parametrize("is_local", [True, False])
+def test_a_job_that_begins_with_nan_on_all_hosts_fails(tmp_path, use, is_local):
+    failed = run(tmp_path, HALF_RATE if is_local else {}, "1+1", use)
+    assert all(failed.codes) and "first step begins with NaN in weight" in failed.said
+
+
+def test_a_job_may_begin_with_nan_in_a_weight_that_it_does_not_use(tmp_path):
+    assert of_ranks(run(tmp_path, HALF_RATE, "1+1", "unused_nan"), "unused_nan") == [1.5, 3]
+
+
 def test_the_round_of_a_skipped_step_is_not_added_to_weights_that_were_loaded_since(job):
     assert of_ranks(job, "write_after_skipped_round") == [100.75, 100.75, 101.5]
 
