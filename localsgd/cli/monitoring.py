@@ -19,6 +19,7 @@ from localsgd.telemetry import (
     read_runs,
     timeline,
 )
+from localsgd.telemetry.reading import files_of_ranks
 
 # Pictures and timelines cannot show more steps.
 MOST_STEPS = 10_000
@@ -51,11 +52,19 @@ def watched(folder: Path | None, trace: Path | None) -> Iterator[None]:
             raise LaunchError(f"--timeline {trace} cannot be written: {error.strerror}") from None
     with tempfile.TemporaryDirectory(prefix="localsgd-telemetry-") as kept:
         place = Path(kept) if folder is None else folder.resolve()
-        earlier = set() if trace is None else folders_of_runs(place)
+        before = {} if trace is None else _sizes(place)
         with environment({FOLDER: str(place)}):
             yield
         if trace is not None:
+            # A resumed job has continued the folder of an earlier one.
+            earlier = {run for run, size in _sizes(place).items() if before.get(run) == size}
             _write_timeline(place, trace, earlier)
+
+
+def _sizes(folder: Path) -> dict[Path, int]:
+    """The bytes that ranks have written to each run in a folder."""
+    runs = folders_of_runs(folder)
+    return {run: sum(path.stat().st_size for path in files_of_ranks(run)) for run in runs}
 
 
 def terminal() -> dict[str, str]:

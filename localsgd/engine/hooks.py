@@ -13,8 +13,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, runtime_checkable
+from weakref import WeakValueDictionary
 
 from localsgd.arrays import Arena
+from localsgd.comm import all_ranks
 from localsgd.comm.contract import Communicator, Traffic
 from localsgd.schedules import Schedule
 
@@ -137,3 +139,18 @@ class Noting(Protocol):
 
 # Functions that are called with every new averager in this process.
 WATCHERS: list[Callable[[ModelAverager], None]] = []
+# By id, since a subclass may not be hashable.
+_AVERAGERS: WeakValueDictionary[int, ModelAverager] = WeakValueDictionary()
+
+
+def announce(averager: ModelAverager) -> None:
+    """Makes a new averager known to the watchers, and to ``averagers_on``."""
+    _AVERAGERS[id(averager)] = averager
+    for watcher in WATCHERS:
+        watcher(averager)
+
+
+def averagers_on(ranks: Communicator) -> list[ModelAverager]:
+    """The averagers of this rank whose workers are these ranks."""
+    alive = (reference() for reference in _AVERAGERS.valuerefs())
+    return [each for each in alive if each is not None and all_ranks(each.comm) is ranks]

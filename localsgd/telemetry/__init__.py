@@ -8,7 +8,8 @@ is ``null``. By their ``kind``, lines have these fields:
 - ``step``: ``step``, ``at_s``, totals of ``sent``, ``host_bytes`` and ``waited_s``, and what was
   logged.
 - ``round``, ``flush``: ``step``, ``workers``, ``begin_s`` and ``end_s`` of the pause, ``comm_s``,
-  ``waited_s``, bytes; with ``spread``: ``distance2``, ``cosine``, ``moved2``.
+  ``waited_s``, bytes, and ``total_waited_s`` in all calls so far; with ``spread``: ``distance2``,
+  ``cosine``, ``moved2``.
 - ``merge``, ``merge in flush``: ``fragment``, ``round``, ``at_s``, ``took_s``, ``quorum_s``,
   ``grace_s``, and each copy in ``who``.
 - ``take``, for a merge that a worker applies: ``fragment``, ``round``, ``step``, ``at_s``, ``how``,
@@ -19,10 +20,11 @@ A resumed job appends to the same files. One job at a time can write to a folder
 full, training continues without telemetry.
 """
 
+from localsgd.telemetry.automatic import FOLDER
 from localsgd.telemetry.live import TERMINAL
 from localsgd.telemetry.reading import RoundLine, Run, StepLine, folders_of_runs, read_runs
 from localsgd.telemetry.report import write_page
-from localsgd.telemetry.telemetry import FOLDER, Telemetry
+from localsgd.telemetry.telemetry import Telemetry
 from localsgd.telemetry.timeline import timeline
 
 __all__ = [

@@ -96,7 +96,10 @@ class Progress:
             return
         self._shown_at = now
         if now - self._read_at > _READ_S:
-            self._slowest, self._read_at = self._waits.slowest(), now
+            self._read_at = now
+            # The disk may be gone, or have cut a line off.
+            with suppress(OSError, ValueError):
+                self._slowest = self._waits.slowest()
         words = [f"{rounds} rounds", f"{nbytes / 1e6:,.1f} MB"]
         # There may be no loss, or one that is no number.
         with suppress(TypeError, ValueError):

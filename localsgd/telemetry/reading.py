@@ -306,6 +306,8 @@ class _Part:
         kind, run = entry["kind"], self._run
         if kind in ("round", "flush"):
             run.rounds.append(self._round(entry))
+            waited_s = max(self._totals[2], entry.get("total_waited_s", 0.0))
+            self._totals = (*self._totals[:2], waited_s)
             self._job.last_step = max(self._job.last_step, entry["step"])
         elif kind in ("merge", "merge in flush"):
             run.merges.append(self._merge(entry))

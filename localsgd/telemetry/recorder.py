@@ -8,6 +8,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -37,9 +38,13 @@ class Recorder:
             before.flush()
             before._stop("a later training of this program writes to it")
         _OPEN[self._path] = self
-        _cut_incomplete_line(self._file)
-        self.write(first)
-        _write(self._file, self._lines)
+        try:
+            _cut_incomplete_line(self._file)
+            self.write(first)
+            _write(self._file, self._lines)
+        except OSError:
+            self._end()
+            raise
 
     def write(self, entry: Mapping[str, Any]) -> None:
         """Adds a line. NaN and infinity become null, since JSON has no such numbers."""
@@ -70,10 +75,13 @@ class Recorder:
     def _stop(self, reason: str) -> None:
         if self._end.detach():
             os.close(self._file)
-            warnings.warn(
-                f"training continues without telemetry in {self._path}: {reason}",
-                stacklevel=caller_level(),
-            )
+            warn_unrecorded(self._path, reason)
+
+
+def warn_unrecorded(path: Path, reason: object) -> None:
+    warnings.warn(
+        f"training continues without telemetry in {path}: {reason}", stacklevel=caller_level()
+    )
 
 
 # The recorders of this process.
@@ -120,5 +128,6 @@ def _cut_incomplete_line(file: int) -> None:
 
 def _end(file: int, lines: list[str], process: int) -> None:
     if os.getpid() == process:  # A forked process has the same lines.
-        _write(file, lines)
+        with suppress(OSError):
+            _write(file, lines)
         os.close(file)

@@ -11,25 +11,21 @@ import socket
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from itertools import count
 from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.checks import agreed, caller_level
+from localsgd.checks import caller_level
 from localsgd.comm import NON_MEMBER, Communicator, Traffic, all_ranks
-from localsgd.engine import WATCHERS, Kind, ModelAverager, Round
-from localsgd.folder_lock import folder_at, hold_folder
+from localsgd.engine import Kind, ModelAverager, Round
+from localsgd.folder_lock import Unwritable, folder_at, hold_folder
 from localsgd.schedules import Schedule
 from localsgd.telemetry.live import Progress
-from localsgd.telemetry.recorder import Recorder
+from localsgd.telemetry.recorder import Recorder, warn_unrecorded
 from localsgd.training import Spread
 
-# The variable with a folder for telemetry of programs that do not start it themselves.
-FOLDER = "LOCALSGD_TELEMETRY"
 _QUESTIONS = 8
 # What ``log`` writes itself; a program may replace ``step``.
 OWN_FIELDS = {"kind", "at_s", "sent", "host_bytes", "waited_s"}
@@ -83,11 +79,14 @@ class Telemetry:
             ValueError: on every rank, for ``spread`` with fragments or asynchronous training.
             MismatchError: on every rank, if ``spread`` differs.
             ValueError: on every rank, if another job writes to the folder.
-            OSError: if a file cannot be written.
+
+        Warns:
+            UserWarning: if a file cannot be written; training continues without it.
         """
         self.averager = _averager_of(training)
         self._comm = self.averager.comm
         self._recorder = None
+        self._is_open = False
         # The traffic of other groups since the beginning, minus this group's before it.
         self._elsewhere = Traffic()
         self._measured: dict[str, float] = {}
@@ -101,29 +100,46 @@ class Telemetry:
         ranks = all_ranks(self._comm)
         alignment = aligned(ranks, clock)
         topology, rank, place = ranks.topology, ranks.rank, folder_at(folder)
-        if not self._comm.joining:
-            self._has_folder = hold_folder(place, ranks)
+        may_write = self._comm.joining or self._hold(place, ranks)
         self._elsewhere -= self._comm.traffic
         self._mark = clock()
-        self._recorder = Recorder(
-            place / f"rank-{rank}.jsonl",
-            {
-                "kind": "run",
-                "rank": rank,
-                "size": ranks.size,
-                "layout": [list(ranks) for ranks in topology.hosts],
-                "host": topology.host_of[rank],
-                "name": socket.gethostname(),
-                "process": os.getpid(),
-                "averager": repr(self.averager),
-                "step": self.averager.step,
-                "begin_s": self._mark,
-                **alignment,
-            },
-        )
+        first = {
+            "kind": "run",
+            "rank": rank,
+            "size": ranks.size,
+            "layout": [list(ranks) for ranks in topology.hosts],
+            "host": topology.host_of[rank],
+            "name": socket.gethostname(),
+            "process": os.getpid(),
+            "averager": repr(self.averager),
+            "step": self.averager.step,
+            "begin_s": self._mark,
+            **alignment,
+        }
+        path = place / f"rank-{rank}.jsonl"
+        try:
+            self._recorder = Recorder(path, first) if may_write else None
+        except OSError as error:
+            warn_unrecorded(path, error)
+        self._is_open = True
         if rank == 0:
             self._progress = Progress.on_terminal(place, total_steps, progress)
         self.averager.observers.append(self)
+
+    def _hold(self, folder: Path, ranks: Communicator) -> bool:
+        """Locks the folder; returns whether it can be written to. Collective."""
+        try:
+            self._has_folder = hold_folder(folder, ranks)
+        except Unwritable as error:
+            if ranks.rank == 0:
+                warn_unrecorded(folder, error)
+            return False
+        return True
+
+    def _write(self, line: Mapping[str, Any]) -> None:
+        # A rank without a file still takes part in measuring the spread.
+        if self._recorder is not None:
+            self._recorder.write(line)
 
     def log(self, **values: Any) -> None:
         """Records the last step with some numbers, such as ``loss=0.7``. Not collective.
@@ -132,7 +148,7 @@ class Telemetry:
             TypeError: for a value that is neither JSON nor a number or an array.
             ValueError: for a name that telemetry uses itself, such as ``kind``.
         """
-        if self._recorder is None:
+        if not self._is_open:
             if self._comm is not NON_MEMBER:
                 warnings.warn("nothing is logged after close()", stacklevel=caller_level())
             return
@@ -140,7 +156,7 @@ class Telemetry:
             raise ValueError(f"names must not be {sorted(OWN_FIELDS)}, got {min(taken)!r}")
         step, moved = self.averager.step, self._comm.traffic + self._elsewhere
         host_bytes = moved.host_read + moved.host_written
-        self._recorder.write(
+        self._write(
             {
                 "kind": "step",
                 "step": step,
@@ -167,10 +183,12 @@ class Telemetry:
 
     def after(self, arenas: Sequence[Arena], held: Round) -> None:
         """Called by the averager after a round."""
-        if self._recorder is None:
+        if not self._is_open:
             return
         now, traffic = self._clock(), held.traffic
-        self._recorder.write(
+        if held.group is not self._comm:
+            self._elsewhere += traffic
+        self._write(
             {
                 "kind": held.kind,
                 "step": held.step,
@@ -179,6 +197,7 @@ class Telemetry:
                 "end_s": now,
                 "comm_s": traffic.seconds + self._waited_s,
                 "waited_s": traffic.waited_s + self._waited_s,
+                "total_waited_s": round((self._comm.traffic + self._elsewhere).waited_s, 6),
                 "sent": traffic.sent,
                 "received": traffic.received,
                 "control": traffic.control,
@@ -188,24 +207,23 @@ class Telemetry:
             }
         )
         self._mark, self._measured, self._waited_s = now, {}, 0.0
-        if held.group is not self._comm:
-            self._elsewhere += traffic
         self._spread.after(arenas, held)
 
     def note(self, line: Mapping[str, Any]) -> None:
         """Called by the averager for events other than rounds."""
-        if self._recorder is not None:
-            self._recorder.write(line)
+        self._write(line)
         if line["kind"] == "take":
             copies, since = f"{line['copies']} of {self._comm.size}", line["since"]
             self._words = [f"last merge of {copies}, {since} steps after the previous one"]
 
     def close(self) -> None:
         """Writes the totals and stops observing. Not collective."""
-        if self._recorder is not None:
+        if self._is_open:
+            self._is_open = False
             self.averager.observers.remove(self)
             end = {"kind": "end", "step": self.averager.step, "at_s": self._clock()}
-            self._recorder.write({**end, **vars(self._comm.traffic + self._elsewhere)})
+            self._write({**end, **vars(self._comm.traffic + self._elsewhere)})
+        if self._recorder is not None:
             self._recorder.close()
             self._recorder = None
         if self._progress is not None:
@@ -269,43 +287,3 @@ def aligned(comm: Communicator, clock: Callable[[], float]) -> dict[str, float]:
         "origin_s": origin_s,
         "origin_unix_s": unix_s,
     }
-
-
-class AutomaticStart:
-    """Observes an averager until its first round, and then starts its telemetry.
-
-    At that time all ranks take part.
-    """
-
-    def __init__(self, averager: ModelAverager) -> None:
-        self._averager, self._folder = averager, folder_at(os.environ[FOLDER])
-
-    def before(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
-        averager = self._averager
-        made = Telemetry(
-            _new_folder(self._folder, all_ranks(averager.comm)), averager, progress=False
-        )
-        averager.observers.remove(self)
-        made.before(arenas, group, kind, step)
-
-    def after(self, arenas: Sequence[Arena], held: Round) -> None:
-        """Never called: this object is replaced before the first round."""
-
-
-def _new_folder(folder: Path, comm: Communicator) -> Path:
-    """A new folder with the next free number, the same on all ranks. Collective."""
-
-    def made() -> int:
-        folder.mkdir(parents=True, exist_ok=True)
-        for number in count(1) if comm.rank == 0 else ():
-            with suppress(FileExistsError):
-                (folder / str(number)).mkdir()
-                return number
-        return 0
-
-    return folder / str(comm.collect(agreed(comm, FOLDER, made, lambda _: ()))[0])
-
-
-def observe_all() -> None:
-    """Records every averager that is created from now on."""
-    WATCHERS.append(lambda averager: averager.observers.append(AutomaticStart(averager)))

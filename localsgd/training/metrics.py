@@ -79,7 +79,8 @@ class Spread:
 
 def metrics_of(averager: ModelAverager) -> dict[str, float]:
     """The result of ``PostLocalSGDOptimizer.metrics``, without the prefix."""
-    traffic = averager.traffic + averager.engine.rounds.gradient_traffic
+    rounds = averager.engine.rounds
+    traffic = averager.traffic + rounds.gradient_traffic + rounds.checkpoint_traffic
     found: dict[str, float] = {
         "rounds": averager.rounds,
         "sent_bytes": traffic.sent,
