@@ -8,10 +8,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from checkpoint.saving import Saving, names
-from localsgd import CheckpointError, run_threads
+from localsgd import Arena, CheckpointError, Checkpoints, DecoupledDiLoCo, every, optim, run_threads
 from localsgd.checkpoint import folder
 from support.watchdog import run_program
 
@@ -49,6 +50,21 @@ def test_a_failure_is_logged_and_the_next_saves_are_tried(tmp_path, failing, cap
         "the checkpoint of step 2",
         "the checkpoint of step 4",
     ]
+
+
+def test_asynchronous_training_continues_after_a_failed_save(tmp_path, failing):
+    failing += [2]
+
+    def work(comm):
+        params = Arena({"a": np.zeros(2), "b": np.zeros(2)}, comm)
+        training = DecoupledDiLoCo(optim.SGD(params, lr=0.1), 4, 2, staleness=10**9)
+        with training, Checkpoints(tmp_path, {"t": training}, comm, when=every(99)) as saves:
+            for step in range(1, 4):
+                training.step()
+                saves.save(step)
+
+    run_threads(2, work)
+    assert names(tmp_path) == ["1", "3"]
 
 
 def test_the_second_failure_in_a_row_raises_at_once_on_all_ranks(tmp_path, failing):

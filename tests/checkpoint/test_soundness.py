@@ -6,11 +6,13 @@ from contextlib import suppress
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from checkpoint.saving import names
 from localsgd import (
     Arena,
     Checkpoints,
+    DecoupledDiLoCo,
     DiLoCo,
     Guard,
     LocalSGD,
@@ -98,6 +100,20 @@ def test_nan_in_the_plain_arrays_of_an_averager_raises(tmp_path, form):
         with pytest.raises(NotFiniteError, match=r"parts\['state'\]\['model'\]"):
             saves.after(2)
     assert names(tmp_path) == ["1"]
+
+
+def test_asynchronous_training_saves_a_worker_with_nan_once_its_flush_has_repaired_it(tmp_path):
+    def work(comm):
+        params = Arena({"w": np.zeros(2), "b": np.zeros(2)}, comm)
+        inner = optim.SGD(params, lr=0.1, momentum=0.5)
+        training = DecoupledDiLoCo(inner, 4, 2, staleness=10**9)
+        with training, Checkpoints(tmp_path, {"t": training}, comm, when=every(99)) as saves:
+            train(saves, training, 3, spoiled_step=3)
+            saves.save(3)
+
+    run_threads(2, work)
+    arrays = load_file(tmp_path / "step-000000003" / "rank-00001.safetensors")
+    assert arrays and all(np.isfinite(array).all() for array in arrays.values())
 
 
 def test_a_worker_that_is_left_out_skips_the_saves_until_its_round(tmp_path):
