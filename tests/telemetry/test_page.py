@@ -102,6 +102,16 @@ def test_a_summary_by_hand(tmp_path: Path) -> None:
     ]
 
 
+def test_runs_whose_folders_have_one_name_are_named_by_their_parents(tmp_path):
+    folders = [tmp_path / period / "telemetry" for period in ("period-2", "period-8")]
+    for folder in folders:
+        two_ranks(folder)
+    code, said = invoke("report", *folders, "--out", tmp_path / "report.html")
+    assert code == 0, said
+    text = (tmp_path / "report.html").read_text()
+    assert "period-2/telemetry" in text and "period-8/telemetry" in text
+
+
 def test_a_report_compares_runs_and_needs_nothing_else(tmp_path: Path) -> None:
     folders = [tmp_path / "a", tmp_path / "b<i>"]
     for folder in folders:
