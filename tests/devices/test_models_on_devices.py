@@ -242,9 +242,12 @@ def test_a_round_that_raises_leaves_what_it_leaves_on_the_cpu():
     """Finite values are averaged."""
 
     def body(comm, device):
-        param = Parameter(torch.tensor([comm.rank, torch.inf if comm.rank else 7.0], device=device))
+        param = Parameter(torch.zeros(2, device=device))
+        optimizer = ours.LocalSGD(SGD([param]), 2, comm=comm)
+        optimizer.step()
+        param.data.copy_(torch.tensor([comm.rank, torch.inf if comm.rank else 7.0]))
         with pytest.raises(NotFiniteError):
-            ours.LocalSGD(SGD([param]), 2, comm=comm).flush()
+            optimizer.flush()
         return param
 
     assert_as_on_cpu(2, body)

@@ -241,10 +241,14 @@ def freezing_later(program):
 
 
 def a_new_head(program):
-    """It has the shapes of the former one, and other first values on every worker."""
+    """It has the shapes of the former one, and in numpy other first values on every worker.
+
+    In PyTorch, those would become the values of rank 0, which ``test_one_start.py`` tests.
+    """
     program.start()
     program.train(10)
-    program.replace("head", seed=1 + program.comm.rank)
+    is_numpy = program.package.__name__ == "localsgd"
+    program.replace("head", seed=1 + program.comm.rank * is_numpy)
     return program.finish(11)
 
 

@@ -197,6 +197,7 @@ def test_after_an_evaluation_the_mean_has_the_models_parameters() -> None:
     def body(rank: int) -> list[float]:
         model = sharded(nn.Linear(1, 3, bias=False), 2)
         optimizer = ours.LocalSGD(SGD(model.parameters(), lr=0.1), 5)
+        optimizer.step()
         nn.init.constant_(model.weight, rank // 2)
         with torch.no_grad():
             model(torch.ones(1, 1))
@@ -210,9 +211,11 @@ def test_after_an_evaluation_the_mean_has_the_models_parameters() -> None:
 def test_the_stages_of_a_pipeline_are_averaged_separately() -> None:
     def body(rank: int) -> float:
         stage = nn.Linear(1, 1, bias=False)
-        nn.init.constant_(stage.weight, 10 * (rank % 2) + rank // 2)
-        optim = SGD(stage.parameters(), lr=0.1)
-        ours.LocalSGD(optim, 5, process_group=Workers.of(2, ours.world())).flush()
+        nn.init.constant_(stage.weight, 10 * (rank % 2))
+        stage.weight.grad = torch.full((1, 1), -float(rank // 2))
+        optim = SGD(stage.parameters(), lr=1.0)
+        with ours.LocalSGD(optim, 5, process_group=Workers.of(2, ours.world())) as optimizer:
+            optimizer.step()
         return stage.weight.item()
 
     assert run_ranks(4, body) == [0.5, 10.5, 0.5, 10.5]

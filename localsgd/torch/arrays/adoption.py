@@ -5,10 +5,10 @@ If models differ between ranks, the error names the first parameter that differs
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, get_args
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor, nn
 
@@ -27,6 +27,8 @@ from localsgd.torch.device import host_access
 Start = Literal["broadcast", "keep"]
 
 _ADOPTED: WeakKeyDictionary[nn.Module, Adopted] = WeakKeyDictionary()
+# The models of which the program has said that each worker keeps its own initial values.
+_OWN_START: WeakSet[nn.Module] = WeakSet()
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,8 @@ def adopt(
             nothing changes, and the result has neither params nor buffers.
         start: "broadcast" copies all values of rank 0, like DDP: parameters, frozen ones included,
             buffers, and extra state that is a tensor. It does not copy quantized weights, or
-            buffers whose rule is "keep". "keep" copies nothing.
+            buffers whose rule is "keep". "keep" copies nothing, and neither does an optimizer's
+            first step then, unless it is a method with ``model=``.
         rules: how to average buffers, by name or pattern (``"*.angles"``), instead of the rules
             that ``ModuleBuffers`` chooses.
 
@@ -83,7 +86,16 @@ def adopt(
         raise TypeError(f"model must be a module of torch, got {model!r}")
     if start not in get_args(Start):
         raise ValueError(f"start must be one of {get_args(Start)}, got {start!r}")
-    comm = communicator(either(comm, process_group))
+    if start == "keep":
+        _OWN_START.add(model)
+    return adopt_with(model, communicator(either(comm, process_group)), start, rules)
+
+
+@outside_modes()
+def adopt_with(
+    model: nn.Module, comm: Communicator, start: Start, rules: Mapping[str, Rule] | None = None
+) -> Adopted:
+    """``adopt``, where ``start`` only applies to this call."""
     if comm is NON_MEMBER:
         return Adopted(comm, Placed({}), None)
     reshard_modules(model)
@@ -122,6 +134,7 @@ def adopt(
 def adopt_whole(model: nn.Module, comm: Communicator) -> Adopted:
     """``adopt`` for a training's whole model; also an adopted one gets the values of rank 0."""
     name_model(model)
+    _OWN_START.discard(model)
     known, adopted = model in _ADOPTED, adopt(model, comm)
     if known:
         with host_access():
@@ -133,12 +146,29 @@ def adopt_whole(model: nn.Module, comm: Communicator) -> Adopted:
     return adopted
 
 
+def check_model(model: object, params: Collection[Tensor]) -> None:
+    """Raises TypeError or ValueError unless it is a module with some of an optimizer's params."""
+    if not isinstance(model, nn.Module):
+        raise TypeError(f"model must be a torch.nn.Module, got {model!r}")
+    if params and {*model.parameters()}.isdisjoint(params):
+        raise ValueError(
+            "model must have the optimizer's parameters, got one with none of them: create the "
+            "optimizer after you move, convert or shard the model"
+        )
+
+
 def adopted_models(params: Iterable[Tensor]) -> list[nn.Module]:
     """The adopted models that have any of these parameters."""
     wanted = {id(param) for param in params}
     # Workers that are threads may adopt their models meanwhile.
     models = (model() for model in _ADOPTED.keyrefs())
     return [it for it in models if it is not None and wanted & {*map(id, it.parameters())}]
+
+
+def with_own_start(params: Iterable[Tensor]) -> set[int]:
+    """The ids of the parameters of their models that were adopted with ``start="keep"``."""
+    models = [model for model in adopted_models(params) if model in _OWN_START]
+    return {id(param) for model in models for param in model.parameters()}
 
 
 def adopted_buffers(params: Iterable[Tensor]) -> list[ModuleBuffers]:

@@ -142,21 +142,13 @@ class ModuleBuffers:
         tensors = dict(self._joined())
         for name in self._resized_differently(all_ranks(group), tensors):
             tensors.pop(name, None)
-        forms = {name: Form.of(tensor) for name, tensor in tensors.items()}
-        copies = self.state_dict()
-        values = {name: form.array(copies[name]) for name, form in forms.items()}
-        rules = {name: self._rules[name] for name in tensors}
-        memory = Buffers(values, rules, solo(), start="keep")
-        if self._is_withdrawn:
-            memory.withdraw()
-            self._is_withdrawn = False
-        memory.join(all_ranks(group), weight)
-        results = []
-        for name, tensor in tensors.items():
-            target, found = without_repeats(tensor.detach()), forms[name].tensor(memory[name])
-            # Expanded buffers have fewer elements in memory, on all ranks.
-            results.append((target, found[tuple(slice(extent) for extent in target.shape)]))
-        upload(results)
+        is_withdrawn = self._is_withdrawn
+        self._is_withdrawn = False
+        join_buffers(tensors, self._rules, all_ranks(group), weight, is_withdrawn=is_withdrawn)
+
+    def tensors(self) -> list[Tensor]:
+        """The current tensors of all buffers."""
+        return [*state_of(self._members).values()]
 
     def state_dict(self) -> dict[str, Tensor]:
         """Returns copies of the buffers that rounds change."""
@@ -224,6 +216,30 @@ class ModuleBuffers:
             for name, tensor in self._joined()
             if tensor.is_floating_point() and tensor.numel() and name not in decided
         ]
+
+
+def join_buffers(
+    tensors: Mapping[str, Tensor],
+    rules: Mapping[str, Rule],
+    ranks: Communicator,
+    weight: float | None,
+    *,
+    is_withdrawn: bool,
+) -> None:
+    """Averages buffers in place, each by its rule. Collective."""
+    forms = {name: Form.of(tensor) for name, tensor in tensors.items()}
+    copies = dict(zip(tensors, map(copied, to_host([*tensors.values()])), strict=True))
+    values = {name: form.array(copies[name]) for name, form in forms.items()}
+    memory = Buffers(values, {name: rules[name] for name in tensors}, solo(), start="keep")
+    if is_withdrawn:
+        memory.withdraw()
+    memory.join(ranks, weight)
+    results = []
+    for name, tensor in tensors.items():
+        target, found = without_repeats(tensor.detach()), forms[name].tensor(memory[name])
+        # Expanded buffers have fewer elements in memory, on all ranks.
+        results.append((target, found[tuple(slice(extent) for extent in target.shape)]))
+    upload(results)
 
 
 def members_of(model: nn.Module) -> dict[str, _Member]:

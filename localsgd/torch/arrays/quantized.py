@@ -31,9 +31,14 @@ def quantized_weights(model: nn.Module) -> dict[str, Tensor]:
     return {
         name: param
         for name, param in model.named_parameters(remove_duplicate=False)
-        if not param.requires_grad
-        and (has_parts(param) or type(param).__module__.startswith("bitsandbytes."))
+        if is_quantized(param)
     }
+
+
+def is_quantized(param: Tensor) -> bool:
+    if param.requires_grad:
+        return False
+    return has_parts(param) or type(param).__module__.startswith("bitsandbytes.")
 
 
 def codes_of(weight: Any) -> Tensor:
@@ -50,11 +55,11 @@ def without_quantized(model: nn.Module, state: Mapping[str, Any]) -> dict[str, A
     weights = quantized_weights(model)
     names = {*weights, *(it.removesuffix("weight") + key for it in weights for key in _OF_8_BITS)}
 
-    def is_quantized(key: str) -> bool:
+    def is_left_out(key: str) -> bool:
         # The scales of a 4-bit weight are "weight.absmax" and "weight.quant_state.KIND".
         return any(key.rsplit(".", parts)[0] in names for parts in range(3))
 
-    return {key: value for key, value in state.items() if not is_quantized(key)}
+    return {key: value for key, value in state.items() if not is_left_out(key)}
 
 
 def taken_apart(tensor: Any) -> dict[str, Any]:

@@ -77,6 +77,22 @@ def start_equal(model: nn.Module, comm: Communicator, own: Collection[str]) -> N
                 module.set_extra_state(tensors[prefix + _EXTRA])
 
 
+def copy_differing(comm: Communicator, tensors: Mapping[str, Tensor]) -> list[str]:
+    """Copies rank 0's values of the tensors that differ, and returns their names. Collective.
+
+    Raises:
+        MismatchError: on every rank, if shapes or dtypes differ; nothing has changed then.
+    """
+    if not tensors:
+        return []
+    agreed(comm, "parameters", lambda: tensors, described)
+    digests = comm.collect(_digests(tensors), label="initial values")
+    names = [name for name, *own in zip(tensors, *digests, strict=True) if len(set(own)) > 1]
+    for name in names:
+        _send(tensors[name], comm)
+    return names
+
+
 def warn_of_other_values(comm: Communicator, tensors: Mapping[str, Tensor]) -> None:
     """Warns once, on rank 0, if tensors that should be equal differ, naming the first. Collective.
 

@@ -10,6 +10,7 @@ Source: torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook (PyTorch 
 import warnings
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import Tensor
@@ -23,6 +24,7 @@ from localsgd.torch.comm import ProcessGroup, communicator, has_this_rank, of_ho
 from localsgd.torch.comm.communicators import has_world
 from localsgd.torch.comm.modes import keep_hooks_in_thread
 from localsgd.torch.device import mean_of_bucket, to_host, upload
+from localsgd.torch.gradients.warmup import HookWarmup, all_warmups, hook_states
 
 # DDP checks the annotations of a hook and does not accept strings, so this module has no postponed
 # annotations. torch's stubs do not name the class, and some builds of torch do not have it.
@@ -37,6 +39,9 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
 
     It is an instance of torch's class, for which Lightning starts to average the model.
 
+    A ``PostLocalSGDOptimizer`` of the model saves and loads ``iter``. If steps have several passes,
+    the warm-up lasts until that of its averager ends, for up to ``start_localSGD_iter`` steps.
+
     Attributes:
         process_group: the workers that average during the warm-up, as passed.
         subgroup: the workers that average after it, as passed.
@@ -45,7 +50,7 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
         iter: the number of passes so far; it stops at the end of the warm-up.
     """
 
-    __slots__ = ("_groups",)
+    __slots__ = ("_groups", "_warmups")
 
     def __init__(
         self,
@@ -70,6 +75,8 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
         self.start_localSGD_iter = start_localSGD_iter
         self.post_local_gradient_allreduce = post_local_gradient_allreduce
         self.iter = 0
+        # For each training that it has looked at, whether that trains its model.
+        self._warmups: WeakKeyDictionary[HookWarmup, bool] | None = None
         # The workers that average gradients in the warm-up, and after it (None: none).
         self._groups: tuple[Communicator, Communicator | None] | None = None
         if process_group is not None or has_world():
@@ -138,10 +145,36 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
         """The workers that average this bucket, or None; also counts the warm-up."""
         self.connect()
         assert self._groups is not None
+        if self._warmups is None or self.iter < self.start_localSGD_iter:
+            self._find_trainings()
+        is_warming_up = self.is_warming_up()
         if self.iter < self.start_localSGD_iter:
             self.maybe_increase_iter(bucket)
-            return self._groups[0]
-        return self._groups[1]
+        return self._groups[0] if is_warming_up else self._groups[1]
+
+    def is_warming_up(self) -> bool:
+        """Whether the next pass averages over all workers."""
+        start = self.start_localSGD_iter
+        if self.iter < start:
+            return True
+        warmups = () if self._warmups is None else self._warmups.items()
+        return any(warmup.lasts(start) for warmup, is_own in warmups if is_own)
+
+    def communicates(self) -> bool:
+        """Whether later passes may wait for other workers. Collective as ``connect``."""
+        self.connect()
+        assert self._groups is not None
+        everybody, near = self._groups
+        if self._warmups is None:
+            self._find_trainings()
+        return (self.is_warming_up() and everybody.size > 1) or (near is not None and near.size > 1)
+
+    def _find_trainings(self) -> None:
+        if self._warmups is None:
+            self._warmups = WeakKeyDictionary()
+        for warmup in all_warmups():
+            if warmup not in self._warmups:
+                self._warmups[warmup] = self in warmup.states(seeks_again=True)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "PostLocalSGDState":
         """A copy with its own counter, for the same workers; not collective."""
@@ -149,6 +182,7 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
         memo[id(self)] = copied
         for name in (*of_torch.PostLocalSGDState.__slots__, "_groups"):
             setattr(copied, name, getattr(self, name))
+        copied._warmups = None
         return copied
 
     def __getstate__(self) -> dict[str, Any]:
@@ -165,7 +199,7 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.process_group = self.subgroup = self._groups = None
+        self.process_group = self.subgroup = self._groups = self._warmups = None
         for name, value in state.items():
             setattr(self, name, value)
 
@@ -222,6 +256,23 @@ def post_localSGD_hook(  # noqa: N802  torch's name
     else:
         group.start(reduce)
     return future
+
+
+def waits_in_passes(ddp: Any) -> bool:
+    """Whether a DDP wrapper has the hook, and its passes need other workers. Collective."""
+    states = hook_states(ddp)
+    has_others = dist.get_world_size(ddp.process_group) > 1
+    if states and has_others and ddp.broadcast_buffers and any(True for _ in ddp.buffers()):
+        return True
+    return any(map(_communicates, states))
+
+
+def _communicates(state: Any) -> bool:
+    if isinstance(state, PostLocalSGDState):
+        return state.communicates()
+    if state.iter < state.start_localSGD_iter:
+        return dist.get_world_size(state.process_group) > 1
+    return bool(state.post_local_gradient_allreduce) and dist.get_world_size(state.subgroup) > 1
 
 
 def _reduced_on_host(buffer: Tensor, group: Communicator) -> Future[Tensor]:

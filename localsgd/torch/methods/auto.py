@@ -79,6 +79,7 @@ class AutoSGD(methods.AutoSGD, FrontDoor):
     """
 
     _sync_norms: Sequence[SyncBatchNorm] = ()
+    _has_safeguards = True
     # The optimizers of a framework's model share the newest stage, which only its own follows.
     _stage: GradientStage | None = None
     # The steps when ``zero_grad`` last discarded gradients, and whether it counted that as one.

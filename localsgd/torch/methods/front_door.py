@@ -18,6 +18,7 @@ from localsgd.lr import Rate
 from localsgd.methods import Recipe, add_observers, round_options
 from localsgd.schedules import Schedule
 from localsgd.torch.arrays import ModuleBuffers, adopt_whole, workers_training
+from localsgd.torch.arrays.adoption import check_model
 from localsgd.torch.averagers import CoreAverager, params_in
 from localsgd.torch.comm import ProcessGroup, communicator, either
 from localsgd.torch.elastic import Survival
@@ -86,21 +87,16 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
         PostLocalSGDOptimizer.__init__(
             self, inner, averager, state=state, buffers=buffers, rate=rate
         )
+        self._sync.start.watch(model, is_equal=True)
         if gradients is not None:
             self.gradients = GradientStage(gradients, averager)
         add_observers(self, made, spread, Survival if fault_tolerant else None)
 
 
-def _check_model(model: object, params: Collection[Tensor]) -> None:
-    if not isinstance(model, Module):
-        raise TypeError(f"model must be a torch.nn.Module, got {model!r}")
+def _check_model(model: Module, params: Collection[Tensor]) -> None:
+    check_model(model, params)
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         raise TypeError(
             "model must not be wrapped in DistributedDataParallel, which would average gradients "
             "in every step: pass the module itself, and train without DDP"
-        )
-    if params and {*model.parameters()}.isdisjoint(params):
-        raise ValueError(
-            "model must have the optimizer's parameters, got one with none of them: create the "
-            "optimizer after you move, convert or shard the model"
         )

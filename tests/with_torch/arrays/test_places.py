@@ -160,11 +160,13 @@ def test_parameters_without_elements_are_averaged_with_the_others() -> None:
 
     def body(comm: Any) -> Any:
         shapes = [(0, 3), (2,), (0,)]
-        params = [Parameter(torch.full(shape, 2.0 * comm.rank)) for shape in shapes]
+        params = [Parameter(torch.zeros(shape)) for shape in shapes]
         optimizer = ours.PostLocalSGDOptimizer(
             torch.optim.Adam(params), ours.PeriodicModelAverager(2, 0, comm), state="mean"
         )
+        optimizer.flush()
         for param in params:
+            param.data.fill_(2.0 * comm.rank)
             param.grad = torch.zeros_like(param)
         optimizer.step()
         return [param.tolist() for param in params], [tuple(param.shape) for param in params]

@@ -211,7 +211,7 @@ def linear(trained: float, frozen: float) -> nn.Module:
 @pytest.mark.parametrize(
     ("trained", "frozen", "named"), [(1.0, 0.0, "'0.0'"), (0.0, 1.0, "'0.1'"), (0.0, 0.0, "")]
 )
-def test_without_adopt_what_differs_at_the_start_is_said_once(
+def test_without_adopt_what_differs_at_the_start_is_copied_and_said_once(
     size: int, trained: float, frozen: float, named: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The last rank differs in what is trained, in what is frozen, or in nothing."""
@@ -224,8 +224,7 @@ def test_without_adopt_what_differs_at_the_start_is_said_once(
     told = [line for line in capsys.readouterr().err.splitlines() if "localsgd" in line]
     assert len(told) == (1 if named else 0)
     if named:
-        assert f"start from different values: {named} with digest" in told[0]
-        assert f"on rank {size - 1}" in told[0] and "adopt(model)" in told[0]
+        assert f"initial values of parameter {named}, so all get those of rank 0" in told[0]
 
 
 def test_an_optimizer_that_only_one_rank_has_loaded_is_told(

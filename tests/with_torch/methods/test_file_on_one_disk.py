@@ -24,20 +24,6 @@ def train(model: torch.nn.Module, optimizer: AutoSGD, steps: int) -> None:
         optimizer.step()
 
 
-def test_weights_that_one_rank_loads_are_named_in_the_first_step(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    def work(comm: Communicator) -> None:
-        model, optimizer = made(comm, {})
-        if comm.rank == 0:
-            model.load_state_dict({"weight": torch.full((1, 3), 2.0)}, strict=False)
-        train(model, optimizer, 1)
-
-    run_threads(2, work, hosts="1+1")
-    (message,) = caplog.messages
-    assert "parameters differ at the start, where they must be equal: 'weight'" in message
-
-
 @pytest.mark.parametrize(
     ("settings", "words"),
     [

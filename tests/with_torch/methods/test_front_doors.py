@@ -190,8 +190,10 @@ def test_the_mean_of_parameters_leaves_them_as_they_are() -> None:
     form = torch.arange(6.0).reshape(1, 2, 3, 1).to(memory_format=torch.channels_last)
 
     def work(comm: Communicator) -> None:
-        param, frozen = Parameter(comm.rank * form), Parameter(form, requires_grad=False)
+        param, frozen = Parameter(0 * form), Parameter(form, requires_grad=False)
         optimizer = ours.DiLoCo(torch.optim.SGD([param, frozen], lr=1.0), 9, process_group=comm)
+        param.grad = -comm.rank * form
+        optimizer.step()
         for _ in range(2):
             means = optimizer.mean()
             assert list(means) == [param]

@@ -67,7 +67,7 @@ def test_a_subclass_of_the_cores_averager_works_in_one_line_with_every_option() 
 
     def body(comm: Any) -> Any:
         model = nn.BatchNorm1d(1)
-        adopted = ours.adopt(model, comm)
+        adopted = ours.adopt(model, comm, start="keep")
         with torch.no_grad():
             model.weight.fill_(2.0 * comm.rank)
         model.running_mean.fill_(2.0 * comm.rank)

@@ -20,7 +20,7 @@ def test_a_group_added_later_is_trained_and_averaged(loads: int) -> None:
     """C23 and B1: before and after a load."""
 
     def body(comm: Any) -> Any:
-        first, later = (Parameter(torch.full((1,), float(comm.rank))) for _ in range(2))
+        first, later = (Parameter(torch.zeros(1)) for _ in range(2))
         averager = ours.PeriodicModelAverager(2, 0, comm)
         optimizer = ours.PostLocalSGDOptimizer(torch.optim.SGD([first], lr=1.0), averager)
         optimizer.step()
@@ -29,7 +29,7 @@ def test_a_group_added_later_is_trained_and_averaged(loads: int) -> None:
         optimizer.add_param_group({"params": [later]})
         assert len(optimizer.param_groups) == 2
         for _ in range(2):
-            later.grad = torch.ones(1)
+            later.grad = torch.full((1,), 0.5 + 0.5 * comm.rank)
             optimizer.step()
         return later.item()
 

@@ -164,9 +164,11 @@ def test_a_step_that_moves_nothing_is_counted() -> None:
     """A warm-up of the learning rate begins at 0, and gradients may be 0 on one rank."""
 
     def body(comm: Any) -> Any:
-        param = Parameter(torch.full((1,), float(comm.rank)))
+        param = Parameter(torch.zeros(1))
         averager = ours.PeriodicModelAverager(4, 0, comm)
         optimizer = ours.PostLocalSGDOptimizer(torch.optim.SGD([param], lr=0.0), averager)
+        optimizer.flush()
+        param.data.fill_(comm.rank)
         param.grad = torch.full((1,), float(comm.rank))
         optimizer.step()
         return param.item(), averager.step
@@ -277,9 +279,10 @@ def test_flush_averages_now() -> None:
     """C34: no step is counted and the phase does not move."""
 
     def body(comm: Any) -> Any:
-        param = Parameter(torch.full((1,), float(comm.rank)))
+        param = Parameter(torch.zeros(1))
         averager = ours.PeriodicModelAverager(4, 2, comm)
         optimizer = ours.PostLocalSGDOptimizer(torch.optim.SGD([param], lr=1.0), averager)
+        param.grad = torch.full((1,), -float(comm.rank))
         optimizer.step()
         optimizer.flush()
         return param.item(), averager.step

@@ -1,0 +1,294 @@
+"""Workers start from one model, and programs in which they differ on purpose keep their values."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+import localsgd.torch as ours
+from localsgd import run_threads
+
+WRAPS = {
+    "wrapper": lambda inner, model, comm: ours.PostLocalSGDOptimizer(
+        inner, ours.PeriodicModelAverager(4, 0, comm)
+    ),
+    "wrapper with model": lambda inner, model, comm: ours.PostLocalSGDOptimizer(
+        inner, ours.PeriodicModelAverager(4, 0, comm), model=model
+    ),
+    "LocalSGD": lambda inner, model, comm: ours.LocalSGD(inner, 4, comm=comm),
+    "DiLoCo": lambda inner, model, comm: ours.DiLoCo(inner, 4, comm=comm),
+    "LocalSGD with model": lambda inner, model, comm: ours.LocalSGD(
+        inner, 4, model=model, comm=comm
+    ),
+    "AutoSGD": lambda inner, model, comm: ours.AutoSGD(inner, model=model, comm=comm, settings={}),
+}
+WITH_MODEL = ["wrapper with model", "LocalSGD with model", "AutoSGD"]
+WITHOUT_EARLY_COPY = ["wrapper", "wrapper with model", "LocalSGD", "DiLoCo"]
+
+
+def layer(value):
+    made = nn.Linear(1, 1, bias=False)
+    nn.init.constant_(made.weight, value)
+    return made
+
+
+def wrapped(name, model, comm, lr=0.0, params=None):
+    return WRAPS[name](torch.optim.SGD(params or model.parameters(), lr), model, comm)
+
+
+def train(model, optimizer, steps, target=0.0):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        (model(torch.ones(1)) - target).square().sum().backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize("name", WRAPS)
+@pytest.mark.parametrize("steps", [0, 4])
+def test_unrelated_models_become_that_of_rank_0(name, steps):
+    def job(comm):
+        model = layer(1.0 + comm.rank)
+        optimizer = wrapped(name, model, comm)
+        train(model, optimizer, steps)
+        optimizer.flush()
+        return model.weight.item()
+
+    assert run_threads(3, job, hosts="2+1") == [1.0] * 3
+
+
+def test_asynchronous_workers_start_from_rank_0():
+    def job(comm):
+        model = layer(1.0 + comm.rank)
+        inner = torch.optim.SGD(model.parameters(), 0.0)
+        with ours.DecoupledDiLoCo(inner, 4, comm=comm) as optimizer:
+            train(model, optimizer, 8)
+        return model.weight.item()
+
+    assert run_threads(2, job) == [1.0, 1.0]
+
+
+def test_gradients_of_the_replaced_models_are_not_used(caplog):
+    def job(comm):
+        model = layer(1.0 + 100 * comm.rank)
+        train(model, wrapped("LocalSGD", model, comm, lr=0.25), 2)
+        return model.weight.item()
+
+    assert run_threads(2, job) == [0.5, 0.5]
+    assert caplog.text.count("get those of rank 0, and discard the gradients of step 1") == 1
+
+
+@pytest.mark.parametrize("name", WRAPS)
+@pytest.mark.parametrize("saved_steps", [0, 8])
+def test_all_get_the_weights_that_only_rank_0_has_loaded(name, saved_steps):
+    def job(comm):
+        earlier = layer(1.0)
+        first = wrapped(name, earlier, comm)
+        train(earlier, first, saved_steps)
+        model = layer(1.0)
+        optimizer = wrapped(name, model, comm)
+        if comm.rank == 0:
+            model.load_state_dict(layer(4.0).state_dict())
+        if saved_steps:
+            state = first.state_dict()
+            del state["averager"]
+            optimizer.load_state_dict(state)
+        train(model, optimizer, 4)
+        optimizer.flush()
+        return model.weight.item()
+
+    assert run_threads(2, job) == [4.0, 4.0]
+
+
+@pytest.mark.parametrize("name", WITH_MODEL)
+def test_all_get_the_frozen_weights_and_buffers_that_only_rank_0_has_loaded(name):
+    def job(comm):
+        model = nn.Sequential(layer(1.0).requires_grad_(False), layer(1.0))
+        model.register_buffer("is_pretrained", torch.tensor(False))
+        optimizer = wrapped(name, model, comm, params=[model[1].weight])
+        if comm.rank == 0:
+            saved = {"0.weight": torch.full((1, 1), 4.0), "is_pretrained": torch.tensor(True)}
+            model.load_state_dict(saved, strict=False)
+        train(model, optimizer, 1)
+        return model[0].weight.item(), model.is_pretrained.item()
+
+    assert run_threads(2, job) == [(4.0, True)] * 2
+
+
+def test_the_wrapper_copies_a_frozen_layer_of_its_model():
+    def job(comm):
+        model = nn.Sequential(layer(1.0 + comm.rank).requires_grad_(False), layer(1.0))
+        train(model, wrapped("wrapper with model", model, comm, params=[model[1].weight]), 1)
+        return model[0].weight.item()
+
+    assert run_threads(2, job) == [1.0, 1.0]
+
+
+@pytest.mark.parametrize("name", WRAPS)
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_an_added_layer_becomes_that_of_rank_0(name, is_resumed):
+    def job(comm):
+        model = nn.Sequential(layer(1.0))
+        optimizer = wrapped(name, model, comm)
+        train(model, optimizer, 6)
+        if is_resumed:
+            state = optimizer.state_dict()
+            model = copy.deepcopy(model)
+            optimizer = wrapped(name, model, comm)
+            optimizer.load_state_dict(state)
+        model.append(layer(2.0 + comm.rank))
+        optimizer.add_param_group({"params": model[1].parameters()})
+        train(model, optimizer, 6)
+        optimizer.flush()
+        return model[1].weight.item()
+
+    assert run_threads(2, job) == [2.0, 2.0]
+
+
+def test_a_model_that_is_initialized_again_after_a_training_starts_from_rank_0():
+    def job(comm):
+        model = layer(1.0)
+        with wrapped("LocalSGD", model, comm) as optimizer:
+            train(model, optimizer, 2)
+        nn.init.constant_(model.weight, 2.0 + comm.rank)
+        train(model, wrapped("LocalSGD", model, comm), 4)
+        return model.weight.item()
+
+    assert run_threads(2, job) == [2.0, 2.0]
+
+
+# Correct programs in which the workers differ
+
+
+@pytest.mark.parametrize("name", WITHOUT_EARLY_COPY)
+def test_a_resume_in_which_each_rank_loads_its_weights_before_it_wraps_is_exact(name):
+    def job(comm):
+        model = layer(1.0)
+        optimizer = wrapped(name, model, comm, lr=0.1)
+        train(model, optimizer, 6, comm.rank)
+        weights, state = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+        train(model, optimizer, 1, comm.rank)
+        resumed = layer(float(comm.rank))
+        resumed.load_state_dict(weights)
+        optimizer = wrapped(name, resumed, comm, lr=0.1)
+        optimizer.load_state_dict(state)
+        train(resumed, optimizer, 1, comm.rank)
+        assert resumed.weight.item() == model.weight.item()
+        return model.weight.item()
+
+    assert len(set(run_threads(2, job))) == 2
+
+
+def test_a_resume_that_only_sets_the_step_keeps_each_workers_weights():
+    def job(comm):
+        model = layer(1.0 + comm.rank)
+        optimizer = wrapped("wrapper", model, comm)
+        optimizer.averager.step = 2
+        train(model, optimizer, 3)
+        return model.weight.item()
+
+    assert run_threads(2, job) == [1.5, 1.5]
+
+
+@pytest.mark.parametrize("name", WITH_MODEL[:2])
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_personal_layer_with_its_own_optimizer_stays_personal(name, is_frozen):
+    def job(comm):
+        model = nn.Sequential(layer(1.0), layer(1.0))
+        shared = wrapped(name, model, comm, params=[model[0].weight])
+        train(model, torch.optim.SGD(model[1].parameters(), 0.5), 1, target=3.0 + comm.rank)
+        model[1].requires_grad_(not is_frozen)
+        train(model, shared, 1)
+        shared.flush()
+        return model[1].weight.item()
+
+    assert run_threads(2, job) == [3.0, 4.0]
+
+
+def test_frozen_values_that_each_rank_sets_after_wrapping_stay():
+    def job(comm):
+        model = nn.Sequential(layer(1.0).requires_grad_(False), layer(1.0))
+        optimizer = wrapped("LocalSGD with model", model, comm, params=[model[1].weight])
+        model[0].weight.data.fill_(comm.rank)
+        train(model, optimizer, 4)
+        return model[0].weight.item()
+
+    assert run_threads(2, job) == [0.0, 1.0]
+
+
+def test_a_second_optimizer_continues_from_workers_that_were_not_flushed():
+    def job(comm):
+        model = layer(0.0)
+        train(model, wrapped("LocalSGD", model, comm, lr=0.5), 1, target=comm.rank)
+        train(model, wrapped("LocalSGD", model, comm), 4)
+        return model.weight.item()
+
+    assert run_threads(2, job) == [0.5, 0.5]
+
+
+def test_steps_of_the_inner_optimizer_before_it_is_wrapped_are_kept():
+    def job(comm):
+        model = layer(0.0)
+        inner = torch.optim.SGD(model.parameters(), 0.5, momentum=0.9)
+        train(model, inner, 1, target=comm.rank)
+        WRAPS["LocalSGD"](inner, model, comm).flush()
+        return model.weight.item()
+
+    assert run_threads(2, job) == [0.5, 0.5]
+
+
+@pytest.mark.parametrize("name", ["wrapper", "wrapper with model"])
+def test_a_model_that_was_adopted_with_its_own_values_keeps_them(name):
+    def job(comm):
+        model = layer(float(comm.rank))
+        ours.adopt(model, comm, start="keep")
+        wrapped(name, model, comm).flush()
+        return model.weight.item()
+
+    assert run_threads(2, job) == [0.5, 0.5]
+
+
+def test_adding_or_thawing_a_layer_keeps_the_local_steps_of_the_others():
+    def job(comm):
+        model = nn.Sequential(layer(0.0), layer(1.0).requires_grad_(False))
+        optimizer = wrapped("LocalSGD", model, comm, lr=0.5)
+        train(model, optimizer, 1, target=comm.rank)
+        optimizer.param_groups[0]["lr"] = 0.0
+        model[1].requires_grad_(True)
+        model.append(layer(1.0 + comm.rank))
+        optimizer.add_param_group({"params": model[2].parameters(), "lr": 0.0})
+        train(model, optimizer, 3)
+        return [param.item() for param in model.parameters()]
+
+    assert run_threads(2, job) == [[0.5, 1.0, 1.0]] * 2
+
+
+def test_equal_workers_use_their_first_gradients_and_log_nothing(caplog):
+    def job(comm):
+        model = layer(5.0)
+        optimizer = wrapped("LocalSGD", model, comm, lr=0.5)
+        if comm.rank == 0:
+            model.load_state_dict(model.state_dict())
+        train(model, optimizer, 1, target=comm.rank)
+        return model.weight.item()
+
+    assert run_threads(2, job) == [0.0, 1.0]
+    assert "rank 0" not in caplog.text
+
+
+def test_groups_that_train_separate_models_keep_them():
+    def job(comm):
+        model = layer(float(comm.rank))
+        train(model, wrapped("LocalSGD", model, comm.split(comm.rank // 2)), 4)
+        return model.weight.item()
+
+    assert run_threads(4, job) == [0.0, 0.0, 2.0, 2.0]
+
+
+def test_a_bare_averager_takes_the_mean_of_any_values():
+    def job(comm):
+        model = layer(float(comm.rank))
+        ours.PeriodicModelAverager(2, 0, comm).average_parameters(model.parameters())
+        return model.weight.item()
+
+    assert run_threads(2, job) == [0.5, 0.5]
