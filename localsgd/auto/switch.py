@@ -212,11 +212,11 @@ class Switch:
     def _fallback(self, step: int) -> Setting:
         """The best gradients; exact ones if the settings were given."""
         plan = self._plan
-        if plan.is_automatic and plan.needs_exact_gradients:
+        if plan.is_automatic and plan.has_gradients and plan.least_bits is None:
             return self._with_one_model(Setting())
         if plan.chooser is not None:
             return self._with_one_model(self._adapt(plan.chooser.gradients_instead()))
-        default = self._adapt(Setting(bits=2 if plan.is_rehearsal and plan.has_gradients else None))
+        default = self._adapt(Setting(bits=plan.least_bits if plan.is_rehearsal else None))
         return self._with_one_model(plan.given_fallback(step) or default)
 
     def _with_one_model(self, setting: Setting) -> Setting:

@@ -105,6 +105,9 @@ def _stepped(part: Any) -> int:
     # ReduceLROnPlateau needs a metric for a step, which only the program has.
     if hasattr(part, "num_bad_epochs"):
         return -1
+    # ChainedScheduler leaves the counting to its members.
+    if not hasattr(part, "last_epoch") and (members := getattr(part, "_schedulers", None)):
+        return _stepped(members[0])
     return int(getattr(part, "last_step", getattr(part, "last_epoch", -1)))
 
 

@@ -83,7 +83,8 @@ class Survival:
         Args:
             training: the training to protect; with an averager of ``localsgd.averagers``.
             parts: other objects that depend on the group, such as ``Checkpoints``, or that have a
-                state which a joining worker takes over, such as a scheduler of torch.
+                state which a joining worker takes over. Without a scheduler among them, the
+                optimizer's existing schedulers are included.
 
         Raises:
             TypeError: for another averager, or a part with neither ``regroup`` nor a state.
@@ -98,14 +99,16 @@ class Survival:
                 "workers of several ranks cannot be replaced while a job runs, got one with "
                 "--respawn: start it without, and the others continue"
             )
+        if comm.growable or comm.joining:
+            trained.check_growing()
+            if not any(hasattr(part, "optimizer") for part in parts):
+                parts = (*parts, *trained.schedulers())
         self._parts = Parts(parts, [comm, everybody, training, training.optim])
         trained.averager.supports.require("survival", type(trained.averager).__name__)
         if trained.is_resuming:
             trained.resume()
         self._arrays = trained.averager.engine.arrays
         self._arrays.prepare_for_losses()
-        if comm.growable or comm.joining:
-            trained.check_growing(parts)
         self.lost = 0
         self.joined, self._wanted = comm.joining, comm.size
         self._respawn, self._joined, self._has_grown = Respawn(), 0, False

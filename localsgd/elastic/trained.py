@@ -73,8 +73,12 @@ class Trained:
         if isinstance(self._training.optim, Correcting) and self.begun:
             self._training.optim.center(self.averager.comm)
 
-    def check_growing(self, parts: Sequence[object]) -> None:
-        """Raises ValueError if workers cannot join, who would take over ``parts``."""
+    def check_growing(self) -> None:
+        """Raises ValueError if workers cannot join."""
+
+    def schedulers(self) -> Sequence[object]:
+        """The optimizer's schedulers that are no dependents, in the same order on all workers."""
+        return ()
 
     @property
     def begun(self) -> bool:

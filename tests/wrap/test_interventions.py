@@ -17,6 +17,8 @@ from support.wrapped_jobs import PROGRAMS, SLOW_LINK, Job, fixed, run_forked, ru
 pytestmark = [pytest.mark.long, pytest.mark.limit_s(1200)]
 
 NAMES = re.findall(r"^@program\ndef (\w+)", (PROGRAMS / "interventions.py").read_text(), re.M)
+# It ends its job.
+NAMES.remove("trust_region")
 # All programs together need about three minutes of processor time.
 LIMIT_S = 900
 MARKS = {"wrap": pytest.mark.ci, "AutoSGD": (), "attach": ()}
@@ -41,7 +43,6 @@ CAUSES = {
     "master_weights": f"WithMasters {HAS_COPY}",
     "master_weights_later": f"WithMasters {HAS_COPY}",
     "masters_in_attribute": f"MastersInAttribute {HAS_COPY}",
-    "trust_region": f"the program or Adam {UNDONE}",
     "optimizer_that_communicates": "ByOwner communicates in its step",
     "optimizer_that_communicates_sometimes": "Occasional communicates in its step",
 }
@@ -65,7 +66,7 @@ def names_for(way):
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
-    return run(tmp_path_factory.mktemp("interventions"), SLOW_LINK)
+    return run(tmp_path_factory.mktemp("interventions"), SLOW_LINK, *NAMES)
 
 
 @pytest.fixture(scope="module")
@@ -100,7 +101,7 @@ def test_rank_0_learns_what_only_the_other_host_sees(jobs, way, name):
 
 def test_it_also_does_at_a_cautious_learning_rate(tmp_path):
     """The measured errors are 0.081 after the spike, and up to 0.052 for the usual programs."""
-    job = run(tmp_path, {**SLOW_LINK, "LEARNING_RATE": "0.02"})
+    job = run(tmp_path, {**SLOW_LINK, "LEARNING_RATE": "0.02"}, *NAMES)
     limits = LIMITS | {"checkpoint_after_spike": 0.083}
     errors = {name: of_ranks(job, name, "error")[0] for name in NAMES}
     assert {name: it for name, it in errors.items() if not it < limits.get(name, 0.053)} == {}
@@ -142,12 +143,17 @@ def test_only_programs_in_which_rounds_do_not_hold_go_back_to_gradients(jobs, wa
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_workers_are_then_equal_or_a_warning_says_so(jobs, way):
-    """The trust region also cuts short the step to the workers' mean, every time."""
+def test_workers_are_then_equal(jobs, way):
     first, second = of_ranks(jobs(way), "masters_in_attribute", "weights")
     assert first == second
     warned = {name for name in NAMES if "parameters differ" in said_in(jobs(way), name)}
-    assert warned == {"trust_region"}
+    assert not warned
+
+
+def test_a_trust_region_is_refused_since_it_also_cuts_short_each_step_to_the_mean(tmp_path):
+    job = run(tmp_path, SLOW_LINK, "trust_region")
+    assert f"the program or Adam {UNDONE}" in job.errors[0]
+    assert all(job.codes) and all("cannot take local steps" in said for said in job.errors)
 
 
 def test_an_optimizer_that_communicates_gets_the_bits_of_ddp_with_given_settings(tmp_path):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any
@@ -14,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from localsgd import elastic as core
 from localsgd.arrays import Arena
-from localsgd.checks import caller_level
+from localsgd.checks import instances_of
 from localsgd.comm import RankFailure
 from localsgd.comm.changes import Change
 from localsgd.comm.contract import Array
@@ -24,7 +23,7 @@ from localsgd.torch.averagers import CoreAverager
 from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import host_access, to_host
 from localsgd.torch.training import PostLocalSGDOptimizer
-from localsgd.training import Holder, Stateful
+from localsgd.training import Holder, Stateful, optimizers_in
 
 
 class Survival(core.Survival):
@@ -89,18 +88,23 @@ class TrainedTensors(Trained):
         if self._training.gradients is not None:
             self._training.gradients.holder = holder
 
-    def check_growing(self, parts: Sequence[object]) -> None:
+    def check_growing(self) -> None:
         stage = self._training.gradients
         if stage is not None and stage.after == "host":
             raise ValueError('a GradientStage with after="host" cannot be used with --respawn')
-        has_scheduler = any("initial_lr" in group for group in self._training.param_groups)
-        has_scheduler &= self._training.rate is None
-        if has_scheduler and not any(isinstance(part, LRScheduler) for part in parts):
-            warnings.warn(
-                "a worker that joins starts with the first learning rate: pass the scheduler, as "
-                "in Survival(training, scheduler)",
-                stacklevel=caller_level(),
-            )
+
+    def schedulers(self) -> Sequence[object]:
+        optimizers = [self._training.optim, *optimizers_in(self._training.optim)]
+        # The optimizer does not refer to them. Unlike the proxy, its groups have an identity.
+        groups = {id(optimizer.param_groups) for optimizer in optimizers}
+        own = [
+            scheduler
+            for scheduler in instances_of(LRScheduler)
+            if id(getattr(vars(scheduler).get("optimizer"), "param_groups", None)) in groups
+        ]
+        nested = [inner for scheduler in own for inner in vars(scheduler).get("_schedulers", ())]
+        outermost = (scheduler for scheduler in own if scheduler not in nested)
+        return sorted(outermost, key=lambda scheduler: type(scheduler).__name__)
 
     @property
     def begun(self) -> bool:

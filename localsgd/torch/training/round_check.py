@@ -19,7 +19,7 @@ can do harm. With given settings, that holds only if it seems to communicate. Th
   counts as not reached only if rounds change no parameter at all.
 - It cannot make a copy equal that the program keeps outside of the optimizer. For 64 steps after
   the switch to gradients, workers take their mean again whenever they differ; if that does not
-  help, a second warning says so. Such a program cannot take local steps.
+  help, all ranks raise an error. Such a program cannot take local steps.
 - Inside ``join()`` after a rank has run out of data, and with CUDA graphs, it warns but cannot
   switch to gradients.
 """

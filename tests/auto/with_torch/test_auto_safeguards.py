@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from localsgd import Guard, NotFiniteError, run_threads
+from localsgd import Guard, MismatchError, NotFiniteError, run_threads
 from localsgd.simulate import simulate
 from localsgd.torch import AutoSGD
 
@@ -175,7 +175,7 @@ def test_a_job_that_chooses_falls_back_to_compressed_gradients_and_its_line_repe
     assert run_threads(2, work, settings, hosts="1+1") == [first, first]
 
 
-def test_a_warning_names_workers_that_the_program_keeps_apart_after_a_fall_back(caplog):
+def test_a_program_that_keeps_workers_apart_after_a_fall_back_is_refused(caplog):
     def work(comm):
         model, optimizer = start(comm, sgd, {"period": 2})
         for _ in range(80):
@@ -183,8 +183,9 @@ def test_a_warning_names_workers_that_the_program_keeps_apart_after_a_fall_back(
             train(model, optimizer, comm.rank, 1)
             model.weight.data.copy_(before - model.weight.grad)
 
-    run_threads(2, work, hosts="1+1")
-    assert BACK in caplog.text and "the workers' parameters differ after step" in caplog.text
+    with pytest.raises(MismatchError, match=r"'weight' still differs .* cannot take local steps"):
+        run_threads(2, work, hosts="1+1")
+    assert BACK in caplog.text
 
 
 @pytest.mark.parametrize("call", ["flush", "restart"])

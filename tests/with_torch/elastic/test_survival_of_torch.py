@@ -22,7 +22,6 @@ from localsgd.torch import (
     Survival,
     adopt,
 )
-from localsgd.torch.elastic.survival import TrainedTensors
 from support.watchdog import WAIT_S, run_program
 
 COUNT, LAYOUTS = 37, ["3", "2+1", "1+1+1"]
@@ -397,8 +396,9 @@ def test_what_cannot_survive_is_refused() -> None:
         pass
 
 
-def test_a_worker_that_joins_takes_over_the_scheduler() -> None:
-    """A rate of 0.5 ** (step // 10); without the scheduler it would begin anew, which is said."""
+@pytest.mark.parametrize("way", ["passed", "not passed", "chained"])
+def test_a_worker_that_joins_takes_over_the_scheduler(way: str) -> None:
+    """A rate of 0.5 ** (step // 10)."""
 
     def body(comm: Communicator) -> Any:
         me = -1 if comm.joining else comm.rank
@@ -407,10 +407,10 @@ def test_a_worker_that_joins_takes_over_the_scheduler() -> None:
         averager = PeriodicModelAverager(2, process_group=comm)
         training = PostLocalSGDOptimizer(inner, averager)
         scheduler = torch.optim.lr_scheduler.StepLR(inner, 10, gamma=0.5)
-        if me == 0:
-            with pytest.warns(UserWarning, match="pass the scheduler"):
-                TrainedTensors(training).check_growing([])
-        survival, rates = Survival(training, scheduler), {}
+        if way == "chained":
+            scheduler = torch.optim.lr_scheduler.ChainedScheduler([scheduler])
+        survival = Survival(training, scheduler) if way == "passed" else Survival(training)
+        rates = {}
         while averager.step < 100:
             step = averager.step
             if (me, step) == (1, 5):
