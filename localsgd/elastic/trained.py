@@ -76,7 +76,7 @@ class Trained:
     def check_growing(self) -> None:
         """Raises ValueError if workers cannot join."""
 
-    def schedulers(self) -> Sequence[object]:
+    def schedulers(self) -> Sequence[Stateful]:
         """The optimizer's schedulers that are no dependents, in the same order on all workers."""
         return ()
 

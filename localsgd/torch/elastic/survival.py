@@ -93,7 +93,7 @@ class TrainedTensors(Trained):
         if stage is not None and stage.after == "host":
             raise ValueError('a GradientStage with after="host" cannot be used with --respawn')
 
-    def schedulers(self) -> Sequence[object]:
+    def schedulers(self) -> Sequence[Stateful]:
         optimizers = [self._training.optim, *optimizers_in(self._training.optim)]
         # The optimizer does not refer to them. Unlike the proxy, its groups have an identity.
         groups = {id(optimizer.param_groups) for optimizer in optimizers}
