@@ -20,7 +20,7 @@ from localsgd.comm.contract import Array
 from localsgd.comm.dtypes import FLOATS, INTEGERS, work_dtype
 from localsgd.resizing import SavedStates
 
-PlainRule: TypeAlias = Literal["mean", "max", "min", "equal", "keep"]
+PlainRule: TypeAlias = Literal["mean", "max", "min", "first", "equal", "keep"]
 PLAIN: tuple[PlainRule, ...] = get_args(PlainRule)
 
 
@@ -137,9 +137,9 @@ def _check_rule(name: str, rule: object, dtype: np.dtype[Any]) -> None:
         )
     if dtype in FLOATS:
         return
-    allowed: tuple[object, ...] = ("mean", "equal", "keep")
+    allowed: tuple[object, ...] = ("mean", "first", "equal", "keep")
     if dtype.kind != "c":
-        allowed = ("max", "min", "equal", "keep")
+        allowed = ("max", "min", "first", "equal", "keep")
     if not isinstance(rule, Derived) and rule not in allowed:
         raise ValueError(
             f"rule {rule} needs a buffer of floats, "
@@ -213,6 +213,8 @@ def _joined(name: str, rule: Rule, states: Sequence[Mapping[str, Array]]) -> Arr
     if rule in ("max", "min"):
         extreme = np.max if rule == "max" else np.min
         return np.asarray(extreme([state[name] for state in states], axis=0))
+    if rule == "first":
+        return states[0][name]
     values = _wide(name, states)
     if isinstance(rule, WeightedMean) and rule.by in states[0]:
         numbers = [spread(n, values[0].shape) for n in _wide(rule.by, states)]

@@ -198,7 +198,7 @@ VALID = {"mean": np.zeros(3), "var": np.ones(3), "count": np.array(0), "mask": n
         ({"mask": WeightedMean("mean")}, "floats, got 'mask' of bool"),
         ({"var": WeightedMean("count")}, "'var' must name a buffer of floats .* got 'max'"),
         ({"var": WeightedMean("none")}, "got 'no such buffer'; there are .*'count'"),
-        ({"var": "middle"}, "must be 'mean', 'max', 'min', 'equal', 'keep', a Variance"),
+        ({"var": "middle"}, "must be 'mean', 'max', 'min', 'first', 'equal', 'keep', a"),
     ],
 )
 def test_wrong_rules_are_an_error_on_every_rank_that_lists_the_names(

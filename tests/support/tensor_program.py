@@ -55,7 +55,9 @@ class TensorProgram(Program):
 
     def make_buffers(self):
         self.model.register_buffer("seen", torch.zeros(2, device=self.device))
-        return self.seen() if self.by_hand else ours.adopt(self.model, self.comm).buffers
+        if self.by_hand:
+            return self.seen()
+        return ours.adopt(self.model, self.comm, rules={"seen": "mean"}).buffers
 
     def clear_gradients(self, layer):
         self.model[layer].zero_grad()

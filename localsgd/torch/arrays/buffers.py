@@ -23,6 +23,7 @@ from localsgd.arrays import (
     matched_rules,
     require_equal,
 )
+from localsgd.arrays.rules import default_rule
 from localsgd.checks import agreed, digest_of
 from localsgd.comm import all_ranks, solo
 from localsgd.comm.contract import Array, Communicator
@@ -60,7 +61,7 @@ class ModuleBuffers:
     - Pruning masks, other booleans, class weights of losses, and buffers that are not saved with
       the model: compared; a difference raises an error.
     - Integers: the largest. ``uint8`` and masks with infinities do not change.
-    - Other floats: the mean; a message lists them once.
+    - Other floats, such as queues: the values of the first worker, as in DDP.
     """
 
     holds_buffers = True
@@ -96,9 +97,6 @@ class ModuleBuffers:
         self._is_withdrawn = False
         first = names_of(model)
         self._chosen = {first[name] for name in matched_rules(list(first), rules or {})}
-        unknown = self._undecided(model, rules)
-        if unknown and comm.rank == 0:
-            log.warning(_notice_of(unknown, self._members))
 
     @property
     def rules(self) -> Mapping[str, Rule]:
@@ -206,17 +204,6 @@ class ModuleBuffers:
             known = self._digests[name] = (state, f"{Form.of(tensor)} with digest {digest}")
         return known[1]
 
-    def _undecided(self, model: nn.Module, rules: Mapping[str, Rule] | None) -> list[str]:
-        """The floating-point buffers that are averaged by default, without a rule."""
-        first = names_of(model)
-        decided = {first[name] for name in known_rules(model)}
-        decided |= {first[name] for name in matched_rules(list(first), rules or {})}
-        return [
-            name
-            for name, tensor in self._joined()
-            if tensor.is_floating_point() and tensor.numel() and name not in decided
-        ]
-
 
 def join_buffers(
     tensors: Mapping[str, Tensor],
@@ -302,9 +289,13 @@ def settled_rules(model: nn.Module, rules: Mapping[str, Rule] | None) -> dict[st
     chosen = {name: _renamed(rule, first) for name, rule in chosen.items()}
     usual: dict[str, Rule] = {}
     for name, tensor in tensors.items():
-        rule = _usual_rule(tensor, members[name])
+        rule = _usual_rule(tensor, values[name], members[name])
         if rule is not None:
             usual[name] = rule
+    # These rules need the mean of the buffer to which they refer.
+    usual.update((rule.mean, "mean") for rule in chosen.values() if isinstance(rule, Variance))
+    usual.update((rule.by, "mean") for rule in chosen.values() if isinstance(rule, WeightedMean))
+    usual = {name: rule for name, rule in usual.items() if name in values}
     settled = checked_rules(values, {**usual, **known, **chosen})
     for name, found in settled.items():
         if not _has_numbers(tensors[name]) and found not in ("equal", "keep"):
@@ -338,22 +329,12 @@ def _has_numbers(tensor: Tensor) -> bool:
     return tensor.dtype == torch.bool or as_array(tensor.dtype) is not None
 
 
-def _usual_rule(tensor: Tensor, member: _Member) -> Rule | None:
+def _usual_rule(tensor: Tensor, values: Array, member: _Member) -> Rule | None:
     """The rule for a buffer of an unknown module; None for the rule of its dtype."""
     if not _has_numbers(tensor):
         return "keep"
-    if tensor.numel() < 2:
-        return None
-    if tensor.dtype == torch.uint8:
+    if tensor.numel() > 1 and tensor.dtype == torch.uint8:
         return "keep"  # packed bits or the state of a generator, not a counter
-    return None if member.persistent else "equal"  # a cache, for example of angles or positions
-
-
-def _notice_of(names: Sequence[str], members: Mapping[str, _Member]) -> str:
-    kinds = sorted({type(members[name].module()).__name__ for name in names})
-    line = ", ".join(f"{name!r}: 'mean'" for name in names)
-    return (
-        f"buffers of {', '.join(kinds)} are averaged by default; to confirm this, call "
-        f"adopt(model, rules={{{line}}}). Other rules: 'keep' leaves each worker its own, 'equal' "
-        "checks that they are equal, 'max' and 'min' take the largest and smallest"
-    )
+    if tensor.numel() > 1 and not member.persistent:
+        return "equal"  # a cache, for example of angles or positions
+    return "first" if default_rule(values) == "mean" else None

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from localsgd.checks import agreed, difference_of, digest_of, make_equal
-from localsgd.comm import all_ranks
+from localsgd.comm import MismatchError, all_ranks
 from localsgd.comm.contract import Communicator
 from localsgd.comm.log import log
 from localsgd.torch.arrays.forms import Form, copied, without_repeats
@@ -67,8 +67,11 @@ def start_equal(model: nn.Module, comm: Communicator, own: Collection[str]) -> N
     """
     tensors = agreed(comm, "models", lambda: untrained_state(model), described)
     ranks = all_ranks(comm)
-    advice = "quantized weights are not copied, so load the same model on all"
-    _warn(comm, _quantized_lines(model), "from different values", advice)
+    if (difference := difference_of(comm, _quantized_lines(model))) is not None:
+        raise MismatchError(
+            f"quantized weights must be equal on all workers, got {difference}: they are not "
+            "copied, so load the same model on all"
+        )
     for name, tensor in tensors.items():
         _send(tensor.clone() if name in own else tensor, comm if is_sharded(tensor) else ranks)
     if ranks.rank != 0:

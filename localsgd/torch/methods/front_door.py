@@ -11,6 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from localsgd import methods
+from localsgd.auto import AutoAverager
 from localsgd.checks import agreed_at_once
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.engine import RAISING, Guard
@@ -24,7 +25,7 @@ from localsgd.torch.comm import ProcessGroup, communicator, either
 from localsgd.torch.elastic import Survival
 from localsgd.torch.gradients import GradientStage, can_average_gradients, close_stage_of
 from localsgd.torch.training import PostLocalSGDOptimizer, as_one
-from localsgd.training import Shared, State
+from localsgd.training import Shared, State, optimizers_in
 
 
 class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
@@ -83,14 +84,29 @@ class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
         steps = {"synchronous_steps": synchronous_steps, "warmup_steps": warmup_steps}
         with agreed_at_once(comm):
             made = recipe(comm, steps, rounds)
+        has_rounds = made.period != 1 and not isinstance(made, AutoAverager)
+        if has_rounds and state != "reset" and comm is not NON_MEMBER and comm.size > 1:
+            _check_keeps_rounds(inner)
         averager = CoreAverager(made, outer_on_device=outer_on_device)
         PostLocalSGDOptimizer.__init__(
             self, inner, averager, state=state, buffers=buffers, rate=rate
         )
+        self._sync.replicas.is_method = True
         self._sync.start.watch(model, is_equal=True)
         if gradients is not None:
             self.gradients = GradientStage(gradients, averager)
         add_observers(self, made, spread, Survival if fault_tolerant else None)
+
+
+def _check_keeps_rounds(inner: Any) -> None:
+    """Raises TypeError for an optimizer that is known to compute the weights from its state."""
+    for optim in optimizers_in(inner):
+        is_madgrad = any(kind.__name__.endswith("MADGRAD") for kind in type(optim).__mro__)
+        if is_madgrad and any(group.get("momentum") for group in optim.param_groups):
+            raise TypeError(
+                f"optim must keep the result of a round, got {type(optim).__name__} with momentum, "
+                'which pulls the weights back to its own copy: pass state="reset", or use AutoSGD'
+            )
 
 
 def _check_model(model: Module, params: Collection[Tensor]) -> None:

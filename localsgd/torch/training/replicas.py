@@ -1,7 +1,8 @@
-"""Warns of mistakes after which workers train, but do not average what the program intends."""
+"""Finds mistakes after which workers train, but do not average what the program intends."""
 
 from __future__ import annotations
 
+import math
 import warnings
 from typing import Any
 from weakref import WeakSet
@@ -11,14 +12,22 @@ from torch import Tensor
 
 from localsgd.checks import caller_level
 from localsgd.comm import Communicator
-from localsgd.torch.arrays import adopted_models
+from localsgd.comm.workers import same_part
+from localsgd.torch.arrays import adopted_models, local_of
 from localsgd.torch.gradients.wrappers import wrappers_in_use
 
 _ALL: WeakSet[Replicas] = WeakSet()
+_ROUNDING = 1e-4
 
 
 class Replicas:
-    """Checks one training at its start; rank 0 warns."""
+    """Checks one training at its start; rank 0 warns.
+
+    Attributes:
+        is_method: whether it is one of our methods, which refuse what torch's class lets pass.
+    """
+
+    is_method = False
 
     def __init__(self, optim: Any) -> None:
         self._optim = optim
@@ -26,6 +35,27 @@ class Replicas:
         self._others: list[tuple[str, Tensor, int]] = []
         self._steps = 0
         _ALL.add(self)
+
+    def require_warmup(self, comm: Communicator) -> None:
+        """Raises ValueError if a method's warm-up has no averaged gradients. Collective.
+
+        Call it at the first step of a warm-up without a stage.
+        """
+        if not self.is_method or comm.size == 1 or comm.growable or comm.joining:
+            return
+        params = [param for group in self._optim.param_groups for param in group["params"]]
+        has_ddp = any({*params} & {*module.parameters()} for module in wrappers_in_use())
+        grads = [local_of(param.grad) for param in params if param.grad is not None]
+        norm = math.hypot(*(grad.detach().abs().float().norm().item() for grad in grads))
+        reports = same_part(comm).collect(0.0 if has_ddp else norm, label="the warm-up")
+        # A worker may skip the step, and two kinds of device round differently.
+        norms = [found for found in reports if 0 < found < math.inf]
+        differ = bool(norms) and not math.isclose(min(norms), max(norms), rel_tol=_ROUNDING)
+        if any(comm.collect_ranks(differ, label="the warm-up")):
+            raise ValueError(
+                "workers must average their gradients in warmup_steps, got different ones: pass "
+                "model=model to the method, or use synchronous_steps= to average parameters"
+            )
 
     def check_gradients(self, comm: Communicator, *, warmup: int, replaces_ddp: bool) -> None:
         """Warns if DDP averages gradients, or if nothing does in the warm-up.

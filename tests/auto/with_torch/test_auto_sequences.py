@@ -115,11 +115,11 @@ class Formulas:
         self.momentum = share * self.momentum + delta
         self.weights[:] = self.anchor = self.anchor - delta - share * self.momentum
         if self.steps // BUFFER_PERIOD > min(self.last_round, self.steps - 1) // BUFFER_PERIOD:
-            self.centers[:] = self.centers.mean(0)
+            self.centers[:] = self.centers[0].clone()
         self.last_round = self.steps
 
     def flush(self):
-        self.weights[:], self.centers[:] = self.weights.mean(0), self.centers.mean(0)
+        self.weights[:], self.centers[:] = self.weights.mean(0), self.centers[0].clone()
         self.last_round = self.steps
 
 

@@ -1,4 +1,4 @@
-"""Buffers that have an invariant keep it through a round; of unknown ones it is said what is done.
+"""Buffers that have an invariant keep it through a round; unknown ones become rank 0's.
 
 Tried of the kind: spectral norms (``test_spectral_norms.py``), orthogonal maps, pruning, fake
 quantisation per tensor and per channel, observers that have seen nothing, histograms, codebooks by
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrizations, prune
 
 import localsgd.torch as ours
-from localsgd import MismatchError, WeightedMean, run_threads
+from localsgd import MismatchError, Variance, WeightedMean, run_threads
 
 with warnings.catch_warnings():
     # torch's own package uses what torch deprecates.
@@ -201,22 +201,32 @@ def test_the_state_of_a_generator_stays_each_workers_own() -> None:
     assert run_threads(2, body) == [True, True]
 
 
-def test_of_floats_that_nobody_knows_it_is_said_once_what_is_done(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+@pytest.mark.parametrize(("first", "expected"), [(1.0, 1.0), (torch.nan, 2.0)])
+def test_unknown_floats_are_those_of_the_first_worker_without_nan(first, expected) -> None:
     def body(comm: Any) -> float:
-        model = nn.Sequential(nn.Linear(1, 1), nn.BatchNorm1d(1))
-        for name in ("speed", "told"):
-            model[0].register_buffer(name, torch.tensor([0.0]))
-        optimizer = optimizer_of(comm, model, rules={"*.told": "keep"})
-        model[0].speed.fill_(2.0 * comm.rank)
+        model = nn.Linear(1, 1)
+        model.register_buffer("queue", torch.zeros(1))
+        optimizer = optimizer_of(comm, model)
+        model.queue.fill_([first, 2.0, 6.0][comm.rank])
         optimizer.flush()
-        return model[0].speed.item()
+        return model.queue.item()
 
-    assert run_threads(3, body) == [2.0] * 3
-    [told] = capsys.readouterr().err.splitlines()
-    assert "buffers of Linear are averaged" in told
-    assert "adopt(model, rules={'0.speed': 'mean'})" in told and "told'" not in told
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "rank 0 takes buffers from the others")
+        assert run_threads(3, body) == [expected] * 3
+
+
+def test_a_buffer_to_which_a_variance_refers_gets_its_mean() -> None:
+    def body(comm: Any) -> Any:
+        model = nn.Linear(1, 1)
+        model.register_buffer("center", torch.zeros(1))
+        model.register_buffer("spread", torch.zeros(1))
+        optimizer = optimizer_of(comm, model, rules={"spread": Variance(mean="center")})
+        model.center.fill_(4.0 * comm.rank)
+        optimizer.flush()
+        return model.center.item(), model.spread.item()
+
+    assert run_threads(2, body) == [(2.0, 4.0)] * 2
 
 
 def test_buffers_that_grow_are_averaged_in_their_new_shape() -> None:

@@ -91,7 +91,7 @@ def test_other_buffers_have_rules_of_their_own() -> None:
         return [buffer.item() for buffer in model.buffers()]
 
     for rank, found in enumerate(run_threads(2, body)):
-        assert found == [1.5, 3, 1.0 + rank, rank == 0, 1.5]
+        assert found == [1.0, 3, 1.0 + rank, rank == 0, 1.0]
 
 
 def test_a_mask_of_infinities_stays_what_it_is() -> None:
@@ -111,7 +111,7 @@ def test_a_mask_of_infinities_stays_what_it_is() -> None:
         optimizer.step()
         return torch.equal(model.mask, mask), model.scale.item()
 
-    assert run_threads(3, body) == [(True, 2.0)] * 3
+    assert run_threads(3, body) == [(True, 1.0)] * 3
 
 
 def test_statistics_that_are_not_finite_reach_all() -> None:

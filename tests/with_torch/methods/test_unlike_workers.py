@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from contextlib import nullcontext
 from functools import partial
 from itertools import cycle, islice
@@ -25,18 +24,43 @@ def start(comm, method, lr=1.0):
     return model, method(torch.optim.SGD(model.parameters(), lr), model=model, comm=comm)
 
 
+def steps_with_samples(comm, method, early, late):
+    """Records each rank's count before and after the pass; rank r has the gradient r."""
+    model, optimizer = start(comm, method)
+    for _ in range(2):
+        optimizer.zero_grad()
+        if early:
+            optimizer.record_samples(early[comm.rank])
+        model(torch.full((1,), float(comm.rank))).backward()
+        if late:
+            optimizer.record_samples(late[comm.rank])
+        optimizer.step()
+    return model.weight.item()
+
+
 @pytest.mark.parametrize("method", SYNCHRONOUS)
-def test_samples_that_are_recorded_after_their_gradients_were_averaged_give_a_warning(method):
-    model, optimizer = start(solo(), method)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        optimizer.record_samples(8)
-        model(torch.ones(8, 1)).mean().backward()
-        optimizer.step()
-    model(torch.ones(8, 1)).mean().backward()
-    optimizer.record_samples(8)
-    with pytest.warns(UserWarning, match=r"record_samples\(\) came after backward\(\)"):
-        optimizer.step()
+@pytest.mark.parametrize(("early", "late"), [((), (1, 3)), ((), (0, 8)), ((0, 8), (8, 8))])
+def test_samples_that_would_have_changed_the_mean_of_their_step_are_refused(method, early, late):
+    def work(comm):
+        with pytest.raises(ValueError, match=r"record_samples\(\) came after backward\(\)"):
+            steps_with_samples(comm, method, early, late)
+
+    run_threads(2, work)
+
+
+@pytest.mark.parametrize("method", SYNCHRONOUS)
+@pytest.mark.parametrize(
+    ("early", "late", "weight"),
+    [
+        ((1, 3), (), -1.5),
+        ((), (8, 8), -1),
+        ((), (1, 1), -1),
+        ((1, 3), (2, 6), -1.5),
+        ((0, 8), (0, 8), -2),
+    ],
+)
+def test_late_samples_that_leave_the_shares_as_they_were_are_accepted(method, early, late, weight):
+    assert run_threads(2, steps_with_samples, method, early, late) == [weight] * 2
 
 
 def scaled_steps(comm, method, is_enabled, scales=(1024.0, 1024.0)):
