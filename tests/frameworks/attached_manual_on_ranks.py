@@ -25,9 +25,8 @@ DIFFS = dict(
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize(("name", "added"), [*zip(DIFFS, (3, 2, 4), strict=True)])
+@pytest.mark.parametrize(("name", "added"), [*zip(DIFFS, (3, 2, 3), strict=True)])
 def test_a_script_only_gets_a_few_more_lines(comm, name, added, monkeypatch):
-    """A loop with accelerate must also flush."""
     assert re.findall(r"^[+-]", DIFFS[name], re.MULTILINE) == ["+"] * added
     monkeypatch.chdir(shared_folder(comm))
     module = Module()

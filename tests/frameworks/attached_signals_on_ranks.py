@@ -147,7 +147,7 @@ def test_slurm_requeues_lightning_once_and_the_job_resumes_exactly(comm, way, mo
     monkeypatch.setattr(signal_connector, "call", lambda words: commands.append(words) or 0)
     monkeypatch.delenv("TORCHELASTIC_RUN_ID", raising=False)
     monkeypatch.setattr("localsgd.frameworks.lightning_hooks.connect", lambda: comm)
-    monkeypatch.setattr("localsgd.frameworks.lightning.show", lambda: comm)
+    monkeypatch.setattr("localsgd.frameworks.lightning.connect", lambda: comm)
     job = {"NTASKS": comm.size, "NTASKS_PER_NODE": comm.size, "JOB_NAME": "a", "JOB_ID": 7}
     for name, value in {**job, "PROCID": comm.rank, "LOCALID": comm.rank, "NODEID": 0}.items():
         monkeypatch.setenv(f"SLURM_{name}", str(value))
