@@ -241,9 +241,10 @@ def test_a_guard_leaves_out_a_worker_with_nan_and_verifies_the_rest(settings):
 def test_verify_finds_workers_that_differ_in_synchronous_steps():
     def work(comm):
         model, optimizer = start(comm, {}, guard=Guard(verify=every(2)))
+        train(model, optimizer, comm.rank, 2)
         model[0].bias.data += comm.rank
         with pytest.raises(MismatchError, match="parameters must be equal after"):
-            train(model, optimizer, comm.rank, 2)
+            train(model, optimizer, comm.rank, 4)
 
     run_threads(2, work)
 
