@@ -201,7 +201,9 @@ class Worker:
 
     def copy(self, setup):
         """Continues with a deep copy where there is one, else with a copy of the state."""
-        self.saves.close()
+        # Closing reports a last save that was skipped.
+        with suppress(NotFiniteError):
+            self.saves.close()
         program = self.program
         if hasattr(program, "model") and not self.options.has_buffers:
             program.model, program.training = deepcopy((program.model, program.training))
@@ -361,13 +363,17 @@ class Sequences(RuleBasedStateMachine):
     def save(self):
         number = self.number()
         _, by_hand = self.do(lambda worker: worker.save(number))
-        self.saved = Saved(number, self.setup, by_hand)
+        # While a worker has NaN, the save is skipped, and a load finds the previous one.
+        if not any(self.has_nan):
+            self.saved = Saved(number, self.setup, by_hand)
 
     @rule(hosts=st.none() | LAYOUTS, saves_first=st.booleans())
     def resume(self, hosts, saves_first):
         """Without ``hosts``, on those that the job has now."""
         if saves_first or self.saved is None:
             self.save()
+        if self.saved is None:
+            return
         if hosts is None:
             sizes = self.ours.call(lambda worker: [*map(len, worker.program.comm.topology.hosts)])
             hosts = "+".join(map(str, sizes[0]))
