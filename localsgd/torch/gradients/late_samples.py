@@ -8,8 +8,8 @@ import numpy as np
 
 from localsgd.comm.contract import Array
 
-# It changes no maximum.
-_NOTHING = [int(np.iinfo(np.int32).min)] * 2
+# The least int32, which changes no maximum.
+_NOTHING = [-(2**31)] * 2
 
 
 class LateSamples:

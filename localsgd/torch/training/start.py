@@ -27,6 +27,7 @@ from localsgd.torch.arrays.shards import handle_of, local_of
 from localsgd.torch.arrays.starting import copy_differing, start_equal
 from localsgd.torch.averagers import params_in
 from localsgd.torch.device import hand_back
+from localsgd.torch.training.max_norm import tables_with_max_norm
 
 
 @dataclass
@@ -79,7 +80,7 @@ class Start:
             hand_back()
             group = same_part(comm)
             unrelated = self._unrelated(group, averager)
-            if copied := copy_differing(group, unrelated):
+            if copied := self._copy(group, unrelated, averager.step):
                 self._finish_copy(comm)
                 if comm.rank == comm.part == 0:
                     self._log_copy({name: unrelated[name] for name in copied}, averager.step)
@@ -88,6 +89,20 @@ class Start:
         self.drift.comm = comm
         for param in self._known.values():
             _DRIFTS[handle_of(param)] = self.drift
+
+    def _copy(self, group: Communicator, tensors: Mapping[str, Tensor], step: int) -> list[str]:
+        """Copies those that differ, and returns their names. Collective.
+
+        The first forward pass has changed embeddings with ``max_norm`` on each worker. So they
+        count as different only if other parameters do, or if nothing else shows a common start.
+        """
+        model = self.model()
+        names = [] if model is None or step else tables_with_max_norm(tensors, [model])
+        others = {name: tensor for name, tensor in tensors.items() if name not in names}
+        copied = copy_differing(group, others)
+        if copied or not (others or self._is_model_equal):
+            copied += copy_differing(group, {name: tensors[name] for name in names})
+        return copied
 
     def _unrelated(self, group: Communicator, averager: ModelAverager) -> dict[str, Tensor]:
         """The parameters whose values may have different origins, by name. Collective."""

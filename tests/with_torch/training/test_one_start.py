@@ -292,3 +292,19 @@ def test_a_bare_averager_takes_the_mean_of_any_values():
         return model.weight.item()
 
     assert run_threads(2, job) == [0.5, 0.5]
+
+
+@pytest.mark.parametrize("is_related", [True, False])
+def test_rows_that_the_first_pass_has_shortened_are_no_unrelated_start(is_related, caplog):
+    def job(comm):
+        value = 4.0 if is_related else 4.0 + comm.rank
+        table = nn.Embedding.from_pretrained(torch.full((2, 1), value), freeze=False, max_norm=1.0)
+        model = nn.Sequential(table, layer(value))
+        optimizer = wrapped("wrapper with model", model, comm)
+        model(torch.tensor([comm.rank])).sum().backward()
+        optimizer.step()
+        return table.weight.flatten().tolist()
+
+    rows = [2.5, 2.5] if is_related else [1.0, 4.0]
+    assert run_threads(2, job) == [pytest.approx(rows)] * 2
+    assert ("different initial values" in caplog.text) != is_related
