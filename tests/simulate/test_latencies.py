@@ -64,7 +64,7 @@ def test_a_round_of_diloco_takes_two_latencies() -> None:
 
 
 def test_a_streaming_method_starts_in_few_latencies_however_many_fragments() -> None:
-    """Two to compare arguments, one for the plan, one for memory, one for the barrier."""
+    """Two to compare arguments, and one each for the weights, the plan, memory and the barrier."""
 
     def start(fragments: int) -> float:
         def work(comm: Communicator) -> float:
@@ -78,7 +78,7 @@ def test_a_streaming_method_starts_in_few_latencies_however_many_fragments() -> 
 
         return sum(simulate(work, workers=2, hosts="1+1", network=FAST).results) / 2
 
-    assert [round(start(fragments)) for fragments in (2, 6)] == [5, 5]
+    assert [round(start(fragments)) for fragments in (2, 6)] == [6, 6]
 
 
 def test_gossip_takes_two_latencies_whatever_the_size_of_the_model() -> None:
