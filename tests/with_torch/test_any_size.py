@@ -237,13 +237,13 @@ def test_the_hook_averages_under_ddp(comm: Communicator) -> None:
 
 
 def test_an_averager_of_the_core_works_in_one_line(comm: Communicator) -> None:
-    param = nn.Parameter(torch.full((3,), float(comm.rank)))
+    param = nn.Parameter(torch.zeros(3))
     averager = localsgd.ModelAverager(localsgd.every(2), comm)
     optimizer = ours.PostLocalSGDOptimizer(torch.optim.SGD([param], lr=1.0), averager)
     for _ in range(2):
-        param.grad = torch.ones(3)
+        param.grad = torch.full((3,), 1.0 + comm.rank)
         optimizer.step()
-    assert param.tolist() == [(comm.size - 1) / 2 - 2] * 3
+    assert param.tolist() == [-(comm.size + 1)] * 3
 
 
 def test_ranks_that_differ_are_told_at_once(comm: Communicator) -> None:
