@@ -9,7 +9,7 @@ import torchao.optim
 from torch import nn
 from torchao.quantization import Float8WeightOnlyConfig, Int8WeightOnlyConfig, quantize_
 
-from localsgd import every, run_threads, solo
+from localsgd import MismatchError, every, run_threads, solo
 from localsgd.torch import AutoSGD, Checkpoints, LocalSGD
 
 # Smaller parameters keep state of 32 bits.
@@ -147,12 +147,13 @@ def test_adapters_of_quantized_weights_train_and_resume(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", BASES)
-def test_quantized_weights_are_compared_and_not_copied(name, caplog):
+def test_different_quantized_weights_are_refused_and_not_copied(name):
     def work(comm):
         model, x = Adapted(BASES[name](comm.rank)), torch.ones(1, WIDTH)
         before = model.base(x)
-        AutoSGD(torch.optim.SGD(model.adapter.parameters()), model=model, comm=comm, settings={})
+        inner = torch.optim.SGD(model.adapter.parameters())
+        with pytest.raises(MismatchError, match="quantized weights must be equal"):
+            AutoSGD(inner, model=model, comm=comm, settings={})
         return torch.equal(model.base(x), before)
 
     assert run_threads(2, work, hosts="1+1") == [True, True]
-    assert caplog.text.count("quantized weights are not copied") == 1
