@@ -145,7 +145,7 @@ def test_a_program_that_broadcasts_its_checkpoint_resumes_from_the_first_disk(fo
         kill = killing_second(hosts, folders, checkpoint)
         codes, printed = run_both(hosts, folders, lines, kill)
         assert all(codes) and not (folders[0] / "model.pt").exists(), printed
-        assert "rank 1 does not answer: it was killed" in printed[0]
+        assert "another rank does not answer: it was killed" in printed[0]
         step = torch.load(checkpoint)["step"]
         codes, printed = run_both(hosts, folders, lines)
     assert codes == [0, 0], "\n".join(printed)
