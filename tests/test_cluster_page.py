@@ -27,6 +27,7 @@ NODES = "node1:2,node2:2"
 LEARNED = "4 workers on hosts 2+2: [1. 2. 3.]\n"
 # localsgd sets these for its own processes, so the manual leaves them out.
 INTERNAL_VARIABLES = {
+    "LOCALSGD_RUNS",
     "LOCALSGD_CALLED",
     "LOCALSGD_DOOR",
     "LOCALSGD_ERRORS",
