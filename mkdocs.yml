@@ -103,7 +103,7 @@ nav:
   - API reference:
       - localsgd: reference/localsgd.md
       - arrays: reference/localsgd.arrays.md
-      - checkpoint: reference/localsgd.checkpoint.md
+      - checkpoint: reference/localsgd.operations.checkpoint.md
       - codecs: reference/localsgd.comm.codecs.md
       - comm: reference/localsgd.comm.md
       - frameworks: reference/localsgd.frameworks.md
@@ -117,7 +117,7 @@ nav:
       - outer: reference/localsgd.outer.md
       - simulate: reference/localsgd.simulate.md
       - sites: reference/localsgd.sites.md
-      - telemetry: reference/localsgd.telemetry.md
+      - telemetry: reference/localsgd.operations.telemetry.md
       - torch: reference/localsgd.torch.md
       - tuning: reference/localsgd.tuning.md
       - Command line: reference/command.md

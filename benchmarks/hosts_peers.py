@@ -13,7 +13,7 @@ from benchmarks.between_hosts import COUNT, LAYOUTS, LINK, PIECES, RATE_GBIT, SE
 from benchmarks.jobs import pythons, run_on_hosts, script
 from benchmarks.measure import in_turn_on_all_ranks
 from benchmarks.report import OURS, Goal, Report
-from localsgd.comm.units import size_in_words
+from localsgd.comm.support.units import size_in_words
 from testbed import NotAvailable
 
 MPI, GLOO = "MPI_Allreduce and scaling", "torch average_parameters, gloo"

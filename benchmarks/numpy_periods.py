@@ -12,7 +12,7 @@ from benchmarks.jobs import pythons, run_here, run_on_hosts, script
 from benchmarks.measure import Times, in_turn_on_all_ranks
 from benchmarks.numpy_training import MODELS, Descent, Side, Training, by_hand
 from benchmarks.report import Report
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 
 MODULE = "benchmarks.numpy_periods"
 PERIODS = (2, 4, 16)

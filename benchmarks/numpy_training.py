@@ -16,7 +16,7 @@ from benchmarks import peers
 from benchmarks.jobs import run_here, run_on_hosts, script
 from benchmarks.measure import in_turn_on_all_ranks
 from benchmarks.report import OURS, Report
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 
 PERIOD = 16
 BATCH = 32

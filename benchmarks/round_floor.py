@@ -24,7 +24,7 @@ import numpy as np
 from benchmarks.readme import publish
 from benchmarks.report import Report
 from localsgd import Arena, AutoSGD, optim, run_threads
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator
 
 _COUNT, _BLOCK, _PERIOD, _TENSORS, _MOMENTUM = 1 << 25, 256, 8, 16, 0.646
 _DIRECT = {"period": _PERIOD, "direct": True, "outer_momentum": _MOMENTUM, "outer_ramp": 4}

@@ -1,15 +1,15 @@
 """The communication layer: groups of workers, collectives, and codecs."""
 
 from . import codecs
-from .bootstrap import connect
 from .codecs import BFLOAT16, FLOAT16, Cast, Codec
-from .contract import Communicator, Op, Request, Traffic, Update
+from .communicator import Communicator, Op, Request, Traffic, Update
 from .errors import MismatchError, NotFiniteError, NoWeight, RankFailure, RankSilent
-from .nonmember import NON_MEMBER, NonMember
-from .start import world
+from .groups.connect import connect
+from .groups.nonmember import NON_MEMBER, NonMember
+from .groups.workers import Workers, all_ranks, same_part
+from .groups.world import world
 from .topology import Topology
 from .transports import run_threads, solo, tcp_advice
-from .workers import Workers, all_ranks, same_part
 
 __all__ = [
     "BFLOAT16",

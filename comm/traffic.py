@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from dataclasses import dataclass
 
-from .units import seconds_in_words, size_in_words
+from .support.units import seconds_in_words, size_in_words
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from localsgd import SharedDiLoCo, lr
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.simulate.turns import Actor, Stage
 from localsgd.sites import Client, Log, Store
 from testbed.sites import Clock, Memory, Puppet, Watched, accounts, count, tally

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from localsgd import Arena, SharedDiLoCo, optim, solo
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.sites import Client, Log, SiteAverager, Store
 
 T = TypeVar("T")

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from chaos_job import STOPPED_S
-from localsgd.checkpoint.files import Manifest, name_of, read
 from localsgd.cli.launcher import find_mpirun
+from localsgd.operations.checkpoint.files import Manifest, name_of, read
 from soak import Soaked
 
 IS_OPEN_MPI = find_mpirun().library == "Open MPI"

@@ -211,7 +211,7 @@ def main():
         return 0
     kind = accelerator.type
     run = partial(subprocess.run, cwd=HERE.parent, env={**os.environ, "LOCALSGD_TEST_DEVICE": kind})
-    folders = "tests/devices", "tests/auto/devices", "tests/wrap/devices"
+    folders = "tests/devices", "tests/tuning/devices", "tests/wrap/devices"
     tests = run([sys.executable, "-m", "pytest", "-q", *folders, *asked.options])
     wrap_works = wrap_is_like_ddp(kind)
     print("\nFor a report, paste the lines from here on.")

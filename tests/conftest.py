@@ -50,7 +50,7 @@ if OWN_ROOT is not None:
 ERRORS = pytest.StashKey[int]()
 
 # Comparisons with torch run where torch is.
-collect_ignore = [] if find_spec("torch") else ["with_torch", "auto/with_torch", "wrap"]
+collect_ignore = [] if find_spec("torch") else ["with_torch", "tuning/with_torch", "wrap"]
 
 
 @pytest.fixture(params=["kernels", "numpy"])

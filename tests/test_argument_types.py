@@ -14,8 +14,8 @@ import pytest
 
 import localsgd as sgd
 from localsgd import arrays, codecs, gossip, lr, optim, outer, simulate
+from localsgd.operations.telemetry import read_runs
 from localsgd.store import flattened
-from localsgd.telemetry import read_runs
 
 
 class ConfiguredList(Sequence):

@@ -17,14 +17,14 @@ from localsgd import (
     ModelAverager,
     Telemetry,
     every,
-    folder_lock,
     optim,
     run_threads,
     solo,
 )
-from localsgd.folder_lock import FolderLock
+from localsgd.checks import folder_lock
+from localsgd.checks.folder_lock import FolderLock
+from localsgd.operations.telemetry import read_runs
 from localsgd.simulate import Machine
-from localsgd.telemetry import read_runs
 
 
 def test_a_tilde_is_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,64 +1,79 @@
-"""Which package may import which: only those before it in one list."""
-
-from __future__ import annotations
+"""Which folder may import which: only those of its own row and of the rows before it."""
 
 import ast
-from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.main
 
 ROOT = Path(__file__).parents[1]
 
-LAYERS = (
-    *("on_demand", "progress"),
-    *("comm", "checks", "dependents", "resizing", "folder_lock", "schedules", "lr", "arrays"),
-    *("data", "optim", "outer", "store", "engine", "averagers", "gradients", "training"),
-    # So the core names neither of the averagers that differ most from the others.
-    *("auto", "tuning", "simulate", "gossip", "decoupled", "checkpoint", "elastic", "sites"),
-    *("methods", "telemetry", "cli", "moved", "localsgd", "torch", "jax", "frameworks", "wrap"),
-)
+ROWS = [
+    "comm",
+    "checks arrays store on_demand moved",
+    "core optim outer lr data averagers gossip tuning",
+    "operations simulate sites",
+    "methods cli jax",
+    "torch",
+    "frameworks",
+    "wrap",
+]
+ROW = {folder: index for index, row in enumerate(ROWS) for folder in row.split()}
 
 
-def sources() -> Iterator[tuple[str, Path]]:
-    """Every source file with its package: a folder or file of ``localsgd``, or ``comm``."""
-    for path in ROOT.glob("comm/**/*.py"):
-        yield "comm", path
-    for path in ROOT.glob("localsgd/**/*.py"):
-        yield package(path.relative_to(ROOT).with_suffix("").parts), path
+@cache
+def sources():
+    """The path of each module, by its name below ``localsgd``."""
+    paths = [*ROOT.glob("comm/**/*.py"), *ROOT.glob("localsgd/**/*.py")]
+    names = (".".join(path.relative_to(ROOT).with_suffix("").parts) for path in paths)
+    return {
+        name.removeprefix("localsgd.").removesuffix(".__init__"): path
+        for name, path in zip(names, paths, strict=True)
+    }
 
 
-def package(names: tuple[str, ...]) -> str:
-    """``localsgd`` stands for its own ``__init__``, which imports the others."""
-    return names[1] if len(names) > 1 and names[1] != "__init__" else "localsgd"
-
-
-def imported(path: Path) -> Iterator[tuple[str, ...]]:
-    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+def imported(module):
+    """The modules that this one imports anywhere, also for type checkers."""
+    for node in ast.walk(ast.parse(sources()[module].read_text("utf-8"))):
         if isinstance(node, ast.Import):
-            yield from (tuple(alias.name.split(".")) for alias in node.names)
+            yield from (alias.name for alias in node.names)
         if isinstance(node, ast.ImportFrom) and not node.level:
-            parts = tuple((node.module or "").split("."))
-            # `from localsgd import outer` imports a package, `from localsgd import SGD` all.
-            yield from (
-                (*parts, alias.name) if parts == ("localsgd",) and alias.name in LAYERS else parts
-                for alias in node.names
-            )
+            for alias in node.names:
+                inner = f"{node.module}.{alias.name}"
+                yield inner if inner.removeprefix("localsgd.") in sources() else node.module
 
 
-def test_a_package_imports_only_packages_before_it() -> None:
-    wrong = [
-        f"{path.relative_to(ROOT)} imports {'.'.join(names)}"
-        for own, path in sources()
-        for names in imported(path)
-        if names[0] == "localsgd" and LAYERS.index(package(names)) > LAYERS.index(own)
+def folder_of(module):
+    return max((folder for folder in ROW if f"{module}.".startswith(f"{folder}.")), key=len)
+
+
+@cache
+def imports():
+    """Pairs of modules; the two that only list the public names import everything."""
+    return [
+        (module, other.removeprefix("localsgd."))
+        for module in sources().keys() - {"__init__", "torch"}
+        for other in imported(module)
+        if other.startswith("localsgd.")
     ]
-    assert wrong == []
 
 
-def test_only_one_file_of_comm_imports_mpi() -> None:
+def test_a_folder_imports_no_later_row():
+    wrong = [
+        f"{module} imports {other}"
+        for module, other in imports()
+        if ROW[folder_of(other)] > ROW[folder_of(module)] and not module.endswith(".wiring")
+    ]
+    assert sorted(wrong) == []
+
+
+def test_only_one_file_of_comm_imports_mpi():
     """So that threads, a single worker and plans need none."""
     users = {
-        path.stem
-        for path in ROOT.glob("comm/**/*.py")
-        if any(names[0] == "mpi4py" for names in imported(path))
+        module
+        for module in sources()
+        if module.startswith("comm.") and any(it.startswith("mpi4py") for it in imported(module))
     }
-    assert users == {"mpi_library"}
+    assert users == {"comm.transports.mpi_library"}

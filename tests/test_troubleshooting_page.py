@@ -294,7 +294,7 @@ def test_the_message_is_the_one_of_its_cause(
 
 
 def test_the_messages_of_torch_are_in_the_code() -> None:
-    source = (ROOT / "localsgd/torch/arrays/starting.py").read_text()
+    source = (ROOT / "localsgd/torch/model/starting.py").read_text()
     begin = "localsgd: the ranks start "
     assert 'log.warning(f"the ranks start {how}: ' in source
     for message in ELSEWHERE[:2]:

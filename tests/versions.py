@@ -93,13 +93,13 @@ def cases(*, quick: bool) -> dict[str, Case]:
     # The others have the MPI packages of ``make test``.
     found += [Case(it, it, (), suites[:1] if quick else suites, ("numpy",)) for it in CLAIMED[1:]]
     # wrap depends on private attributes of DDP.
-    adapter = (("tests/with_torch", "tests/auto/with_torch"), ("-m", "not faults", "tests/wrap"))
+    adapter = (("tests/with_torch", "tests/tuning/with_torch"), ("-m", "not faults", "tests/wrap"))
     found.append(Case("torch", OLDEST, OF_FRAMEWORKS[:1], adapter, ("torch", "numpy"), WITH_TORCH))
     frameworks = (("2", "-x", *ON_RANKS), ("-m", "not faults", "tests/frameworks/test_jax.py"))
     here = f"{sys.version_info.major}.{sys.version_info.minor}"
     on_devices = (
         *adapter,
-        ("-m", "not faults", "tests/devices", "tests/auto/devices", "tests/wrap/devices"),
+        ("-m", "not faults", "tests/devices", "tests/tuning/devices", "tests/wrap/devices"),
         ("-m", "long and not faults", *SHARDED),
         # With the Triton that this torch installs.
         ("tests/kernels",),

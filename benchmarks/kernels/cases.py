@@ -20,10 +20,10 @@ from localsgd import Arena, codecs, optim, outer, run_threads, solo
 from localsgd.comm.codecs import Codec
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.codecs.sparse import largest
-from localsgd.comm.contract import Array, Communicator, ScalarRule
+from localsgd.comm.communicator import Array, Communicator, ScalarRule
 from localsgd.comm.reduction.fused import add
-from localsgd.engine.trial_rounds import trial_round
 from localsgd.outer.ramped import Ramped
+from localsgd.tuning.trial_rounds import trial_round
 
 # Returns the CPU seconds of one run.
 Timer = Callable[[], float]

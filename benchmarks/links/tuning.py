@@ -17,7 +17,7 @@ from benchmarks.links.curve import Curve, schedule
 from benchmarks.links.runs import Results
 from benchmarks.links.sides import TUNING_SEED, Side
 from benchmarks.links.task import Task, shapes
-from localsgd.auto.local_numbers import SHORTEST_PERIOD
+from localsgd.tuning.hyperparameters import SHORTEST_PERIOD
 
 # Of the schedules that turn a loss into an efficiency, in the task's samples.
 _LENGTHS = (0.3, 0.7, 1.0, 1.4)

@@ -12,7 +12,7 @@ import transformers
 from torch import Tensor
 
 from localsgd.comm.codecs.levels import Levels
-from localsgd.gradients.pieces import HostPiece, layouts_of
+from localsgd.core.options.gradient_pieces import HostPiece, layouts_of
 
 MODELS = {
     "distilbert/distilgpt2": "CausalLM",

@@ -13,9 +13,9 @@ from benchmarks.loss.runs import NotStoredError, Runs
 from benchmarks.loss.suite import ADAM_TASKS, FINE_TUNINGS, KEPT_ASIDE, VARIANTS
 from benchmarks.loss.training import Task
 from benchmarks.report import Goal, Report
-from localsgd.auto.local_numbers import with_numbers
-from localsgd.auto.rule import best_local, slow_link
 from localsgd.tuning import Setting, Trainee
+from localsgd.tuning.forecast import best_local, slow_link
+from localsgd.tuning.hyperparameters import with_numbers
 
 
 def chosen(

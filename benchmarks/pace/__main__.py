@@ -8,8 +8,8 @@ from statistics import median
 from benchmarks.pace.runs import DISTANT, ROWS, Job, Row, Run, briefly
 from benchmarks.readme import publish
 from benchmarks.report import Goal, Report
-from localsgd.auto.table import MARGIN
 from localsgd.tuning import Setting, with_momentum
+from localsgd.tuning.choice import MARGIN
 
 _RUNS = 3
 _SLOW_STEPS = 64

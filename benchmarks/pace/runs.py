@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from benchmarks.jobs import ROOT
 from benchmarks.two_hosts import WRAP, Link, launch, source_digest
-from localsgd.auto.efficiency import efficiency
 from localsgd.tuning import Setting
+from localsgd.tuning.efficiency import efficiency
 
 FOLDER = ROOT / "out/pace"
 DISTANT = Link(50, 40)

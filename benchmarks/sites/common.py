@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import chars
 
 from localsgd import Arena, Communicator, codecs, lr, optim
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from testbed.sites import off_main
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ import chars
 from benchmarks.sites import common
 from benchmarks.sites.common import BATCH, PERIOD, SAMPLES, SITES, row
 from localsgd import Communicator, DiLoCo, ShardSampler, SharedDiLoCo, codecs, run_threads, solo
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.sites import Folder, Store
 from testbed.sites import Clock, Memory, Puppet, count, off_main, run_together, tally
 

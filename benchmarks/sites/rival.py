@@ -26,7 +26,7 @@ import numpy as np
 from benchmarks.sites import common
 from benchmarks.sites.common import BATCH, PERIOD, SAMPLES, SITES, row
 from localsgd import Arena, SharedDiLoCo, solo
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.sites import Bucket, Client, Log, Run
 from testbed.seaweed import BUCKET, Server, seaweed
 from testbed.sites import Watched

@@ -15,7 +15,7 @@ from benchmarks.tasks.library import _gradient, _optimizers
 from benchmarks.tasks.suite import TASKS
 from benchmarks.tasks.task import Task
 from localsgd import Arena, SharedDiLoCo, lr, solo
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from testbed.site_links import Line, World
 
 NAMES, SEEDS, JOB_STEPS = ("GPT", "characters"), range(2), 300

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from benchmarks.tasks.task import Task
-from localsgd.auto.local_numbers import BETA1, SHORTEST_PERIOD
-from localsgd.auto.rule import fewest_bits
 from localsgd.tuning import Inner, Setting, with_momentum
+from localsgd.tuning.forecast import fewest_bits
+from localsgd.tuning.hyperparameters import BETA1, SHORTEST_PERIOD
 
 _KINDS: dict[str, Inner] = {"adam": "adam", "rmsprop": "adam", "muon": "muon", "sgd": "sgd"}
 

@@ -14,8 +14,8 @@ import numpy as np
 from benchmarks.tasks.data import Array
 from benchmarks.tasks.task import Task
 from benchmarks.tasks.workers import Numbers, Workers
-from localsgd.auto.setting import lowered
 from localsgd.tuning import Setting
+from localsgd.tuning.setting import lowered
 
 
 def simulated(task: Task, setting: Setting, count: int, seed: int) -> float:

@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
-from ..contract import Array
+from ..communicator import Array
 from ..errors import RankFailure
 from ..memory import Bytes
 from ..memory.ordering import all_reached, publish

@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from ..contract import Array
+from ..communicator import Array
 from ..topology import Topology
 from ..transport import Post
 from ..waiting import CONTROL, Mail

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ..contract import RECORD_BYTES, Transport
+from ..communicator import RECORD_BYTES, Transport
 from ..errors import MismatchError, RankFailure, RankSilent, name_ranks
 from ..topology import Topology
 from ..waiting import Clock, Late, Monitor

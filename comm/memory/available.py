@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from ..control_groups import ENTRIES, MOUNTED, groups_of
+from ..machine.control_groups import ENTRIES, MOUNTED, groups_of
 
 _RESERVE_BYTES = 64 << 20
 # For each version of control groups: the files with limit and use, and the part of the use that the

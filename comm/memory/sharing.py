@@ -16,7 +16,7 @@ from weakref import ReferenceType, finalize, ref
 
 import numpy as np
 
-from ..contract import Array, Json
+from ..communicator import Array, Json
 from ..dtypes import address_of
 from ..errors import MismatchError, name_ranks
 from ..topology import Topology

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from .. import native
-from ..contract import Array
+from ..communicator import Array
 from ..dtypes import work_dtype
 from .kernel_arguments import KERNEL_DTYPES, rule_of_shard, step_of
 from .one_host import BLOCK, Job, Scratch, finite_runs, write

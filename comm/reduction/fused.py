@@ -16,9 +16,9 @@ import numpy as np
 
 from .. import native
 from ..codecs import Codec, PlacedCodec, Scaled, Way, is_direct
-from ..contract import Array, ScalarRule
-from ..cores import LEAST_VALUES, elementwise, in_threads
+from ..communicator import Array, ScalarRule
 from ..dtypes import FLOATS
+from ..machine.cores import LEAST_VALUES, elementwise, in_threads
 from .kernel_arguments import built_in_rule, step_of, terms_of
 from .one_host import Job
 from .transfers import Batch, offsets_of

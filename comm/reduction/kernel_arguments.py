@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from ..contract import Array, ScalarRule
+from ..communicator import Array, ScalarRule
 from ..dtypes import FLOATS, work_dtype
 from .formulas import FORMULAS
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..contract import Array
+from ..communicator import Array
 from ..meeting import Header, Sent
 from ..transport import Post
 from ..waiting import MEAN, RESULT

@@ -25,7 +25,7 @@ import numpy as np
 from .. import native
 from ..chain import Chain
 from ..codecs import Codec, PlacedCodec, check, is_placed
-from ..contract import Array, Op, Update
+from ..communicator import Array, Op, Update
 from ..dtypes import (
     FLOATS,
     OPS,

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from .. import native
-from ..contract import Array
+from ..communicator import Array
 from ..dtypes import all_finite
 from ..meeting import Board, Handshake, Header
 from ..topology import Topology, piece

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from ..contract import Array
+from ..communicator import Array
 from ..meeting import SMALL_BYTES, Header
 from .long_plan import LongPlan
 from .network import NetworkLayout, network_layout

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..contract import Array
+from ..communicator import Array
 from ..dtypes import as_bytes
 from ..meeting import Header, Outbox
 from ..transport import Requests

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ..contract import Array
+from ..communicator import Array
 from ..memory import CannotMap, Collect, share
 from ..topology import Topology
 

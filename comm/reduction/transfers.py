@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..codecs import Codec, PlacedCodec, Way, at
-from ..contract import Array
+from ..communicator import Array
 from ..topology import Atom
 from .pipeline import Pipeline, Stage
 

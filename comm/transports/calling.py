@@ -16,9 +16,9 @@ import time
 from collections.abc import Callable
 from types import TracebackType
 
-from ..contract import Call, Json
+from ..communicator import Call, Json
 from ..errors import RankFailure
-from ..log import log
+from ..support.log import log
 from .threads import SoloTransport
 
 CALLED = "LOCALSGD_CALLED"

@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ..errors import RankFailure, RankSilent
-from ..patches import Feature, Function
+from ..support.patches import Feature, Function
 from ..waiting import Late, Monitor, Patience, Waiter, check_all, fail_all, leave_all
 from .mpi_library import FAULT_TOLERANT, MPI, RESPAWN, is_of_lost
 from .output import wait_until_read

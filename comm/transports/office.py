@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from ..contract import Array, Call, Json
+from ..communicator import Array, Call, Json
 from ..errors import require_length
 
 # The name of a group, and of a mailbox: the group, sender, receiver and tag.

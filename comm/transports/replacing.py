@@ -19,9 +19,9 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from ..contract import Json
+from ..communicator import Json
 from ..errors import MismatchError, RankFailure
-from ..log import log
+from ..support.log import log
 from .calling import FOLDER
 from .mpi_library import MPI
 from .parent import PARENT, with_parent

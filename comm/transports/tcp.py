@@ -11,7 +11,7 @@ import resource
 from contextlib import suppress
 from pathlib import Path
 
-from ..units import rate_in_words, seconds_in_words
+from ..support.units import rate_in_words, seconds_in_words
 from .settings import CONNECTIONS
 
 _KERNEL = Path("/proc/sys/net/ipv4")

@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
 from typing import TypeVar
 
-from ..contract import Turn
+from ..communicator import Turn
 from .waiter import AWAITED
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from ..contract import Array, Json, Pending, Transport, as_bytes
+from ..communicator import Array, Json, Pending, Transport, as_bytes
 from ..transport import Post, Requests, Transfers
 from .tree import Node
 from .waiter import MESSAGE_SPIN_S, Missing, Waiter

@@ -20,9 +20,9 @@ from threading import Event
 from time import thread_time
 from typing import NamedTuple, Protocol
 
-from ..contract import Repeated, Traffic, Turn
+from ..communicator import Repeated, Traffic, Turn
 from ..errors import RankFailure, RankSilent, name_ranks
-from ..log import log
+from ..support.log import log
 from .patience import Patience, Usual
 
 _SPINS, _NAP_S, _NAP_IN_BACKGROUND_S = 2_000, 50e-6, 500e-6

@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 
 from localsgd import Arena, Communicator, DecoupledDiLoCo, Quorum, Telemetry, optim
+from localsgd.operations.telemetry import read_runs, write_page
 from localsgd.simulate import Stragglers, simulate
-from localsgd.telemetry import read_runs, write_page
 
 SPEEDS, STEPS = (0.25, 1.0, 1.0, 1.0), 800
 

@@ -27,11 +27,11 @@ from localsgd.checks import (
     make_equal,
     workers_of,
 )
-from localsgd.comm.contract import Array, Communicator
-from localsgd.comm.conversion import CommLike
-from localsgd.comm.cores import elementwise
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import MismatchError
+from localsgd.comm.groups.conversion import CommLike
+from localsgd.comm.machine.cores import elementwise
 from localsgd.comm.reduction.fused import add
 
 Arenas: TypeAlias = "Arena | Sequence[Arena]"

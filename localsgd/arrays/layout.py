@@ -16,7 +16,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from localsgd.comm.contract import Array, address_of
+from localsgd.comm.communicator import Array, address_of
 
 DTYPES: tuple[np.dtype[Any], ...] = tuple(
     np.dtype(kind) for kind in (np.float16, ml_dtypes.bfloat16, np.float32, np.float64)

@@ -15,10 +15,10 @@ from typing import Any, Literal, TypeAlias, get_args
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import name_of
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import FLOATS, INTEGERS, work_dtype
-from localsgd.resizing import SavedStates
 
 PlainRule: TypeAlias = Literal["mean", "max", "min", "first", "equal", "keep"]
 PLAIN: tuple[PlainRule, ...] = get_args(PlainRule)

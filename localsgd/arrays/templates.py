@@ -12,7 +12,7 @@ import numpy as np
 
 from localsgd.arrays.layout import Layout
 from localsgd.arrays.trees import leaves
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 
 if TYPE_CHECKING:
     from localsgd.comm.native._kernels import Template

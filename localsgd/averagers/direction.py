@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.averagers.moves import (
+from localsgd.averagers.merging import (
     Messages,
     MovesAverager,
     checked_codec,
@@ -19,12 +19,12 @@ from localsgd.averagers.moves import (
 )
 from localsgd.checks import agreed_among, as_plain
 from localsgd.comm import Codec
-from localsgd.comm.contract import Array, Communicator
-from localsgd.comm.conversion import CommLike
-from localsgd.engine.guard import RAISING, Guard
-from localsgd.engine.merges import Merged
+from localsgd.comm.communicator import Array, Communicator
+from localsgd.comm.groups.conversion import CommLike
+from localsgd.core.guard import RAISING, Guard
+from localsgd.core.options.merges import Merged
+from localsgd.core.schedules import Schedule
 from localsgd.outer import OuterOptimizer
-from localsgd.schedules import Schedule
 from localsgd.store import Keep
 
 

@@ -13,13 +13,13 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.checks import agreed_among, checked_number
-from localsgd.comm.contract import Array
-from localsgd.comm.conversion import CommLike
+from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import work_dtype
-from localsgd.engine.averager import ModelAverager, Options
-from localsgd.engine.mean import Mean
-from localsgd.engine.rounds import Due
-from localsgd.schedules import Schedule
+from localsgd.comm.groups.conversion import CommLike
+from localsgd.core.averager import ModelAverager, Options
+from localsgd.core.mean import Mean
+from localsgd.core.rounds import Due
+from localsgd.core.schedules import Schedule
 from localsgd.store import Keep
 
 if TYPE_CHECKING:

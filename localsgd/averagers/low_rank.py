@@ -11,15 +11,15 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 
 from localsgd.arrays import FlatArrays
-from localsgd.averagers.moves import MovesAverager, room_of
+from localsgd.averagers.merging import MovesAverager, room_of
 from localsgd.checks import agreed_among, checked_count
-from localsgd.comm.contract import Array, Communicator
-from localsgd.comm.conversion import CommLike
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
-from localsgd.engine.guard import RAISING, Guard
-from localsgd.engine.merges import Merged
+from localsgd.comm.groups.conversion import CommLike
+from localsgd.core.guard import RAISING, Guard
+from localsgd.core.options.merges import Merged
+from localsgd.core.schedules import Schedule
 from localsgd.outer import OuterOptimizer, blocks
-from localsgd.schedules import Schedule
 from localsgd.store import Keep, weakly
 
 

@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING
 from localsgd.arrays import Arena, Arenas
 from localsgd.checks import checked_count
 from localsgd.comm import NON_MEMBER
-from localsgd.comm.contract import Communicator, Update
-from localsgd.comm.conversion import CommLike
-from localsgd.engine.averager import ModelAverager, Options
-from localsgd.engine.hooks import Companion
-from localsgd.engine.mean import Mean
-from localsgd.engine.rounds import Due
-from localsgd.engine.supports import Supports
-from localsgd.engine.wiring import agreed_schedule
+from localsgd.comm.communicator import Communicator, Update
+from localsgd.comm.groups.conversion import CommLike
+from localsgd.core.averager import ModelAverager, Options
+from localsgd.core.listeners import Companion
+from localsgd.core.mean import Mean
+from localsgd.core.rounds import Due
+from localsgd.core.schedules import every
+from localsgd.core.supports import Supports
+from localsgd.core.wiring import agreed_schedule
 from localsgd.outer import SlowMo
-from localsgd.schedules import every
 from localsgd.store import Value, count
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from typing import TypeVar
 import numpy as np
 
 from localsgd.comm import NON_MEMBER
-from localsgd.comm.contract import Array, Communicator, as_bytes
+from localsgd.comm.communicator import Array, Communicator, as_bytes
 from localsgd.comm.errors import MismatchError, RankFailure, name_ranks
 
 T = TypeVar("T")

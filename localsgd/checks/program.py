@@ -13,9 +13,9 @@ from weakref import WeakSet
 
 from localsgd.checks.agreement import after_agreement
 from localsgd.comm import NON_MEMBER
-from localsgd.comm.contract import Communicator
+from localsgd.comm.communicator import Communicator
 from localsgd.comm.errors import name_ranks
-from localsgd.comm.log import log
+from localsgd.comm.support.log import log
 
 _MOST_NAMED = 5
 _INSTALLED = {"site-packages", "dist-packages"}

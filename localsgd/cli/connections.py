@@ -16,8 +16,8 @@ from localsgd.cli.host_check import Checked
 from localsgd.cli.launcher import Mpirun, Remote
 from localsgd.cli.messages import Misused
 from localsgd.cli.on_host import MISSING
-from localsgd.comm.addresses import PORTS, port_range
-from localsgd.comm.network import variables_for
+from localsgd.comm.machine.addresses import PORTS, port_range
+from localsgd.comm.machine.network import variables_for
 from localsgd.comm.transports import NETWORKS, NOT_NETWORKS
 
 _FIRST_PORT, _PORT_COUNT = "OMPI_MCA_btl_tcp_port_min_v4", "OMPI_MCA_btl_tcp_port_range_v4"

@@ -26,8 +26,8 @@ from localsgd.cli.messages import LaunchError
 from localsgd.cli.on_host import MARK, MISSING
 from localsgd.cli.processes import dying_with_parent
 from localsgd.cli.remote_shell import is_here
-from localsgd.comm import addresses, network, probe
-from localsgd.comm.network import ATTEMPT_S, Network
+from localsgd.comm.machine import addresses, network, probe
+from localsgd.comm.machine.network import ATTEMPT_S, Network
 
 # Runs the program that comes as the first line of standard input.
 _PYTHON = (
@@ -108,7 +108,7 @@ def check_hosts(
         "python": sys.executable,
         "folder": os.getcwd(),
         "script": script,
-        "library": [str(Path(on_host.__file__).parents[1]), str(Path(network.__file__).parent)],
+        "library": [str(Path(on_host.__file__).parents[1]), str(Path(network.__file__).parents[1])],
         "ports": ports,
         "measured": measured,
     }

@@ -12,14 +12,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from localsgd.cli.messages import LaunchError, say
-from localsgd.telemetry import (
+from localsgd.operations.telemetry import (
     FOLDER,
     TERMINAL,
     folders_of_runs,
     read_runs,
     timeline,
 )
-from localsgd.telemetry.reading import files_of_ranks
+from localsgd.operations.telemetry.reading import files_of_ranks
 
 # Pictures and timelines cannot show more steps.
 MOST_STEPS = 10_000

@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-from localsgd.comm.log import log
-from localsgd.comm.patches import Feature, patched
+from localsgd.comm.support.log import log
+from localsgd.comm.support.patches import Feature, patched
 from localsgd.comm.transports import current_group
 
 _MODULE = "mpi4py.MPI"

@@ -16,8 +16,8 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from localsgd.comm.addresses import own_addresses, resolved
-from localsgd.comm.network import Unreachable, find_network
+from localsgd.comm.machine.addresses import own_addresses, resolved
+from localsgd.comm.machine.network import Unreachable, find_network
 
 # Begins our lines; login scripts may print others.
 MARK = "localsgd-check "

@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from localsgd.comm.patches import FEATURES, Feature, with_version
+from localsgd.comm.support.patches import FEATURES, Feature, with_version
 from localsgd.comm.transports import set_defaults
 
 _DECLARATION = re.compile(rb" (Feature|hosts\.Library)\(")

@@ -14,8 +14,8 @@ from rich.table import Table
 
 from localsgd.cli.messages import Misused
 from localsgd.comm import Communicator, tcp_advice, world
-from localsgd.comm.conversion import MpiInThreadsError
-from localsgd.comm.units import rate_in_words, seconds_in_words, size_in_words
+from localsgd.comm.groups.conversion import MpiInThreadsError
+from localsgd.comm.support.units import rate_in_words, seconds_in_words, size_in_words
 from localsgd.simulate import (
     Cluster,
     Held,

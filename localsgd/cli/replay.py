@@ -12,13 +12,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from localsgd.averagers.decoupled import NOTES, REPLAY, Replayed, noted_in, records_in
 from localsgd.checks import checked_count
 from localsgd.cli.attempt import JobOptions
 from localsgd.cli.launching import launched
 from localsgd.cli.messages import LaunchError, say
 from localsgd.cli.monitoring import environment
 from localsgd.comm.topology import MOST_RANKS
-from localsgd.decoupled import NOTES, REPLAY, Replayed, noted_in, records_in
 
 # A network for simulations whose times do not matter.
 _ANY_NETWORK = "host=1GB/s,1us; between=1GB/s,1us"

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 from weakref import WeakKeyDictionary, ref
 
-from localsgd.comm.contract import Communicator
-from localsgd.dependents import dependents
+from localsgd.comm.communicator import Communicator
+from localsgd.data.dependents import dependents
 
 
 @runtime_checkable

@@ -16,7 +16,7 @@ from weakref import WeakMethod
 
 from localsgd.checks import checked_count, checked_flag
 from localsgd.comm import RankFailure
-from localsgd.comm.contract import Communicator, Request
+from localsgd.comm.communicator import Communicator, Request
 from localsgd.data.feed import own_feed
 from localsgd.data.shares import divide
 

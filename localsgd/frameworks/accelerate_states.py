@@ -17,11 +17,10 @@ from typing import Any
 import torch
 from accelerate import DistributedType, PartialState
 
-from localsgd.checkpoint.disks import why_unwritable
 from localsgd.checks import agreed
 from localsgd.comm.errors import name_ranks
-from localsgd.comm.log import log
-from localsgd.comm.patches import patched
+from localsgd.comm.support.log import log
+from localsgd.comm.support.patches import patched
 from localsgd.frameworks.first_state import state_of_first, without_own_part
 from localsgd.frameworks.rank_state import load_rank_state, rank_state
 from localsgd.frameworks.stamps import (
@@ -33,6 +32,7 @@ from localsgd.frameworks.stamps import (
     was_interrupted,
     write_stamp,
 )
+from localsgd.operations.checkpoint.disks import why_unwritable
 
 
 def prepare_saving(accelerator: Any) -> None:

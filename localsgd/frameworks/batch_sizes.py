@@ -8,7 +8,7 @@ from typing import Any
 
 from localsgd.checks.introspection import calling_lines
 from localsgd.comm import Communicator, MismatchError
-from localsgd.comm.unanimous import is_unanimous
+from localsgd.comm.groups.unanimous import is_unanimous
 from localsgd.frameworks.data_copies import compare_copies
 
 USE_SAMPLER = (

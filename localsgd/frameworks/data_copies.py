@@ -12,7 +12,7 @@ import numpy as np
 from torch import Tensor
 
 from localsgd.comm import Communicator
-from localsgd.comm.log import log
+from localsgd.comm.support.log import log
 
 # The samples that are compared, and the values of each of their fields.
 _SAMPLES, _VALUES = 16, 256

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
-from localsgd.comm.patches import Feature, extend, patched
+from localsgd.comm.support.patches import Feature, extend, patched
 from localsgd.frameworks.first_state import state_of_first, without_own_part
 from localsgd.frameworks.job import connect
 from localsgd.frameworks.lightning_checkpoints import RankFiles

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from localsgd.checkpoint.disks import send_bytes
-from localsgd.checkpoint.files import packed, unpacked
-from localsgd.checkpoint.folder import on_all
 from localsgd.comm import Communicator
-from localsgd.comm.log import log
-from localsgd.engine.state import SAVED_BY
+from localsgd.comm.support.log import log
+from localsgd.core.state import SAVED_BY
+from localsgd.operations.checkpoint.disks import send_bytes
+from localsgd.operations.checkpoint.files import packed, unpacked
+from localsgd.operations.checkpoint.folder import on_all
 from localsgd.store.tree import flattened, restored
-from localsgd.torch.arrays import with_arrays, with_tensors
+from localsgd.torch.model import with_arrays, with_tensors
 
 
 def state_of_first(comm: Communicator, load: Callable[[], Any], why: str) -> Any:

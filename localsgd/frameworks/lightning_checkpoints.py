@@ -16,13 +16,13 @@ from fsspec.core import url_to_fs  # type: ignore[import-untyped]
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from localsgd.checkpoint import CheckpointError
-from localsgd.checkpoint.disks import why_unwritable
 from localsgd.comm import Communicator, MismatchError
 from localsgd.comm.errors import name_ranks
-from localsgd.comm.log import log
+from localsgd.comm.support.log import log
 from localsgd.frameworks.first_state import state_of_first
 from localsgd.frameworks.stamps import STAMP, new_stamp, was_interrupted
+from localsgd.operations.checkpoint import CheckpointError
+from localsgd.operations.checkpoint.disks import why_unwritable
 
 _ARGUMENTS = ("hyper_parameters", "hparams_type")
 

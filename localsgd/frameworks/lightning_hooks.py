@@ -13,8 +13,8 @@ from torch import Tensor
 from torch.distributed import ReduceOp
 
 from localsgd.checks import agreed
-from localsgd.comm.log import log
-from localsgd.comm.patches import Feature, extend, patched
+from localsgd.comm.support.log import log
+from localsgd.comm.support.patches import Feature, extend, patched
 from localsgd.frameworks.batch_sizes import USE_SAMPLER, advising
 from localsgd.frameworks.job import connect
 from localsgd.frameworks.lightning_checkpoints import RankFiles, copied, for_all

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from localsgd.comm import Communicator
-from localsgd.comm.patches import extend
+from localsgd.comm.support.patches import extend
 
 # Stands for the class in front of which hooks are put. Both must derive from ABC, or neither.
 Framework: Any = ABC

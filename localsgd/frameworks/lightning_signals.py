@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from localsgd.checkpoint import protect_children
 from localsgd.comm import Communicator
 from localsgd.frameworks.stopping import Saver, Stopping
+from localsgd.operations.checkpoint import protect_children
 
 _REQUEUE, _TERMINATE = "requeue", "terminate"
 

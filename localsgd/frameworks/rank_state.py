@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from localsgd.torch.arrays import is_sharded, local_of
+from localsgd.torch.model import is_sharded, local_of
 
 
 def rank_state(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import TrainerCallback
 
-from localsgd.comm.log import log
+from localsgd.comm.support.log import log
 from localsgd.torch import SharedDiLoCo
 
 # More steps than any site takes.

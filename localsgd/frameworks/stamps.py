@@ -17,8 +17,8 @@ from hashlib import sha256
 from pathlib import Path
 from uuid import uuid4
 
-from localsgd.checkpoint import CheckpointError
 from localsgd.comm import Communicator
+from localsgd.operations.checkpoint import CheckpointError
 
 # The key of a stamp in a checkpoint that is one file.
 STAMP = "localsgd_stamp"

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from localsgd.comm.patches import Feature
+from localsgd.comm.support.patches import Feature
 
 Gather: TypeAlias = Literal["auto", "all", "own"]
 

@@ -18,8 +18,8 @@ from typing import Any, Literal, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
 from localsgd.comm import Communicator, RankFailure
-from localsgd.comm.group import Group
-from localsgd.comm.log import log
+from localsgd.comm.groups.group import Group
+from localsgd.comm.support.log import log
 from localsgd.comm.transport import RECORD_BYTES, Transport
 
 # Who writes a checkpoint: all ranks together, this one alone, or another one alone.

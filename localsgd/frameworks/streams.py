@@ -16,7 +16,7 @@ from accelerate.data_loader import IterableDatasetShard
 from torch.utils.data import IterableDataset
 
 from localsgd.checks import caller_level
-from localsgd.comm.patches import patched
+from localsgd.comm.support.patches import patched
 
 
 @contextmanager

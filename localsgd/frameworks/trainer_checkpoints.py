@@ -20,12 +20,10 @@ from typing import Any, Literal
 
 import torch
 
-from localsgd.checkpoint.disks import read_piece, send_bytes
-from localsgd.checkpoint.folder import CheckpointError, on_all
 from localsgd.checks import agreed
 from localsgd.comm import Communicator
 from localsgd.comm.errors import name_ranks
-from localsgd.comm.log import log
+from localsgd.comm.support.log import log
 from localsgd.frameworks.first_state import savers_of, state_of_first, without_own_part
 from localsgd.frameworks.stamps import (
     is_same_run,
@@ -46,6 +44,8 @@ from localsgd.frameworks.trainer_folders import (
     replaced_in,
     step_of,
 )
+from localsgd.operations.checkpoint.disks import read_piece, send_bytes
+from localsgd.operations.checkpoint.folder import CheckpointError, on_all
 
 # "common" is a checkpoint without the ranks' own states, as from DDP or with ``save_only_model``.
 Layout = Literal["files", "folders", "common"]

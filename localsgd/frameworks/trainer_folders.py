@@ -12,11 +12,11 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from localsgd.checkpoint.disks import disks_of
-from localsgd.checkpoint.folder import discard, on_all, set_aside
 from localsgd.comm import Communicator
-from localsgd.comm.log import log
+from localsgd.comm.support.log import log
 from localsgd.frameworks.stamps import new_stamp, run_of, stamp_in, write_stamp
+from localsgd.operations.checkpoint.disks import disks_of
+from localsgd.operations.checkpoint.folder import discard, on_all, set_aside
 
 STATE = "trainer_state.json"
 RECEIVED = "from-rank-0"

@@ -15,7 +15,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from localsgd.comm import Communicator
-from localsgd.torch.comm.collectives import caller, watching
+from localsgd.torch.distributed.collectives import caller, watching
 
 # Only what happens in each of these steps is named, so that a log line or an evaluation is not.
 _STEPS = 3

@@ -22,13 +22,17 @@ from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.changes import Change
 from localsgd.comm.codecs import Codec, keyed_at
-from localsgd.comm.contract import Array
-from localsgd.comm.conversion import CommLike
+from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import all_finite, work_dtype
-from localsgd.engine import Due, Mean, ModelAverager, Supports
+from localsgd.comm.groups.conversion import CommLike
+from localsgd.core.averager import ModelAverager
+from localsgd.core.mean import Mean
+from localsgd.core.options.adaptive_schedules import DecidingSchedule
+from localsgd.core.rounds import Due
+from localsgd.core.schedules import Schedule
+from localsgd.core.supports import Supports
 from localsgd.gossip.graphs import Graph, check_stochastic, random_pairs
 from localsgd.gossip.neighbours import Neighbours, weighted_mean, weighted_sum
-from localsgd.schedules import DecidingSchedule, Schedule
 from localsgd.store import Keep, Value, count, weakly
 
 

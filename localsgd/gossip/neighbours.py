@@ -16,7 +16,7 @@ from typing import TypeAlias
 import numpy as np
 
 from localsgd.comm import MismatchError, NotFiniteError
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.errors import name_ranks
 from localsgd.gossip.graphs import Matrix

@@ -4,7 +4,8 @@ from localsgd.methods.auto import AutoSGD
 from localsgd.methods.control_variates import Controlled, check_plain
 from localsgd.methods.diloco import DecoupledDiLoCo, DiLoCo, StreamingDiLoCo
 from localsgd.methods.easgd import EASGD, Momenta
-from localsgd.methods.front_door import (
+from localsgd.methods.local_sgd import LocalSGD, OverlappedSGD, SlowMo
+from localsgd.methods.method import (
     FrontDoor,
     Options,
     Recipe,
@@ -12,9 +13,8 @@ from localsgd.methods.front_door import (
     periodic,
     round_options,
 )
-from localsgd.methods.local_sgd import LocalSGD, OverlappedSGD, SlowMo
 from localsgd.methods.scaffold import SCAFFOLD
-from localsgd.methods.shared import SharedDiLoCo
+from localsgd.methods.shared_diloco import SharedDiLoCo
 
 __all__ = [
     "EASGD",

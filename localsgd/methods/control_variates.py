@@ -25,9 +25,9 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.comm.contract import Array, Communicator
-from localsgd.engine import ModelAverager
-from localsgd.gradients import warmup_of
+from localsgd.comm.communicator import Array, Communicator
+from localsgd.core.averager import ModelAverager
+from localsgd.core.options.gradient_stage import warmup_of
 
 
 class Controlled(ABC):

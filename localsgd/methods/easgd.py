@@ -22,9 +22,11 @@ import numpy as np
 from localsgd.arrays import Arena
 from localsgd.averagers import Ahead, ElasticAverager
 from localsgd.checks import agreed_among, checked_flag
-from localsgd.comm.contract import Array, Communicator
-from localsgd.engine import ModelAverager, agreed_schedule
-from localsgd.methods.front_door import (
+from localsgd.comm.communicator import Array, Communicator
+from localsgd.core.averager import ModelAverager
+from localsgd.core.schedules import Schedule
+from localsgd.core.wiring import agreed_schedule
+from localsgd.methods.method import (
     FrontDoor,
     Keywords,
     LocalOptimizer,
@@ -33,7 +35,6 @@ from localsgd.methods.front_door import (
     schedule_of,
 )
 from localsgd.optim import SGD
-from localsgd.schedules import Schedule
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

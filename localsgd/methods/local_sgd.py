@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from localsgd import outer
 from localsgd.averagers import OverlappedAverager
-from localsgd.methods.front_door import FrontDoor, LocalOptimizer, Options, periodic, with_outer
-from localsgd.schedules import Schedule
+from localsgd.core.schedules import Schedule
+from localsgd.methods.method import FrontDoor, LocalOptimizer, Options, periodic, with_outer
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

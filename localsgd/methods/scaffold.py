@@ -8,11 +8,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 import numpy as np
 
 from localsgd.arrays import Arena
+from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import agreed_among, checked_number, from_npz
-from localsgd.comm.contract import Array, Communicator
-from localsgd.engine import Guard, ModelAverager
+from localsgd.comm.communicator import Array, Communicator
+from localsgd.core.averager import ModelAverager
+from localsgd.core.guard import Guard
+from localsgd.core.protocols import InnerOptimizer, trained_by
+from localsgd.core.schedules import Schedule
 from localsgd.methods.control_variates import Controlled, check_plain
-from localsgd.methods.front_door import (
+from localsgd.methods.method import (
     FrontDoor,
     Keywords,
     LocalOptimizer,
@@ -21,10 +25,7 @@ from localsgd.methods.front_door import (
     require_exact,
 )
 from localsgd.optim import SGD
-from localsgd.resizing import SavedStates
-from localsgd.schedules import Schedule
 from localsgd.store import current_entry
-from localsgd.training import InnerOptimizer, trained_by
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

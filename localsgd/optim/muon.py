@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from localsgd.checks import as_plain, checked_count, checked_number
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.optim.optimizer import Block, Optimizer
 from localsgd.optim.param_groups import Group, ParamsLike
 

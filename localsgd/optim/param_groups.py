@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from localsgd.arrays import Arena, Subset
 from localsgd.checks import as_plain, checked_flag, checked_number
-from localsgd.comm.contract import Communicator
+from localsgd.comm.communicator import Communicator
 
 if TYPE_CHECKING:
     from localsgd.optim.optimizer import Optimizer

@@ -14,7 +14,7 @@ import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays, Layout
 from localsgd.checks import checked_count
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 
 if TYPE_CHECKING:
     from localsgd.optim.optimizer import Optimizer

@@ -10,7 +10,7 @@ from typing import ClassVar
 import numpy as np
 
 from localsgd.checks import checked_number
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.outer.outer_optimizer import Block, WithRate
 
 

@@ -11,8 +11,8 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from localsgd.auto import CODECS, Setting
 from localsgd.comm import Codec, codecs
+from localsgd.tuning.setting import CODECS, Setting
 
 INNER = "optim.AdamW(params, lr=4e-4)"
 # How data is compressed between hosts, by the name in a table: the codec, and the code for it.

@@ -18,8 +18,8 @@ import numpy as np
 
 from localsgd.checks import checked_count, parse_json, read_text
 from localsgd.comm import NON_MEMBER
-from localsgd.comm.contract import Array, Communicator
-from localsgd.comm.conversion import CommLike, workers_of
+from localsgd.comm.communicator import Array, Communicator
+from localsgd.comm.groups.conversion import CommLike, workers_of
 from localsgd.comm.memory import available_bytes
 from localsgd.comm.reduction.network import chunk_count
 from localsgd.simulate.amounts import bits_a_second

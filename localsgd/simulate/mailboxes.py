@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 
 from localsgd.comm import Topology
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.comm.transports import Key, Office
 from localsgd.simulate.cluster import Link, levels_of
 from localsgd.simulate.turns import Actor, Stage

@@ -1,6 +1,6 @@
 """``plan``: compares methods by utilization, time and traffic, and recommends one.
 
-It predicts the choice of ``AutoSGD`` by the rule of ``localsgd.auto``. Of the methods with fixed
+It predicts the choice of ``AutoSGD`` by the rule of ``localsgd.tuning``. Of the methods with fixed
 settings it recommends the first, in the order of ``candidates.py``, whose compute utilization
 reaches the target, or else the one with the highest utilization. If workers can be slow or fail, it
 uses goodput instead.
@@ -21,15 +21,16 @@ from typing import Literal, NamedTuple, TypeAlias, get_args
 import numpy as np
 from numpy.typing import DTypeLike
 
-from localsgd.auto import CODECS, Costs, Trainee, choose, fewest_bits
-from localsgd.auto.probes import Size, core_s
-from localsgd.auto.resources import host_bytes
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm.dtypes import FLOATS
 from localsgd.simulate.candidates import Candidate, automatic, catalogue
 from localsgd.simulate.cluster import Cluster, Round
 from localsgd.simulate.models import Floats, compute_utilization
 from localsgd.simulate.troubles import Troubles
+from localsgd.tuning.forecast import Costs, Trainee, choose, fewest_bits
+from localsgd.tuning.probes import Size, core_s
+from localsgd.tuning.resources import host_bytes
+from localsgd.tuning.setting import CODECS
 
 Model: TypeAlias = Literal["wall-clock", "per-layer"]
 

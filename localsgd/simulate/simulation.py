@@ -16,7 +16,7 @@ import numpy as np
 
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm import Communicator, Topology, connect
-from localsgd.comm.group import Group
+from localsgd.comm.groups.group import Group
 from localsgd.comm.transports import ThreadTransport, run_workers
 from localsgd.simulate.cluster import Link, counts_of, parse_network
 from localsgd.simulate.mailboxes import Mailboxes, Transfers

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import ParamSpec, TypeVar
 
 from localsgd.comm import Traffic
-from localsgd.comm.contract import Repeated, Turn
+from localsgd.comm.communicator import Repeated, Turn
 from localsgd.simulate.mailboxes import Transfers
 from localsgd.simulate.turns import Actor, Done, Stage
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from localsgd.arrays import Arena, Rule
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.sites.records import Tensor
 
 

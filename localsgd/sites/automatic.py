@@ -15,14 +15,14 @@ from itertools import zip_longest
 from statistics import median_low
 from typing import Any, cast
 
-from localsgd.auto.inner import Damping
-from localsgd.auto.local_numbers import SHORTEST_PERIOD, Inner, with_best_numbers
-from localsgd.auto.moments import SecondMoments
-from localsgd.auto.rule import PERIOD_IN_DELAYS
-from localsgd.auto.setting import Setting
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.sites.ledger import Ledger
 from localsgd.sites.records import Settings
+from localsgd.tuning.forecast import PERIOD_IN_DELAYS
+from localsgd.tuning.hyperparameters import SHORTEST_PERIOD, Inner, with_best_numbers
+from localsgd.tuning.inner_optimizer import Damping
+from localsgd.tuning.moments import SecondMoments
+from localsgd.tuning.setting import Setting
 
 # The part of a delay that no transfer shows: polls, and switches between threads.
 _OVERHEAD_S = 0.025

@@ -22,17 +22,19 @@ from typing import Any, TypeVar
 import numpy as np
 
 from localsgd.arrays import Arena, Arenas
-from localsgd.auto.local_numbers import SHORTEST_PERIOD, Inner
-from localsgd.auto.moments import SecondMoments
-from localsgd.checkpoint import Preempted
-from localsgd.checkpoint.preemption import Notice
+from localsgd.averagers.streaming.fragment import Fragment
 from localsgd.checks import agreed, agreed_among, checked_flag, checked_number
 from localsgd.comm import Codec, Traffic
-from localsgd.comm.contract import Communicator
-from localsgd.comm.log import log
-from localsgd.engine import Companion, Fragment, KeptArrays, ModelAverager, Supports, is_buffers
+from localsgd.comm.communicator import Communicator
+from localsgd.comm.support.log import log
+from localsgd.core.averager import ModelAverager
+from localsgd.core.listeners import Companion, is_buffers
+from localsgd.core.options.kept_arrays import KeptArrays
+from localsgd.core.schedules import every
+from localsgd.core.supports import Supports
+from localsgd.operations.checkpoint import Preempted
+from localsgd.operations.checkpoint.preemption import Notice
 from localsgd.outer import OuterOptimizer
-from localsgd.schedules import every
 from localsgd.sites.adapter import Adapter
 from localsgd.sites.automatic import InnerNumbers, outer_name
 from localsgd.sites.client import Client
@@ -46,6 +48,8 @@ from localsgd.sites.run import Log, Run
 from localsgd.sites.site import Site
 from localsgd.sites.stores import Where, open_store
 from localsgd.sites.waiting import Wait
+from localsgd.tuning.hyperparameters import SHORTEST_PERIOD, Inner
+from localsgd.tuning.moments import SecondMoments
 
 T = TypeVar("T")
 BLOCK, PIECE = 65_536, 64

@@ -18,7 +18,7 @@ from itertools import islice
 from typing import TypeAlias, TypeVar
 from zlib import crc32
 
-from localsgd.comm.log import log
+from localsgd.comm.support.log import log
 from localsgd.sites.stores import Store
 
 T = TypeVar("T")

@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.comm.contract import Array
+from localsgd.averagers.streaming.fragment import Fragment
+from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import work_dtype
-from localsgd.engine import Fragment
 from localsgd.sites.ledger import Ledger
 from localsgd.sites.pieces import Block, Payload
 from localsgd.sites.records import Merge, Update

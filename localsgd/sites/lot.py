@@ -11,7 +11,7 @@ from zlib import crc32
 
 import numpy as np
 
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.data.streams import stream
 from localsgd.sites.ledger import Ranges, length, take
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from localsgd.arrays import Buffers, Derived, Rule
 from localsgd.comm import run_threads
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
 from localsgd.sites.automatic import momentum_of
 from localsgd.sites.client import Damaged

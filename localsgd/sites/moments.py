@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.sites.client import Damaged
 from localsgd.sites.records import Origin, dumped, key_of, loaded
 from localsgd.sites.run import Run

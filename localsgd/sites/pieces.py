@@ -12,9 +12,9 @@ import numpy as np
 
 from localsgd import outer
 from localsgd.comm import Codec, codecs
-from localsgd.comm.contract import Array
-from localsgd.comm.cores import LEAST_VALUES, in_threads
+from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import work_dtype
+from localsgd.comm.machine.cores import LEAST_VALUES, in_threads
 from localsgd.sites.records import Settings, Tensor
 
 T = TypeVar("T")

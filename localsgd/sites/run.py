@@ -11,7 +11,7 @@ from zlib import crc32
 
 import numpy as np
 
-from localsgd.comm.contract import Array, as_bytes
+from localsgd.comm.communicator import Array, as_bytes
 from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.reduction.fused import apply_update
 from localsgd.outer import ANCHOR, Anchor

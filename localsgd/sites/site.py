@@ -14,8 +14,8 @@ from dataclasses import replace
 from typing import Any
 
 from localsgd.arrays import Rule
-from localsgd.comm.log import log
-from localsgd.comm.units import seconds_in_words
+from localsgd.comm.support.log import log
+from localsgd.comm.support.units import seconds_in_words
 from localsgd.comm.waiting.waiter import AWAITED
 from localsgd.sites.automatic import Period
 from localsgd.sites.client import Damaged

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 from urllib.parse import unquote
 
-from localsgd.folder_lock import folder_at
+from localsgd.checks.folder_lock import folder_at
 
 Where: TypeAlias = "str | os.PathLike[str] | Store"
 _CONNECTION = (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from localsgd.comm.log import log
-from localsgd.comm.units import size_in_words
+from localsgd.comm.support.log import log
+from localsgd.comm.support.units import size_in_words
 from localsgd.sites.site import Site
 
 # A wait is reported after this time, and whenever it has doubled.

@@ -7,7 +7,7 @@ an array; the end of ``places.py`` lists the choices.
 
 These arrays have the layout of the trained parameters. In numpy the program defines that layout and
 the state lists what is frozen; a state saved with another order is refused. In PyTorch it depends
-on what was frozen when, so ``torch/arrays/arrangement.py`` saves and restores it.
+on what was frozen when, so ``torch/model/arrangement.py`` saves and restores it.
 """
 
 from localsgd.store.arrays import Flat, Keep, Pool

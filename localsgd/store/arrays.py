@@ -16,11 +16,11 @@ from typing import Any, Literal, Protocol, TypeAlias
 import numpy as np
 
 from localsgd.arrays import Layout
+from localsgd.arrays.resizing import gathered
 from localsgd.comm.changes import Change
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.memory import inherited_bytes, use_huge_pages
-from localsgd.resizing import gathered
 from localsgd.store.places import Place, Rank, RankOf
 
 _LINE_BYTES = 64

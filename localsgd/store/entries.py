@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import checked_count
-from localsgd.resizing import SavedStates
 from localsgd.store.owners import Owner
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
+from localsgd.arrays.resizing import SavedStates, gathered
 from localsgd.comm.changes import Change
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.dtypes import FLOATS
-from localsgd.resizing import SavedStates, gathered
 from localsgd.store.arrays import Arrays, Flat, Keep
 from localsgd.store.entries import Required
 from localsgd.store.owners import weakly

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Protocol
 
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 
 
 class Borrower(Protocol):

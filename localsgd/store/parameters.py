@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 from localsgd.arrays import Arena, without
 from localsgd.checks import difference
-from localsgd.comm.contract import Array, address_of
+from localsgd.comm.communicator import Array, address_of
 
 # The number of an arena, and a name in it.
 Parameter: TypeAlias = tuple[int, str]

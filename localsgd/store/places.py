@@ -12,9 +12,9 @@ from typing import Protocol, TypeAlias
 
 import numpy as np
 
+from localsgd.arrays.resizing import SavedStates
 from localsgd.comm import Topology
-from localsgd.comm.contract import Array
-from localsgd.resizing import SavedStates
+from localsgd.comm.communicator import Array
 
 
 class Rank(Protocol):

@@ -8,8 +8,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from localsgd.comm import Communicator, same_part
-from localsgd.torch.arrays import local_of
-from localsgd.torch.training.copies import copy_differing
+from localsgd.torch.model import local_of
+from localsgd.torch.tuning.copies import copy_differing
 from localsgd.wrap.weights import weights_of
 
 

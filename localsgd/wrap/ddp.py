@@ -23,12 +23,12 @@ from torch import Tensor, nn
 from torch.futures import Future
 from torch.utils.hooks import RemovableHandle
 
-from localsgd.auto.timeline import Moment, Timeline
 from localsgd.comm.codecs.levels import Levels
-from localsgd.comm.patches import Feature
-from localsgd.torch.arrays import is_sharded
+from localsgd.comm.support.patches import Feature
 from localsgd.torch.gradients.accumulation import Accumulation
-from localsgd.torch.training.copies import digests_of
+from localsgd.torch.model import is_sharded
+from localsgd.torch.tuning.copies import digests_of
+from localsgd.tuning.timeline import Moment, Timeline
 from localsgd.wrap import ranks
 from localsgd.wrap.features import DDP, STEPS, uncompiled
 from localsgd.wrap.gradients import Route

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from localsgd.comm.patches import Feature, Function
+from localsgd.comm.support.patches import Feature, Function
 
 C10D = "torch.distributed.distributed_c10d"
 DDP = "torch.nn.parallel.distributed:DistributedDataParallel"

@@ -16,16 +16,16 @@ from torch.futures import Future
 
 from localsgd.comm import Codec, Communicator, Topology
 from localsgd.comm.codecs.levels import Levels
-from localsgd.comm.contract import Request
-from localsgd.gradients.exchange import Exchange
-from localsgd.torch.arrays import Form
-from localsgd.torch.arrays.forms import array_on
-from localsgd.torch.comm import outside_modes
+from localsgd.comm.communicator import Request
+from localsgd.core.options.gradient_exchange import Exchange
 from localsgd.torch.device import Link, to_host, upload
 from localsgd.torch.device.flat import changing, flat_of
+from localsgd.torch.distributed import outside_modes
 from localsgd.torch.gradients.accumulation import CHECKSUM_BITS
 from localsgd.torch.gradients.on_device import Ready, complete, follow_codec, start_on_device
-from localsgd.torch.training.copies import buckets_of
+from localsgd.torch.model import Form
+from localsgd.torch.model.layouts import array_on
+from localsgd.torch.tuning.copies import buckets_of
 
 
 class Route:

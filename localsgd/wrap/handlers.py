@@ -18,7 +18,7 @@ from inspect import unwrap
 from types import FrameType
 from typing import Any, ParamSpec, Protocol, TypeVar
 
-from localsgd.comm.patches import Feature, Function
+from localsgd.comm.support.patches import Feature, Function
 
 Handler = Callable[[int, FrameType | None], Any]
 Arguments = ParamSpec("Arguments")

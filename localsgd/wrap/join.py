@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
 
-from localsgd.comm.patches import Feature
+from localsgd.comm.support.patches import Feature
 from localsgd.wrap.features import DDP, JOIN
 from localsgd.wrap.replica import Wrappers
 from localsgd.wrap.training import Training

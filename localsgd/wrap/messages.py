@@ -8,7 +8,7 @@ import re
 
 import torch.distributed as dist
 
-from localsgd.comm.log import log
+from localsgd.comm.support.log import log
 
 _LINE = re.compile(r"AutoSGD\(optimizer, model=model, settings=(\{.*\})\)")
 _ADVICE = {

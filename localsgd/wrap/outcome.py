@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from localsgd.comm import RankFailure
-from localsgd.comm.log import log
-from localsgd.torch.comm.backends import new_keys
+from localsgd.comm.support.log import log
+from localsgd.torch.distributed.backends import new_keys
 from localsgd.wrap.ddp import WRAPPERS, Wrapper
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import is_shard, params_of

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from localsgd.arrays import Arena
-from localsgd.averagers import HierarchicalModelAverager, PeriodicModelAverager
 from localsgd.comm import Communicator
-from localsgd.comm.patches import Feature, Function
-from localsgd.engine import Kind, ModelAverager, Round
-from localsgd.engine.hooks import WATCHERS
+from localsgd.comm.support.patches import Feature, Function
+from localsgd.core.averager import ModelAverager
+from localsgd.core.listeners import WATCHERS, Kind, Round
+from localsgd.core.periodic import HierarchicalModelAverager, PeriodicModelAverager
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.report import Report
 

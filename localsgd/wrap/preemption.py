@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 from weakref import ref
 
-from localsgd.comm.patches import Feature
-from localsgd.torch.versions import is_older
+from localsgd.comm.support.patches import Feature
+from localsgd.torch.distributed.versions import is_older
 from localsgd.wrap import ranks
 from localsgd.wrap.callers import LIGHTNING_PACKAGES, calling_lightning, calling_transformers
 from localsgd.wrap.signals import Signals

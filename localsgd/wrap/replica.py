@@ -9,10 +9,10 @@ from weakref import WeakValueDictionary
 
 from torch import Tensor, nn
 
-from localsgd.auto import Setting
 from localsgd.comm.codecs.levels import Levels
-from localsgd.gradients.exchange import codec_among
+from localsgd.core.options.gradient_exchange import codec_among
 from localsgd.torch.gradients.device_codec import prepare_kernels
+from localsgd.tuning.setting import Setting
 from localsgd.wrap import ranks
 from localsgd.wrap.ddp import Wrapper
 from localsgd.wrap.gradients import Route

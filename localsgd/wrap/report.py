@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 
-from localsgd.auto import Setting
-from localsgd.auto.reasons import Reasons
-from localsgd.auto.timeline import Activity, Timeline, timeline_of
 from localsgd.comm import Communicator
-from localsgd.comm.units import size_in_words
+from localsgd.comm.support.units import size_in_words
+from localsgd.tuning.reasons import Reasons
+from localsgd.tuning.setting import Setting
+from localsgd.tuning.timeline import Activity, Timeline, timeline_of
 
 OWN_DECISIONS = (
     "In local steps each rank has its own weights, gradients and loss, and reaches a step at its "

@@ -17,16 +17,16 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from localsgd.arrays import Arena
-from localsgd.auto import AutoAverager
-from localsgd.auto.states import State
 from localsgd.comm.errors import NotFiniteError, name_ranks
-from localsgd.engine import Companion
-from localsgd.torch.arrays import local_of
-from localsgd.torch.arrays.places import tied_tensors
+from localsgd.core.listeners import Companion
 from localsgd.torch.device import all_finite
-from localsgd.torch.training.copies import copy_differing
-from localsgd.torch.training.safeguards import Safeguards
-from localsgd.torch.training.state import is_schedule_free, reset_state
+from localsgd.torch.model import local_of
+from localsgd.torch.model.places import tied_tensors
+from localsgd.torch.options.optimizer_state import is_schedule_free, reset_state
+from localsgd.torch.tuning.copies import copy_differing
+from localsgd.torch.tuning.safeguards import Safeguards
+from localsgd.tuning.averager import AutoAverager
+from localsgd.tuning.states import State
 from localsgd.wrap.companions import CopiedBuffers, ScheduleFreeState
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import Optimizers, params_of

@@ -21,10 +21,10 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
-from localsgd.auto.timeline import Activity
-from localsgd.comm.log import log
-from localsgd.comm.patches import Feature, patched
-from localsgd.torch.comm.collectives import caller, watching
+from localsgd.comm.support.log import log
+from localsgd.comm.support.patches import Feature, patched
+from localsgd.torch.distributed.collectives import caller, watching
+from localsgd.tuning.timeline import Activity
 from localsgd.wrap.handlers import HANDLERS, delivering_on_error
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.remedies import OF_STREAMS, remedy_for

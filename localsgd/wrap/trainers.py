@@ -29,7 +29,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from localsgd.comm.patches import Feature, Function
+from localsgd.comm.support.patches import Feature, Function
 from localsgd.frameworks.statistics import COUNTING, METRICS, SEEN, Statistics, gatherer, repeated
 from localsgd.wrap import ranks
 from localsgd.wrap.messages import say_once

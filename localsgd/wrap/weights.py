@@ -18,15 +18,15 @@ from torch import Tensor
 
 from localsgd.arrays import Arena, FlatArrays, Layout
 from localsgd.checks import digest_of
-from localsgd.comm.contract import Array, Communicator
-from localsgd.torch.arrays import local_of
-from localsgd.torch.arrays.forms import Form, array_on, tensor_on
-from localsgd.torch.comm import outside_modes
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.torch.device import Download, to_host, upload
 from localsgd.torch.device.arena import free_bytes
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.protection import Protection
 from localsgd.torch.device.side_stream import Incoming, Outgoing
+from localsgd.torch.distributed import outside_modes
+from localsgd.torch.model import local_of
+from localsgd.torch.model.layouts import Form, array_on, tensor_on
 
 # Work on the whole model copies about this much of it to the host at a time.
 _PIECE_BYTES = 32 << 20

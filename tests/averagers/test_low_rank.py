@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, LowRankAverager, every, run_threads, solo
-from localsgd.averagers import ModelAverager
+from localsgd.core.averager import ModelAverager
 from support.marked import long
 from support.workers import LAYOUTS
 

@@ -18,7 +18,7 @@ from itertools import count
 from pathlib import Path
 
 from localsgd import Checkpoints, Communicator, every, run_threads
-from localsgd.checkpoint import folder
+from localsgd.operations.checkpoint import folder
 from support import kills
 
 

@@ -22,7 +22,7 @@ from localsgd import (
     optim,
     run_threads,
 )
-from localsgd.decoupled import admission
+from localsgd.averagers.decoupled import admission
 from support.marked import long
 from support.watchdog import WAIT_S, run_program
 from support.workers import compute, outcomes

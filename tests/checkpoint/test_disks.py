@@ -27,13 +27,13 @@ from localsgd import (
     DiLoCo,
     ShardSampler,
     every,
-    folder_lock,
     optim,
     run_threads,
 )
-from localsgd.checkpoint import disks, files
-from localsgd.checkpoint.folder import CheckpointFolder
+from localsgd.checks import folder_lock
 from localsgd.data import RandomStreams
+from localsgd.operations.checkpoint import disks, files
+from localsgd.operations.checkpoint.folder import CheckpointFolder
 from support.averager_kinds import KINDS, arenas, train
 from support.marked import long
 from support.watchdog import run_program

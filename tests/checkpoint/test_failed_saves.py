@@ -13,7 +13,7 @@ import pytest
 
 from checkpoint.saving import Saving, names
 from localsgd import Arena, CheckpointError, Checkpoints, DecoupledDiLoCo, every, optim, run_threads
-from localsgd.checkpoint import folder
+from localsgd.operations.checkpoint import folder
 from support.watchdog import run_program
 
 pytestmark = pytest.mark.main

@@ -24,8 +24,8 @@ from localsgd import (
     run_threads,
     solo,
 )
-from localsgd.checkpoint.files import Manifest
-from localsgd.checkpoint.folder import CheckpointFolder
+from localsgd.operations.checkpoint.files import Manifest
+from localsgd.operations.checkpoint.folder import CheckpointFolder
 from support.watchdog import run_program
 
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Checkpoints, every, run_threads, solo
-from localsgd.checkpoint.trees import arrays_in
+from localsgd.operations.checkpoint.trees import arrays_in
 
 pytestmark = pytest.mark.main
 

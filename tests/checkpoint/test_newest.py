@@ -23,7 +23,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from localsgd.checkpoint import files, newest
+from localsgd.operations.checkpoint import files, newest
 
 
 def test_chosen_parts_are_loaded_by_name(tmp_path: Path) -> None:

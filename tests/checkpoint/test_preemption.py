@@ -12,7 +12,7 @@ PROGRAM = """
 import os, signal, subprocess, sys
 from multiprocessing import Pipe, Pool, Process, set_start_method
 from threading import Timer
-from localsgd.checkpoint.preemption import Notice
+from localsgd.operations.checkpoint.preemption import Notice
 
 def answer(calls):
     program = subprocess.Popen(["sleep", "100"])

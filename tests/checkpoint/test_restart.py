@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from localsgd import CheckpointError, Checkpoints, every, run_threads, solo
-from localsgd.checkpoint import restart
-from localsgd.progress import LINE, RUNS, Runs
+from localsgd.operations.checkpoint import restart
+from localsgd.operations.progress import LINE, RUNS, Runs
 
 pytestmark = pytest.mark.main
 

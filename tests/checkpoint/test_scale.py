@@ -5,8 +5,8 @@ import pytest
 
 from checkpoint.saving import Saving, names
 from localsgd import Checkpoints, ModelAverager, every, run_threads, solo
-from localsgd.checkpoint import memory
-from localsgd.checkpoint.files import Manifest
+from localsgd.operations.checkpoint import memory
+from localsgd.operations.checkpoint.files import Manifest
 
 pytestmark = pytest.mark.main
 

@@ -25,7 +25,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from localsgd.checkpoint import checkpoints
+from localsgd.operations.checkpoint import checkpoints
 
 pytestmark = [pytest.mark.main, pytest.mark.filterwarnings("ignore:.*NaN or infinity")]
 

@@ -12,7 +12,7 @@ from localsgd.cli.attempt import Ended
 from localsgd.cli.hosts import Placement
 from localsgd.cli.output import JobOutput
 from localsgd.cli.restarts import Restarts
-from localsgd.progress import Runs
+from localsgd.operations.progress import Runs
 
 
 def saved_in(notes: Path, *said: str) -> int:

@@ -16,7 +16,7 @@ import pytest
 from cli.jobs import invoke
 from integration.on_hosts import RECORD_LINK, hosts_up
 from localsgd import Arena, Communicator, DecoupledDiLoCo, optim, run_threads
-from localsgd.decoupled import DOOR
+from localsgd.averagers.decoupled import DOOR
 
 LIMIT_S = 120
 PROGRAM = """

@@ -7,7 +7,7 @@ import platform
 import pytest
 
 from localsgd.cli import patches
-from localsgd.comm.patches import Feature
+from localsgd.comm.support.patches import Feature
 
 NOTHING = "Nothing is missing in the installed libraries."
 UNCHECKED = "Nothing is missing in the table, but the features that are left out are unchecked."
@@ -24,7 +24,7 @@ UNCHECKED = "Nothing is missing in the table, but the features that are left out
 )
 def test_the_last_line_says_what_is_missing(needs, import_errors, expected, monkeypatch, capsys):
     features = {}
-    monkeypatch.setattr("localsgd.comm.patches.FEATURES", features)
+    monkeypatch.setattr("localsgd.comm.support.patches.FEATURES", features)
     monkeypatch.setattr(patches, "FEATURES", features)
     monkeypatch.setattr(patches, "load_features", lambda: import_errors)
     for name in ("first", "second"):

@@ -12,7 +12,7 @@ import pytest
 from cli.jobs import invoke, run
 from localsgd.cli.messages import LaunchError
 from localsgd.cli.monitoring import watched
-from localsgd.telemetry import Run, read_runs
+from localsgd.operations.telemetry import Run, read_runs
 
 # Two averagers with rounds, and one without, of which each rank owns a fragment.
 PROGRAM = """

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from integration.on_hosts import hosts_up, interpreter
-from localsgd.comm.addresses import LISTEN, PORTS, listen, listening_address, own_addresses
-from localsgd.decoupled import DOOR
+from localsgd.averagers.decoupled import DOOR
+from localsgd.comm.machine.addresses import LISTEN, PORTS, listen, listening_address, own_addresses
 
 pytestmark = pytest.mark.main
 

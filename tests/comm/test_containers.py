@@ -8,7 +8,7 @@ import pytest
 
 from cli.jobs import run
 from integration.on_hosts import not_run
-from localsgd.comm.placement import Placement
+from localsgd.comm.groups.placement import Placement
 from support.watchdog import run_program
 
 # Open MPI's own shared memory needs common namespaces, too.

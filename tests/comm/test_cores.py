@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from localsgd.comm import cores
+from localsgd.comm.machine import cores
 from support.watchdog import run_program
 
 pytestmark = pytest.mark.main

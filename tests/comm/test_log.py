@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from localsgd.comm.respawn import Respawn
+from localsgd.comm.groups.respawn import Respawn
 
 pytestmark = pytest.mark.main
 

@@ -11,7 +11,7 @@ import localsgd
 from cli.jobs import run
 from integration.on_hosts import hosts_up, interpreter
 from localsgd.cli.launcher import find_mpirun
-from localsgd.comm import start
+from localsgd.comm.groups import world as start
 from support.watchdog import JOB_S, run_program
 
 pytestmark = pytest.mark.main

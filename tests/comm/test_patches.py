@@ -5,8 +5,8 @@ from types import ModuleType
 
 import pytest
 
-from localsgd.comm import patches
-from localsgd.comm.patches import Feature, patched
+from localsgd.comm.support import patches
+from localsgd.comm.support.patches import Feature, patched
 
 pytestmark = pytest.mark.main
 

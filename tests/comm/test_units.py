@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from localsgd.comm.units import rate_in_words, seconds_in_words, size_in_words
+from localsgd.comm.support.units import rate_in_words, seconds_in_words, size_in_words
 
 pytestmark = pytest.mark.main
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from localsgd.comm import BFLOAT16, FLOAT16, Communicator, MismatchError, NotFiniteError, solo
-from localsgd.comm.contract import Array, ScalarRule
+from localsgd.comm.communicator import Array, ScalarRule
 from support.backends import Workers
 from support.oracle import every, same_bits, some_values, two_level_mean
 

@@ -9,7 +9,7 @@ import pytest
 
 import localsgd
 from localsgd import Arena, Communicator, Guard, LocalSGD, ModelAverager, codecs, optim, outer
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from support.backends import Workers
 from support.oracle import every, same_bits, some_values, two_level_mean
 

@@ -13,7 +13,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from localsgd import RandomStreams, ShardSampler, Topology
-from localsgd.resizing import SavedStates
+from localsgd.arrays.resizing import SavedStates
 from support.workers import Seat
 
 

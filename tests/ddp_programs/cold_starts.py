@@ -13,8 +13,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from localsgd.auto.chooser import Chooser
-from localsgd.auto.probes import Prober
+from localsgd.tuning.probes import Prober
+from localsgd.tuning.reviews import Chooser
 
 COLD_STEPS = int(sys.argv[1])
 # The first review of local steps comes later.

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from localsgd.cli.patches import load_features, state_of
-from localsgd.comm import patches
+from localsgd.comm.support import patches
 
 sys.path.append(str(Path(__file__).parents[1]))
 from support.renaming import hide

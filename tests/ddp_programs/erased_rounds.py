@@ -10,7 +10,7 @@ import interventions
 import torch
 import torch.distributed as dist
 
-from localsgd.torch.training import safeguards, skips
+from localsgd.torch.tuning import safeguards, skips
 
 
 @contextmanager

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.decoupled.admission import Admission
-from localsgd.decoupled.handshake import Secret
-from localsgd.decoupled.invitation import Endpoint
-from localsgd.decoupled.roster import HAD, Roster
+from localsgd.averagers.decoupled.admission import Admission
+from localsgd.averagers.decoupled.handshake import Secret
+from localsgd.averagers.decoupled.invitation import Endpoint
+from localsgd.averagers.decoupled.roster import HAD, Roster
 
 
 def test_every_worker_has_a_number_of_its_own() -> None:

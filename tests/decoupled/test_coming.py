@@ -25,11 +25,11 @@ from localsgd import (
     optim,
     run_threads,
 )
+from localsgd.averagers.decoupled import DOOR, admission
 from localsgd.comm import connect
-from localsgd.comm.contract import Call
+from localsgd.comm.communicator import Call
 from localsgd.comm.meeting import is_alive
 from localsgd.comm.transports.calling import CalledProcess
-from localsgd.decoupled import DOOR, admission
 from support.marked import long
 from support.workers import compute
 

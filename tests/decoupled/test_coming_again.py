@@ -21,10 +21,10 @@ from localsgd import (
     optim,
     run_threads,
 )
+from localsgd.averagers.decoupled import DOOR, NOTES, REPLAY, Replayed, noted_in
 from localsgd.comm import connect
-from localsgd.comm.contract import Call
+from localsgd.comm.communicator import Call
 from localsgd.comm.transports.calling import CalledProcess
-from localsgd.decoupled import DOOR, NOTES, REPLAY, Replayed, noted_in
 from support.marked import faults
 from support.watchdog import WAIT_S
 from support.workers import compute

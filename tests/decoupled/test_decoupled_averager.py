@@ -27,9 +27,9 @@ from localsgd import (
     run_threads,
     solo,
 )
+from localsgd.averagers.decoupled import Merging, Quorum
+from localsgd.averagers.decoupled.merge_log import FORMAT
 from localsgd.comm import RankSilent
-from localsgd.decoupled import Merging, Quorum
-from localsgd.decoupled.merge_log import FORMAT
 from support.marked import long
 from support.on_time import PLAN, all_of, nesterov, require_streaming, step
 from support.watchdog import WAIT_S

@@ -17,9 +17,9 @@ import numpy as np
 import pytest
 
 from decoupled.test_mirror import shared_of
-from localsgd.decoupled.frames import FrameError, encode, receive
-from localsgd.decoupled.mirror import Mirror
-from localsgd.decoupled.roster import HAD, Roster
+from localsgd.averagers.decoupled.frames import FrameError, encode, receive
+from localsgd.averagers.decoupled.mirror import Mirror
+from localsgd.averagers.decoupled.roster import HAD, Roster
 
 
 async def read(

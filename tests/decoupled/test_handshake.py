@@ -8,9 +8,15 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DecoupledDiLoCo, MismatchError, optim, run_threads
-from localsgd.comm.addresses import listen
-from localsgd.decoupled import handshake, rendezvous
-from localsgd.decoupled.handshake import HandshakeError, ReleaseError, Secret, accept, connect
+from localsgd.averagers.decoupled import handshake, rendezvous
+from localsgd.averagers.decoupled.handshake import (
+    HandshakeError,
+    ReleaseError,
+    Secret,
+    accept,
+    connect,
+)
+from localsgd.comm.machine.addresses import listen
 from support.watchdog import WAIT_S
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DecoupledAverager, run_threads
-from localsgd.decoupled import Merging, Quorum
+from localsgd.averagers.decoupled import Merging, Quorum
 from support.marked import long
 from support.on_time import nesterov, require_streaming, step
 from support.watchdog import WAIT_S

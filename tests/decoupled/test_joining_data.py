@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, DecoupledDiLoCo, RandomStreams, ShardSampler, optim, run_threads, solo
+from localsgd.averagers.decoupled import admission
 from localsgd.data import arrive, states_for_joining
-from localsgd.decoupled import admission
 from support.watchdog import WAIT_S
 
 

@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from localsgd.comm.addresses import listen
-from localsgd.decoupled import handshake
-from localsgd.decoupled import links as connections
-from localsgd.decoupled.frames import encode
-from localsgd.decoupled.handshake import Secret, release
-from localsgd.decoupled.invitation import Endpoint
-from localsgd.decoupled.links import TcpLinks
-from localsgd.decoupled.mirror import Peer
+from localsgd.averagers.decoupled import handshake
+from localsgd.averagers.decoupled import links as connections
+from localsgd.averagers.decoupled.frames import encode
+from localsgd.averagers.decoupled.handshake import Secret, release
+from localsgd.averagers.decoupled.invitation import Endpoint
+from localsgd.averagers.decoupled.links import TcpLinks
+from localsgd.averagers.decoupled.mirror import Peer
+from localsgd.comm.machine.addresses import listen
 from support.watchdog import WAIT_S
 
 KEY = "the key"

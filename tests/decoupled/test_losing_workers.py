@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DecoupledAverager, RankFailure, outer, run_threads
-from localsgd.decoupled import Quorum
-from localsgd.decoupled.history import History
-from localsgd.decoupled.merge_log import FORMAT
+from localsgd.averagers.decoupled import Quorum
+from localsgd.averagers.decoupled.history import History
+from localsgd.averagers.decoupled.merge_log import FORMAT
 from support.marked import long
 from support.watchdog import JOB_S, WAIT_S, run_program
 from support.workers import compute

@@ -14,11 +14,11 @@ import pytest
 from ml_dtypes import bfloat16
 
 from localsgd import outer
-from localsgd.decoupled import Merging, Quorum
-from localsgd.decoupled.merge import Copy, Gathering, Merged, directional
-from localsgd.decoupled.merge_log import MergeLog
-from localsgd.decoupled.owned_fragment import OwnedFragment
-from localsgd.decoupled.shared_fragments import STEP, STEPS, TOKENS
+from localsgd.averagers.decoupled import Merging, Quorum
+from localsgd.averagers.decoupled.merge import Copy, Gathering, Merged, directional
+from localsgd.averagers.decoupled.merge_log import MergeLog
+from localsgd.averagers.decoupled.owned_fragment import OwnedFragment
+from localsgd.averagers.decoupled.shared_fragments import STEP, STEPS, TOKENS
 
 WHOLE = [slice(0, 4)]
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 
+from localsgd.averagers.decoupled.frames import decode
+from localsgd.averagers.decoupled.invitation import Endpoint
+from localsgd.averagers.decoupled.mirror import Mirror
+from localsgd.averagers.decoupled.roster import Roster
+from localsgd.averagers.decoupled.shared_fragments import SharedFragments
 from localsgd.comm import solo
-from localsgd.decoupled.frames import decode
-from localsgd.decoupled.invitation import Endpoint
-from localsgd.decoupled.mirror import Mirror
-from localsgd.decoupled.roster import Roster
-from localsgd.decoupled.shared_fragments import SharedFragments
 
 
 def shared_of(first: int = 0) -> SharedFragments:

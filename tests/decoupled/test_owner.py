@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DecoupledDiLoCo, RankFailure, optim, run_threads
-from localsgd.decoupled.owner import Owner
+from localsgd.averagers.decoupled.owner import Owner
 
 
 def naps(comm: Communicator) -> list[float]:

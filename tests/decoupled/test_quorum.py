@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from localsgd.decoupled import Quorum
-from localsgd.decoupled.merge import Gathering
+from localsgd.averagers.decoupled import Quorum
+from localsgd.averagers.decoupled.merge import Gathering
 
 
 def test_grace_is_a_share_of_what_the_delay_still_hides() -> None:

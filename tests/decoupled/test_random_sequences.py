@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from localsgd.decoupled import admission
+from localsgd.averagers.decoupled import admission
 from support.asynchronous_sequences import ArrayModel, check_sequences
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from localsgd.averagers.decoupled.records import Record, Shapes, Twin
 from localsgd.comm.memory.memfd import create_block
-from localsgd.decoupled.records import Record, Shapes, Twin
 
 SHAPES: Shapes = [(1000, np.dtype(np.float64)), (3, np.dtype(np.float32))]
 ONE: Shapes = [(1, np.dtype(np.float64))]

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.decoupled.admission import Admission, Replacements
-from localsgd.decoupled.handshake import Secret
-from localsgd.decoupled.invitation import Endpoint
-from localsgd.decoupled.roster import GONE, HAD, RESTS, Roster
+from localsgd.averagers.decoupled.admission import Admission, Replacements
+from localsgd.averagers.decoupled.handshake import Secret
+from localsgd.averagers.decoupled.invitation import Endpoint
+from localsgd.averagers.decoupled.roster import GONE, HAD, RESTS, Roster
 
 
 class Leading:

@@ -22,11 +22,11 @@ from localsgd import (
     run_threads,
     solo,
 )
+from localsgd.averagers.decoupled import NOTES, REPLAY, Replayed, noted_in, records_in
+from localsgd.averagers.decoupled.offers import Offer
 from localsgd.comm import connect
-from localsgd.comm.contract import Call
+from localsgd.comm.communicator import Call
 from localsgd.comm.transports.calling import CalledProcess
-from localsgd.decoupled import NOTES, REPLAY, Replayed, noted_in, records_in
-from localsgd.decoupled.offers import Offer
 from support.marked import long
 from support.watchdog import WAIT_S
 from support.workers import compute

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DecoupledDiLoCo, Quorum, optim
-from localsgd.decoupled.offers import Rhythm
-from localsgd.schedules import Streaming
+from localsgd.averagers.decoupled.offers import Rhythm
+from localsgd.core.schedules import Streaming
 from localsgd.simulate import simulate
 from support.marked import long
 

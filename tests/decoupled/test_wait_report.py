@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, Communicator, DecoupledAverager, Quorum, run_threads
+from localsgd.averagers.decoupled import DOOR
+from localsgd.averagers.decoupled.roster import AT_STEP, HAD, Roster, WorkerMonitor
 from localsgd.comm import connect
-from localsgd.comm.contract import Call
+from localsgd.comm.communicator import Call
 from localsgd.comm.transports.calling import CalledProcess
 from localsgd.comm.waiting import patience
-from localsgd.decoupled import DOOR
-from localsgd.decoupled.roster import AT_STEP, HAD, Roster, WorkerMonitor
 from support.watchdog import WAIT_S
 from support.workers import compute
 

@@ -10,13 +10,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from localsgd.auto import Setting
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.waiting import Background
-from localsgd.gradients.exchange import Exchange
+from localsgd.core.options.gradient_exchange import Exchange
 from localsgd.torch import AutoSGD, PostLocalSGDState
 from localsgd.torch.device import link_for
 from localsgd.torch.gradients import levels, on_device
+from localsgd.tuning.setting import Setting
 from localsgd.wrap.gradients import Route
 from support.accelerator import (
     KIND,

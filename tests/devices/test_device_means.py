@@ -20,7 +20,7 @@ import localsgd.torch as ours
 from localsgd import MismatchError, NotFiniteError
 from localsgd.comm import FLOAT16, NoWeight
 from localsgd.torch.device import link_for, mean
-from localsgd.torch.versions import method_of
+from localsgd.torch.distributed.versions import method_of
 from support.accelerator import on_connected_devices
 
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)

@@ -7,10 +7,10 @@ import torch
 import torch.distributed as dist
 
 from localsgd import solo
-from localsgd.auto.timeline import timeline_of
-from localsgd.torch.comm.process_group import foreign_operations
 from localsgd.torch.device import to_host, upload
-from localsgd.torch.device.timing import time_by_device
+from localsgd.torch.distributed.gloo_transport import foreign_operations
+from localsgd.torch.tuning.timing import time_by_device
+from localsgd.tuning.timeline import timeline_of
 from support.accelerator import KIND, SIM, device_of, on_connected_devices, simulated
 
 

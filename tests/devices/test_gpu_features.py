@@ -11,7 +11,7 @@ from torch.optim import SGD, Adam, AdamW
 
 import localsgd.torch as ours
 from localsgd import every, lr
-from localsgd.torch.training.state import reset_state
+from localsgd.torch.options.optimizer_state import reset_state
 from support.accelerator import KIND, SIM, on_connected_devices, on_devices, simulated
 
 MODULE = torch.get_device_module(KIND)

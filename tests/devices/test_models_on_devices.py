@@ -21,8 +21,8 @@ import localsgd
 import localsgd.torch as ours
 from localsgd import NotFiniteError, Quorum, every
 from localsgd.arrays import FlatArrays
-from localsgd.torch.arrays import arranged
 from localsgd.torch.device import host_access, transfers
+from localsgd.torch.model import arranged
 from support.accelerator import (
     SIM,
     assert_as_on_cpu,

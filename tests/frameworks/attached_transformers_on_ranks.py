@@ -474,7 +474,7 @@ def test_a_site_says_that_max_steps_does_not_end_the_run(comm, caplog):
 
 
 def test_a_shared_run_names_the_version_that_it_needs(comm, monkeypatch):
-    monkeypatch.setattr("localsgd.torch.versions.version", lambda package: "4.57.6")
+    monkeypatch.setattr("localsgd.torch.distributed.versions.version", lambda package: "4.57.6")
     folder = shared_folder(comm)
     made = attach(trainer(folder), partial(SharedDiLoCo, store=folder / "run", period=2))
     with pytest.raises(RuntimeError, match="needs transformers 5.6 or later, got 4.57.6"):

@@ -17,8 +17,8 @@ from flax.training import train_state
 from jax.tree_util import tree_leaves, tree_map
 
 from localsgd import AutoSGD, run_threads, solo
-from localsgd.auto import kind_of
 from localsgd.jax import Optax, TrainStep, average
+from localsgd.tuning.inner_optimizer import kind_of
 
 STEPS = 3
 ADAM = optax.adam(0.05, eps=1e-3)

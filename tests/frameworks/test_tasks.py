@@ -14,8 +14,8 @@ from benchmarks.tasks.rules import automatic
 from benchmarks.tasks.simulation import simulated
 from benchmarks.tasks.suite import TASKS
 from localsgd import solo
-from localsgd.auto import kind_of
 from localsgd.jax import Optax
+from localsgd.tuning.inner_optimizer import kind_of
 
 pytestmark = pytest.mark.limit_s(300)
 

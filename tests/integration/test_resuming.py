@@ -113,7 +113,7 @@ def test_a_job_that_is_told_to_stop_saves_and_goes_on_later(tmp_path: Path, name
 
 
 def test_the_signals_are_those_that_are_documented() -> None:
-    from localsgd.checkpoint import preemption
+    from localsgd.operations.checkpoint import preemption
 
     assert preemption.SIGNALS == (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
     assert preemption.EXIT_CODE == 75

@@ -15,7 +15,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from localsgd.comm.codecs.levels import Levels
-from localsgd.gradients.pieces import layouts_of
+from localsgd.core.options.gradient_pieces import layouts_of
 from localsgd.torch.gradients import on_device
 from support.interpreted_kernels import kernels
 

@@ -14,8 +14,8 @@ from torch.distributed.fsdp import fully_shard
 
 sys.path.append(str(Path(__file__).parents[1]))
 from localsgd.torch import AutoSGD
-from localsgd.torch.arrays import local_of
 from localsgd.torch.gradients import device_codec
+from localsgd.torch.model import local_of
 from support.accelerator import BACKEND, device_of
 from support.interpreted_kernels import COUNTS
 

@@ -18,6 +18,11 @@ REMOVED_NAMES = {
     "localsgd.comm.world(reduction=)": "pass `reduction=` to `world()`",
     "localsgd.torch.ModelAverager.comm": "read `comm` in a subclass",
 }
+MOVED_MODULES = {
+    "localsgd.checkpoint": "localsgd.operations.checkpoint",
+    "localsgd.telemetry": "localsgd.operations.telemetry",
+}
+MOVED_LINE = "import from `localsgd.checkpoint` or `localsgd.telemetry`"
 FAILING_TESTS = {
     "tests/test_examples.py::test_the_demo_reaches_about_the_synchronous_loss_much_sooner": (
         "rely on `wrap`, `AutoSGD` or `attach` to take local steps"
@@ -59,11 +64,19 @@ def upgraded(release, tmp_path_factory):
     for package in ("localsgd", "comm"):
         shutil.rmtree(folder / package)
         (folder / package).symlink_to(ROOT / package)
+    (folder / "mkdocs.yml").write_text(with_new_modules((release / "mkdocs.yml").read_text()))
     return folder
 
 
+def with_new_modules(text):
+    for former, module in MOVED_MODULES.items():
+        text = text.replace(f"{former}.", f"{module}.")
+    return text
+
+
 def test_the_names_that_its_pages_show_exist(release, upgraded):
-    assert shown_names(release) - shown_names(upgraded) == set(REMOVED_NAMES)
+    names = set(map(with_new_modules, shown_names(release)))
+    assert names - shown_names(upgraded) == set(REMOVED_NAMES)
 
 
 @pytest.mark.limit_s(1800)
@@ -76,5 +89,5 @@ def test_its_pages_and_examples_run(upgraded):
 
 def test_each_break_has_its_line_in_the_changelog():
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
-    lines = [*REMOVED_NAMES.values(), *FAILING_TESTS.values()]
+    lines = [*REMOVED_NAMES.values(), MOVED_LINE, *FAILING_TESTS.values()]
     assert [line for line in lines if f"| {line}" not in changelog] == []

@@ -17,7 +17,7 @@ from localsgd import (
     optim,
     run_threads,
 )
-from localsgd.decoupled import Quorum
+from localsgd.averagers.decoupled import Quorum
 from localsgd.simulate import simulate
 from support.watchdog import WAIT_S
 

@@ -31,7 +31,7 @@ from localsgd import (
     run_threads,
 )
 from localsgd.comm.codecs import Int8
-from localsgd.comm.contract import Update
+from localsgd.comm.communicator import Update
 from localsgd.comm.transports.office import Receipt
 from localsgd.simulate import Cluster, Faults, Link, Simulated, Stragglers, simulate
 from support.averager_kinds import FIRST_AND_LATER, KINDS, Kind, arenas, train

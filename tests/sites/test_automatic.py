@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, SharedDiLoCo, optim, run_threads, solo
-from localsgd.auto.local_numbers import with_best_numbers
-from localsgd.checkpoint import Preempted
+from localsgd.operations.checkpoint import Preempted
 from localsgd.sites import REPLAY, Client, averager, site, waiting
 from localsgd.sites.ledger import Ledger, Member
 from localsgd.sites.records import Job
 from localsgd.tuning import Setting
+from localsgd.tuning.hyperparameters import with_best_numbers
 from support.site_jobs import assert_once_per_epoch, entries, finish, merges, simulated
 from support.watchdog import WAIT_S
 from testbed.site_links import Line, World

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 import simulated_device
 from localsgd import run_threads
-from localsgd.torch.comm import communicators
+from localsgd.torch.distributed import groups as communicators
 from support.torch_ranks import run_ranks
 from support.watchdog import WAIT_S
 

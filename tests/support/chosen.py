@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from localsgd.auto.rule import Costs, Trainee, best_local
+from localsgd.tuning.forecast import Costs, Trainee, best_local
 
 
 def chosen(hosts, inner="adam", *, link_steps=100, latency_steps=0.1, value_bytes=4):

@@ -5,7 +5,7 @@ import sys
 from support.watchdog import run_program
 
 LAYERS = {
-    *("auto", "telemetry", "simulate", "checkpoint", "gossip"),
+    *("tuning", "telemetry", "simulate", "checkpoint", "gossip"),
     *("sites", "decoupled", "frameworks", "wrap"),
 }
 PROGRAM = """
@@ -35,6 +35,6 @@ def require_only_the_core(package, optimizer, setup=""):
     program = PROGRAM.format(package=package, optimizer=optimizer, setup=setup)
     ended = run_program([sys.executable, "-c", program])
     modules = ended.stdout.split()
-    assert "localsgd.engine" in modules, ended.stderr
+    assert "localsgd.core" in modules, ended.stderr
     layers = [name for name in modules if LAYERS & set(name.split("."))]
     assert not layers, layers

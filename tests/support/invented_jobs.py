@@ -8,9 +8,9 @@ from typing import NamedTuple
 import numpy as np
 
 from localsgd import Arena, AutoSGD, optim
-from localsgd.auto import Setting
-from localsgd.auto.efficiency import efficiency
 from localsgd.simulate import Link, simulate
+from localsgd.tuning.efficiency import efficiency
+from localsgd.tuning.setting import Setting
 
 
 class Run(NamedTuple):

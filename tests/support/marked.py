@@ -21,7 +21,7 @@ def needs_torch(version: str) -> pytest.MarkDecorator:
     """Skips a test with an older torch, as in ``make test-versions``."""
     import torch
 
-    from localsgd.torch.versions import is_older
+    from localsgd.torch.distributed.versions import is_older
 
     return pytest.mark.skipif(is_older(torch.__version__, version), reason=f"needs torch {version}")
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from localsgd import Arena, Communicator, DecoupledAverager, StreamingAverager, outer
-from localsgd.decoupled import Merging, Quorum
+from localsgd.averagers.decoupled import Merging, Quorum
 
 PLAN = [["a", "c"], ["b"]]
 

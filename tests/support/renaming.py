@@ -6,7 +6,7 @@ import marshal
 from importlib.machinery import SourceFileLoader
 from types import CodeType, FunctionType
 
-from localsgd.comm import patches
+from localsgd.comm.support import patches
 
 
 def renamed(code, name):

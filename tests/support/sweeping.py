@@ -12,7 +12,7 @@ from weakref import ref
 import numpy as np
 
 from localsgd import every, lr, run_threads
-from localsgd.comm import group
+from localsgd.comm.groups import group
 from localsgd.comm.meeting import handshake
 from support.by_hand import ASYNCHRONOUS, GOSSIP, METHODS
 

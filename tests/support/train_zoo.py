@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from zoo_models import MODELS
 
 from localsgd.torch import AutoSGD
-from localsgd.torch.training.causes import Causes
+from localsgd.torch.tuning.causes import Causes
 
 # Five rounds, and a sixth that is still running at the end.
 STEPS = 49

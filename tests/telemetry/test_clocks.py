@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from localsgd import Communicator, Telemetry, run_threads
-from localsgd.telemetry import read_runs
-from localsgd.telemetry.telemetry import aligned
+from localsgd.operations.telemetry import read_runs
+from localsgd.operations.telemetry.telemetry import aligned
 from support.workers import begin, drift
 
 

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, LocalSGD, Telemetry, optim, solo
-from localsgd.telemetry import read_runs
-from localsgd.telemetry.summary import losses_of, steps_of
+from localsgd.operations.telemetry import read_runs
+from localsgd.operations.telemetry.summary import losses_of, steps_of
 
 
 @contextmanager

@@ -7,20 +7,11 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from localsgd import (
-    Arena,
-    Checkpoints,
-    LocalSGD,
-    Telemetry,
-    every,
-    folder_lock,
-    optim,
-    run_threads,
-    solo,
-)
-from localsgd.checkpoint import checkpoints
-from localsgd.checkpoint.preemption import Notice
-from localsgd.telemetry import FOLDER, automatic, read_runs
+from localsgd import Arena, Checkpoints, LocalSGD, Telemetry, every, optim, run_threads, solo
+from localsgd.checks import folder_lock
+from localsgd.operations.checkpoint import checkpoints
+from localsgd.operations.checkpoint.preemption import Notice
+from localsgd.operations.telemetry import FOLDER, automatic, read_runs
 
 
 def training_on(comm, period=2):

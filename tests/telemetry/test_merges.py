@@ -24,11 +24,11 @@ from localsgd import (
     run_threads,
     solo,
 )
+from localsgd.operations.telemetry import Run, read_runs, timeline
+from localsgd.operations.telemetry.live import Progress
+from localsgd.operations.telemetry.report import figures, page
+from localsgd.operations.telemetry.summary import merges_of, share_below, stragglers
 from localsgd.simulate import simulate
-from localsgd.telemetry import Run, read_runs, timeline
-from localsgd.telemetry.live import Progress
-from localsgd.telemetry.report import figures, page
-from localsgd.telemetry.summary import merges_of, share_below, stragglers
 
 
 def decoupled(comm: Communicator, **options: Any) -> DecoupledDiLoCo:

@@ -16,10 +16,10 @@ from matplotlib.colors import to_rgba
 from rich.progress import Progress as Bar
 
 from cli.jobs import invoke
-from localsgd.telemetry import TERMINAL, Run, read_runs, timeline, write_page
-from localsgd.telemetry.live import Progress, Waits
-from localsgd.telemetry.report import figures, page
-from localsgd.telemetry.summary import (
+from localsgd.operations.telemetry import TERMINAL, Run, read_runs, timeline, write_page
+from localsgd.operations.telemetry.live import Progress, Waits
+from localsgd.operations.telemetry.report import figures, page
+from localsgd.operations.telemetry.summary import (
     effective_period,
     hidden_share,
     levels_of,

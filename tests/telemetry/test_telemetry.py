@@ -28,9 +28,9 @@ from localsgd import (
     run_threads,
     solo,
 )
+from localsgd.operations.telemetry import read_runs
+from localsgd.operations.telemetry.summary import levels_of, stragglers
 from localsgd.simulate import simulate
-from localsgd.telemetry import read_runs
-from localsgd.telemetry.summary import levels_of, stragglers
 from support.watchdog import JOB_S
 from support.workers import LAYOUTS, begin, drift, outcomes
 
@@ -256,7 +256,7 @@ KILLED = """
 import os, signal, sys
 import numpy as np
 from localsgd import Arena, LocalSGD, Telemetry, optim
-from localsgd.telemetry import recorder
+from localsgd.operations.telemetry import recorder
 
 recorder._KEPT_S = 0.02
 arena = Arena({"x": np.zeros(1)})

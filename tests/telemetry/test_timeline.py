@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from localsgd import Communicator, Telemetry, run_threads
-from localsgd.telemetry import RoundLine, Run, read_runs, timeline
+from localsgd.operations.telemetry import RoundLine, Run, read_runs, timeline
 from support.workers import begin, drift
 
 

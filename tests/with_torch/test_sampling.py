@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from localsgd.torch.device.sampling import Sampler
+from localsgd.torch.tuning.sampling import Sampler
 
 pytestmark = pytest.mark.main
 

@@ -15,10 +15,10 @@ from torch.optim import SGD, AdamW, Optimizer
 
 import localsgd.torch as ours
 from localsgd import Workers
+from localsgd.core.schedules import every
 from localsgd.frameworks.trainings import check_whole
 from localsgd.gossip import GossipAverager, ring
-from localsgd.schedules import every
-from localsgd.torch.versions import SHARDING_TORCH
+from localsgd.torch.distributed.versions import SHARDING_TORCH
 from support.marked import needs_torch
 from support.torch_ranks import run_ranks
 from support.watchdog import run_program

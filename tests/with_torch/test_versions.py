@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 import localsgd.torch as ours
 from localsgd.torch.device.mean import Link
-from localsgd.torch.versions import is_older, method_of
+from localsgd.torch.distributed.versions import is_older, method_of
 from support.torch_ranks import run_ranks
 
 

@@ -5,8 +5,8 @@ import math
 import pytest
 import torch
 
-from localsgd.auto import writes
-from localsgd.torch.device import sampling
+from localsgd.torch.tuning import sampling
+from localsgd.tuning import writes
 
 WRITES = {
     "clamp": lambda weights: weights.clamp_(-1, 1),

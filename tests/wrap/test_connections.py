@@ -9,7 +9,7 @@ import pytest
 import torch.distributed as dist
 
 from integration.on_hosts import hosts_up
-from localsgd.torch.comm.backends import new_keys
+from localsgd.torch.distributed.backends import new_keys
 from support.watchdog import JOB_S
 from support.wrapped_jobs import PROGRAMS, WRAP, Job, assert_switches, fixed, run_forked
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from localsgd.comm import addresses
-from localsgd.torch.comm import interfaces
+from localsgd.comm.machine import addresses
+from localsgd.torch.distributed import interfaces
 
 pytestmark = pytest.mark.main
 

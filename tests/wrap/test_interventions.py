@@ -10,7 +10,7 @@ from functools import cache
 
 import pytest
 
-from localsgd.auto.rule import Trainee, best_local, slow_link
+from localsgd.tuning.forecast import Trainee, best_local, slow_link
 from support.wrapped_jobs import PROGRAMS, SLOW_LINK, Job, fixed, run_forked, run_ported
 
 # The first test waits for all jobs.

@@ -2,8 +2,8 @@
 
 import pytest
 
-from localsgd.auto import Setting
-from localsgd.auto.schedule import AutoSchedule
+from localsgd.tuning.schedule import AutoSchedule
+from localsgd.tuning.setting import Setting
 from support.wrapped_jobs import SLOW_LINK, Job, fixed, run_forked
 
 ROUNDS = {

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from localsgd.comm.patches import REMEDY
-from localsgd.torch.versions import SHARDING_TORCH, is_older
+from localsgd.comm.support.patches import REMEDY
+from localsgd.torch.distributed.versions import SHARDING_TORCH, is_older
 from localsgd.wrap.ddp import REDUCERS
 from localsgd.wrap.features import STEPS
 from localsgd.wrap.join import UNEVEN_INPUTS

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from localsgd.cli.wrapping import settings_in
-from localsgd.torch.versions import SHARDING_TORCH, is_older
+from localsgd.torch.distributed.versions import SHARDING_TORCH, is_older
 from support.watchdog import run_program
 from support.wrapped_jobs import (
     PROGRAMS,

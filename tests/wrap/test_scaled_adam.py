@@ -7,7 +7,7 @@ from support.wrapped_jobs import SLOW_LINK, Job, run_forked
 # The rehearsal's own link needs a delay of 2, and a real link would depend on the machine's load.
 PROGRAM = """
 import torch
-from localsgd.auto import chooser, rule
+from localsgd.tuning import reviews as chooser, forecast as rule
 
 chooser.slow_link = lambda trainee: rule.Costs(1, 10, compressed_s=0.1, latency_s=0.1)
 torch.distributed.init_process_group("gloo")

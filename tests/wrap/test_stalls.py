@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 
 from localsgd import solo
-from localsgd.auto import Setting
-from localsgd.auto.timeline import Activity
+from localsgd.tuning.setting import Setting
+from localsgd.tuning.timeline import Activity
 from localsgd.wrap import stalls
 from localsgd.wrap.report import Report
 from support.torch_ranks import run_ranks

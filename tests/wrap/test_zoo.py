@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from localsgd.auto.rule import with_momentum
-from localsgd.auto.setting import Setting
+from localsgd.tuning.forecast import with_momentum
+from localsgd.tuning.setting import Setting
 from support.wrapped_jobs import SLOW_LINK, Job, run_forked
 
 

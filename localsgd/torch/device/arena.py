@@ -12,13 +12,13 @@ from numpy.typing import ArrayLike
 from torch import Tensor
 
 from localsgd.arrays import Arena, FlatArrays
-from localsgd.comm.contract import Array
-from localsgd.torch.comm import outside_modes
+from localsgd.comm.communicator import Array
 from localsgd.torch.device.access import Slot, claim_for_device, fetch, is_fetched
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.protection import Protection
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 from localsgd.torch.device.transfers import to_host
+from localsgd.torch.distributed import outside_modes
 
 
 class TensorArena(Arena):

@@ -8,8 +8,8 @@ import torch
 
 from localsgd.comm.transports import current_group
 from localsgd.comm.waiting import launcher
-from localsgd.torch.comm import world
-from localsgd.torch.versions import current_accelerator
+from localsgd.torch.distributed import world
+from localsgd.torch.distributed.versions import current_accelerator
 
 
 def local_device() -> torch.device:

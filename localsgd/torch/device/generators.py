@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from localsgd.torch.versions import current_accelerator
+from localsgd.torch.distributed.versions import current_accelerator
 
 
 class DefaultGenerator:

@@ -12,7 +12,7 @@ from localsgd.comm import Communicator, NoWeight
 from localsgd.torch.device.connections import link_for
 from localsgd.torch.device.mean import Link, agreed_weights
 from localsgd.torch.device.side_stream import aside
-from localsgd.torch.versions import device_index
+from localsgd.torch.distributed.versions import device_index
 
 
 class LinkedPass:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from localsgd.arrays import Arena
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.reduction import not_finite_error
 from localsgd.outer import Anchor
 from localsgd.store import Lendable

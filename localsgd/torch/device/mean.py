@@ -23,12 +23,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from localsgd.comm.contract import Communicator
+from localsgd.comm.communicator import Communicator
 from localsgd.comm.reduction import scaled_weights
 from localsgd.comm.topology import Topology, atoms
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.transfers import Pair
-from localsgd.torch.versions import method_of
+from localsgd.torch.distributed.versions import method_of
 
 # A piece needs up to eight times its size: to send and receive it, and for float32 in between.
 PIECE_BYTES = 24 << 20

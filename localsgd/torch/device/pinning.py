@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from localsgd.comm.contract import Array, address_of
-from localsgd.torch.versions import device_index
+from localsgd.comm.communicator import Array, address_of
+from localsgd.torch.distributed.versions import device_index
 
 # The addresses of living buffers that were offered to a driver.
 _OFFERED: set[int] = set()

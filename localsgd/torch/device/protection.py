@@ -9,11 +9,11 @@ from dataclasses import dataclass
 import numpy as np
 from torch import Tensor
 
-from localsgd.comm.contract import Array
-from localsgd.torch.comm import outside_modes
+from localsgd.comm.communicator import Array
 from localsgd.torch.device.access import hand_back
 from localsgd.torch.device.side_stream import Outgoing
 from localsgd.torch.device.transfers import to_host, upload
+from localsgd.torch.distributed import outside_modes
 
 
 @dataclass

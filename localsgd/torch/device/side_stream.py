@@ -19,10 +19,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from localsgd.comm.contract import Array
-from localsgd.torch.comm import outside_modes
+from localsgd.comm.communicator import Array
 from localsgd.torch.device.transfers import Download, Pair, upload
-from localsgd.torch.versions import device_index
+from localsgd.torch.distributed import outside_modes
+from localsgd.torch.distributed.versions import device_index
 
 
 class Outgoing:

@@ -14,10 +14,10 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from localsgd.torch.comm import outside_modes
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.pinning import pinned
-from localsgd.torch.versions import device_index
+from localsgd.torch.distributed import outside_modes
+from localsgd.torch.distributed.versions import device_index
 
 # A tensor, and a dense one on the host with its shape and dtype.
 Pair: TypeAlias = "tuple[Tensor, Tensor]"

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from localsgd.comm.contract import Array
-from localsgd.torch.arrays import Placed
+from localsgd.comm.communicator import Array
+from localsgd.torch.model import Placed
 
 
 @dataclass

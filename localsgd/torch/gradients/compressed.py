@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from localsgd.comm import NoWeight
-from localsgd.gradients.exchange import Exchange
+from localsgd.core.options.gradient_exchange import Exchange
 from localsgd.torch.device import Link, agreed_weights, link_for
 from localsgd.torch.gradients.on_device import follow_codec, in_memory_order, start_on_device
 

@@ -7,8 +7,8 @@ from functools import partial
 
 from localsgd.comm import Codec
 from localsgd.comm.codecs.levels import Levels
-from localsgd.comm.contract import Communicator, Request
-from localsgd.gradients.exchange import Exchange, codec_among
+from localsgd.comm.communicator import Communicator, Request
+from localsgd.core.options.gradient_exchange import Exchange, codec_among
 from localsgd.torch.gradients.blocks import Block
 
 

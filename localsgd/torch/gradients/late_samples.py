@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 
 # The least int32, which changes no maximum.
 _NOTHING = [-(2**31)] * 2

@@ -6,10 +6,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from localsgd.comm.contract import Communicator
-from localsgd.torch.arrays import ModuleBuffers
-from localsgd.torch.arrays.forms import without_repeats
+from localsgd.comm.communicator import Communicator
 from localsgd.torch.device import link_for, to_host, upload
+from localsgd.torch.model import ModuleBuffers
+from localsgd.torch.model.layouts import without_repeats
 
 _LABEL = "buffers of a synchronous step"
 

@@ -17,17 +17,17 @@ from torch import Tensor
 from torch.futures import Future
 
 from localsgd.comm.codecs.levels import Levels
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
 from localsgd.comm.waiting import Background
-from localsgd.gradients.exchange import Exchange
-from localsgd.gradients.pieces import Layout
-from localsgd.torch.arrays import Form
-from localsgd.torch.arrays.forms import array_on
-from localsgd.torch.comm import outside_modes
+from localsgd.core.options.gradient_exchange import Exchange
+from localsgd.core.options.gradient_pieces import Layout
 from localsgd.torch.device import Download, Link, to_device, to_host
 from localsgd.torch.device.flat import flat_of
 from localsgd.torch.device.side_stream import aside, using
+from localsgd.torch.distributed import outside_modes
 from localsgd.torch.gradients.device_codec import device_codec, write_sum
+from localsgd.torch.model import Form
+from localsgd.torch.model.layouts import array_on
 
 
 @outside_modes()

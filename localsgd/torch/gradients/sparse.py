@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from localsgd.comm.contract import Communicator
+from localsgd.comm.communicator import Communicator
 
 
 def check_sparse(gradient: Tensor, *, is_linked: bool) -> None:

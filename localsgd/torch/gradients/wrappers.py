@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from localsgd.checks import instances_of
-from localsgd.comm.patches import Feature
+from localsgd.comm.support.patches import Feature
 
 _IN_USE = Feature(
     "detecting DDP on a model with an averager",

@@ -1,6 +1,5 @@
 """One-line constructors of published methods, for torch optimizers."""
 
-from localsgd.torch.methods.auto import AutoSGD
 from localsgd.torch.methods.constructors import (
     EASGD,
     DecoupledDiLoCo,
@@ -11,7 +10,8 @@ from localsgd.torch.methods.constructors import (
     StreamingDiLoCo,
 )
 from localsgd.torch.methods.scaffold import SCAFFOLD
-from localsgd.torch.methods.shared import SharedDiLoCo
+from localsgd.torch.methods.shared_diloco import SharedDiLoCo
+from localsgd.torch.tuning.auto_sgd import AutoSGD
 
 __all__ = [
     "EASGD",

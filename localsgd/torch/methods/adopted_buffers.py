@@ -7,10 +7,10 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from localsgd.comm.contract import Communicator
-from localsgd.torch.arrays import ModuleBuffers
-from localsgd.torch.arrays.adoption import adopted_buffers
-from localsgd.torch.averagers import params_in
+from localsgd.comm.communicator import Communicator
+from localsgd.torch.model import ModuleBuffers
+from localsgd.torch.model.adoption import adopted_buffers
+from localsgd.torch.selecting import params_in
 
 
 class AdoptedBuffers:

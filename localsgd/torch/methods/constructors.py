@@ -10,14 +10,14 @@ from torch.optim import SGD, Optimizer
 
 from localsgd import methods
 from localsgd.arrays import Plan
-from localsgd.comm.contract import Array
+from localsgd.comm.communicator import Array
+from localsgd.core.schedules import Schedule
 from localsgd.methods import Momenta, Options, periodic
 from localsgd.methods.diloco import DecoupledOptions
-from localsgd.schedules import Schedule
-from localsgd.torch.arrays import place_of, with_padding
 from localsgd.torch.device import to_host
 from localsgd.torch.methods.adopted_buffers import AdoptedBuffers
-from localsgd.torch.methods.front_door import FrontDoor
+from localsgd.torch.methods.method import FrontDoor
+from localsgd.torch.model import place_of, with_padding
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

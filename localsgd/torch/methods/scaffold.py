@@ -16,14 +16,14 @@ from torch import Tensor
 from torch.optim import SGD
 
 from localsgd import methods
+from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import checked_number
-from localsgd.comm.contract import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.methods import Controlled, check_plain
-from localsgd.resizing import SavedStates
-from localsgd.torch.arrays import Place, on_host, place_of, sharded_like, with_padding
-from localsgd.torch.comm import outside_modes
 from localsgd.torch.device import to_device, to_host
-from localsgd.torch.methods.front_door import FrontDoor
+from localsgd.torch.distributed import outside_modes
+from localsgd.torch.methods.method import FrontDoor
+from localsgd.torch.model import Place, on_host, place_of, sharded_like, with_padding
 
 _CONTROL, _SUM = "control", "sum_of_rates"
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from localsgd.comm.patches import Feature
+from localsgd.comm.support.patches import Feature
 from localsgd.wrap.sharded import hosts
 
 _PACKAGE = "torch.distributed.checkpoint"

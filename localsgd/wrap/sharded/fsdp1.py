@@ -10,8 +10,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from localsgd.torch.averagers.distributed_saves import SAVE_FIRST_WORKER
-from localsgd.torch.versions import current_accelerator
+from localsgd.torch.distributed.versions import current_accelerator
+from localsgd.torch.options.distributed_saves import SAVE_FIRST_WORKER
 from localsgd.wrap.sharded import hosts
 from localsgd.wrap.sharded.checkpoints import LOAD_ON_EACH_HOST
 from localsgd.wrap.sharded.shards import Shards

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import Tensor
 
-from localsgd.comm.patches import Feature, Name, has
-from localsgd.torch.averagers.distributed_saves import SAVE_FIRST_WORKER
+from localsgd.comm.support.patches import Feature, Name, has
+from localsgd.torch.options.distributed_saves import SAVE_FIRST_WORKER
 from localsgd.wrap.features import uncompiled
 from localsgd.wrap.sharded import hosts
 from localsgd.wrap.sharded.shards import Shards

@@ -14,9 +14,9 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
 from localsgd.comm import Workers, same_part
-from localsgd.comm.patches import Feature, Function, Names, patched
-from localsgd.torch.comm.backends import timeout_of
-from localsgd.torch.training.copies import copy_differing
+from localsgd.comm.support.patches import Feature, Function, Names, patched
+from localsgd.torch.distributed.backends import timeout_of
+from localsgd.torch.tuning.copies import copy_differing
 from localsgd.wrap import ranks
 from localsgd.wrap.features import C10D, STEPS, uncompiled
 from localsgd.wrap.messages import say_once

@@ -13,12 +13,12 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from localsgd.auto import Setting
 from localsgd.comm import Communicator
 from localsgd.comm.codecs.levels import Levels
-from localsgd.torch.arrays import is_sharded, local_of
 from localsgd.torch.gradients.accumulation import Accumulation
 from localsgd.torch.gradients.device_codec import prepare_kernels
+from localsgd.torch.model import is_sharded, local_of
+from localsgd.tuning.setting import Setting
 from localsgd.wrap.gradients import Route
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import is_shard, params_of

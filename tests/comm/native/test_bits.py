@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, NotFiniteError, codecs, optim, outer, run_threads, solo
+from localsgd.averagers.streaming.direct_rounds import Exchange
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.codecs.sparse import largest
 from localsgd.comm.dtypes import all_finite, work_dtype
 from localsgd.comm.reduction import Job, Scratch, shifted_mean
 from localsgd.comm.reduction.arithmetic import Arithmetic, gather
 from localsgd.comm.reduction.fused import add, apply_update
-from localsgd.engine.compressed_rounds import Compression
-from localsgd.engine.direct_rounds import Exchange
-from localsgd.engine.outer_steps import InParts
+from localsgd.core.options.compressed_rounds import Compression
+from localsgd.core.options.outer_steps import InParts
 from localsgd.outer import ANCHOR, Anchor
 from localsgd.outer.ramped import Ramped
 from support.kernels import (

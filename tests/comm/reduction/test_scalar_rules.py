@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from localsgd import Communicator, run_threads
-from localsgd.comm.contract import Array, ScalarRule
+from localsgd.comm.communicator import Array, ScalarRule
 from support.marked import long
 
 pytestmark = pytest.mark.main

@@ -9,7 +9,7 @@ import os
 if "RANK" in os.environ:
     import torch.distributed as dist
 
-    from localsgd.torch.comm.ending import wait_for_gloo
+    from localsgd.torch.distributed.ending import wait_for_gloo
 
     def destroy_when_idle(group=None, destroy=dist.destroy_process_group):
         wait_for_gloo()

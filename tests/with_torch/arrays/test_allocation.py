@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from localsgd.torch.arrays.allocation import has_setting
+from localsgd.torch.model.allocation import has_setting
 from support.watchdog import JOB_S
 
 # Pages of the gradients of one step: four layers' of 4 MB each.

@@ -17,7 +17,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import MismatchError, run_threads, solo
-from localsgd.torch.arrays import place_of
+from localsgd.torch.model import place_of
 from support.torch_ranks import run_ranks
 
 RARELY = 1_000_000

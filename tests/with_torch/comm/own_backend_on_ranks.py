@@ -15,7 +15,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 import localsgd.torch
-from localsgd.torch.comm import start_distributed
+from localsgd.torch.distributed import start_distributed
 
 start_distributed("gloo")
 RANK, SIZE, LAST = dist.get_rank(), dist.get_world_size(), dist.get_world_size() - 1

@@ -10,7 +10,7 @@ from cli.jobs import run
 
 LATE = """
 import os, signal, torch.distributed as dist
-from localsgd.torch.comm import start_distributed
+from localsgd.torch.distributed import start_distributed
 start_distributed("gloo")
 import datetime
 group = dist.new_group(timeout=datetime.timedelta(seconds=2))

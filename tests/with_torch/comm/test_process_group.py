@@ -20,10 +20,11 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import Communicator, MismatchError, RankFailure
-from localsgd.comm import connect, cores
+from localsgd.comm import connect
+from localsgd.comm.machine import cores
 from localsgd.comm.waiting import MEAN
-from localsgd.torch.comm import communicator
-from localsgd.torch.comm.process_group import GlooTransport
+from localsgd.torch.distributed import communicator
+from localsgd.torch.distributed.gloo_transport import GlooTransport
 from support.marked import long
 from support.torch_ranks import run_ranks
 from support.watchdog import JOB_S

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import localsgd.torch
-from localsgd.decoupled import admission
+from localsgd.averagers.decoupled import admission
 from support.asynchronous_sequences import check_sequences
 
 

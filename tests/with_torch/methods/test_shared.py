@@ -15,9 +15,9 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, WeightedRandomSampler
 
 from localsgd import run_threads, solo
-from localsgd.checkpoint import Preempted
-from localsgd.checkpoint.preemption import SIGNALS
 from localsgd.cli.sites import export_model
+from localsgd.operations.checkpoint import Preempted
+from localsgd.operations.checkpoint.preemption import SIGNALS
 from localsgd.torch import SharedDiLoCo
 from support.site_jobs import PLAIN, assert_once_per_epoch, in_threads, merges
 from support.watchdog import JOB_S, WAIT_S

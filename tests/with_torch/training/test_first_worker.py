@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from localsgd import run_threads
-from localsgd.torch.training.first_worker import copy_first_worker
+from localsgd.torch.tuning.first_worker import copy_first_worker
 
 
 class Quantized(torch.Tensor):

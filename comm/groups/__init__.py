@@ -1,0 +1,1 @@
+"""Groups of ranks and workers, and how a job connects them."""

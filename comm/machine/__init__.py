@@ -1,0 +1,1 @@
+"""What a host has: cores, addresses and routes to other hosts."""

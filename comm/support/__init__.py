@@ -1,0 +1,1 @@
+"""Logging, units and patches of other libraries."""

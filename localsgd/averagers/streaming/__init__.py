@@ -1,0 +1,1 @@
+"""Rounds that run in the background, a fragment of the model at a time."""

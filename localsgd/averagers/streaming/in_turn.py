@@ -1,0 +1,153 @@
+"""``InTurn``: the rounds of streaming, in which fragments of a model take turns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from localsgd.arrays import Arena, Arenas, FlatArrays
+from localsgd.averagers.streaming.fragment import Fragment
+from localsgd.averagers.streaming.stream import Stream
+from localsgd.averagers.streaming.streams import Streams
+from localsgd.comm.communicator import Communicator
+from localsgd.core.averager import ModelAverager
+from localsgd.core.listeners import Companion, Kind
+from localsgd.core.mean import Mean
+from localsgd.core.rounds import Due
+from localsgd.core.schedules import Streaming
+from localsgd.store import Owner, weakly
+
+
+class InTurn(Mean[ModelAverager]):
+    """Starts the round of one fragment after the other, and applies results when they are due.
+
+    Attributes:
+        streaming: when rounds start and arrive.
+        mixing: how much of its own value a worker keeps when a result arrives; with
+            ``keeps_progress``, of its value at the start of the round.
+        keeps_progress: whether the steps during a round are added to its result.
+    """
+
+    begins_itself = True
+
+    def __init__(
+        self,
+        averager: ModelAverager,
+        streams: Streams,
+        streaming: Streaming,
+        *,
+        keeps_progress: bool,
+    ) -> None:
+        super().__init__(averager)
+        self._arrays, self.keeps_progress = Owner(streams), keeps_progress
+        self.streaming, self.mixing = streaming, 0.0
+        streams.land = weakly(self.land)
+
+    @property
+    def streams(self) -> Sequence[Stream]:
+        return self._arrays().streams
+
+    def rounds_due(
+        self,
+        arenas: Sequence[Arena],
+        kind: Kind,
+        step: int,
+        group: Communicator,
+        along: Sequence[Companion],
+    ) -> Iterator[Due]:
+        """A flush waits for all running rounds, and then averages every fragment."""
+        schedule, rounds = self.streaming, self.engine.rounds
+        if kind == "flush":
+            self.land(arenas)
+        else:
+            if schedule.of_all(step):
+                yield rounds.due(kind, step, group, along)
+            for index in schedule.arriving(step) if schedule.delay else ():
+                self._arrive(self.streams[index], arenas, step)
+        for index in range(len(self.streams)) if kind == "flush" else schedule.leaving(step):
+            yield rounds.due(kind, step, group, along if index == 0 else (), index)
+
+    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
+        """Starts the round of a fragment; before streaming begins, averages everything."""
+        if due.fragment is None:
+            return self._combine_whole(arenas, due, weight)
+        stream, outer = self.streams[due.fragment], self.averager.outer
+        if due.kind == "flush":
+            return self._average(stream.fragment, arenas, weight, due.label(), due.ready)
+        label = due.label(self.begin_round(due))
+        if due.along:
+            # Now, since all later communication would wait for the round.
+            with due.group.as_one():
+                due.ready(weight)
+                due.join(weight)
+            due.along = []
+        stream.samples, due.done = self.engine.counting.ledger.samples[due.fragment], False
+        in_background, saves_memory = self.streaming.delay > 0, self._arrays().saves_memory
+        if saves_memory:
+            # The buffers are free, unless the program has set the step during a round.
+            self.land(arenas)
+        stream.leave(
+            arenas,
+            due,
+            None if outer is None else outer.snapshot(),
+            weight,
+            label,
+            in_background=in_background,
+            keep_progress=self.keeps_progress,
+            saves_memory=saves_memory,
+        )
+        if not in_background:
+            self._arrive(stream, arenas, due.step)
+        return weight
+
+    def _combine_whole(
+        self, arenas: Sequence[Arena], due: Due, weight: float | None
+    ) -> float | None:
+        return super().combine(arenas, due, weight)
+
+    def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
+        if due.fragment is None:
+            for index, stream in enumerate(self.streams):
+                self.engine.counting.ledger.settle(index, due.step)
+                if due.kind == "round":
+                    stream.set_anchor(arenas)
+
+    def evaluate(self, copies: Sequence[FlatArrays]) -> None:
+        """The mean of a fragment is weighted by the samples since its last round started."""
+        counting = self.engine.counting
+        if not self.engine.arrays.begun:
+            super().evaluate(copies)
+            return
+        for index, stream in enumerate(self.streams):
+            names = [name for part in stream.fragment.parts for name in part.names]
+            label = f"the mean of fragment {index} after step {counting.step}"
+            self._average(Fragment(names, copies), copies, counting.weight(index), label)
+
+    def land(self, arenas: Sequence[Arena]) -> None:
+        """Waits for all running rounds, and applies their results."""
+        for stream in self.streams:
+            self._arrive(stream, arenas, self.engine.counting.step)
+
+    def land_now(self, params: Arenas) -> None:
+        """As ``land``, at the program's request; a state that was just loaded may have rounds."""
+        if not self.averager.begun and any(stream.is_running for stream in self.streams):
+            self.averager.begin(params)
+        self.land(self.engine.trained.of(params))
+
+    def _arrive(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
+        if stream.arrive(arenas, self.mixing):
+            self.engine.rounds.complete(arenas, self.averager.comm, "round", step, stream.traffic)
+
+    def _average(
+        self,
+        fragment: Fragment,
+        arenas: Sequence[FlatArrays],
+        weight: float | None,
+        label: str,
+        ready: Callable[[float | None], object] = lambda weight: None,
+    ) -> float | None:
+        """Sets a fragment to its mean; the anchor does not change. Collective."""
+        fragment.take(arenas)
+        comm = self.averager.comm
+        weight = self.engine.rounds.average(comm, fragment.parts, weight, label, ready=ready)
+        fragment.give(arenas)
+        return weight

@@ -1,0 +1,232 @@
+"""``Streams``: the arrays of streaming, which belong to fragments instead of the whole model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from copy import copy
+from itertools import chain
+from typing import Literal, TypeAlias
+
+from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
+from localsgd.averagers.streaming.direct_rounds import DirectRounds
+from localsgd.averagers.streaming.fragment import Fragment, can_divide
+from localsgd.averagers.streaming.stream import Stream
+from localsgd.checks import agreed_among
+from localsgd.comm import Codec
+from localsgd.comm.changes import Change
+from localsgd.core.counting import Counting
+from localsgd.core.options.compressed_rounds import CompressedRounds
+from localsgd.core.options.kept_arrays import KeptArrays, Use
+from localsgd.core.options.merges import Merges
+from localsgd.core.options.outer_steps import OuterSteps
+from localsgd.core.schedules import Streaming
+from localsgd.store import Entries, Group, Parameter, Parameters, Pool
+
+# Where the fragments have their values during a round.
+_Sharing: TypeAlias = Literal["own buffers", "one buffer", "in place"]
+
+
+class Streams(KeptArrays):
+    """A ``Stream`` for every fragment.
+
+    Attributes:
+        plan: the names in every fragment, or their number.
+        land: applies the results of all running rounds to these arenas.
+        serial: rounds, one at a time, whose buffers nothing reads between them; None for others.
+            Unless workers may be lost, their fragments share one buffer, and a blocking round of
+            the whole model needs none.
+        has_rounds: if not, parameters outside of arenas get no buffers.
+    """
+
+    has_rounds = True
+    are_of_fragments = True
+    streams: Sequence[Stream] = ()
+    serial: Streaming | None = None
+    land: Callable[[Sequence[Arena]], None]
+    _codec: Codec | None = None
+    _is_direct = False
+    _shared_as: _Sharing | None = None
+    _are_equal = False
+
+    def divide(
+        self,
+        plan: int | Plan,
+        counting: Counting,
+        codec: Codec | None,
+        *,
+        error_feedback: bool,
+        direct: bool = False,
+    ) -> None:
+        """Creates the streams, each with its own anchor, compression and arrays of a method.
+
+        Args:
+            direct: whether hosts exchange their changes directly; needs a codec and ``optimizer``.
+        """
+        comm, outer, merges = self._comm, self.optimizer, self.merges
+        self.plan, self._counting = plan, counting
+        self._codec, self._is_direct = codec, direct
+        may_fail = any(kept.may_fail for kept in self)
+
+        def stream() -> Stream:
+            stepping = outer if merges is None else None
+            steps = OuterSteps(stepping, comm, self.counts, on_every_host=direct)
+            return Stream(
+                comm,
+                steps,
+                DirectRounds(codec, steps, comm)
+                if direct and codec is not None
+                else CompressedRounds(codec, comm, error_feedback=error_feedback),
+                None if merges is None else Merges(comm, merges.method, outer, self.counts),
+                self._rounds,
+            )
+
+        self.streams = [stream() for _ in range(fragments_of(plan))]
+        compresses = self.streams[0].group.kept["compression"].is_needed
+        self.is_always_divided = outer is not None or compresses
+        for kept in self:
+            kept.may_fail = may_fail
+
+    def groups(self, parameters: Parameters | None) -> Sequence[Group]:
+        return [stream.group for stream in self.streams]
+
+    @property
+    def are_needed(self) -> bool:
+        return True
+
+    @property
+    def begun(self) -> bool:
+        return all(stream.begun for stream in self.streams)
+
+    def begin(self, arenas: Sequence[Arena]) -> None:
+        """Divides the model into fragments, with the current parameters as anchors. Collective.
+
+        Raises:
+            ValueError: on every rank, if the fragments do not fit the parameters.
+        """
+        if not (self.has_rounds or all(arena.has_memory for arena in arenas)):
+            self.streams[0].begin_alone(Fragment((), ()))
+            return
+        plan = agreed_among(
+            self._comm,
+            "fragments",
+            lambda: _names(self.plan, arenas),
+            lambda made: [repr(names) for names in made],
+            by_part=True,
+        )
+        for stream, fragment in zip(self.streams, self._shared(plan, arenas), strict=True):
+            stream.begin(fragment, arenas, are_equal=self._are_equal)
+        for stream in self.streams:
+            stream.resume()
+
+    @contextmanager
+    def of_equal_workers(self) -> Iterator[None]:
+        """A block right after the workers were made equal, in which ``begin`` need not compare."""
+        self._are_equal = True
+        try:
+            yield
+        finally:
+            self._are_equal = False
+
+    def continue_with_codec(self, codec: Codec, arenas: Sequence[Arena]) -> None:
+        """Keeps all arrays for another codec, ``optimizer`` and ``serial``. Collective.
+
+        No round may be running.
+        """
+        self._codec = codec
+        fragments = [stream.fragment for stream in self.streams]
+        if self._sharing(arenas) != self._shared_as:
+            fragments = self._shared(_names(self.plan, arenas), arenas)
+        for stream, fragment in zip(self.streams, fragments, strict=True):
+            stream.continue_with(fragment, codec, self.optimizer)
+
+    @property
+    def saves_memory(self) -> bool:
+        return self.serial is not None and not self.streams[0].may_fail
+
+    def _sharing(self, arenas: Sequence[Arena]) -> _Sharing:
+        if self.serial is None or not self.saves_memory:
+            return "own buffers"
+        is_whole = len(self.streams) == 1 and not self.serial.delay
+        return "in place" if is_whole and all(it.has_memory for it in arenas) else "one buffer"
+
+    def _shared(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
+        """Fragments in memory that workers average in place. Collective."""
+        lengths = [Fragment.lengths(names, arenas) for names in plan]
+        self._shared_as = self._sharing(arenas)
+        if self._shared_as == "own buffers":
+            pool = Pool(self._comm, chain(*lengths))
+            return [Fragment(names, arenas, pool.allocate) for names in plan]
+        if self._shared_as == "in place":
+            return [Fragment.in_place(arenas)]
+        is_private = self._codec is not None and can_divide(arenas)
+        pool = Pool(None if is_private else self._comm, max(lengths, key=Pool.nbytes))
+        return [Fragment(names, arenas, copy(pool).allocate) for names in plan]
+
+    def begin_alone(self, parameters: Parameters) -> None:
+        for stream, names in zip(self.streams, _names(self.plan, parameters.arenas), strict=True):
+            stream.begin_alone(Fragment(names, parameters.arenas))
+        super().begin_alone(parameters)
+
+    def clear(self) -> None:
+        for stream in self.streams:
+            stream.reset()
+        super().clear()
+
+    def change(
+        self,
+        before: Parameters,
+        now: Parameters,
+        origins: Mapping[Parameter, Parameter],
+        begin: Callable[[], None],
+    ) -> None:
+        # Running rounds belong to the former parameters.
+        self.land(before.arenas)
+        super().change(before, now, origins, begin)
+
+    def entries(self, use: Use) -> dict[str, Entries]:
+        return {**super().entries(use), "fragments": [each.entries(use) for each in self.streams]}
+
+    def prepare_for_losses(self) -> None:
+        for stream in self.streams:
+            stream.wait()
+        if self.saves_memory and self.begun:
+            parts = [part for stream in self.streams for part in stream.fragment.parts]
+            pool = Pool(self._comm, [(part.layout.count, part.dtype) for part in parts])
+            for stream in self.streams:
+                stream.fragment.move(pool.allocate)
+        super().prepare_for_losses()
+
+    def regroup(self, parameters: Parameters | None, change: Change) -> None:
+        """Running rounds are canceled as if they had not started, also if a worker joins."""
+        samples = self._counting.ledger.samples
+        for index, stream in enumerate(self.streams):
+            if stream.give_up() and stream.samples is not None:
+                samples[index] = stream.samples + (samples[index] or 0)
+        if parameters is not None and self.begun:
+            arenas, fragments = parameters.arenas, [stream.fragment for stream in self.streams]
+            if change.grown:
+                fragments = self._shared(_names(self.plan, arenas), arenas)
+            for stream, fragment in zip(self.streams, fragments, strict=True):
+                stream.move_to(fragment, arenas)
+        super().regroup(parameters, change)
+
+    def start_rounds(self) -> None:
+        for stream in self.streams:
+            stream.set_off()
+
+    def finish_rounds(self) -> None:
+        for stream in self.streams:
+            stream.finish()
+
+    @contextmanager
+    def at_rest(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for stream in self.streams:
+                stack.enter_context(stream.ended())
+            yield
+
+
+def _names(plan: int | Plan, arenas: Sequence[Arena]) -> list[list[str]]:
+    """The names in every fragment; all parameters may be frozen."""
+    return checked_plan(arenas, plan) if arenas else [[] for _ in range(fragments_of(plan))]

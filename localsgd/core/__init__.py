@@ -1,0 +1,1 @@
+"""The averagers and the optimizer wrapper on which everything else builds."""

@@ -1,0 +1,1 @@
+"""What the keywords of the core's classes switch on."""

@@ -1,0 +1,1 @@
+"""Exact checks that refuse a program whose result would be wrong."""

@@ -1,0 +1,1 @@
+"""Running a job: checkpoints, fault tolerance and telemetry."""

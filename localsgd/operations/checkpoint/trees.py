@@ -1,0 +1,73 @@
+"""Walks and compares the nested dicts, lists and tuples of a state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from localsgd.arrays.trees import too_deep
+from localsgd.checks import MOST_LEVELS
+from localsgd.comm.communicator import Array
+
+# The keys and indices that lead to an entry.
+KeyPath: TypeAlias = tuple[Any, ...]
+
+# Checksums copy so many values at a time.
+_BLOCK = 1 << 14
+
+
+def children(node: object) -> dict[Any, Any]:
+    """The entries of a container by key or index; anything else has none."""
+    if isinstance(node, Mapping):
+        return dict(node)
+    return dict(enumerate(node)) if isinstance(node, list | tuple) else {}
+
+
+def nodes(tree: object) -> Iterator[object]:
+    """The tree, and all containers and values in it."""
+    yield tree
+    if isinstance(tree, Mapping | list | tuple):
+        for child in tree.values() if isinstance(tree, Mapping) else tree:
+            yield from nodes(child)
+
+
+def arrays_in(tree: object, path: KeyPath = ()) -> dict[KeyPath, Array]:
+    """The arrays by the keys and indices that lead to them."""
+    if isinstance(tree, np.ndarray):
+        return {path: tree}
+    if len(path) > MOST_LEVELS:
+        raise too_deep(path)
+    arrays = {}
+    for key, child in children(tree).items():
+        arrays.update(arrays_in(child, (*path, key)))
+    return arrays
+
+
+def name_entry(path: KeyPath) -> str:
+    """An entry of the parts as the program would write it."""
+    return "parts" + "".join(f"[{key!r}]" for key in path)
+
+
+def memory_of(array: Array) -> Array:
+    """The array of which this one is a view, or else itself."""
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array
+
+
+def checksum(tree: object) -> int:
+    """A hash of the values, which is valid in this process."""
+    if isinstance(tree, np.ndarray):
+        array = np.asarray(tree)
+        flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
+        # Files have no byte order.
+        dtype = array.dtype.newbyteorder("=")
+        blocks = (flat[start : start + _BLOCK] for start in range(0, array.size, _BLOCK))
+        parts = [hash(np.asarray(block, dtype).tobytes()) for block in blocks]
+    elif isinstance(tree, Mapping | list | tuple):
+        parts = [hash((key, checksum(child))) for key, child in children(tree).items()]
+    else:
+        return hash(repr(tree))
+    return hash(tuple(parts))

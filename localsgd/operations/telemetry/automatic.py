@@ -1,0 +1,103 @@
+"""Telemetry for programs that do not start it themselves, in a numbered folder for each training.
+
+A resumed training continues the last folder of the same command, model and method. If a program has
+several such trainings, it is unknown which folder is whose, and each gets a new one.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import count
+from pathlib import Path
+
+from localsgd.arrays import Arena
+from localsgd.checks.folder_lock import FolderInUse, folder_at
+from localsgd.comm import Communicator, all_ranks
+from localsgd.core.averager import ModelAverager
+from localsgd.core.listeners import WATCHERS, Kind, Round
+from localsgd.operations.telemetry.recorder import warn_unrecorded
+from localsgd.operations.telemetry.telemetry import Telemetry
+
+# The variable with the folder.
+FOLDER = "LOCALSGD_TELEMETRY"
+# A file with the digest of a training, and the number of such trainings before it in its process.
+_IDENTITY = ".training"
+_STARTED: Counter[str] = Counter()
+
+
+class AutomaticStart:
+    """Observes an averager until its first round, and then starts its telemetry.
+
+    At that time all ranks take part.
+    """
+
+    def __init__(self, averager: ModelAverager) -> None:
+        self._averager = averager
+        self._folder = folder_at(os.environ[FOLDER])
+
+    def before(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
+        averager = self._averager
+        is_restart = os.environ.get("LOCALSGD_RESTART", "0") != "0"
+        try:
+            made = self._start(arenas, is_resumed=is_restart or averager.engine.state.was_loaded)
+        except FolderInUse:
+            made = self._start(arenas, is_resumed=False)
+        averager.observers.remove(self)
+        if made is not None:
+            made.before(arenas, group, kind, step)
+
+    def after(self, arenas: Sequence[Arena], held: Round) -> None:
+        """Never called: this object is replaced before the first round."""
+
+    def _start(self, arenas: Sequence[Arena], *, is_resumed: bool) -> Telemetry | None:
+        ranks = all_ranks(self._averager.comm)
+        own = self._choose(arenas, is_resumed=is_resumed) if ranks.rank == 0 else ""
+        name = ranks.collect(own)[0]
+        return Telemetry(self._folder / name, self._averager, progress=False) if name else None
+
+    def _choose(self, arenas: Sequence[Arena], *, is_resumed: bool) -> str:
+        """The name of this training's folder; empty if none can be made."""
+        averager = self._averager
+        shapes = [(name, array.shape) for arena in arenas for name, array in arena.items()]
+        training = [sys.argv, type(averager).__name__, shapes]
+        digest = sha256(repr(training).encode()).hexdigest()
+        identity = f"{digest} {_STARTED[digest]}"
+        may_continue = is_resumed and not _STARTED[digest]
+        _STARTED[digest] += 1
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            name = _last_folder(self._folder, digest) if may_continue else ""
+            return name or _new_folder(self._folder, identity)
+        except OSError as error:
+            warn_unrecorded(self._folder, error)
+            return ""
+
+
+def _last_folder(folder: Path, digest: str) -> str:
+    """The last folder of this training, if it was the only one of its job."""
+    for name in sorted(filter(str.isdecimal, os.listdir(folder)), key=int, reverse=True):
+        with suppress(FileNotFoundError, NotADirectoryError):
+            theirs, _, earlier = (folder / name / _IDENTITY).read_text().partition(" ")
+            if theirs == digest:
+                return name if earlier == "0" else ""
+    return ""
+
+
+def _new_folder(folder: Path, identity: str) -> str:
+    """Makes the folder with the next free number."""
+    for name in map(str, count(1)):
+        with suppress(FileExistsError):
+            (folder / name).mkdir()
+            break
+    (folder / name / _IDENTITY).write_text(identity)
+    return name
+
+
+def observe_all() -> None:
+    """Records every averager that is created from now on."""
+    WATCHERS.append(lambda averager: averager.observers.append(AutomaticStart(averager)))

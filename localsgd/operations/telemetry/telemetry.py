@@ -1,0 +1,290 @@
+"""``Telemetry``: writes every round and step of one rank as lines of JSON.
+
+It only observes training and does not change it. The package's docstring describes the lines.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import time
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+import numpy as np
+
+from localsgd.arrays import Arena
+from localsgd.checks import caller_level
+from localsgd.checks.folder_lock import Unwritable, folder_at, hold_folder
+from localsgd.comm import NON_MEMBER, Communicator, Traffic, all_ranks
+from localsgd.core.averager import ModelAverager
+from localsgd.core.listeners import Kind, Round
+from localsgd.core.options.metrics import Spread
+from localsgd.core.schedules import Schedule
+from localsgd.operations.telemetry.live import Progress
+from localsgd.operations.telemetry.recorder import Recorder, warn_unrecorded
+
+_QUESTIONS = 8
+# What ``log`` writes itself; a program may replace ``step``.
+OWN_FIELDS = {"kind", "at_s", "sent", "host_bytes", "waited_s"}
+
+
+class Training(Protocol):
+    """An object with an averager, such as an optimizer wrapper."""
+
+    @property
+    def averager(self) -> Any: ...
+
+
+class Telemetry:
+    """Records what one rank does and how long it waits, in ``rank-R.jsonl`` of a folder.
+
+        with Telemetry("runs/a", training) as telemetry:
+            for batch in batches:
+                …
+                training.step()
+                telemetry.log(loss=loss)
+
+    Attributes:
+        averager: the averager that is observed.
+    """
+
+    def __init__(
+        self,
+        folder: str | Path,
+        training: Training | ModelAverager,
+        *,
+        spread: Schedule | None = None,
+        total_steps: int | None = None,
+        progress: bool | None = None,
+        clock: Callable[[], float] | None = None,
+    ) -> None:
+        """Collective, to align the ranks' clocks.
+
+        Args:
+            folder: where the ranks write their files. It is created if necessary, and existing
+                files are continued. Hosts may share it or have their own.
+            training: an optimizer wrapper or an averager.
+            spread: measures how far the workers are from their mean before rounds of all workers;
+                ``every(10)`` means every tenth. It costs another average and two copies of the
+                parameters. None never measures it.
+            total_steps: the length of the progress bar on rank 0's terminal.
+            progress: whether to show the bar; None shows it if rank 0 writes to a terminal.
+            clock: returns the time in seconds; None means the clock of the workers' group.
+
+        Raises:
+            TypeError: on every rank, if there is no averager of ``localsgd.averagers``.
+            ValueError: on every rank, for ``spread`` with fragments or asynchronous training.
+            MismatchError: on every rank, if ``spread`` differs.
+            ValueError: on every rank, if another job writes to the folder.
+
+        Warns:
+            UserWarning: if a file cannot be written; training continues without it.
+        """
+        self.averager = _averager_of(training)
+        self._comm = self.averager.comm
+        self._recorder = None
+        self._is_open = False
+        # The traffic of other groups since the beginning, minus this group's before it.
+        self._elsewhere = Traffic()
+        self._measured: dict[str, float] = {}
+        self._waited_s = 0.0
+        self._progress: Progress | None = None
+        self._words: list[str] = []
+        if self._comm is NON_MEMBER:
+            return
+        self._clock = clock = self._comm.computed if clock is None else clock
+        self._spread = Spread(self.averager, spread)
+        ranks = all_ranks(self._comm)
+        alignment = aligned(ranks, clock)
+        topology, rank, place = ranks.topology, ranks.rank, folder_at(folder)
+        may_write = self._comm.joining or self._hold(place, ranks)
+        self._elsewhere -= self._comm.traffic
+        self._mark = clock()
+        first = {
+            "kind": "run",
+            "rank": rank,
+            "size": ranks.size,
+            "layout": [list(ranks) for ranks in topology.hosts],
+            "host": topology.host_of[rank],
+            "name": socket.gethostname(),
+            "process": os.getpid(),
+            "averager": repr(self.averager),
+            "step": self.averager.step,
+            "begin_s": self._mark,
+            **alignment,
+        }
+        path = place / f"rank-{rank}.jsonl"
+        try:
+            self._recorder = Recorder(path, first) if may_write else None
+        except OSError as error:
+            warn_unrecorded(path, error)
+        self._is_open = True
+        if rank == 0:
+            self._progress = Progress.on_terminal(place, total_steps, progress)
+        self.averager.observers.append(self)
+
+    def _hold(self, folder: Path, ranks: Communicator) -> bool:
+        """Locks the folder; returns whether it can be written to. Collective."""
+        try:
+            self._has_folder = hold_folder(folder, ranks)
+        except Unwritable as error:
+            if ranks.rank == 0:
+                warn_unrecorded(folder, error)
+            return False
+        return True
+
+    def _write(self, line: Mapping[str, Any]) -> None:
+        # A rank without a file still takes part in measuring the spread.
+        if self._recorder is not None:
+            self._recorder.write(line)
+
+    def log(self, **values: Any) -> None:
+        """Records the last step with some numbers, such as ``loss=0.7``. Not collective.
+
+        Raises:
+            TypeError: for a value that is neither JSON nor a number or an array.
+            ValueError: for a name that telemetry uses itself, such as ``kind``.
+        """
+        if not self._is_open:
+            if self._comm is not NON_MEMBER:
+                warnings.warn("nothing is logged after close()", stacklevel=caller_level())
+            return
+        if taken := OWN_FIELDS & values.keys():
+            raise ValueError(f"names must not be {sorted(OWN_FIELDS)}, got {min(taken)!r}")
+        step, moved = self.averager.step, self._comm.traffic + self._elsewhere
+        host_bytes = moved.host_read + moved.host_written
+        self._write(
+            {
+                "kind": "step",
+                "step": step,
+                "at_s": self._clock(),
+                "sent": moved.sent,
+                "host_bytes": host_bytes,
+                "waited_s": round(moved.waited_s, 6),
+                **values,
+            }
+        )
+        if self._progress is not None:
+            nbytes, loss = moved.sent + host_bytes, values.get("loss")
+            self._progress.show(step, self.averager.rounds, nbytes, loss, self._words)
+
+    def before(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
+        """Called by the averager before a round."""
+        self._mark, self._measured, self._waited_s = self._clock(), {}, 0.0
+        if self._spread.is_due(group):
+            # This average already waits for the slowest worker.
+            before = self._comm.traffic.waited_s
+            self._spread.before(arenas, group, kind, step)
+            self._measured = self._spread.measured
+            self._waited_s = self._comm.traffic.waited_s - before
+
+    def after(self, arenas: Sequence[Arena], held: Round) -> None:
+        """Called by the averager after a round."""
+        if not self._is_open:
+            return
+        now, traffic = self._clock(), held.traffic
+        if held.group is not self._comm:
+            self._elsewhere += traffic
+        self._write(
+            {
+                "kind": held.kind,
+                "step": held.step,
+                "workers": all_ranks(held.group).size,
+                "begin_s": self._mark,
+                "end_s": now,
+                "comm_s": traffic.seconds + self._waited_s,
+                "waited_s": traffic.waited_s + self._waited_s,
+                "total_waited_s": round((self._comm.traffic + self._elsewhere).waited_s, 6),
+                "sent": traffic.sent,
+                "received": traffic.received,
+                "control": traffic.control,
+                "host_read": traffic.host_read,
+                "host_written": traffic.host_written,
+                **self._measured,
+            }
+        )
+        self._mark, self._measured, self._waited_s = now, {}, 0.0
+        self._spread.after(arenas, held)
+
+    def note(self, line: Mapping[str, Any]) -> None:
+        """Called by the averager for events other than rounds."""
+        self._write(line)
+        if line["kind"] == "take":
+            copies, since = f"{line['copies']} of {self._comm.size}", line["since"]
+            self._words = [f"last merge of {copies}, {since} steps after the previous one"]
+
+    def close(self) -> None:
+        """Writes the totals and stops observing. Not collective."""
+        if self._is_open:
+            self._is_open = False
+            self.averager.observers.remove(self)
+            end = {"kind": "end", "step": self.averager.step, "at_s": self._clock()}
+            self._write({**end, **vars(self._comm.traffic + self._elsewhere)})
+        if self._recorder is not None:
+            self._recorder.close()
+            self._recorder = None
+        if self._progress is not None:
+            self._progress.close()
+            self._progress = None
+
+    def __deepcopy__(self, memo: object) -> Telemetry:
+        """Returns this object, so that a copied averager is observed as well."""
+        return self
+
+    def __enter__(self) -> Telemetry:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+def _averager_of(training: Any) -> ModelAverager:
+    found = training
+    while not isinstance(found, ModelAverager) and hasattr(found, "averager"):
+        found = found.averager
+    if not isinstance(found, ModelAverager):
+        raise TypeError(f"training must have an averager of localsgd.averagers, got {training!r}")
+    return found
+
+
+def aligned(comm: Communicator, clock: Callable[[], float]) -> dict[str, float]:
+    """Measures the offset between this rank's clock and that of rank 0. Collective.
+
+    Each rank asks rank 0 for its time, several times, and uses the fastest answer. It assumes that
+    the time was read in the middle between question and answer, so it is wrong by at most half of
+    the round trip. Clocks that run at different speeds drift apart later.
+
+    Returns:
+        ``offset_s``: what to add to a time of this rank's clock to get that of rank 0's;
+        ``error_s``: the largest possible error of it; ``origin_s``: what rank 0's clock showed at
+        ``origin_unix_s``, in seconds since 1970.
+
+    Source: Cristian, Probabilistic clock synchronization (1989), section 3.
+    """
+    origin_s, unix_s = comm.collect([clock(), time.time()])[0]
+    offset_s, error_s = 0.0, 0.0 if comm.rank == 0 else math.inf
+    times, nothing = np.zeros(1), np.zeros(1)
+    for rank in range(1, comm.size):
+        for _ in range(_QUESTIONS):
+            if comm.rank == 0:
+                comm.exchange({}, {rank: nothing})
+                times[0] = clock()
+                comm.exchange({rank: times}, {})
+            elif comm.rank == rank:
+                asked = clock()
+                comm.exchange({0: nothing}, {})
+                comm.exchange({}, {0: times})
+                answered = clock()
+                if (answered - asked) / 2 < error_s:
+                    error_s = (answered - asked) / 2
+                    offset_s = float(times[0]) - (asked + answered) / 2
+    return {
+        "offset_s": offset_s,
+        "error_s": error_s,
+        "origin_s": origin_s,
+        "origin_unix_s": unix_s,
+    }

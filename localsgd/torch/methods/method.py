@@ -1,0 +1,122 @@
+"""The base class of the methods for torch optimizers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from localsgd import methods
+from localsgd.checks import agreed_at_once
+from localsgd.comm import NON_MEMBER, Codec
+from localsgd.core.attributes import Shared
+from localsgd.core.guard import RAISING, Guard
+from localsgd.core.options.optimizer_state import State
+from localsgd.core.options.several_optimizers import optimizers_in
+from localsgd.core.schedules import Schedule
+from localsgd.lr import Rate
+from localsgd.methods import Recipe, add_observers, round_options
+from localsgd.torch.adapting import CoreAverager
+from localsgd.torch.distributed import ProcessGroup, communicator, either
+from localsgd.torch.gradients import GradientStage, can_average_gradients, close_stage_of
+from localsgd.torch.model import ModuleBuffers, adopt_whole, workers_training
+from localsgd.torch.model.adoption import check_model
+from localsgd.torch.operations.survival import Survival
+from localsgd.torch.optimizer import PostLocalSGDOptimizer
+from localsgd.torch.options.several_optimizers import as_one
+from localsgd.torch.selecting import params_in
+from localsgd.tuning.averager import AutoAverager
+
+
+class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
+    """The base class of the methods."""
+
+    # type: it has the averager of ``localsgd``
+    averager: Shared[CoreAverager]  # type: ignore[assignment]
+    _as_one = staticmethod(as_one)
+
+    def __init__(
+        self,
+        optim: Optimizer | Sequence[Optimizer],
+        recipe: Recipe,
+        *,
+        model: Module | None = None,
+        synchronous_steps: int = 0,
+        warmup_steps: int = 0,
+        process_group: ProcessGroup = None,
+        comm: ProcessGroup = None,
+        gradients: Module | None = None,
+        rate: Rate | None = None,
+        state: State = "local",
+        buffers: ModuleBuffers | None = None,
+        compress: Codec | None = None,
+        error_feedback: bool = True,
+        guard: Guard | None = RAISING,
+        outer_on_device: bool = False,
+        spread: Schedule | None = None,
+        fault_tolerant: bool = False,
+        **unknown: Any,
+    ) -> None:
+        """Collective. Arguments and errors are as in ``LocalSGD``."""
+        rounds = round_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
+        rounds.update(compress=compress, error_feedback=error_feedback, guard=guard)
+        inner, comm = as_one(optim), communicator(either(comm, process_group))
+        if gradients is not None:
+            if not isinstance(gradients, Module):
+                raise TypeError(
+                    f"gradients must be the model, a torch.nn.Module, got {gradients!r}"
+                )
+            if not warmup_steps:
+                synchronous_steps, warmup_steps = 0, synchronous_steps
+        params = params_in(getattr(inner, "param_groups", ()))
+        if model is None:
+            comm = workers_training(params, comm)
+        else:
+            _check_model(model, params.values())
+            close_stage_of(model)
+            adopted = adopt_whole(model, comm)
+            comm, buffers = adopted.comm, adopted.buffers if buffers is None else buffers
+            if warmup_steps and gradients is None and comm is not NON_MEMBER:
+                if can_average_gradients(model, comm) and not (comm.growable or comm.joining):
+                    gradients = model
+                elif not synchronous_steps:
+                    synchronous_steps, warmup_steps = warmup_steps, 0
+        steps = {"synchronous_steps": synchronous_steps, "warmup_steps": warmup_steps}
+        with agreed_at_once(comm):
+            made = recipe(comm, steps, rounds)
+        has_rounds = made.period != 1 and not isinstance(made, AutoAverager)
+        if has_rounds and state != "reset" and comm is not NON_MEMBER and comm.size > 1:
+            _check_keeps_rounds(inner)
+        averager = CoreAverager(made, outer_on_device=outer_on_device)
+        PostLocalSGDOptimizer.__init__(
+            self, inner, averager, state=state, buffers=buffers, rate=rate
+        )
+        self._sync.replicas.is_method = True
+        self._sync.start.watch(model, is_equal=True)
+        if gradients is not None:
+            self.gradients = GradientStage(gradients, averager)
+        add_observers(self, made, spread, Survival if fault_tolerant else None)
+
+
+def _check_keeps_rounds(inner: Any) -> None:
+    """Raises TypeError for an optimizer that is known to compute the weights from its state."""
+    for optim in optimizers_in(inner):
+        is_madgrad = any(kind.__name__.endswith("MADGRAD") for kind in type(optim).__mro__)
+        if is_madgrad and any(group.get("momentum") for group in optim.param_groups):
+            raise TypeError(
+                f"optim must keep the result of a round, got {type(optim).__name__} with momentum, "
+                'which pulls the weights back to its own copy: pass state="reset", or use AutoSGD'
+            )
+
+
+def _check_model(model: Module, params: Collection[Tensor]) -> None:
+    check_model(model, params)
+    if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
+        raise TypeError(
+            "model must not be wrapped in DistributedDataParallel, which would average gradients "
+            "in every step: pass the module itself, and train without DDP"
+        )

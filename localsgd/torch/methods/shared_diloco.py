@@ -1,0 +1,108 @@
+"""``SharedDiLoCo`` for torch optimizers and data loaders."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import copy
+from typing import Any
+from zlib import crc32
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
+
+from localsgd import methods
+from localsgd.comm.communicator import Array, as_bytes
+from localsgd.sites import Adapter, Lot
+from localsgd.torch.device import host_access
+from localsgd.torch.distributed import outside_modes
+from localsgd.torch.methods.method import FrontDoor
+from localsgd.torch.model import ModuleBuffers, buffer_rules, place_of
+from localsgd.torch.model.buffers import array_of
+from localsgd.torch.model.layouts import array_on, tensor_on
+from localsgd.torch.selecting import trained_params
+
+
+class _WithModel(FrontDoor):
+    def __init__(self, optim: Any, recipe: methods.Recipe, **options: Any) -> None:
+        if options.get("model") is None:
+            raise TypeError("SharedDiLoCo needs model=, since jobs compare and export it by name")
+        super().__init__(optim, recipe, **options)
+        self._model: torch.nn.Module = options["model"]
+
+
+class SharedDiLoCo(methods.SharedDiLoCo, _WithModel):
+    """DiLoCo among independent jobs; like ``localsgd.SharedDiLoCo``, and needs ``model=``."""
+
+    def _source(
+        self, samples: Any, batch_size: int | None
+    ) -> tuple[object, object, Callable[[Lot], Iterable[Any]]]:
+        if not isinstance(samples, DataLoader):
+            return super()._source(samples, batch_size)
+        sampler = samples.sampler
+        is_plain = type(sampler) is SequentialSampler or (
+            type(sampler) is RandomSampler and not (sampler.replacement or sampler._num_samples)
+        )
+        if not (is_plain and type(samples.batch_sampler) is BatchSampler and samples.batch_size):
+            raise ValueError(
+                "the run deals the samples, so a DataLoader must have a dataset with indices, a "
+                f"batch_size, and no sampler, got one with {type(sampler).__name__}"
+            )
+        if batch_size not in (None, samples.batch_size):
+            raise ValueError(f"batch_size must be the loader's or None, got {batch_size}")
+        loader, indices = copy(samples), _Indices()
+        # A loader is started again whenever the site runs out of data. That must not change the
+        # random numbers of the model, or a replay would differ.
+        generator = samples.generator or torch.Generator().manual_seed(torch.initial_seed())
+        vars(loader).update(
+            batch_sampler=indices, in_order=True, generator=generator, _iterator=None
+        )
+
+        def load(lot: Lot) -> Iterable[Any]:
+            indices.lot = lot
+            return loader
+
+        return len(sampler), samples.batch_size, load  # type: ignore[arg-type]
+
+    def _adapter(self) -> Adapter:
+        model, trained = self._model, set(trained_params(self.param_groups).values())
+        exported: dict[str, tuple[list[str], list[int]]] = {}
+        for name, param in model.named_parameters(remove_duplicate=False):
+            if param in trained and (place := place_of(param)) is not None:
+                order = [*place.form.order, *[param.dim()] * param.is_complex()]
+                others, _ = exported.setdefault(place.name, ([], order * (order != sorted(order))))
+                others += [name] * (name != place.name)
+        saved, checksum = model.state_dict(keep_vars=True), 0
+        constant = [it for it in model.parameters() if it not in trained]
+        constant += [
+            saved[n] for n, it in buffer_rules(model).items() if it == "equal" and n in saved
+        ]
+        for tensor in constant:
+            checksum = crc32(as_bytes(array_of(tensor.contiguous()).reshape(-1)).data, checksum)
+        buffers = next((it for it in self.along if isinstance(it, ModuleBuffers)), None)
+
+        def read() -> dict[str, Array]:
+            tensors = {} if buffers is None else buffers.state_dict()
+            return {name: array_on(tensor) for name, tensor in tensors.items()}
+
+        def write(values: Mapping[str, Array]) -> None:
+            if buffers is not None:
+                buffers.load_state_dict({name: tensor_on(it.copy()) for name, it in values.items()})
+
+        rules = {} if buffers is None else {name: buffers.rules[name] for name in read()}
+        return Adapter(self._sync._reset_state, checksum, rules, read, write, exported, _access)
+
+
+class _Indices:
+    """The batch sampler of a loader, which outlives a lot if its workers are persistent."""
+
+    lot: Lot
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return (batch.tolist() for batch in self.lot)
+
+
+@contextmanager
+def _access() -> Iterator[None]:
+    with outside_modes(), host_access():
+        yield

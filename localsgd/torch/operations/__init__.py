@@ -1,0 +1,1 @@
+"""Checkpoints, fault tolerance and sampling for PyTorch."""

@@ -1,0 +1,1 @@
+"""What the keywords of the torch classes switch on, and their checks of a program."""

@@ -1,0 +1,79 @@
+"""Support for torch.distributed.checkpoint.
+
+It saves only the state and the groups of a state dict, so the averager's step is put into a group.
+Before it saves or loads, it also lets the optimizer create its state by a step with learning rate
+and gradients 0, which must not count as a training step.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from localsgd.checks import caller_level, is_called_by
+from localsgd.comm.support.patches import Feature
+
+_STEP = "averager_step"
+_CHECKPOINT = "torch.distributed.checkpoint.state_dict"
+
+_CALLERS = Feature(
+    "optimizer states in torch.distributed.checkpoint",
+    lost="torch.distributed.checkpoint may drop the averager's step, or count a step too many",
+    is_required=True,
+    needs={_CHECKPOINT: ["_get_optim_state_dict", "_init_optim_state"]},
+)
+
+
+def with_mark(state_dict: dict[str, Any], step: int, *, complete: bool) -> dict[str, Any]:
+    """Adds the averager's step to the first group, if torch.distributed.checkpoint is the caller.
+
+    In other state dicts, a plain optimizer that loads it would keep an outdated step.
+
+    Args:
+        complete: whether the step is the averager's only state.
+
+    Warns:
+        UserWarning: if it is not, since the rest is not saved.
+    """
+    if not _is_checkpointing():
+        return state_dict
+    if not complete:
+        warnings.warn(
+            "torch.distributed.checkpoint saves only the averager's step, not its anchor and outer "
+            "momentum, which restart when this is loaded. localsgd.torch.Checkpoints saves them",
+            stacklevel=caller_level(),
+        )
+    groups = state_dict["param_groups"]
+    marked = [{**groups[0], _STEP: step}, *groups[1:]] if groups else groups
+    return {**state_dict, "param_groups": marked}
+
+
+def without_mark(state_dict: Mapping[str, Any]) -> dict[str, Any]:
+    """The state dict with the step as ``"step"`` instead of in a group."""
+    groups = state_dict.get("param_groups", [])
+    plain = [{key: value for key, value in group.items() if key != _STEP} for group in groups]
+    found = [group[_STEP] for group in groups if _STEP in group]
+    given = {"step": state_dict["step"]} if "step" in state_dict else {}
+    if not given and found:
+        given = {"step": found[0].item() if isinstance(found[0], Tensor) else found[0]}
+    return {**state_dict, "param_groups": plain, **given}
+
+
+def makes_state(param_groups: Sequence[Mapping[str, Any]]) -> bool:
+    """Whether the current step only serves to create the optimizer's state."""
+    for group in param_groups:
+        rate = group.get("lr", 1)
+        # Reading a rate on a device would make every step wait for it.
+        if getattr(rate, "is_cpu", True) and rate != 0:
+            return False
+    return _is_checkpointing()
+
+
+def _is_checkpointing() -> bool:
+    if _CHECKPOINT in sys.modules:
+        _CALLERS.use()
+    return is_called_by(_CHECKPOINT)

@@ -1,0 +1,1 @@
+"""``AutoSGD`` for PyTorch, and the safeguards of its local steps."""

@@ -1,0 +1,304 @@
+"""``AutoSGD`` for torch optimizers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn import Module, SyncBatchNorm
+from torch.optim import LBFGS, Optimizer
+
+from localsgd import methods
+from localsgd.comm import NON_MEMBER, Communicator
+from localsgd.core.options.gradient_exchange import codec_among
+from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
+from localsgd.store import Value, weakly
+from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradients
+from localsgd.torch.gradients.device_codec import prepare_kernels
+from localsgd.torch.gradients.scales import Scales
+from localsgd.torch.gradients.stage import After, has_finite_gradients
+from localsgd.torch.methods.method import FrontDoor
+from localsgd.torch.model import ModuleBuffers, adopt
+from localsgd.torch.options.several_optimizers import as_one
+from localsgd.torch.tuning.discards import Discards
+from localsgd.torch.tuning.eval_passes import CHANGED_TOO_EARLY, EvalPasses
+from localsgd.torch.tuning.guarded_rounds import GuardedRounds
+from localsgd.torch.tuning.timing import DeviceTasks, time_by_device
+from localsgd.tuning.setting import Setting
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+class AutoSGD(methods.AutoSGD, FrontDoor):
+    """Replaces DDP, and chooses how workers synchronize so that they reach a loss soonest.
+
+    >>> import torch
+    >>> from localsgd.torch import AutoSGD
+    >>> model = torch.nn.Linear(2, 1)  # without a DDP wrapper
+    >>> optimizer = AutoSGD(torch.optim.AdamW(model.parameters(), lr=0.01), model=model)
+    >>> for batch in torch.randn(3, 8, 2):
+    ...     optimizer.zero_grad()
+    ...     model(batch).square().mean().backward()
+    ...     optimizer.step()
+    >>> optimizer.flush()  # now all workers have the same model
+    >>> optimizer.steps
+    3
+
+    By default it only quantizes gradients. ``synchronous=False`` allows local steps, in which **it
+    may change your learning rate**, momentum, betas and weight decay inside ``step()``. It logs
+    these changes; schedulers and checkpoints see your own values. ``localsgd.AutoSGD`` describes
+    how it chooses.
+
+    In a local step, ``zero_grad()`` on unused gradients counts as a skipped step if they have NaN,
+    or if other workers use theirs. The worker waits to learn that, for at most 10 seconds plus the
+    time of four periods. It does not count if all workers discard them, if that happens in every
+    step, or if the pass was inside ``no_sync()`` or ``uneven()``. Like ``skip_step()``, such a
+    ``zero_grad()`` may run a round, and so change the weights. The model's own ``zero_grad()`` is
+    not noticed.
+
+    To learn of writes to the weights, the workers exchange one small message before each round that
+    does not run in the background. With a ``guard`` that does not raise, they do so before every
+    round.
+
+    Rounds do not move a group whose learning rate is 0, unless it has resumed training within the
+    last two periods. A learning rate that is a tensor on a GPU is not checked for 0.
+
+    An optimizer with ``master_weights=True``, or with a tensor in its state that has "master" in
+    its name, raises ``TypeError``.
+
+    If the loop takes steps in eval mode, the gradients of the first such step are not yet averaged
+    after ``backward()``; call ``optimizer.gradients.average()`` before you clip them. While
+    gradients are averaged, parameters must keep their dtype. Under fault tolerance or ``uneven()``,
+    none can be unfrozen.
+    """
+
+    _sync_norms: Sequence[SyncBatchNorm] = ()
+    _has_safeguards = True
+    # The optimizers of a framework's model share the newest stage, which only its own follows.
+    _stage: GradientStage | None = None
+    # The steps when ``zero_grad`` last discarded gradients, and whether it counted that as one.
+    _discarded: tuple[int, bool] | None = None
+
+    def __init__(
+        self,
+        optim: Optimizer | Sequence[Optimizer],
+        *,
+        model: Module,
+        waiting: float = 0.1,
+        settings: Mapping[int, Mapping[str, Any]] | None = None,
+        synchronous: bool | None = None,
+        **options: Unpack[AutoOptions],
+    ) -> None:
+        """Collective. Arguments and errors are as in ``localsgd.AutoSGD``.
+
+        Args:
+            model: the whole model, as in ``LocalSGD``. If it is sharded, synchronous steps average
+                parameters instead of gradients.
+        """
+        check_options(self, options)
+        inner, given = as_one(optim), cast("dict[str, Any]", options)
+
+        def recipe(comm: Any, *others: Any) -> Any:
+            has_gradients = comm is not NON_MEMBER and can_average_gradients(model, comm)
+            levels = has_gradients and has_levels(comm, options)
+            made = automatic(
+                inner,
+                waiting,
+                settings,
+                has_gradients=has_gradients,
+                levels=levels,
+                synchronous=synchronous,
+                has_safeguards=True,
+            )
+            return made(comm, *others)
+
+        FrontDoor.__init__(self, inner, recipe, model=model, **given)
+        averager, comm = self._auto, self.comm
+        self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
+        self._scales = Scales()
+        averager.engine.state.declare(
+            "mixes modes", Value(self._eval_passes, "mixes_modes", missing=False)
+        )
+        if comm is NON_MEMBER:
+            return
+        adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
+        levels = has_gradients and has_levels(comm, options)
+        self.averager.guarded = self._sync.guarded = GuardedRounds(
+            self.averager, inner, model, has_levels=levels
+        )
+        if has_gradients:
+            self._prepare_kernels(model)
+        if (chooser := averager.plan.chooser) is not None:
+            time_by_device(comm, model.parameters())
+            chooser.expect(adopted.params.arenas)
+            chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=has_gradients)
+        if has_gradients:
+            after: After = "host" if levels else "none"
+            self.gradients = self._stage = stage = GradientStage(model, averager, after=after)
+            stage.holder, stage.belongs_to_step = self.survival, self._eval_passes.averages_now
+            for entry in self.along if comm.size > 1 or comm.growable or comm.joining else ():
+                if isinstance(entry, ModuleBuffers) and entry.affecting_steps():
+                    stage.mirror = Mirror(entry)
+        averager.switch.followers.append(weakly(self._follow))
+        self._sync_norms = [each for each in model.modules() if isinstance(each, SyncBatchNorm)]
+
+    def _prepare_kernels(self, model: Module) -> None:
+        """For all settings that may come, since the first is chosen within a backward pass."""
+        given = self._auto.plan.given
+        settings = [Setting(bits=4), Setting(bits=2)] if given is None else given.values()
+        for setting in settings:
+            prepare_kernels(codec_among(self.comm, setting.gradient_codec), model.parameters())
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Removes the gradients. If other workers take a step with theirs, it counts as skipped."""
+        if (stage := self._stage) is not None:
+            has_gradients = stage.has_passed
+            stage.forget_passes(self._own_params())
+            self._eval_passes.record_zero_grad()
+            if has_gradients:
+                self._advise_of_discard()
+            params = self._own_params()
+            if has_gradients and self._discards.record_discard(params) and self.comm.size > 1:
+                self._count_if_skipped()
+        super().zero_grad(set_to_none)
+
+    def _own_params(self) -> Iterator[Tensor]:
+        return (param for group in self.param_groups for param in group["params"])
+
+    def _count_if_skipped(self) -> None:
+        # In uneven(), workers need not take the same number of steps.
+        if self._auto.uneven:
+            return
+        self._discarded = self.steps, False
+        if self._auto.averages_gradients:
+            return
+        # NaN is the usual reason to skip a step, so there is no need to ask the others.
+        if has_finite_gradients(self._own_params()):
+            with self._auto.communicating():
+                if self._discards.is_common(self.steps, self.setting.period or 1):
+                    return
+        self._discards.record_step(is_skipped=True)
+        self._sync.begin()
+        self._auto.take_back_samples()
+        self._sync.announce_checked(skips=True)
+        self._sync.count_step()
+        self._discarded = self.steps, True
+
+    def _advise_of_discard(self) -> None:
+        """Warns if the program has moved on from discarded gradients without ending their step."""
+        if self._discarded is not None:
+            self._discarded = None
+            self._sync.say_once(
+                "gradients were discarded without optimizer.step(), which makes workers wait for "
+                "each other on a slow link: to skip a step, call optimizer.skip_step(), and put a "
+                "pass that is no step into `with optimizer.no_sync():`"
+            )
+
+    def _was_counted(self, *, has_closure: bool = False) -> bool:
+        """Whether ``zero_grad`` has already counted the step that the program now ends."""
+        if self._discarded is None or self._stage is None:
+            return False
+        grads = (it.grad for group in self.param_groups for it in group["params"])
+        has_passed = has_closure or self._stage.has_passed
+        if has_passed or any(it is not None and it.to_dense().any() for it in grads):
+            self._advise_of_discard()
+        discarded, self._discarded = self._discarded, None
+        return discarded == (self.steps, True)
+
+    # type: torch does not type it
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _step(self, closure: Callable[[], Any] | None, micro_batches: int, is_traced: bool) -> Any:
+        if self._was_counted(has_closure=closure is not None):
+            return None
+        return super()._step(closure, micro_batches, is_traced)
+
+    def flush(self) -> None:
+        """Gives all workers the same model, as before evaluating or saving. Collective."""
+        self._advise_of_discard()
+        super().flush()
+
+    def skip_step(self) -> None:
+        """Counts a step without using this worker's gradients; call it instead of ``step``."""
+        if self._was_counted():
+            return
+        self._record_step()
+        super().skip_step()
+        if self._stage is not None:
+            self._stage.forget_passes(self._own_params())
+
+    def _record_step(self) -> None:
+        if (stage := self._stage) is not None:
+            self._discards.record_step()
+            self._eval_passes.record_step(
+                ends_in_eval=stage.changes_after_pass is not None, has_other_pass=stage.has_passed
+            )
+
+    def _has_outer_state(self) -> bool:
+        return self.setting.period is not None
+
+    def _check_sync_norms(self) -> None:
+        """Those in eval mode neither communicate nor need to."""
+        if self.comm.size == 1 or not any(module.training for module in self._sync_norms):
+            return
+        if not dist.is_initialized():
+            raise ValueError(
+                "SyncBatchNorm needs torch.distributed to see the batches of all workers, but it "
+                "has not been started: call localsgd.frameworks.connect() first, or use BatchNorm"
+            )
+        if self.setting.period:
+            self._sync.say_once(
+                "SyncBatchNorm waits for all workers also in local steps: on a slow link, use "
+                "BatchNorm, whose statistics AutoSGD averages"
+            )
+
+    def _with_gradients(self, loss: Any) -> Any:
+        """Makes a synchronous step equal on all workers, however the loop has got its gradients."""
+        stage, found_inf = self.gradients, vars(self).get("found_inf")
+        if found_inf is not None:
+            self._scales.find_scaler()
+        self._record_step()
+        if self._sync_norms:
+            self._check_sync_norms()
+        if stage is None:
+            if self.comm is not NON_MEMBER and not self._auto.uneven:
+                self._auto.before_gradients(self._sync.hold)
+            return loss
+        if stage is self._stage and stage.group is not None and not stage.is_averaged:
+            # As after torch.autograd.grad, no_sync or a pass in eval mode.
+            if stage.changes_after_pass:
+                self._sync.say_once(CHANGED_TOO_EARLY)
+            stage.average()
+            if isinstance(found_inf, Tensor) and (group := stage.group) is not None:
+                found_inf.fill_(any(self._sync.hold(lambda: group.collect(bool(found_inf)))))
+                self._sync.hold(lambda: self._scales.make_equal(group, in_step=True))
+        if stage is self._stage:
+            stage.forget_passes(self._own_params())
+        if isinstance(self.optim, LBFGS) and loss is not None and stage.group is not None:
+            # The loss decides how often it calls the closure.
+            loss = self._sync.hold(partial(_mean_loss, loss, stage.group))
+        return loss
+
+    def _follow(self, before: Setting, after: Setting) -> None:
+        """Prepares for synchronous steps after local ones. Collective."""
+        if before.period is None or after.period is not None:
+            return
+        if self._auto.averages_gradients:
+            self._scales.make_equal(self.comm, in_step="found_inf" in vars(self))
+        if isinstance(self.optim, LBFGS):
+            self.optim.state.clear()
+
+
+def _mean_loss(loss: Tensor | float, group: Communicator) -> Tensor | float:
+    """The same number on all workers, also if only some of them have a tensor. Collective."""
+    own = [loss.item(), str(loss.dtype)] if isinstance(loss, Tensor) else [float(loss), "float64"]
+    losses = group.collect(own, label="the loss")
+    dtypes = (getattr(torch, name.removeprefix("torch.")) for _, name in losses)
+    shortest = min(dtypes, key=lambda dtype: dtype.itemsize)
+    mean = torch.tensor(fmean(value for value, _ in losses), dtype=shortest, device="cpu").item()
+    return loss.new_tensor(mean) if isinstance(loss, Tensor) else mean

@@ -1,0 +1,154 @@
+"""``GuardedRounds``: connects the safeguards to ``AutoSGD``, whose parameters are in arenas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+from weakref import proxy, ref
+
+from torch import Tensor
+from torch.nn import Module
+
+from localsgd.arrays import Arena
+from localsgd.averagers.streaming.streams import Streams
+from localsgd.core.options.several_optimizers import optimizers_in
+from localsgd.store import Value, weakly
+from localsgd.torch.adapting import CoreAverager
+from localsgd.torch.device import TensorArena, hand_back, host_access
+from localsgd.torch.device.protection import preserving
+from localsgd.torch.model import local_of
+from localsgd.torch.options.max_norm import tables_with_max_norm
+from localsgd.torch.options.optimizer_state import is_schedule_free
+from localsgd.torch.tuning.collectives import Closure, Step
+from localsgd.torch.tuning.safeguards import Safeguards
+from localsgd.tuning.averager import AutoAverager
+from localsgd.tuning.restarts import can_fail_by_nan
+
+
+class GuardedRounds:
+    """Runs the steps, rounds and flushes of torch's ``AutoSGD`` under the safeguards."""
+
+    def __init__(
+        self,
+        adapter: CoreAverager,
+        optim: Any,
+        model: Module,
+        *,
+        has_levels: bool,
+    ) -> None:
+        self._adapter: CoreAverager = proxy(adapter)
+        self._averager = cast(AutoAverager, adapter.averager)
+        self._model = ref(model)
+        optimizers = optimizers_in(optim)
+        # Before a flush, its eval() replaces all weights for a while.
+        self._swaps_weights = any(map(is_schedule_free, optimizers))
+        self.safeguards = Safeguards(self._averager, self, optimizers, has_levels=has_levels)
+        self._has_looked = False
+        params = dict(model.named_parameters())
+        tables = tables_with_max_norm(params, [model])
+        self._averager.expect_differences(tables)
+        self.safeguards.tables = {id(params[name]) for name in tables}
+        state = self._averager.engine.state
+        state.declare("safeguards", Value(self.safeguards, "saved", missing={}))
+        self._resume = state.after_loading
+        state.after_loading = weakly(self._after_loading)
+
+    # What the safeguards need
+
+    def trained(self) -> dict[str, Tensor]:
+        model = self._model()
+        names = {} if model is None else {id(it): name for name, it in model.named_parameters()}
+        arenas = self._adapter.arrangement or ()
+        return {names.get(id(it), name): it for arena in arenas for name, it in arena.items()}
+
+    def in_use(self, params: Sequence[Tensor]) -> list[Tensor]:
+        return [local_of(param) for param in params]
+
+    @property
+    def arenas(self) -> Sequence[Arena]:
+        return self._adapter.arenas()
+
+    # What the training calls
+
+    def before_change(self) -> None:
+        """Call it before training continues with other parameters. Collective."""
+        if self._averager.plan.setting.period and self._adapter.begun:
+            with (
+                host_access(),
+                self._averager.switch.holding(),
+                self.safeguards.changing(looks=True),
+            ):
+                self.safeguards.settle()
+            self.safeguards.seek_pruned()
+        self.safeguards.stop_watching()
+
+    def take_step(self, step: Step, closure: Closure | None) -> Any:
+        """Takes the step of the inner optimizer."""
+        self._look()
+        return self.safeguards.take_step(step, closure)
+
+    def count_step(
+        self, arenas: Sequence[Arena], count: Callable[[], bool], *, is_due: bool
+    ) -> bool:
+        """Lets the averager count a step; returns whether the workers met. Collective then."""
+        # The optimizer takes no step if this worker skips it or is out of data.
+        if not self._has_looked:
+            self._look()
+        self._has_looked = False
+        try:
+            if not is_due:
+                return count()
+            self._protect(arenas)
+            asks = not can_fail_by_nan(self._averager)
+            self.safeguards.meet(lambda: self._preserving(count, self._arriving()), asks=asks)
+            return True
+        finally:
+            hand_back()
+            self.safeguards.after_step()
+
+    def flush(self, arenas: Sequence[Arena], flush: Callable[[], bool]) -> bool:
+        """Collective."""
+        if not self._averager.plan.setting.period:
+            return flush()
+        self._protect(arenas)
+        with self.safeguards.flushing(looks=not self._swaps_weights):
+            self.safeguards.settle()
+            flush()
+        if self._swaps_weights:
+            self.safeguards.stop_watching()
+        return True
+
+    def _look(self) -> None:
+        self._has_looked = True
+        if self.safeguards.is_watching:
+            self.safeguards.before_step()
+        else:
+            self.safeguards.follow()
+
+    def _protect(self, arenas: Sequence[Arena]) -> None:
+        for arena in (*arenas, *self.arenas):
+            assert isinstance(arena, TensorArena)
+            arena.protection = self.safeguards.protection
+
+    def _preserving(self, work: Callable[[], object], arriving: Sequence[Tensor]) -> None:
+        protection = self.safeguards.protection
+        params = self.trained().values() if protection.pruned else ()
+        resting = [local_of(param) for param in arriving if id(param) in protection.resting]
+        pruned = [local_of(param) for param in params if id(param) in protection.pruned]
+        with preserving(resting, pruned):
+            work()
+
+    def _arriving(self) -> list[Tensor]:
+        """The parameters that get a result after this step, if any of all are resting."""
+        averager, arrangement = self._averager, self._adapter.arrangement
+        if not (self.safeguards.protection.resting and arrangement):
+            return []
+        streams = cast(Streams, averager.engine.arrays).streams
+        indexes = averager.plan.streaming.arriving(averager.step + 1)
+        parts = (part for index in indexes for part in streams[index].fragment.parts)
+        return [arrangement[part.index][name] for part in parts for name in part.names]
+
+    def _after_loading(self) -> None:
+        self.safeguards.stop_watching()
+        if self._resume is not None:
+            self._resume()

@@ -1,0 +1,118 @@
+"""``Sampler``: reads a few values of many tensors, on their device."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from types import ModuleType
+
+import torch
+from torch import Tensor
+from torch.nn import Parameter
+
+from localsgd.comm.communicator import Array
+from localsgd.torch.device.transfers import to_device, to_host
+from localsgd.tuning.sampling import SAMPLES, Values, stride_in
+from localsgd.tuning.writes import WriteWatch
+
+
+class Sampler:
+    """Reads the same places of tensors again and again, and never waits for a device.
+
+    Attributes:
+        device: that of the samples.
+        repeats: how often each value of a tensor appears in its row; above 1 for small tensors.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        """There must be at least one tensor, and none may be empty."""
+        self.device = tensors[0].device
+        self._shapes = [(min(tensor.numel(), SAMPLES),) for tensor in tensors]
+        self._strides = [(stride_in(tensor.numel()),) for tensor in tensors]
+        # On a GPU, cat takes one kernel for many tensors only if they have one dtype.
+        groups: dict[object, list[int]] = {}
+        for row, tensor in enumerate(tensors):
+            groups.setdefault((tensor.dtype, tensor.device), []).append(row)
+        self._groups = [*groups.values()]
+        with torch.device("cpu"):
+            counts = torch.tensor(self._shapes)
+            order = torch.tensor([row for rows in self._groups for row in rows])
+            ends = counts[order].cumsum(0)[order.argsort()]
+            index = ends - counts + torch.arange(SAMPLES) % counts
+            repeats = SAMPLES / counts[:, 0]
+        self._index, self.repeats = to_device([index, repeats], [self.device] * 2)
+
+    def __call__(self, tensors: Sequence[Tensor]) -> Tensor:
+        """A sample of shape ``(tensors, 64)`` in float32, of tensors laid out as the first ones."""
+        # Views are cheapest in this mode. Keeping them would hold memory that the program frees.
+        with torch.inference_mode():
+            views = [*map(torch.as_strided, tensors, self._shapes, self._strides)]
+            values = [self._joined([views[row] for row in rows]) for rows in self._groups]
+        return (values[0] if len(values) == 1 else torch.cat(values)).take(self._index)
+
+    def _joined(self, views: list[Tensor]) -> Tensor:
+        # A library may offload some of the tensors for a while.
+        if len({*map(Tensor.get_device, views)}) > 1:
+            views = [view.to(self.device) for view in views]
+        joined = torch.cat(views)
+        return (joined.real if joined.is_complex() else joined).to(self.device, torch.float32)
+
+
+def layout_of(tensor: Tensor) -> object:
+    """Equal for tensors that one sampler can read; None for sparse ones and special classes."""
+    if tensor.layout is not torch.strided or type(tensor) not in (Tensor, Parameter):
+        return None
+    return tensor.numel() if tensor.is_contiguous() else (tensor.shape, tensor.stride())
+
+
+def is_readable(tensor: Tensor) -> bool:
+    """Whether the host can read a tensor without waiting for a device."""
+    return tensor.is_cpu
+
+
+class TensorOperations:
+    """The ``Operations`` of ``tuning/sampling.py`` for tensors on one device."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+
+    @property
+    def xp(self) -> ModuleType:
+        return torch
+
+    def from_host(self, array: Array) -> Tensor:
+        return to_device([torch.from_numpy(array)], [self._device])[0]
+
+    def to_host(self, arrays: Sequence[Tensor]) -> list[Array]:
+        return [tensor.numpy() for tensor in to_host(arrays)]
+
+    def is_readable(self, array: Tensor) -> bool:
+        return is_readable(array)
+
+    def norms(self, array: Tensor) -> Values:
+        return torch.linalg.vector_norm(array, dim=-1)
+
+    def scaled(self, arrays: Sequence[Tensor], factors: Sequence[float]) -> Sequence[Tensor]:
+        return torch._foreach_mul(list(arrays), factors)
+
+    def add(self, array: Tensor, other: Tensor, factor: float) -> Tensor:
+        return array.add(other, alpha=factor)
+
+    def filled(self, array: Tensor, mask: Tensor, value: int) -> Tensor:
+        return array.masked_fill(mask, value)
+
+    def median(self, vector: Tensor) -> Tensor:
+        return vector.median()
+
+
+def watch_writes(
+    sampler: Sampler, tensors: Callable[[], Sequence[Tensor]], has_max_norm: Sequence[bool]
+) -> WriteWatch:
+    """A watch of the tensors that this function returns, which the sampler can read."""
+    first = tensors()
+    return WriteWatch(
+        lambda: sampler(tensors()),
+        TensorOperations(sampler.device),
+        [tensor.numel() for tensor in first],
+        [torch.finfo(tensor.dtype).eps for tensor in first],
+        has_max_norm,
+    )

@@ -1,0 +1,116 @@
+"""``Restarts``: starts the rounds again on all ranks at the same step, after one has seen a write.
+
+A rank whose weights are *stale* sends NaN in its next round. That round fails on all ranks at the
+same step, and only then do they tell each other what they have seen. So a healthy training sends no
+extra message, and does not wait for its device. The exception is a round that cannot fail in this
+way, because it blocks or has another guard: before it, the ranks ask each other.
+
+A checkpoint leaves out a round that has failed. A job that resumes from it is still stale, and so
+starts its rounds again one period later than an uninterrupted one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from localsgd.arrays import Arena
+from localsgd.comm import NotFiniteError
+from localsgd.comm.support.log import log
+from localsgd.comm.waiting import ADVICE
+from localsgd.store import Owner
+from localsgd.tuning.averager import AutoAverager
+from localsgd.tuning.states import State
+
+_LABEL = "writes to the weights"
+# A worker that has skipped a step without saying so is missed before the round.
+ADVICE[_LABEL] = ADVICE["round of fragment"]
+
+
+class Watcher(Protocol):
+    """Whatever watches this rank's weights."""
+
+    is_stale: bool
+
+    def has_finite_weights(self) -> bool: ...
+
+    def recover(self) -> None:
+        """Gives all workers their mean, and calls ``start_again`` unless rounds end. Collective."""
+
+
+def can_fail_by_nan(averager: AutoAverager) -> bool:
+    """False for a blocking round, which may work in the parameters' own memory."""
+    return averager.plan.setting.delay > 0 and averager.guard.not_finite == "raise"
+
+
+class Restarts:
+    """Runs the averager's work, and lets the watcher recover if needed. All of it is collective."""
+
+    def __init__(self, averager: AutoAverager, watcher: Watcher, *, repairs_nan: bool) -> None:
+        """``repairs_nan``: whether the watcher also recovers from NaN in the program's weights."""
+        self._averager = Owner(averager)
+        self._watcher = Owner(watcher)
+        self._repairs_nan = repairs_nan
+        self._has_logged = False
+
+    def meet(self, count_step: Callable[[], object], *, asks: bool) -> None:
+        """Counts a step after which the averager is due.
+
+        Args:
+            count_step: lets the averager do that, with its rounds or its switch.
+            asks: whether the workers first ask each other, since this round cannot fail by NaN.
+        """
+        averager = self._averager()
+        step = averager.step + 1
+        is_paused = averager.switch.state is State.PAUSED
+        if is_paused or (asks and averager.plan.setting.period and self._is_needed()):
+            averager.engine.counting.count_batch()
+            averager.count_step()
+            self._watcher().recover()
+        elif not self._succeeds(count_step):
+            averager.step = step
+            self._watcher().recover()
+
+    def run(self, work: Callable[[], object]) -> None:
+        """Runs something of the averager that counts no step, and may end with a failed round."""
+        if not self._succeeds(work):
+            self._watcher().recover()
+
+    def settle(self, land: Callable[[], object]) -> None:
+        """Applies running rounds by calling ``land``, and recovers if the next one would fail."""
+        if not self._succeeds(land) or self._is_needed():
+            self._watcher().recover()
+
+    def start_again(self, arenas: Sequence[Arena], *, logs: bool = True) -> None:
+        """Begins new rounds from equal weights; rank 0 logs the first restart."""
+        averager = self._averager()
+        averager.restart(arenas)
+        if logs and not self._has_logged and averager.comm.rank == averager.comm.part == 0:
+            log.info(
+                f"after step {averager.step}, rounds start again from the mean of the workers, "
+                "since weights had NaN or were changed outside of optimizer.step(). Each such "
+                "restart may send the whole model"
+            )
+        self._has_logged |= logs
+
+    def _succeeds(self, work: Callable[[], object]) -> bool:
+        """False if a round has failed, and a restart must follow."""
+        try:
+            work()
+        except NotFiniteError:
+            if self._repairs_nan or self._is_needed():
+                return False
+            raise
+        return True
+
+    def _is_needed(self) -> bool:
+        comm = self._averager().comm
+        with self._averager().communicating():
+            if not any(comm.collect_ranks(self._watcher().is_stale, label=_LABEL)):
+                return False
+        if self._repairs_nan:
+            return True
+        if all(comm.collect_ranks(self._watcher().has_finite_weights(), label="finite weights")):
+            return True
+        self._watcher().is_stale = False
+        return False

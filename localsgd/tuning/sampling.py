@@ -1,0 +1,125 @@
+"""Samples of the weights, and the operations with which ``WriteWatch`` compares them.
+
+A sample has shape ``(parameters, SAMPLES)`` and float32. It is an array of numpy, or a tensor that
+stays on the parameters' device.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import cache
+from types import ModuleType
+from typing import Any, Protocol, TypeAlias
+
+import numpy as np
+
+from localsgd.arrays import Arena
+from localsgd.comm.communicator import Array
+
+SAMPLES = 64
+
+# An array of numpy or a tensor of torch.
+Values: TypeAlias = Any
+
+
+@cache
+def stride_in(size: int) -> int:
+    """The distance between the sampled values of a parameter, which reaches different rows."""
+    strides = range(size // SAMPLES, 1, -1)
+    return next((stride for stride in strides if math.gcd(stride, size) == 1), 1)
+
+
+class Operations(Protocol):
+    """What numpy and torch spell differently, or what a GPU must do in one launch."""
+
+    @property
+    def xp(self) -> ModuleType:
+        """numpy or torch, for the functions that both have."""
+
+    def from_host(self, array: Array) -> Values: ...
+
+    def to_host(self, arrays: Sequence[Values]) -> list[Array]:
+        """Waits for the device."""
+
+    def is_readable(self, array: Values) -> bool:
+        """Whether the host can read it without waiting for a device."""
+
+    def norms(self, array: Values) -> Values:
+        """The Euclidean norms along the last axis."""
+
+    def scaled(self, arrays: Sequence[Values], factors: Sequence[float]) -> Sequence[Values]:
+        """Each array times its factor."""
+
+    def add(self, array: Values, other: Values, factor: float) -> Values:
+        """``array + factor * other``."""
+
+    def filled(self, array: Values, mask: Values, value: int) -> Values:
+        """A copy with this value where the mask is true."""
+
+    def median(self, vector: Values) -> Values:
+        """Of two middle values, the lower one."""
+
+
+class NumpyOperations:
+    """The ``Operations`` for arrays of numpy."""
+
+    @property
+    def xp(self) -> ModuleType:
+        return np
+
+    def from_host(self, array: Array) -> Array:
+        return array
+
+    def to_host(self, arrays: Sequence[Array]) -> list[Array]:
+        return list(arrays)
+
+    def is_readable(self, array: Array) -> bool:
+        return True
+
+    def norms(self, array: Array) -> Values:
+        return np.linalg.norm(array, axis=-1)
+
+    def scaled(self, arrays: Sequence[Array], factors: Sequence[float]) -> list[Array]:
+        return [array * factor for array, factor in zip(arrays, factors, strict=True)]
+
+    def add(self, array: Array, other: Array, factor: float) -> Array:
+        return array + factor * other
+
+    def filled(self, array: Array, mask: Array, value: int) -> Array:
+        return np.where(mask, value, array)
+
+    def median(self, vector: Array) -> Values:
+        return np.sort(vector)[(len(vector) - 1) // 2]
+
+
+class ArenaSampler:
+    """Reads the same places of each parameter that is not empty.
+
+    Attributes:
+        names, sizes, dtypes: those of these parameters.
+    """
+
+    def __init__(self, arenas: Sequence[Arena]) -> None:
+        self.names: list[str] = []
+        self.sizes: list[int] = []
+        self.dtypes: list[np.dtype[Any]] = []
+        self._places: list[tuple[Arena, Array]] = []
+        for arena in arenas:
+            rows = []
+            for name, part in arena.layout.parts.items():
+                if size := part.stop - part.start:
+                    rows.append(part.start + np.arange(SAMPLES) % size * stride_in(size))
+                    self.names.append(name)
+                    self.sizes.append(size)
+                    self.dtypes.append(arena.dtype)
+            if rows:
+                self._places.append((arena, np.stack(rows)))
+
+    def __deepcopy__(self, memo: object) -> ArenaSampler:
+        """A copy of an averager still averages the same arenas."""
+        return self
+
+    def read(self) -> Array:
+        rows = [arena.read().take(places) for arena, places in self._places]
+        return np.concatenate(rows, dtype=np.float32, casting="unsafe")
