@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ast
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import prod
@@ -43,8 +43,10 @@ def outer_named(words: str) -> outer.OuterOptimizer:
     try:
         name, arguments = words.removeprefix("outer.").removesuffix(")").split("(")
         pairs = (argument.split("=") for argument in arguments.split(", "))
-        made: outer.OuterOptimizer = _OUTER[name](**{k: ast.literal_eval(v) for k, v in pairs})
-    except (KeyError, SyntaxError, TypeError, ValueError):
+        # Not ast.literal_eval, which fails in Python 3.11 if another thread uses it meanwhile.
+        numbers = {key: json.loads(text.lower().replace("none", "null")) for key, text in pairs}
+        made: outer.OuterOptimizer = _OUTER[name](**numbers)
+    except (KeyError, TypeError, ValueError):
         raise ValueError(
             f"outer must be SGD, Adam, Adagrad or Yogi of localsgd.outer, got {words}"
         ) from None
