@@ -26,7 +26,6 @@ from localsgd.core.protocols import InnerOptimizer
 from localsgd.core.schedules import Schedule, after_start, checked_start, every
 from localsgd.core.wiring import agreed_schedule
 from localsgd.lr import Rate
-from localsgd.operations.fault_tolerance import Survival
 from localsgd.outer import SGD, HasGroups, OuterOptimizer, using
 
 # An optimizer of localsgd or JAX. The classes of localsgd.torch, which derive from those here, take
@@ -106,7 +105,7 @@ class FrontDoor(PostLocalSGDOptimizer):
             inner, averager, gradients=gradients, state=state, buffers=buffers, rate=rate
         )
 
-        add_observers(self, averager, spread, Survival if fault_tolerant else None)
+        add_observers(self, averager, spread, _survival if fault_tolerant else None)
 
     @property
     def period(self) -> Any:
@@ -131,6 +130,13 @@ class FrontDoor(PostLocalSGDOptimizer):
         self.averager.record_samples(count)
 
 
+def _survival(training: FrontDoor) -> None:
+    # Only a program with this option should pay for the import of checkpoints.
+    from localsgd.operations.fault_tolerance import Survival
+
+    Survival(training)
+
+
 def round_options(
     method: FrontDoor, given: Mapping[str, Any], others: Iterable[str]
 ) -> dict[str, Any]:
@@ -144,7 +150,7 @@ def add_observers(
     training: FrontDoor,
     averager: ModelAverager,
     spread: Schedule | None,
-    survival: type[Survival] | None,
+    survival: Callable[[Any], object] | None,
 ) -> None:
     """Applies the options ``spread`` and ``fault_tolerant`` to a new training. Collective."""
     if spread is not None:

@@ -19,7 +19,15 @@ ARGUMENTS = {
     RankSilent: ("late", [2]),
     localsgd.Preempted: (120,),
 }
-PACKAGES = ("", ".comm", ".checkpoint", ".decoupled", ".simulate", ".store", ".telemetry")
+PACKAGES = (
+    "",
+    ".comm",
+    ".operations.checkpoint",
+    ".averagers.decoupled",
+    ".simulate",
+    ".store",
+    ".operations.telemetry",
+)
 ERRORS = {
     kind
     for name in PACKAGES

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from localsgd import methods
 from localsgd.arrays import Plan
 from localsgd.comm.communicator import Array
 from localsgd.core.schedules import Schedule
-from localsgd.methods import Momenta, Options, periodic
-from localsgd.methods.diloco import DecoupledOptions
+from localsgd.methods import decoupled_diloco, diloco, easgd, local_sgd
+from localsgd.methods.decoupled_diloco import DecoupledOptions
+from localsgd.methods.easgd import Momenta
+from localsgd.methods.method import Options, periodic
 from localsgd.torch.device import to_host
 from localsgd.torch.methods.adopted_buffers import AdoptedBuffers
 from localsgd.torch.methods.method import FrontDoor
@@ -60,14 +61,14 @@ class LocalSGD(FrontDoor):
         super().__init__(optim, periodic(period), **options)
 
 
-class DiLoCo(methods.DiLoCo, FrontDoor):
+class DiLoCo(diloco.DiLoCo, FrontDoor):
     """Local SGD with an outer Nesterov step, for periods of hundreds of steps.
 
     Like ``localsgd.DiLoCo``; the paper's inner optimizer is ``torch.optim.AdamW``.
     """
 
 
-class StreamingDiLoCo(methods.StreamingDiLoCo, FrontDoor):
+class StreamingDiLoCo(diloco.StreamingDiLoCo, FrontDoor):
     """DiLoCo that averages one fragment at a time; like ``localsgd.StreamingDiLoCo``.
 
     For ``fragments`` by name, give the optimizer names, as in
@@ -76,7 +77,7 @@ class StreamingDiLoCo(methods.StreamingDiLoCo, FrontDoor):
     """
 
 
-class DecoupledDiLoCo(methods.DecoupledDiLoCo, FrontDoor):
+class DecoupledDiLoCo(decoupled_diloco.DecoupledDiLoCo, FrontDoor):
     """Asynchronous DiLoCo; like ``localsgd.DecoupledDiLoCo``, usually with ``torch.optim.AdamW``.
 
     Every flush averages the buffers of ``model``; without it those of a model that was passed to
@@ -101,18 +102,18 @@ class DecoupledDiLoCo(methods.DecoupledDiLoCo, FrontDoor):
             self.along = [*self.along, AdoptedBuffers(self.optim)]
 
 
-class SlowMo(methods.SlowMo, FrontDoor):
+class SlowMo(local_sgd.SlowMo, FrontDoor):
     """Local SGD with slow momentum on the average; like ``localsgd.SlowMo``.
 
     ``state`` is the buffer strategy of the paper.
     """
 
 
-class OverlappedSGD(methods.OverlappedSGD, FrontDoor):
+class OverlappedSGD(local_sgd.OverlappedSGD, FrontDoor):
     """Local SGD whose rounds overlap the next steps; like ``localsgd.OverlappedSGD``."""
 
 
-class EASGD(methods.EASGD, FrontDoor):
+class EASGD(easgd.EASGD, FrontDoor):
     """Elastic averaging, which pulls workers toward a common center; like ``localsgd.EASGD``."""
 
     @staticmethod

@@ -10,7 +10,6 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from localsgd import methods
 from localsgd.checks import agreed_at_once
 from localsgd.comm import NON_MEMBER, Codec
 from localsgd.core.attributes import Shared
@@ -19,7 +18,8 @@ from localsgd.core.options.optimizer_state import State
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.schedules import Schedule
 from localsgd.lr import Rate
-from localsgd.methods import Recipe, add_observers, round_options
+from localsgd.methods import method
+from localsgd.methods.method import Recipe, add_observers, round_options
 from localsgd.torch.adapting import CoreAverager
 from localsgd.torch.distributed import ProcessGroup, communicator, either
 from localsgd.torch.gradients import GradientStage, can_average_gradients, close_stage_of
@@ -32,7 +32,7 @@ from localsgd.torch.selecting import params_in
 from localsgd.tuning.averager import AutoAverager
 
 
-class FrontDoor(methods.FrontDoor, PostLocalSGDOptimizer):
+class FrontDoor(method.FrontDoor, PostLocalSGDOptimizer):
     """The base class of the methods."""
 
     # type: it has the averager of ``localsgd``

@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 from torch.optim import SGD
 
-from localsgd import methods
 from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import checked_number
 from localsgd.comm.communicator import Array, Communicator
-from localsgd.methods import Controlled, check_plain
+from localsgd.methods import scaffold
+from localsgd.methods.control_variates import Controlled, check_plain
 from localsgd.torch.device import to_device, to_host
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.methods.method import FrontDoor
@@ -169,7 +169,7 @@ class ControlledTensors(Controlled):
                 )
 
 
-class SCAFFOLD(methods.SCAFFOLD, FrontDoor):
+class SCAFFOLD(scaffold.SCAFFOLD, FrontDoor):
     """Local SGD with control variates, for workers whose data differ; like ``localsgd.SCAFFOLD``.
 
     It needs a plain ``torch.optim.SGD``. A step needs memory for a second set of gradients, and

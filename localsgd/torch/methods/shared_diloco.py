@@ -11,8 +11,8 @@ from zlib import crc32
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
-from localsgd import methods
 from localsgd.comm.communicator import Array, as_bytes
+from localsgd.methods import method, shared_diloco
 from localsgd.sites import Adapter, Lot
 from localsgd.torch.device import host_access
 from localsgd.torch.distributed import outside_modes
@@ -24,14 +24,14 @@ from localsgd.torch.selecting import trained_params
 
 
 class _WithModel(FrontDoor):
-    def __init__(self, optim: Any, recipe: methods.Recipe, **options: Any) -> None:
+    def __init__(self, optim: Any, recipe: method.Recipe, **options: Any) -> None:
         if options.get("model") is None:
             raise TypeError("SharedDiLoCo needs model=, since jobs compare and export it by name")
         super().__init__(optim, recipe, **options)
         self._model: torch.nn.Module = options["model"]
 
 
-class SharedDiLoCo(methods.SharedDiLoCo, _WithModel):
+class SharedDiLoCo(shared_diloco.SharedDiLoCo, _WithModel):
     """DiLoCo among independent jobs; like ``localsgd.SharedDiLoCo``, and needs ``model=``."""
 
     def _source(

@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.nn import Module, SyncBatchNorm
 from torch.optim import LBFGS, Optimizer
 
-from localsgd import methods
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.core.options.gradient_exchange import codec_among
+from localsgd.methods import auto
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.store import Value, weakly
 from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradients
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-class AutoSGD(methods.AutoSGD, FrontDoor):
+class AutoSGD(auto.AutoSGD, FrontDoor):
     """Replaces DDP, and chooses how workers synchronize so that they reach a loss soonest.
 
     >>> import torch
