@@ -12,8 +12,8 @@ from localsgd.comm.groups.conversion import CommLike
 from localsgd.lr import Rate
 from localsgd.methods.diloco import fitting_fragments
 from localsgd.methods.method import (
-    FrontDoor,
     LocalOptimizer,
+    Method,
     nesterov,
     with_outer,
 )
@@ -45,7 +45,7 @@ class DecoupledOptions(TypedDict, total=False):
     process_group: Any
 
 
-class DecoupledDiLoCo(FrontDoor):
+class DecoupledDiLoCo(Method):
     """Asynchronous DiLoCo, in which slow or lost workers do not hold up the others.
 
     Workers may take different numbers of steps; call ``flush`` at the end. Source: Decoupled DiLoCo

@@ -27,9 +27,9 @@ from localsgd.core.averager import ModelAverager
 from localsgd.core.schedules import Schedule
 from localsgd.core.wiring import agreed_schedule
 from localsgd.methods.method import (
-    FrontDoor,
     Keywords,
     LocalOptimizer,
+    Method,
     Options,
     require_exact,
     schedule_of,
@@ -57,7 +57,7 @@ def _look_ahead(momenta: Momenta, optim: Any, arenas: Sequence[Arena]) -> list[A
     return found
 
 
-class EASGD(FrontDoor):
+class EASGD(Method):
     """Elastic averaging: workers and a common center move towards each other in every round.
 
     ``mean()`` returns the center. ``localsgd.averagers.ElasticAverager`` has the formulas. With

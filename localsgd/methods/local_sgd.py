@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 from localsgd import outer
 from localsgd.averagers import OverlappedAverager
 from localsgd.core.schedules import Schedule
-from localsgd.methods.method import FrontDoor, LocalOptimizer, Options, periodic, with_outer
+from localsgd.methods.method import LocalOptimizer, Method, Options, periodic, with_outer
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-class LocalSGD(FrontDoor):
+class LocalSGD(Method):
     """Local SGD with any inner optimizer: workers average every ``period`` steps.
 
     >>> import numpy as np
@@ -58,7 +58,7 @@ class LocalSGD(FrontDoor):
         super().__init__(optim, periodic(period), **options)
 
 
-class OverlappedSGD(FrontDoor):
+class OverlappedSGD(Method):
     """Local SGD whose rounds run in the background; the mean arrives ``delay`` steps later.
 
     No step is lost. Source: Zhu et al., DaSGD (arXiv 2006.00441).
@@ -93,7 +93,7 @@ class OverlappedSGD(FrontDoor):
         )
 
 
-class SlowMo(FrontDoor):
+class SlowMo(Method):
     """Local SGD with a slow momentum over rounds, for SGD with a falling learning rate.
 
     The paper resets the momentum of SGD in each round (``state="reset"``) and keeps the state of

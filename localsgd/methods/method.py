@@ -34,7 +34,7 @@ LocalOptimizer: TypeAlias = "InnerOptimizer | HasGroups | Sequence[InnerOptimize
 Keywords: TypeAlias = "Mapping[str, Any]"
 # Creates the averager of a method; collective. It gets the workers, the options of ``every``, and
 # the options ``compress``, ``error_feedback`` and ``guard`` of ``ModelAverager``, and those of
-# ``FrontDoor._round_options`` that were given.
+# ``Method._round_options`` that were given.
 Recipe: TypeAlias = Callable[[Communicator, Keywords, Keywords], ModelAverager]
 
 
@@ -62,7 +62,7 @@ class Options(TypedDict, total=False):
     outer_on_device: bool
 
 
-class FrontDoor(PostLocalSGDOptimizer):
+class Method(PostLocalSGDOptimizer):
     """The base class of the methods."""
 
     averager: Shared[ModelAverager]
@@ -90,7 +90,7 @@ class FrontDoor(PostLocalSGDOptimizer):
         **unknown: Any,
     ) -> None:
         """Collective; arguments and errors as in ``LocalSGD``."""
-        rounds = round_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
+        rounds = round_options(self, unknown, Method.__init__.__kwdefaults__ or ())
         rounds.update(compress=compress, error_feedback=error_feedback, guard=guard)
         inner = as_one(optim)
         comm = workers_for(inner.arenas, comm)
@@ -130,7 +130,7 @@ class FrontDoor(PostLocalSGDOptimizer):
         self.averager.record_samples(count)
 
 
-def _survival(training: FrontDoor) -> None:
+def _survival(training: Method) -> None:
     # Only a program with this option should pay for the import of checkpoints.
     from localsgd.operations.fault_tolerance import Survival
 
@@ -138,7 +138,7 @@ def _survival(training: FrontDoor) -> None:
 
 
 def round_options(
-    method: FrontDoor, given: Mapping[str, Any], others: Iterable[str]
+    method: Method, given: Mapping[str, Any], others: Iterable[str]
 ) -> dict[str, Any]:
     """The options of rounds that were given; raises TypeError for one that the method lacks."""
     own = method._round_options
@@ -147,7 +147,7 @@ def round_options(
 
 
 def add_observers(
-    training: FrontDoor,
+    training: Method,
     averager: ModelAverager,
     spread: Schedule | None,
     survival: Callable[[Any], object] | None,

@@ -17,9 +17,9 @@ from localsgd.core.protocols import InnerOptimizer, trained_by
 from localsgd.core.schedules import Schedule
 from localsgd.methods.control_variates import Controlled, check_plain
 from localsgd.methods.method import (
-    FrontDoor,
     Keywords,
     LocalOptimizer,
+    Method,
     Options,
     periodic,
     require_exact,
@@ -132,7 +132,7 @@ class ControlledArrays(Controlled):
         self._controls = controls
 
 
-class SCAFFOLD(FrontDoor):
+class SCAFFOLD(Method):
     """Local SGD that corrects each worker's steps for the difference between the workers' data.
 
     Workers with different data reach the optimum of all, however long the period is. Rounds send as

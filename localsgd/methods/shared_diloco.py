@@ -13,7 +13,7 @@ from localsgd.comm.communicator import as_bytes
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.lr import Rate, apply_rate
-from localsgd.methods.method import FrontDoor, LocalOptimizer, nesterov
+from localsgd.methods.method import LocalOptimizer, Method, nesterov
 from localsgd.outer import OuterOptimizer
 from localsgd.sites import Adapter, Data, Lot, SiteAverager, Where
 from localsgd.tuning.inner_optimizer import kind_of
@@ -35,7 +35,7 @@ class SharedOptions(TypedDict, total=False):
     process_group: Any
 
 
-class SharedDiLoCo(FrontDoor):
+class SharedDiLoCo(Method):
     """DiLoCo among jobs that start and end at any time, and share only a folder or a bucket.
 
     Each job, a *site*, starts, joins or resumes the run in the store, and takes its data from

@@ -22,6 +22,7 @@ from localsgd.comm import Codec
 from localsgd.comm.communicator import Array, Communicator
 from localsgd.core.engine import Engine
 from localsgd.core.options.compressed_rounds import Compression
+from localsgd.core.options.flush_weight import flush_weight
 from localsgd.core.schedules import Streaming
 from localsgd.outer import ANCHOR
 from localsgd.store import Value
@@ -138,12 +139,6 @@ class CompressedFlushes:
         weight = flush_weight(comm, self._counting.weight(index), label)
         self._rounds.average(comm, fragment.parts, weight, label, codecs=codecs, updates=updates)
         fragment.give(arenas)
-
-
-def flush_weight(comm: Communicator, weight: float | None, label: str) -> float | None:
-    """This worker's weight, or None for equal weights if all are 0. Collective."""
-    has_any = weight is not None and any(comm.collect_ranks(weight > 0, label=label))
-    return weight if has_any else None
 
 
 def _offset(comm: Communicator, count: int, *, is_direct: bool) -> int:

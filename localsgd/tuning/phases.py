@@ -18,11 +18,12 @@ from localsgd.comm import Codec
 from localsgd.comm.communicator import Communicator
 from localsgd.core.averager import ModelAverager
 from localsgd.core.listeners import Companion, Kind
+from localsgd.core.options.flush_weight import flush_weight
 from localsgd.core.rounds import Due
 from localsgd.core.schedules import Streaming
 from localsgd.outer import OuterOptimizer
 from localsgd.store import weakly
-from localsgd.tuning.flushes import CompressedFlushes, FlushOptions, flush_weight
+from localsgd.tuning.flushes import CompressedFlushes, FlushOptions
 from localsgd.tuning.stream_guard import StreamGuard
 
 

@@ -17,14 +17,14 @@ from localsgd.methods.easgd import Momenta
 from localsgd.methods.method import Options, periodic
 from localsgd.torch.device import to_host
 from localsgd.torch.methods.adopted_buffers import AdoptedBuffers
-from localsgd.torch.methods.method import FrontDoor
+from localsgd.torch.methods.method import Method
 from localsgd.torch.model import place_of, with_padding
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-class LocalSGD(FrontDoor):
+class LocalSGD(Method):
     """Local SGD: averages the parameters every ``period`` steps; like ``localsgd.LocalSGD``."""
 
     _round_options = ("outer", "merge", "participation")
@@ -61,14 +61,14 @@ class LocalSGD(FrontDoor):
         super().__init__(optim, periodic(period), **options)
 
 
-class DiLoCo(diloco.DiLoCo, FrontDoor):
+class DiLoCo(diloco.DiLoCo, Method):
     """Local SGD with an outer Nesterov step, for periods of hundreds of steps.
 
     Like ``localsgd.DiLoCo``; the paper's inner optimizer is ``torch.optim.AdamW``.
     """
 
 
-class StreamingDiLoCo(diloco.StreamingDiLoCo, FrontDoor):
+class StreamingDiLoCo(diloco.StreamingDiLoCo, Method):
     """DiLoCo that averages one fragment at a time; like ``localsgd.StreamingDiLoCo``.
 
     For ``fragments`` by name, give the optimizer names, as in
@@ -77,7 +77,7 @@ class StreamingDiLoCo(diloco.StreamingDiLoCo, FrontDoor):
     """
 
 
-class DecoupledDiLoCo(decoupled_diloco.DecoupledDiLoCo, FrontDoor):
+class DecoupledDiLoCo(decoupled_diloco.DecoupledDiLoCo, Method):
     """Asynchronous DiLoCo; like ``localsgd.DecoupledDiLoCo``, usually with ``torch.optim.AdamW``.
 
     Every flush averages the buffers of ``model``; without it those of a model that was passed to
@@ -102,18 +102,18 @@ class DecoupledDiLoCo(decoupled_diloco.DecoupledDiLoCo, FrontDoor):
             self.along = [*self.along, AdoptedBuffers(self.optim)]
 
 
-class SlowMo(local_sgd.SlowMo, FrontDoor):
+class SlowMo(local_sgd.SlowMo, Method):
     """Local SGD with slow momentum on the average; like ``localsgd.SlowMo``.
 
     ``state`` is the buffer strategy of the paper.
     """
 
 
-class OverlappedSGD(local_sgd.OverlappedSGD, FrontDoor):
+class OverlappedSGD(local_sgd.OverlappedSGD, Method):
     """Local SGD whose rounds overlap the next steps; like ``localsgd.OverlappedSGD``."""
 
 
-class EASGD(easgd.EASGD, FrontDoor):
+class EASGD(easgd.EASGD, Method):
     """Elastic averaging, which pulls workers toward a common center; like ``localsgd.EASGD``."""
 
     @staticmethod

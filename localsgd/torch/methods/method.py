@@ -32,7 +32,7 @@ from localsgd.torch.selecting import params_in
 from localsgd.tuning.averager import AutoAverager
 
 
-class FrontDoor(method.FrontDoor, PostLocalSGDOptimizer):
+class Method(method.Method, PostLocalSGDOptimizer):
     """The base class of the methods."""
 
     # type: it has the averager of ``localsgd``
@@ -62,7 +62,7 @@ class FrontDoor(method.FrontDoor, PostLocalSGDOptimizer):
         **unknown: Any,
     ) -> None:
         """Collective. Arguments and errors are as in ``LocalSGD``."""
-        rounds = round_options(self, unknown, FrontDoor.__init__.__kwdefaults__ or ())
+        rounds = round_options(self, unknown, Method.__init__.__kwdefaults__ or ())
         rounds.update(compress=compress, error_feedback=error_feedback, guard=guard)
         inner, comm = as_one(optim), communicator(either(comm, process_group))
         if gradients is not None:

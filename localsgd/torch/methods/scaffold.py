@@ -22,7 +22,7 @@ from localsgd.methods import scaffold
 from localsgd.methods.control_variates import Controlled, check_plain
 from localsgd.torch.device import to_device, to_host
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.methods.method import FrontDoor
+from localsgd.torch.methods.method import Method
 from localsgd.torch.model import Place, on_host, place_of, sharded_like, with_padding
 
 _CONTROL, _SUM = "control", "sum_of_rates"
@@ -169,7 +169,7 @@ class ControlledTensors(Controlled):
                 )
 
 
-class SCAFFOLD(scaffold.SCAFFOLD, FrontDoor):
+class SCAFFOLD(scaffold.SCAFFOLD, Method):
     """Local SGD with control variates, for workers whose data differ; like ``localsgd.SCAFFOLD``.
 
     It needs a plain ``torch.optim.SGD``. A step needs memory for a second set of gradients, and

@@ -16,14 +16,14 @@ from localsgd.methods import method, shared_diloco
 from localsgd.sites import Adapter, Lot
 from localsgd.torch.device import host_access
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.methods.method import FrontDoor
+from localsgd.torch.methods.method import Method
 from localsgd.torch.model import ModuleBuffers, buffer_rules, place_of
 from localsgd.torch.model.buffers import array_of
 from localsgd.torch.model.layouts import array_on, tensor_on
 from localsgd.torch.selecting import trained_params
 
 
-class _WithModel(FrontDoor):
+class _WithModel(Method):
     def __init__(self, optim: Any, recipe: method.Recipe, **options: Any) -> None:
         if options.get("model") is None:
             raise TypeError("SharedDiLoCo needs model=, since jobs compare and export it by name")

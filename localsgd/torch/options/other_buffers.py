@@ -14,13 +14,13 @@ from localsgd.checks import instances_of
 from localsgd.comm import all_ranks
 from localsgd.comm.groups.workers import same_part
 from localsgd.core.averager import ModelAverager
+from localsgd.core.options.flush_weight import flush_weight
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.gradients.wrappers import OwnWrappers
 from localsgd.torch.model import Form, ModuleBuffers, adopted_models, buffer_rules, is_sharded
 from localsgd.torch.model.buffers import join_buffers, members_of
 from localsgd.torch.model.shards import pipelines_of
 from localsgd.torch.selecting import tensors_in
-from localsgd.tuning.flushes import flush_weight
 
 _LABEL = "buffers in a flush"
 

@@ -22,7 +22,7 @@ from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradient
 from localsgd.torch.gradients.device_codec import prepare_kernels
 from localsgd.torch.gradients.scales import Scales
 from localsgd.torch.gradients.stage import After, has_finite_gradients
-from localsgd.torch.methods.method import FrontDoor
+from localsgd.torch.methods.method import Method
 from localsgd.torch.model import ModuleBuffers, adopt
 from localsgd.torch.options.several_optimizers import as_one
 from localsgd.torch.tuning.discards import Discards
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-class AutoSGD(auto.AutoSGD, FrontDoor):
+class AutoSGD(auto.AutoSGD, Method):
     """Replaces DDP, and chooses how workers synchronize so that they reach a loss soonest.
 
     >>> import torch
@@ -118,7 +118,7 @@ class AutoSGD(auto.AutoSGD, FrontDoor):
             )
             return made(comm, *others)
 
-        FrontDoor.__init__(self, inner, recipe, model=model, **given)
+        Method.__init__(self, inner, recipe, model=model, **given)
         averager, comm = self._auto, self.comm
         self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
         self._scales = Scales()
