@@ -145,6 +145,7 @@ class CoreAverager(ModelAverager):
     # The layout of a loaded state, and the optimizer's parameters at that time.
     _layout: tuple[list[Any], list[Tensor]] | None = None
     _outer_on_device = False
+    _in_place = False
     # The ``Uses.version`` and the parameters with which ``_check_turns`` has nothing to do.
     _checked_turns: tuple[object, object] | None = None
     _turns: Turns | None = None
@@ -716,4 +717,7 @@ class CoreAverager(ModelAverager):
             warn_of_other_rates(comm, params)
             if any(comm.collect(bool(compared))):
                 warn_of_other_values(comm, compared)
+            self._in_place = self.takes_the_mean and self._home.can_average_in_place(comm)
+        for arena in self._home.arenas:
+            arena.averages_in_place = self._in_place
         return self._home

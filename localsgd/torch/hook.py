@@ -20,11 +20,11 @@ from torch.futures import Future
 from localsgd.checks import agreed, caller_level, checked_count, checked_flag
 from localsgd.comm import Communicator
 from localsgd.torch.device import mean_of_bucket, to_host, upload
+from localsgd.torch.device.forms import Form
 from localsgd.torch.distributed import ProcessGroup, communicator, has_this_rank, of_host
 from localsgd.torch.distributed.groups import has_world
 from localsgd.torch.distributed.modes import keep_hooks_in_thread
 from localsgd.torch.gradients.warmup import HookWarmup, all_warmups, hook_states
-from localsgd.torch.model import Form
 
 # DDP checks the annotations of a hook and does not accept strings, so this module has no postponed
 # annotations. torch's stubs do not name the class, and some builds of torch do not have it.

@@ -18,8 +18,9 @@ from localsgd.checks import agreed
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.comm.communicator import Array, address_of
 from localsgd.torch.device import host_access
+from localsgd.torch.device.forms import Form, holds
 from localsgd.torch.distributed import ProcessGroup, communicator, outside_modes
-from localsgd.torch.model import Form, check_tensor, holds, memory_of, placed, workers_of
+from localsgd.torch.model import check_tensor, memory_of, placed, workers_of
 
 Params: TypeAlias = "Iterable[Parameter] | Iterable[dict[str, Any]]"
 

@@ -20,11 +20,10 @@ from localsgd.comm.communicator import Request
 from localsgd.core.options.gradient_exchange import Exchange
 from localsgd.torch.device import Link, to_host, upload
 from localsgd.torch.device.flat import changing, flat_of
+from localsgd.torch.device.forms import Form, array_on
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.gradients.accumulation import CHECKSUM_BITS
 from localsgd.torch.gradients.on_device import Ready, complete, follow_codec, start_on_device
-from localsgd.torch.model import Form
-from localsgd.torch.model.layouts import array_on
 from localsgd.torch.tuning.copies import buckets_of
 
 

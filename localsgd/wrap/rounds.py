@@ -2,9 +2,9 @@
 
 Only under ``wrap`` is NaN no error: the workers continue from the mean of their finite models.
 
-The tensors are passed as ``Weights``, an arena without memory, from which fragments copy directly.
-The ranks of a host have equal weights, so compressed rounds are divided: each rank copies, encodes
-and updates only its parts, and broadcasts the result to the other devices of its host.
+The tensors are passed as ``Tensors`` without a copy on the host, so fragments copy directly. The
+ranks of a host have equal weights, so compressed rounds are divided: each rank copies, encodes and
+updates only its parts, and broadcasts the result to the other devices of its host.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from localsgd.arrays import Arena
 from localsgd.comm.errors import NotFiniteError, name_ranks
 from localsgd.core.listeners import Companion
 from localsgd.torch.device import all_finite
+from localsgd.torch.device.tensors import Copying
 from localsgd.torch.model import local_of
 from localsgd.torch.model.places import tied_tensors
 from localsgd.torch.options.optimizer_state import is_schedule_free, reset_state
@@ -31,7 +32,7 @@ from localsgd.wrap.companions import CopiedBuffers, ScheduleFreeState
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.optimizers import Optimizers, params_of
 from localsgd.wrap.ranks import connected, host_group
-from localsgd.wrap.weights import Copying, weights_of
+from localsgd.wrap.weights import weights_of
 
 if TYPE_CHECKING:
     from localsgd.wrap.training import Replica

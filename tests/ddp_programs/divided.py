@@ -48,11 +48,11 @@ def count_reads(weights, into):
 
 dist.init_process_group("gloo")
 found = {"mishap": train(mishap=True)}
-Weights = sys.modules["localsgd.wrap.weights"].Weights
-start_read, Weights.start_read = Weights.start_read, count_reads
+Tensors = sys.modules["localsgd.torch.device.tensors"].Tensors
+start_read, Tensors.start_read = Tensors.start_read, count_reads
 for name in ("divided", "whole"):
     found[f"shares of {name}"] = shares = []
     found[name] = train()
-    Weights.can_divide = lambda _: False
+    Tensors.can_divide = lambda _: False
 torch.save(found, f"weights-{dist.get_rank()}.pt")
 dist.barrier()

@@ -11,7 +11,7 @@ So the thread that trains never waits for the device.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
@@ -48,12 +48,12 @@ class Incoming:
     @outside_modes()
     def __init__(self, device: torch.device, arrays: Sequence[Array]) -> None:
         """Any thread."""
-        side = None if device.type == "cpu" else _side_stream(device)
+        side = _side_stream(device)
         nbytes = sum(array.nbytes for array in arrays)
-        with nullcontext() if side is None else using(side):
+        with using(side):
             self._rest = torch.empty(nbytes, dtype=torch.uint8, device=device)
             upload(_pairs(self._rest, arrays))
-            self._event = None if side is None else side.record_event()
+            self._event: torch.Event | None = side.record_event()
 
     def take(self, like: Tensor) -> Tensor:
         """The next values, as many as a flat tensor has, for use on the current stream."""

@@ -22,11 +22,12 @@ from torch import Tensor
 
 from localsgd.core.options.gradient_pieces import PIECE_VALUES, matrix_shape
 from localsgd.torch.device import to_host
-from localsgd.torch.device.arena import free_bytes
 from localsgd.torch.device.flat import flat_of
+from localsgd.torch.device.forms import Form
+from localsgd.torch.device.tensors import free_bytes
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.distributed.versions import allocated_bytes
-from localsgd.torch.model import Form, local_of
+from localsgd.torch.model import local_of
 
 CHECKSUM_BITS = 31
 

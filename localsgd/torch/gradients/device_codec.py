@@ -19,10 +19,10 @@ from localsgd.comm import Codec
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.support.log import log
 from localsgd.torch.device import to_device, to_host
+from localsgd.torch.device.forms import array_on
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.distributed.versions import device_index
 from localsgd.torch.gradients import levels
-from localsgd.torch.model.layouts import array_on
 
 VARIABLE = "LOCALSGD_KERNELS"
 # torch for ROCm has this name, too.

@@ -8,8 +8,8 @@ from torch import Tensor
 
 from localsgd.comm.communicator import Communicator
 from localsgd.torch.device import link_for, to_host, upload
+from localsgd.torch.device.forms import without_repeats
 from localsgd.torch.model import ModuleBuffers
-from localsgd.torch.model.layouts import without_repeats
 
 _LABEL = "buffers of a synchronous step"
 

@@ -23,11 +23,10 @@ from localsgd.core.options.gradient_exchange import Exchange
 from localsgd.core.options.gradient_pieces import Layout
 from localsgd.torch.device import Download, Link, to_device, to_host
 from localsgd.torch.device.flat import flat_of
+from localsgd.torch.device.forms import Form, array_on
 from localsgd.torch.device.side_stream import aside, using
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.gradients.device_codec import device_codec, write_sum
-from localsgd.torch.model import Form
-from localsgd.torch.model.layouts import array_on
 
 
 @outside_modes()

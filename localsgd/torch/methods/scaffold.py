@@ -20,10 +20,10 @@ from localsgd.checks import checked_number
 from localsgd.comm.communicator import Array, Communicator
 from localsgd.methods import scaffold
 from localsgd.methods.control_variates import Controlled, check_plain
-from localsgd.torch.device import to_device, to_host
+from localsgd.torch.device import Place, to_device, to_host
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.methods.method import Method
-from localsgd.torch.model import Place, on_host, place_of, sharded_like, with_padding
+from localsgd.torch.model import on_host, place_of, sharded_like, with_padding
 
 _CONTROL, _SUM = "control", "sum_of_rates"
 

@@ -15,11 +15,11 @@ from localsgd.comm.communicator import Array, as_bytes
 from localsgd.methods import method, shared_diloco
 from localsgd.sites import Adapter, Lot
 from localsgd.torch.device import host_access
+from localsgd.torch.device.forms import array_on, tensor_on
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.methods.method import Method
 from localsgd.torch.model import ModuleBuffers, buffer_rules, place_of
 from localsgd.torch.model.buffers import array_of
-from localsgd.torch.model.layouts import array_on, tensor_on
 from localsgd.torch.selecting import trained_params
 
 

@@ -10,9 +10,6 @@ from localsgd.torch.model.arrangement import (
 )
 from localsgd.torch.model.buffers import ModuleBuffers
 from localsgd.torch.model.layouts import (
-    Form,
-    Place,
-    holds,
     place_of,
     with_arrays,
     with_shards,
@@ -33,9 +30,7 @@ from localsgd.torch.model.workers import check_workers, workers, workers_of, wor
 
 __all__ = [
     "Arrangement",
-    "Form",
     "ModuleBuffers",
-    "Place",
     "Placed",
     "adopt",
     "adopt_whole",
@@ -47,7 +42,6 @@ __all__ = [
     "check_optimizer",
     "check_tensor",
     "check_workers",
-    "holds",
     "is_sharded",
     "loaded_arrangement",
     "local_of",

@@ -29,8 +29,8 @@ from localsgd.comm import all_ranks, solo
 from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.support.log import log
 from localsgd.torch.device import to_host, upload
+from localsgd.torch.device.forms import Form, as_array, copied, without_repeats
 from localsgd.torch.model.known_buffers import known_rules
-from localsgd.torch.model.layouts import Form, as_array, copied, without_repeats
 from localsgd.torch.model.refusals import check_memory
 
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
@@ -14,20 +15,22 @@ from torch.nn.parameter import is_lazy
 from localsgd.arrays import Arena
 from localsgd.checks import agreed_beside
 from localsgd.comm.communicator import Communicator
+from localsgd.comm.groups.group import Group
 from localsgd.torch.device import (
-    LinkedArena,
-    TensorArena,
+    LinkedTensors,
+    Place,
+    Tensors,
     fetch,
     hand_back,
     host_access,
     link_for,
     to_host,
 )
+from localsgd.torch.device.forms import Form
+from localsgd.torch.device.views import is_plain_on_cpu
 from localsgd.torch.model.allocation import keep_freed_memory, return_freed_memory
 from localsgd.torch.model.layouts import (
-    Form,
     ParameterSlot,
-    Place,
     last_place,
     place_of,
     remember,
@@ -71,8 +74,8 @@ class Placed:
         self._slots = [ParameterSlot(tensor, place) for tensor, place in self._pairs]
         at = {(slot.place.arena, slot.place.name): slot for slot in self._slots}
         self._sections = [(part, {n: at[arena, n] for n in part}) for arena, part in sections]
-        self.arenas: tuple[Arena, ...] = tuple(
-            TensorArena(part, slots, self._slots) for part, slots in self._sections
+        self.arenas: tuple[Tensors, ...] = tuple(
+            Tensors(part, slots, self._slots) for part, slots in self._sections
         )
         self.arrangement = [{n: it.tensor for n, it in of.items()} for _, of in self._sections]
         self.lines, self.positions = _lines(tensors), _positions(tensors)
@@ -129,7 +132,15 @@ class Placed:
         self.arenas, self.arrangement = other.arenas, other.arrangement
         self._sections, self._slots = other._sections, other._slots
 
-    def on_devices(self, group: Communicator) -> Sequence[LinkedArena] | None:
+    def can_average_in_place(self, comm: Communicator) -> bool:
+        """Whether all ranks have only plain tensors on the CPU. Collective."""
+        # A worker that replaces a lost one would not know the answer.
+        if not isinstance(comm, Group) or comm.transport.fault_tolerant:
+            return False
+        are_plain = all(is_plain_on_cpu(tensor) for tensor, _ in self._pairs)
+        return all(comm.collect_ranks(are_plain, label="tensors on the CPU"))
+
+    def on_devices(self, group: Communicator) -> Sequence[LinkedTensors] | None:
         """Arenas for averaging on the tensors' devices; None if this is not possible.
 
         Collective like ``link_for``.
@@ -137,7 +148,7 @@ class Placed:
         link = link_for(group, (tensor for tensor, _ in self._pairs))
         if link is None:
             return None
-        return [LinkedArena(part, slots, self._slots, link) for part, slots in self._sections]
+        return [LinkedTensors(part, slots, self._slots, link) for part, slots in self._sections]
 
     def reshard(self) -> None:
         """After a round: makes FSDP2 gather the weights again."""
@@ -299,15 +310,15 @@ def give_places(
             by_dtype.setdefault(form.array_dtype, {})[name] = form
             if tensors[0].device.type == "cpu":
                 keep_freed_memory()
-    for forms in by_dtype.values():
-        copies = to_host([memory_of(moved[name][0]) for name in forms])
-        values = {name: forms[name].array(copy) for name, copy in zip(forms, copies, strict=True)}
+    for dtype, forms in by_dtype.items():
+        # The values are fetched when they are needed.
+        values = {name: np.zeros(form.array_shape, dtype) for name, form in forms.items()}
         arena = Arena(values, comm, start="keep", grad=False)
         for name, form in forms.items():
             place = Place(arena, name, form, form.tensor(arena[name]))
             for tensor in moved[name]:
                 remember(tensor, place)
-        del copies, values
+        del values
         return_freed_memory()
 
 

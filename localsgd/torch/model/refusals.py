@@ -13,8 +13,8 @@ from torch.nn.parameter import is_lazy
 
 from localsgd.checks import instances_of
 from localsgd.comm.support.patches import Feature
+from localsgd.torch.device.forms import holds
 from localsgd.torch.distributed import owner_of
-from localsgd.torch.model.layouts import holds
 from localsgd.torch.model.shards import is_sharded, memory_of
 
 _FSDP1 = Feature(

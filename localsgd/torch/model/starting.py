@@ -17,7 +17,7 @@ from localsgd.comm import MismatchError, all_ranks
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.support.log import log
 from localsgd.torch.device import upload
-from localsgd.torch.model.layouts import Form, copied, without_repeats
+from localsgd.torch.device.forms import Form, copied, without_repeats
 from localsgd.torch.model.quantized import codes_of, quantized_weights
 from localsgd.torch.model.refusals import check_memory
 from localsgd.torch.model.shards import is_sharded, memory_of

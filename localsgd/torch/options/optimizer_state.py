@@ -49,8 +49,9 @@ from localsgd.torch.device import (
     pin,
     upload,
 )
+from localsgd.torch.device.forms import Form
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.model import Form, ModuleBuffers, local_of
+from localsgd.torch.model import ModuleBuffers, local_of
 from localsgd.torch.selecting import names_in
 
 Group = dict[str, Any]

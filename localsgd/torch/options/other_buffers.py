@@ -15,9 +15,10 @@ from localsgd.comm import all_ranks
 from localsgd.comm.groups.workers import same_part
 from localsgd.core.averager import ModelAverager
 from localsgd.core.options.flush_weight import flush_weight
+from localsgd.torch.device.forms import Form
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.gradients.wrappers import OwnWrappers
-from localsgd.torch.model import Form, ModuleBuffers, adopted_models, buffer_rules, is_sharded
+from localsgd.torch.model import ModuleBuffers, adopted_models, buffer_rules, is_sharded
 from localsgd.torch.model.buffers import join_buffers, members_of
 from localsgd.torch.model.shards import pipelines_of
 from localsgd.torch.selecting import tensors_in

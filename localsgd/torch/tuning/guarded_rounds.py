@@ -14,7 +14,7 @@ from localsgd.averagers.streaming.streams import Streams
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.store import Value, weakly
 from localsgd.torch.adapting import CoreAverager
-from localsgd.torch.device import TensorArena, hand_back, host_access
+from localsgd.torch.device import Tensors, hand_back, host_access
 from localsgd.torch.device.protection import preserving
 from localsgd.torch.model import local_of
 from localsgd.torch.options.max_norm import tables_with_max_norm
@@ -127,7 +127,7 @@ class GuardedRounds:
 
     def _protect(self, arenas: Sequence[Arena]) -> None:
         for arena in (*arenas, *self.arenas):
-            assert isinstance(arena, TensorArena)
+            assert isinstance(arena, Tensors)
             arena.protection = self.safeguards.protection
 
     def _preserving(self, work: Callable[[], object], arriving: Sequence[Tensor]) -> None:

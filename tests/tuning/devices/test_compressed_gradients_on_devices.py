@@ -12,9 +12,9 @@ from localsgd.comm.codecs.levels import Levels
 from localsgd.core.options.gradient_exchange import Exchange
 from localsgd.core.options.gradient_pieces import PIECE_VALUES, message_bytes
 from localsgd.torch import AutoSGD, Survival
+from localsgd.torch.device.forms import array_on
 from localsgd.torch.gradients.device_codec import prepare_kernels
 from localsgd.torch.gradients.on_device import follow_codec, start_on_device
-from localsgd.torch.model.layouts import array_on
 from support.accelerator import (
     SIM,
     assert_same,

@@ -326,3 +326,35 @@ def test_outer_momentum_is_kept_if_only_some_workers_have_placed_an_unfrozen_par
     # A first Nesterov step is 1 + 0.5, and a second one 1 + 0.5 * 1.5.
     for places_early in (False, True):
         assert run_threads(2, body, places_early) == [(-3.25, -1.5)] * 2
+
+
+def test_a_mean_in_place_follows_new_memory_and_leaves_tensors_resizable():
+    """Only rank 1 gets a tensor with gaps, and so averages a copy."""
+
+    def work(comm):
+        param = Parameter(torch.zeros(2))
+        averager = ours.PeriodicModelAverager(2, comm=comm)
+        means = []
+        for turn in range(3):
+            has_gaps = turn == 2 and comm.rank == 1
+            memory = torch.full((4,), 2.0 * comm.rank + turn)
+            param.data = memory[::2] if has_gaps else memory[:2]
+            for _ in range(2):
+                averager.average_parameters([param])
+            means.append(param.tolist())
+            assert memory.untyped_storage().resizable()
+        return means
+
+    assert run_threads(2, work) == [[[1, 1], [2, 2], [3, 3]]] * 2
+
+
+def test_a_plain_mean_on_the_cpu_copies_nothing_to_the_arena():
+    def work(comm):
+        param = Parameter(torch.zeros(2))
+        averager = ours.PeriodicModelAverager(2, comm=comm)
+        averager.flush([param])
+        param.data.fill_(2.0 * comm.rank + 1)
+        averager.flush([param])
+        return param.tolist(), place_of(param).host.tolist()
+
+    assert run_threads(2, work) == [([2, 2], [0, 0])] * 2

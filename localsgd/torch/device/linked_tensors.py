@@ -1,4 +1,4 @@
-"""``LinkedArena``: parameters whose rounds stay on their devices, with the outer step if wanted."""
+"""``LinkedTensors``: parameters whose rounds stay on their devices, also with an outer step."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from localsgd.comm.reduction import not_finite_error
 from localsgd.outer import Anchor
 from localsgd.store import Lendable
 from localsgd.torch.device.access import Slot, hand_back
-from localsgd.torch.device.arena import TensorArena
 from localsgd.torch.device.flat import changing
 from localsgd.torch.device.mean import Link, Step, agreed_weights, all_finite
+from localsgd.torch.device.tensors import Tensors
 from localsgd.torch.device.transfers import Download, to_device
 
 
-class LinkedArena(TensorArena):
+class LinkedTensors(Tensors):
     """Parameters on a device that has a link to those of the other workers."""
 
     def __init__(

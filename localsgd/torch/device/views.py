@@ -1,0 +1,64 @@
+"""``Views``: arrays on the memory of CPU tensors, in which a mean works in place."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.nn import Parameter
+
+from localsgd.comm.chain import Chain
+from localsgd.torch.device.access import Slot
+from localsgd.torch.device.flat import flat_of
+
+
+def is_plain_on_cpu(tensor: Tensor) -> bool:
+    """Whether a tensor is on the CPU, and of no subclass, which may have its values elsewhere."""
+    return type(tensor) in (Parameter, Tensor) and tensor.is_cpu
+
+
+class Views:
+    """The arrays for some tensors, which are made again if their memory changes.
+
+    They only have addresses. Those of ``Tensor.numpy`` would keep replaced memory alive, and make
+    it impossible to resize a tensor.
+    """
+
+    def __init__(self, slots: Sequence[Slot], dtype: np.dtype[Any]) -> None:
+        self._slots = slots
+        self._tensors = [slot.tensor for slot in slots]
+        self._dtype = dtype
+        self._memory: list[tuple[object, ...]] | None = None
+        self._chain: Chain | None = None
+
+    def chain(self) -> Chain | None:
+        """The arrays, for use at once; None if a tensor is elsewhere, has gaps, or overlaps."""
+        memory: list[tuple[object, ...]] = [
+            (tensor.data_ptr(), tensor.is_cpu, tensor.dtype, tensor.shape, tensor.stride())
+            for tensor in self._tensors
+        ]
+        if memory != self._memory:
+            self._chain = self._new_chain()
+            self._memory = memory
+        return self._chain
+
+    def _new_chain(self) -> Chain | None:
+        if not all(map(_is_dense, self._slots)):
+            return None
+        spans = [(tensor.data_ptr(), tensor.nbytes) for tensor in self._tensors]
+        if any(start + size > after for (start, size), (after, _) in pairwise(sorted(spans))):
+            return None
+        buffers = ((ctypes.c_char * size).from_address(start) for start, size in spans)
+        return Chain(np.frombuffer(memoryview(buffer), self._dtype) for buffer in buffers)
+
+
+def _is_dense(slot: Slot) -> bool:
+    """Whether a tensor's own memory has its elements in the order of its copy on the host."""
+    tensor = slot.tensor
+    if not (is_plain_on_cpu(tensor) and slot.form.fits(tensor)):
+        return False
+    return not tensor.numel() or flat_of(tensor, slot.host).data_ptr() == tensor.data_ptr()
