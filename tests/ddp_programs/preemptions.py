@@ -31,6 +31,13 @@ def wait_for(name, ranks):
         time.sleep(0.05)
 
 
+def stall(batch):
+    """Keeps a loader's process where it holds no lock, which would outlive it and hang torch."""
+    Path("loading-0").touch()
+    multiprocessing.parent_process().join()
+    os._exit(0)
+
+
 class Rank:
     def __init__(self, rank, handlers, signaled, action, place):
         self.rank = rank
@@ -72,12 +79,15 @@ class Rank:
             loss.register_hook(self.get_signal)
             return
         if self.place == "dying loader":
-            next(batches := iter(DataLoader(range(1000), num_workers=1)))
+            batches = iter(DataLoader([0], num_workers=1, collate_fn=stall))
+            wait_for("loading", [0])
         self.get_signal()
         match self.place:
             case "dying loader":
                 multiprocessing.active_children()[0].kill()
-                time.sleep(GRACE_S)
+                # torch raises on SIGCHLD. One long sleep would miss a signal just before it begins.
+                for _ in range(20 * GRACE_S):
+                    time.sleep(0.05)
                 next(batches)
             case "failing loader":
                 next(iter(DataLoader([None])))
