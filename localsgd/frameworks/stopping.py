@@ -60,7 +60,10 @@ class Stopping:
         self._records: defaultdict[str, dict[int, Any]] = defaultdict(dict)
         self._is_rank_lost = False
         self._next_check_s = self._busy_until_s = 0.0
-        self._lock = threading.Condition()
+        # The program's signal handler may raise anywhere. A ``with`` of a condition runs Python
+        # code, and could then leave the lock held, for which ``close`` would wait forever.
+        self._lock = threading.RLock()
+        self._pause = threading.Condition(self._lock)
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._listen, name="localsgd-stop", daemon=True)
         self._thread.start()
@@ -213,6 +216,6 @@ class Stopping:
         end_s = time.monotonic() + limit_s
         self._receive()
         while not is_done() and time.monotonic() < end_s:
-            self._lock.wait(_SHORT_POLL_S)
+            self._pause.wait(_SHORT_POLL_S)
             self._receive()
         return is_done()

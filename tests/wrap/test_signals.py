@@ -3,7 +3,9 @@
 import json
 import re
 import signal
+import sys
 import threading
+from itertools import count
 from pathlib import Path
 from statistics import median
 
@@ -54,6 +56,37 @@ def test_no_thread_uses_the_network_once_the_agreements_are_closed():
 
     run_threads(2, work)
     assert events == ["sent", "closed"]
+
+
+def test_a_handler_that_exits_during_a_step_leaves_the_agreements_to_other_threads():
+    """Python runs handlers when a function begins. A held lock would hang the rank's exit."""
+    stopping = Stopping(solo())
+
+    def is_interrupted(at_call):
+        calls = count()
+
+        def handler(frame, event, argument):
+            if event == "call" and next(calls) == at_call:
+                sys.exit()
+
+        try:
+            sys.setprofile(handler)
+            stopping.after_step()
+        except SystemExit:
+            return True
+        finally:
+            sys.setprofile(None)
+        return False
+
+    at_call = 0
+    while is_interrupted(at_call):
+        other = threading.Thread(target=stopping.can_agree, daemon=True)
+        other.start()
+        other.join(WAIT_S)
+        assert not other.is_alive(), at_call
+        at_call += 1
+    assert at_call > 2
+    stopping.close()
 
 
 def test_a_rank_without_steps_takes_the_records_of_many_ranks_without_long_pauses():
