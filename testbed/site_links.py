@@ -125,10 +125,10 @@ class World(Clock):
 
     def _train(self, job: Puppet, steps: int | None) -> None:
         averager, arrived = job.averager, job.site.handover.arrived
-        while not averager.has_ended:
+        while not averager.rule.has_ended:
             if job.training.steps == steps:
                 job.leave()
-            job.site.is_idle = not averager.lot.steps or averager._is_leaving
+            job.site.is_idle = not averager.rule.lot.steps or averager.rule._is_leaving
             if job.site.is_idle:
                 job.site.wake.set()
                 self._pause(max(0.25, job.step_s / 2), arrived.is_set)
@@ -213,7 +213,7 @@ def run_uneven_sites(seed: int) -> Uneven:
             training, params = tally(store, samples, _SIZE, period=period, rate=rate)
             batches = training.batches(samples, 1)
             world.start(training, batches, partial(count, params), step_s, after_s=after_s)
-        world.run(lambda: world.jobs[0].averager.has_ended, fastest_s, 10_000)
+        world.run(lambda: world.jobs[0].averager.rule.has_ended, fastest_s, 10_000)
         assert all(len(job.trained) <= 1 for job in world.jobs), "a site was dropped"
         merges = [entry.merge for entry, _ in Log(Client(world.store)) if entry.merge]
         assert not any(merge.refused for merge in merges), "an update was refused"

@@ -103,27 +103,27 @@ class Puppet:
         step_s: float = 1.0,
     ) -> None:
         averager = training.averager
-        assert isinstance(averager, SiteAverager) and averager.site is not None
+        assert isinstance(averager, SiteAverager) and averager.rule.site is not None
         self.training, self.averager, self.site, self.step_s = (
             training,
             averager,
-            averager.site,
+            averager.rule.site,
             step_s,
         )
         self._batches, self._gradient, self.is_serving = batches, gradient, True
-        client, averager._has_looped = self.site.client, True
+        client, averager.rule._has_looped = self.site.client, True
         client.now, client.sleep, client.width = clock, clock.sleep, 1
         self.trained: dict[int | None, list[int]] = defaultdict(list)
 
     def step(self) -> None:
         """Takes a step if it has data, and else looks for news."""
         averager = self.averager
-        self.site.is_idle = not averager.lot.steps or averager._is_leaving
-        if self.site.is_idle or averager.has_ended:
-            averager.exchange()
+        self.site.is_idle = not averager.rule.lot.steps or averager.rule._is_leaving
+        if self.site.is_idle or averager.rule.has_ended:
+            averager.rule.exchange()
             return
         indices = next(self._batches)
-        self.trained[averager.number] += indices.tolist()
+        self.trained[averager.rule.number] += indices.tolist()
         self._gradient(indices)
         self.training.step()
         # It has measured real time.
@@ -138,7 +138,7 @@ class Puppet:
 
     def leave(self) -> None:
         """As after ``SIGTERM``."""
-        self.averager._is_leaving = True
+        self.averager.rule._is_leaving = True
 
 
 def tally(store: Store, samples: int, size: int = 0, **options: Any) -> tuple[SharedDiLoCo, Arena]:

@@ -110,21 +110,21 @@ def work(plan: dict[str, Any]) -> dict[str, Any]:
     noise, took_s, begun = np.random.default_rng(number), list[float](), averager.step
 
     def live_that(did: str) -> list[int]:
-        live = averager.part.roster.live
+        live = averager.rule.part.roster.live
         return [worker for worker in live if (folder / f"{did}-{worker}").exists()]
 
     def all_are_there_again(struck: int) -> bool:
-        return len(averager.part.roster.lost) >= struck and len(live_that("trains")) >= size
+        return len(averager.rule.part.roster.lost) >= struck and len(live_that("trains")) >= size
 
     def goes_on() -> bool:
         # Once one has ended, the others never see all workers again.
-        if came and (averager.part.roster.present or over.exists()):
+        if came and (averager.rule.part.roster.present or over.exists()):
             return not over.exists()
         # Those that go on without them know nothing of earlier losses.
         return averager.step < STEPS or not all_are_there_again(0 if came else len(faults))
 
     while averager.step == begun or goes_on():
-        late = fate.kind and fate.step is None and averager.begun
+        late = fate.kind and fate.step is None and averager.rule.begun
         if late and all_are_there_again(sum("step" in fault for fault in faults.values())):
             fate.step = averager.step + 1 - begun
         fate.arm(averager.step + 1 - begun)

@@ -275,7 +275,7 @@ def test_a_worker_restarts_in_asynchronous_training_if_one_of_its_ranks_has_a_na
             for step in range(300):
                 arena.grad.flat[...] = np.nan if (comm.rank, step) == (3, 20) else -1.0
                 training.step()
-                restarts += training.averager.left_out
+                restarts += training.averager.rule.rounds.watch.left_out
                 compute()
             training.flush()
         return restarts, bool(np.isfinite(arena.flat).all())

@@ -39,7 +39,7 @@ def _network(store: Store, clock: Clock, seed: int, epochs: int = 1) -> tuple[Pu
 def _shared_loss(seed: int) -> float:
     store, clock = Memory(), Clock()
     puppets, params = zip(*(_network(store, clock, seed) for _ in range(SITES)), strict=True)
-    run_together(puppets, clock, lambda: puppets[0].averager.has_ended)
+    run_together(puppets, clock, lambda: puppets[0].averager.rule.has_ended)
     return common.held_out_loss(params[0])
 
 
@@ -82,7 +82,9 @@ def _processor_seconds(folder: str) -> tuple[float, float]:
         return found
 
     for each in puppets:
-        vars(each.averager)["exchange"] = partial(timed, "training", each.averager.exchange)
+        vars(each.averager.rule)["exchange"] = partial(
+            timed, "training", each.averager.rule.exchange
+        )
         vars(each.site)["turn"] = partial(timed, "beside", each.site.turn)
     # The first rounds touch memory.
     run_together(puppets, clock, lambda: min(it.training.rounds for it in puppets) >= 3)

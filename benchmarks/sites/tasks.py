@@ -53,7 +53,7 @@ def shared_loss(
         return world.start(training, batches, add_gradient, STEP_S, steps=job_steps)
 
     def is_finished() -> bool:
-        ended = [job for job in jobs if job.averager.has_ended]
+        ended = [job for job in jobs if job.averager.rule.has_ended]
         if any(job.training.progress == 1 for job in ended):
             return True
         jobs[:] = [start() if job in ended else job for job in jobs]

@@ -52,7 +52,9 @@ def _on_three_links() -> tuple[World, Counter[int], int]:
         with patch.object(averager, "BLOCK", 1024), patch.object(averager, "PIECE", 4):
             batches = training.batches(len(LINKS) * STEPS, 1)
         world.start(training, batches, lambda _, it=params: it.grad.flat.fill(1), STEP_S)  # type: ignore[misc]
-    world.run(lambda: all(it.averager.has_ended for it in world.jobs), STEP_S, 10 * STEPS * STEP_S)
+    world.run(
+        lambda: all(it.averager.rule.has_ended for it in world.jobs), STEP_S, 10 * STEPS * STEP_S
+    )
     merged = Counter[int]()
     merges = [entry.merge for entry, _ in Log(Client(world.store)) if entry.merge]
     for site, samples, _ in (took for merge in merges for took in merge.took):

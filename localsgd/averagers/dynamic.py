@@ -7,6 +7,7 @@ Source: Kamp et al., Efficient decentralized deep learning by dynamic model aver
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -16,10 +17,12 @@ from localsgd.checks import agreed_among, checked_number
 from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.groups.conversion import CommLike
-from localsgd.core.averager import ModelAverager, Options
-from localsgd.core.mean import Mean
+from localsgd.core.averager import ModelAverager, OfRule
+from localsgd.core.options.anchored import Anchored
 from localsgd.core.rounds import Due
+from localsgd.core.rule import Setup
 from localsgd.core.schedules import Schedule
+from localsgd.core.wiring import Options
 from localsgd.store import Keep
 
 if TYPE_CHECKING:
@@ -41,6 +44,9 @@ class DynamicAverager(ModelAverager):
         looks: the number of checks since this averager was made.
     """
 
+    threshold = OfRule[float]()
+    looks = OfRule[int]()
+
     def __init__(
         self,
         schedule: Schedule,
@@ -55,27 +61,29 @@ class DynamicAverager(ModelAverager):
             threshold: for the squared norm, at least 0; 0 averages after any change.
         """
         comm = self._workers_of(comm)
-        self.threshold = agreed_among(
+        checked = agreed_among(
             comm,
             "thresholds",
             lambda: checked_number("threshold", threshold),
             lambda made: [repr(made)],
         )
-        super().__init__(schedule, comm, **options)
-        self.looks = 0
-        state, keeps = self.engine.state, {"reference": Keep("values", wide=False)}
-        state.declare_numbers(self, "threshold")
-        state.declare("references", self.engine.arrays.keep(keeps.copy))
-
-    def _make_rule(self) -> WhenFar:
-        return WhenFar(self)
+        super().__init__(schedule, comm, rule=partial(WhenFar, threshold=checked), **options)
 
 
-class WhenFar(Mean[DynamicAverager]):
+class WhenFar(Anchored):
     """The mean, if a worker is beyond the threshold, or has NaN or infinity."""
 
+    def __init__(self, setup: Setup, threshold: float) -> None:
+        super().__init__(setup)
+        self.threshold = threshold
+        self.looks = 0
+        self.state.declare_numbers(self, "threshold")
+        keeps = {"reference": Keep("values", wide=False)}
+        self.state.declare("references", self.arrays.keep(keeps.copy))
+
     def needs_round(self, arenas: Sequence[Arena], due: Due) -> bool:
-        averager, comm, references = self.averager, due.group, self.engine.arrays.own
+        comm = due.group
+        references = self.arrays.own
         references.require_begun()
         moved = sum(
             _squared(arena.read(), kept["reference"])
@@ -83,13 +91,13 @@ class WhenFar(Mean[DynamicAverager]):
         )
         moved, before = sum(comm.within(moved)), comm.traffic
         # Comparisons with NaN are false, so this counts as too far.
-        beyond = comm.collect(not moved <= averager.threshold, label=due.label("distance check"))
-        averager.traffic += comm.traffic - before
-        averager.looks += 1
+        beyond = comm.collect(not moved <= self.threshold, label=due.label("distance check"))
+        self.rounds.traffic += comm.traffic - before
+        self.looks += 1
         return any(beyond)
 
     def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
-        self.engine.arrays.own.set("reference", arenas)
+        self.arrays.own.set("reference", arenas)
 
 
 def _squared(values: Array, reference: Array) -> float:

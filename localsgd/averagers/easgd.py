@@ -9,6 +9,7 @@ rates the difference is negligible.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TypeAlias
 
 from localsgd.arrays import Arena, FlatArrays
@@ -16,10 +17,11 @@ from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER, NotFiniteError
 from localsgd.comm.communicator import Array, Update
 from localsgd.comm.groups.conversion import CommLike
-from localsgd.core.averager import ModelAverager
+from localsgd.core.averager import ModelAverager, OfRule
 from localsgd.core.guard import RAISING, Guard
-from localsgd.core.mean import Mean
+from localsgd.core.options.anchored import Anchored
 from localsgd.core.rounds import Due
+from localsgd.core.rule import Setup
 from localsgd.core.schedules import Schedule
 from localsgd.core.supports import Supports
 from localsgd.outer import SGD
@@ -43,7 +45,7 @@ class ElasticAverager(ModelAverager):
         alpha, beta: the moving rates of the workers and of the center.
     """
 
-    supports = Supports(leaving_out=False, verify=False)
+    alpha = OfRule[float]()
 
     def __init__(
         self,
@@ -75,35 +77,35 @@ class ElasticAverager(ModelAverager):
 
         places = "ahead" if ahead is not None else "in place"
         rates = agreed_among(comm, "moving rates", prepare, lambda made: [repr(made), places])
-        self.alpha, self.beta = rates
-        self._ahead = ahead
-        super().__init__(schedule, comm, outer=SGD(self.beta), guard=guard)
-        self.engine.state.declare_numbers(self, "alpha")
-        # The default rate depends on the number of workers at the start.
-        self.engine.state.for_joining["alpha"] = Value(self, "alpha")
+        own_rate, self.beta = rates
+        rule = partial(Elastic, alpha=own_rate, ahead=ahead)
+        super().__init__(schedule, comm, outer=SGD(self.beta), guard=guard, rule=rule)
 
-    def _make_rule(self) -> Elastic:
-        return Elastic(self, self._ahead)
+
+class Elastic(Anchored):
+    """The center is the anchor of an outer SGD, and workers mix its former value into theirs."""
+
+    supports = Supports(leaving_out=False, verify=False)
+
+    def __init__(self, setup: Setup, alpha: float, ahead: Ahead | None) -> None:
+        super().__init__(setup)
+        self.alpha = alpha
+        self._ahead = ahead
+        self.state.declare_numbers(self, "alpha")
+        # The default rate depends on the number of workers at the start.
+        self.state.for_joining["alpha"] = Value(self, "alpha")
 
     @property
     def mix(self) -> float:
         return 1 - self.alpha
 
-
-class Elastic(Mean[ElasticAverager]):
-    """The center is the anchor of an outer SGD, and workers mix its former value into theirs."""
-
-    def __init__(self, averager: ElasticAverager, ahead: Ahead | None) -> None:
-        super().__init__(averager)
-        self._ahead = ahead
-
     def evaluate(self, copies: Sequence[FlatArrays]) -> None:
-        if not self.averager.begun and not self.averager.step:
+        if not self.begun and not self.step:
             super().evaluate(copies)
             return
-        self.engine.arrays.outer.kept.require_begun()
+        self.arrays.outer.kept.require_begun()
         for index, copy in enumerate(copies):
-            copy.flat[...] = self.engine.arrays.outer.kept.whole(index, "anchor")
+            copy.flat[...] = self.arrays.outer.kept.whole(index, "anchor")
 
     def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
         if not self._looks_ahead(due):
@@ -145,7 +147,7 @@ class Elastic(Mean[ElasticAverager]):
         assert update is not None
 
         def pull(part: slice, mean: Array) -> None:
-            before = self.engine.arrays.outer.anchor(index, part, arena.flat.size).copy()
+            before = self.arrays.outer.anchor(index, part, arena.flat.size).copy()
             update(part, mean)
             mean[...] = before
 

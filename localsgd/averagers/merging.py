@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -16,9 +17,10 @@ from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.core.averager import ModelAverager
 from localsgd.core.guard import RAISING, Guard
+from localsgd.core.options.anchored import AnchoredArrays, AnchoredMean
 from localsgd.core.options.merges import Merged, Merges
+from localsgd.core.rule import Rule, Setup
 from localsgd.core.schedules import Schedule
-from localsgd.core.supports import Supports
 from localsgd.outer import OuterOptimizer
 from localsgd.store import Keep
 
@@ -49,14 +51,10 @@ class MovesAverager(ModelAverager):
       since the last round, or have NaN.
     - A flush does not call it.
 
-    A method that only changes the mean overrides ``update_of`` of ``ModelAverager`` instead.
-
     Attributes:
         key: the name of the method's arrays in a state.
         last_round: in ``merge``, the step after which these parameters had their last round.
     """
-
-    supports = Supports(update_of=False)
 
     def __init__(
         self,
@@ -78,11 +76,9 @@ class MovesAverager(ModelAverager):
             ValueError: if ``keeps`` returns a name that the anchor or the outer optimizer uses, or
                 an array with a place.
         """
-        super().__init__(schedule, comm, outer=outer, guard=guard)
-        self.key, self.last_round = key, 0
-        arrays = self.engine.arrays
-        arrays.merges = Merges(self.comm, self, outer, arrays.counts, is_owner=True)
-        self.engine.state.declare(key, arrays.merges.kept)
+        self.key = key
+        self.last_round = 0
+        super().__init__(schedule, comm, outer=outer, guard=guard, rule=partial(_merging, self))
 
     def check_parameters(self, arenas: Sequence[Arena]) -> None:
         """Raises on every rank if a round does not work with these parameters. Collective."""
@@ -124,6 +120,12 @@ class MovesAverager(ModelAverager):
             NoWeight: on every rank, if all weights are 0; ``allreduce`` and ``weights_of_all``
                 raise it.
         """
+
+
+def _merging(averager: MovesAverager, setup: Setup) -> Rule:
+    arrays = AnchoredArrays(setup, steps_in_mean=False)
+    arrays.merges = Merges(averager.comm, averager, setup.outer, arrays.counts, is_owner=True)
+    return AnchoredMean(setup, arrays)
 
 
 def room_of(arena: FlatArrays, like: Array) -> Array:

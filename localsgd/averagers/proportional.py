@@ -18,13 +18,14 @@ from localsgd.checks import checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Communicator, Update
 from localsgd.comm.groups.conversion import CommLike
-from localsgd.core.averager import ModelAverager, Options
-from localsgd.core.listeners import Companion
-from localsgd.core.mean import Mean
+from localsgd.core.averager import ModelAverager, OfRule
+from localsgd.core.companions import Companion
+from localsgd.core.options.anchored import Anchored
 from localsgd.core.rounds import Due
-from localsgd.core.schedules import every
+from localsgd.core.rule import Setup
+from localsgd.core.schedules import Schedule, every
 from localsgd.core.supports import Supports
-from localsgd.core.wiring import agreed_schedule
+from localsgd.core.wiring import Options, agreed_schedule
 from localsgd.outer import SlowMo
 from localsgd.store import Value, count
 
@@ -47,7 +48,8 @@ class ProportionalAverager(ModelAverager):
         share: steps of this worker in this round.
     """
 
-    supports = Supports(uneven=False)
+    rule: BySpeed
+    share = OfRule[int]()
 
     def __init__(
         self,
@@ -66,53 +68,51 @@ class ProportionalAverager(ModelAverager):
         comm = self._workers_of(comm)
         if clock is time.monotonic and comm is not NON_MEMBER:
             clock = comm.computed  # which may be simulated
-        self._clock = clock
-        super().__init__(agreed_schedule(comm, lambda: every(period)), comm, **options)
-        self.share = self.period
-        self.engine.counting.steps_differ = True
-        self.engine.state.declare("share", Value(self, "share", partial(checked_count, at_least=1)))
-        self.engine.state.declare("taken", Value(self._by_speed, "steps_so_far", count))
-
-    def _make_rule(self) -> BySpeed:
-        self._by_speed = BySpeed(self, self._clock)
-        return self._by_speed
-
-    def _check_schedule(self, schedule: object) -> None:
-        super()._check_schedule(schedule)
-        period = getattr(schedule, "period", 1)
-        if schedule != every(period):
-            raise ValueError(
-                f"the schedule of a ProportionalAverager must be every(period), got {schedule!r}"
-            )
-
-    def next_group(self) -> Communicator | None:
-        has_share = self._by_speed.taken + 1 >= self.share and self.comm is not NON_MEMBER
-        return self.comm if has_share else super().next_group()
+        schedule = agreed_schedule(comm, lambda: every(period))
+        super().__init__(schedule, comm, rule=partial(BySpeed, clock=clock), **options)
 
     def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
         """Counts one local step; after this worker's last step of a round, averages."""
-        if self.next_group() is None:
-            held = super().average_parameters(params, along)
-            self._by_speed.taken += 1
-            return held
-        with self._by_speed.last_step():
+        if self.rule.next_group() is None:
+            had_round = super().average_parameters(params, along)
+            self.rule.taken += 1
+            return had_round
+        with self.rule.last_step():
             return super().average_parameters(params, along)
 
-    def start_period(self) -> None:
-        super().start_period()
-        self._by_speed.steps_so_far = 0
 
-
-class BySpeed(Mean[ProportionalAverager]):
+class BySpeed(Anchored):
     """The mean by steps, after which each worker gets its share of the next period.
 
     Attributes:
         taken: this worker's steps in this round.
     """
 
-    def __init__(self, averager: ProportionalAverager, clock: Callable[[], float]) -> None:
-        super().__init__(averager)
-        self._clock, self._by_steps, self.steps_so_far = clock, False, 0
+    supports = Supports(uneven=False)
+
+    def __init__(self, setup: Setup, clock: Callable[[], float]) -> None:
+        super().__init__(setup)
+        self._clock = clock
+        self._by_steps = False
+        self.steps_so_far = 0
+        self.share: int = self.counting.period
+        self.counting.steps_differ = True
+        self.state.declare("share", Value(self, "share", partial(checked_count, at_least=1)))
+        self.state.declare("taken", Value(self, "steps_so_far", count))
+
+    def check_schedule(self, schedule: Schedule) -> None:
+        if schedule != every(getattr(schedule, "period", 1)):
+            raise ValueError(
+                f"the schedule of a ProportionalAverager must be every(period), got {schedule!r}"
+            )
+
+    def next_group(self) -> Communicator | None:
+        has_share = self.taken + 1 >= self.share and self.comm is not NON_MEMBER
+        return self.comm if has_share else super().next_group()
+
+    def start_period(self) -> None:
+        super().start_period()
+        self.steps_so_far = 0
 
     @property
     def steps_so_far(self) -> int:
@@ -126,7 +126,7 @@ class BySpeed(Mean[ProportionalAverager]):
     @contextmanager
     def last_step(self) -> Iterator[None]:
         """Jumps to the last step of the period, which the ``with`` block counts. Collective."""
-        counting, period, taken = self.engine.counting, self.averager.period, self.taken + 1
+        counting, period, taken = self.counting, self.counting.period, self.taken + 1
         comm = counting.comm
         # With it, a simulation knows how long the last step took.
         comm.progress[0] = counting.step + 1 - counting.jumped
@@ -138,7 +138,7 @@ class BySpeed(Mean[ProportionalAverager]):
         self._by_steps = counting.ledger.samples[0] is None
         try:
             if self._by_steps:
-                self.engine.rounds.sample_check.check_round(0, comm, counting.step + 1)
+                counting.check_samples(0, comm, counting.step + 1)
                 counting.ledger.record(taken)
             yield
         except BaseException:
@@ -146,14 +146,14 @@ class BySpeed(Mean[ProportionalAverager]):
             raise
         mine = max(1e-9, *comm.within(elapsed_s / taken))
         fastest = min(float(seconds) for seconds in comm.collect(mine))
-        self.averager.share, self.steps_so_far = max(1, int(period * (fastest / mine))), 0
+        self.share, self.steps_so_far = max(1, int(period * (fastest / mine))), 0
 
     def follow_schedule(self) -> None:
-        averager = self.averager
-        averager.share, self.steps_so_far = averager.period, averager.step % averager.period
+        self.share = self.counting.period
+        self.steps_so_far = self.step % self.share
 
     def begin_round(self, due: Due) -> str:
-        outer = self.averager.outer
+        outer = self.outer
         if isinstance(outer, SlowMo):
             # Workers take different steps, but the outer step needs one mean rate.
             rates = due.group.collect([float(number) for number in outer.rates])

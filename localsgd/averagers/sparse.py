@@ -83,7 +83,7 @@ class SparseAverager(MovesAverager):
         )
         self.codec = codec
         super().__init__(schedule, comm, "sparse", outer=outer, guard=guard)
-        self.engine.state.declare_numbers(self, "lr", "decay")
+        self.rule.state.declare_numbers(self, "lr", "decay")
 
     def check_parameters(self, arenas: Sequence[Arena]) -> None:
         require_carried(self.comm, self.codec, arenas)

@@ -18,15 +18,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, Protocol
 
 from localsgd.checks import checked_flag
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Communicator
-from localsgd.core.options.participation import Participation
-from localsgd.core.schedules import Schedule
+from localsgd.core.refusals.missing_samples import SampleCheck
+from localsgd.core.schedules import InLevels, Schedule, from_last_round
 from localsgd.data.feed import FeedReader
 from localsgd.store import Entries, Value, count
+
+
+class Sampling(Protocol):
+    """Chooses the workers that contribute to a round, as ``Participation`` does."""
+
+    def members(self, size: int, step: int) -> list[int]: ...
 
 
 class Ledger:
@@ -156,25 +162,53 @@ class Counting:
         levels: this worker's group at every level, the largest first.
         participation: which workers contribute to a round of all; None: all of them.
         batches: the unequal batches that the program has received.
+        sample_check: refuses equal weights after recorded ones.
         steps_differ: whether the method lets workers take different numbers of steps.
     """
 
     def __init__(
-        self,
-        comm: Communicator,
-        schedule: Schedule,
-        participation: Participation | None,
-        ledger: Ledger | None = None,
+        self, comm: Communicator, schedule: Schedule, participation: Sampling | None
     ) -> None:
-        self.comm, self.schedule, self.participation = comm, schedule, participation
-        self.step = self.jumped = 0
+        """Collective if the schedule has levels."""
+        self.comm = comm
+        self.schedule = schedule
+        self.participation = participation
+        self.step = 0
+        self.jumped = 0
         self.initial_steps = max(
             int(getattr(schedule, name, 0)) for name in ("synchronous_steps", "warmup_steps")
         )
         self.levels: Sequence[Communicator] = [comm]
-        self.ledger = Ledger(1) if ledger is None else ledger
-        self.batches, self._skipped_step, self._recorded_step = FeedReader(comm), -1, -1
+        self.make_levels()
+        self.ledger = Ledger(len(self.levels))
+        self.batches = FeedReader(comm)
+        self.sample_check = SampleCheck()
         self.steps_differ = False
+        self._skipped_step = -1
+        self._recorded_step = -1
+
+    def make_levels(self) -> None:
+        """Makes the groups of a hierarchy for the current workers. Collective."""
+        if isinstance(self.schedule, InLevels):
+            self.levels = self.schedule.groups(self.comm)
+
+    def group_due(self, step: int) -> Communicator | None:
+        """The group that the schedule wants to average after a step, or None."""
+        if not isinstance(self.schedule, InLevels):
+            return self.comm if self.schedule.due(step) else None
+        level = self.schedule.level_due(step)
+        return None if level is None else self.levels[level]
+
+    @property
+    def period(self) -> Any:
+        """That of the schedule; None if it has none."""
+        return getattr(self.schedule, "period", None)
+
+    def replace_schedule(self, schedule: Schedule) -> None:
+        # Workers that take different numbers of steps meet at multiples of the period.
+        if not self.steps_differ:
+            schedule = from_last_round(schedule, self.schedule, self.step, self.ledger.settled[0])
+        self.schedule = schedule
 
     @property
     def samples_of_step(self) -> int | None:
@@ -187,6 +221,27 @@ class Counting:
         """Adds samples that the program has counted itself."""
         self._recorded_step = self.step
         self.ledger.record(samples)
+        # Within ``uneven()``, the wrapper also records 0 for a worker that is out of data.
+        if not self.ledger.uneven:
+            self.sample_check.is_active = True
+
+    def check_samples(self, level: int, group: Communicator, step: int) -> None:
+        """Before a round, raises if it lacks the samples that an earlier one had."""
+        check = self.sample_check
+        has_steps = check.skipped_step <= self.ledger.settled[level] < step
+        if check.is_active and has_steps and not self.ledger.uneven:
+            check.check(level, self.ledger.samples[level], group, step)
+
+    def forget_samples(self) -> None:
+        """Resets all counts, as after a round of all workers at the end of the current step."""
+        self.ledger.settle(0, self.step + 1)
+
+    def sit_out(self) -> None:
+        """Call it before counting a step that this worker does not take, since it is out of data.
+
+        In an ``uneven`` round, its weight is that of its last steps, and 0 afterwards.
+        """
+        self.ledger.sit_out(self.step)
 
     def waiting(self) -> AbstractContextManager[None]:
         """A block that a sampler with ``by_speed`` must not take for computation."""
@@ -208,6 +263,7 @@ class Counting:
         self._skipped_step = self.step
         if skipped is True:
             self.ledger.take_back()
+            self.sample_check.skipped_step = self.step + 1
         else:
             self.ledger.take_back_if(skipped)
 

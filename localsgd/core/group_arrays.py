@@ -58,12 +58,12 @@ class GroupArrays:
             have_same_keys = all(sorted(theirs) == sorted(paths) for theirs in of_workers)
             paths = of_workers[0] if have_same_keys else []
         self._paths = paths
-        self._positions = paths if are_equal and core.keeps_arrays else ()
+        self._positions = paths if are_equal and core.rule.keeps_arrays else ()
         self.share_with(core)
 
     def share_with(self, core: ModelAverager) -> None:
         """Takes the order of the averager's state, or else gives it this one."""
-        trained = core.engine.trained
+        trained = core.rule.trained
         if is_reordered(self._paths, trained.paths):
             self._paths = trained.paths
         trained.paths = self._paths

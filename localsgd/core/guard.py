@@ -23,10 +23,9 @@ from localsgd.checks import (
 from localsgd.comm import MismatchError, NotFiniteError
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.errors import name_ranks
-from localsgd.core.listeners import has_come_due
-from localsgd.core.options.adaptive_schedules import is_fixed
+from localsgd.core.companions import has_come_due
+from localsgd.core.deciding import is_fixed
 from localsgd.core.schedules import Schedule
-from localsgd.core.supports import Supports
 from localsgd.store import Flat
 
 if TYPE_CHECKING:
@@ -78,20 +77,13 @@ class Watch:
         left_out: whether this worker was left out of the last round.
     """
 
-    def __init__(
-        self, guard: Guard | None, comm: Communicator, supports: Supports, name: str
-    ) -> None:
-        """Collective: the guard must be equal on all ranks, and suit the averager of this name."""
+    def __init__(self, guard: Guard | None, comm: Communicator) -> None:
+        """Collective: the guard must be equal on all ranks."""
 
         def prepare() -> Guard:
             if guard is not None and not isinstance(guard, Guard):
                 raise TypeError(f"guard must be a Guard or None, got {guard!r}")
-            made = Guard(None) if guard is None else guard
-            if made.not_finite == "leave out":
-                supports.require("leaving_out", name, made)
-            if made.verify is not None:
-                supports.require("verify", name, made)
-            return made
+            return Guard(None) if guard is None else guard
 
         def lines(made: Guard) -> list[str]:
             return [repr(made.not_finite), words_of(made.verify)]

@@ -19,7 +19,7 @@ from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import checked_count, from_npz
 from localsgd.comm import NON_MEMBER, Communicator, Traffic
 from localsgd.core.attributes import Shared, is_forwarded, set_forwarded
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
 from localsgd.core.options.gradient_stage import GradientStage, divide
 from localsgd.core.options.metrics import metrics_of
 from localsgd.core.options.optimizer_state import State, companions
@@ -138,10 +138,10 @@ class PostLocalSGDOptimizer:
                 it for each in others for it in companions(core, each, state, None, None, None)
             ]
             self.along = along + companions(core, last, state, gradients, buffers, rate)
-            core.check_companions(self.along)
+            core.rule.check_companions(self.along)
             if rate is not None:
                 begin_rate(inner.param_groups)
-            if core.comes:
+            if core.rule.has_joined:
                 sync.begin()
         watch_inner_steps(sync)
 
@@ -168,12 +168,12 @@ class PostLocalSGDOptimizer:
     @property
     def worker(self) -> int:
         """This worker's rank; in asynchronous training a unique number, also if it has joined."""
-        return self._sync.core_for("worker").role()[0]
+        return self._sync.core_for("worker").rule.role()[0]
 
     @property
     def leads(self) -> bool:
         """Whether this worker should do what only one does, such as writing the model."""
-        return self._sync.core_for("leads").role()[1]
+        return self._sync.core_for("leads").rule.role()[1]
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:

@@ -11,8 +11,8 @@ from localsgd.arrays.trees import leaves
 from localsgd.checks import Uses
 from localsgd.comm import NON_MEMBER, Workers
 from localsgd.core.averager import ModelAverager
+from localsgd.core.deciding import is_fixed
 from localsgd.core.group_arrays import GroupArrays
-from localsgd.core.options.adaptive_schedules import is_fixed
 from localsgd.core.plain_arrays import LazyArrays
 from localsgd.core.protocols import Stateful
 from localsgd.core.refusals.unchanged_arrays import UnchangedArrays
@@ -57,7 +57,7 @@ class ArraySynchronizer(Synchronizer):
         if self._ends is not None:
             self.announce("step", by_gradient=is_warming_up)
         if is_warming_up:
-            self._average_in_warmup(0 if skips else self.averager.samples_of_step)
+            self._average_in_warmup(0 if skips else self.averager.counting.samples_of_step)
         # A method that the program has written gets a real list.
         is_ours = getattr(self.averager.average_parameters, "__func__", None) is _AVERAGE
         had_round = self.count_step(self._lazy_params if is_ours else None) is True
@@ -78,10 +78,10 @@ class ArraySynchronizer(Synchronizer):
         """Also decides what steps need, until a part is replaced or another training begins."""
         super()._check_sharing(model)
         core = self.core
-        if core is None or not core._rule.takes_plain_arrays:
+        if core is None or not core.rule.takes_plain_arrays:
             return
         self._lazy_params = LazyArrays(self._arrays.listed, self.optim)
-        needs_begin = core.keeps_arrays or type(core).begun is not ModelAverager.begun
+        needs_begin = core.rule.keeps_arrays
         needs_each_step = needs_begin or self.rate is not None or isinstance(core.comm, Workers)
         if self._checked_sharing is not None and not needs_each_step:
             self._prepared_for = self._checked_sharing[0]
@@ -96,7 +96,7 @@ class ArraySynchronizer(Synchronizer):
 
     def begin(self) -> None:
         core = self.core
-        if core is None or core.begun:
+        if core is None or core.rule.begun:
             return
         if self._arrays.has_new_keys(self.optim):
             self._arrays.agree(self.optim, core)
@@ -122,11 +122,13 @@ class ArraySynchronizer(Synchronizer):
             return super().saves_averager
         if not type(core).__module__.startswith("localsgd."):
             return True
-        has_samples = core.engine.counting.ledger.samples[0] is not None
-        needs_last_round = core.guard.verify is not None or core.uneven
-        if core.engine.state.replaced.is_replaced:
+        has_samples = core.counting.ledger.samples[0] is not None
+        needs_last_round = core.rule.guard.verify is not None or core.counting.ledger.uneven
+        if core.rule.state.replaced.is_replaced:
             return True
-        return core.keeps_arrays or has_samples or needs_last_round or not is_fixed(core.schedule)
+        return (
+            core.rule.keeps_arrays or has_samples or needs_last_round or not is_fixed(core.schedule)
+        )
 
 
 class _InnerPart:

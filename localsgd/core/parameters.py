@@ -11,7 +11,7 @@ from localsgd.arrays.groups import groups_in, require_all_workers
 from localsgd.arrays.trees import is_reordered
 from localsgd.comm import NON_MEMBER
 from localsgd.core.counting import Counting
-from localsgd.core.options.kept_arrays import KeptArrays, Use
+from localsgd.core.kept_arrays import KeptArrays, Use
 from localsgd.store import Entries, Parameters, Value
 
 
@@ -89,15 +89,14 @@ class TrainedParameters:
         if self._counting.comm is not NON_MEMBER:
             parameters, arrays = Parameters(as_arenas(params), self.frozen), self._arrays
             self.check_workers(parameters.whole)
-            if arrays.merges is not None and self.known is None:
-                arrays.merges.check_parameters(parameters.whole)
+            if self.known is None:
+                arrays.check_parameters(parameters.whole)
             if arrays.begun:
                 arrays.counts.missed, self.order = {}, []
             order = parameters.checked_order(self.order)
             if self.order and len(order) != len(self.order):
                 # The shards of some ranks may still have their saved lengths.
-                arrays.outer.kept.require_fit(parameters.arenas)
-                arrays.compressed.kept.require_fit(parameters.arenas)
+                arrays.require_fit(parameters.arenas)
             arrays.begin(parameters.arenas)
             self.known, self.order = parameters, order
 

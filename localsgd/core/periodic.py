@@ -16,16 +16,13 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from localsgd.checks import caller_level, checked_count
 from localsgd.comm import NON_MEMBER
-from localsgd.comm.changes import Change
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.comm.topology import Topology
-from localsgd.core.averager import ModelAverager, Options
-from localsgd.core.counting import Ledger
-from localsgd.core.mean import Mean
-from localsgd.core.schedules import Foreseeable, post_local
+from localsgd.core.averager import ModelAverager
+from localsgd.core.schedules import InLevels, post_local
 from localsgd.core.supports import Supports
-from localsgd.core.wiring import agreed_schedule
+from localsgd.core.wiring import Options, agreed_schedule
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -93,7 +90,7 @@ class PeriodicModelAverager(ModelAverager):
 
 
 @dataclass(frozen=True)
-class Hierarchy(Foreseeable):
+class Hierarchy(InLevels):
     """The levels as a schedule, which is due when one of them is.
 
     Attributes:
@@ -112,13 +109,18 @@ class Hierarchy(Foreseeable):
         return last + 1 + min([-last % period for period, _ in self.levels])
 
     def level_due(self, step: int) -> int | None:
-        """The number of the level that has a round after this step, or None."""
         if step <= self.warmup_steps:
             return None
         for index, (period, _) in enumerate(self.levels):
             if (step - 1) % period == 0:
                 return index
         return None
+
+    def groups(self, comm: Communicator) -> list[Communicator]:
+        # After workers are lost, the sizes may no longer divide their number.
+        _checked_levels(dict(reversed(self.levels)), None if comm is NON_MEMBER else comm.topology)
+        # The first level has all workers, also if it is given as those of a job's only host.
+        return [comm, *(_group(comm, size) for _, size in self.levels[1:])]
 
     def __repr__(self) -> str:
         levels = ", ".join(f"{period}: {size!r}" for period, size in reversed(self.levels))
@@ -144,8 +146,6 @@ class HierarchicalModelAverager(ModelAverager):
         period_group_size_dict: the levels, the smallest group first.
         warmup_steps: steps before the first round.
     """
-
-    supports = Supports(new_schedule=False)
 
     def __init__(
         self,
@@ -190,13 +190,7 @@ class HierarchicalModelAverager(ModelAverager):
             )
         self._hierarchy = hierarchy
         super().__init__(hierarchy, comm, **options)
-        self.engine.counting.levels = _groups(comm, hierarchy)
-
-    def _make_ledger(self) -> Ledger:
-        return Ledger(len(self._hierarchy.levels))
-
-    def _make_rule(self) -> InLevels:
-        return InLevels(self)
+        self.rule.supports = Supports(new_schedule=False)
 
     @property
     def period_group_size_dict(self) -> dict[int, GroupSize]:
@@ -208,7 +202,7 @@ class HierarchicalModelAverager(ModelAverager):
 
     @warmup_steps.setter
     def warmup_steps(self, steps: int) -> None:
-        counting = self.engine.counting
+        counting = self.counting
         counting.initial_steps = checked_count("warmup_steps", steps, at_least=0)
         self._hierarchy = Hierarchy(self._hierarchy.levels, counting.initial_steps)
         counting.schedule = self._hierarchy
@@ -217,35 +211,7 @@ class HierarchicalModelAverager(ModelAverager):
     def groups(self) -> dict[int, Communicator]:
         """This worker's group for every period, the smallest first."""
         periods = [period for period, _ in self._hierarchy.levels]
-        return dict(reversed(list(zip(periods, self.engine.counting.levels, strict=True))))
-
-    def group_due(self, step: int) -> Communicator | None:
-        counting = self.engine.counting
-        if self.comm is NON_MEMBER:
-            return None
-        if step == counting.initial_steps > 0 and not self.takes_the_mean:
-            return self.comm
-        level = self._hierarchy.level_due(step)
-        return None if level is None else counting.levels[level]
-
-
-class InLevels(Mean[HierarchicalModelAverager]):
-    """The mean of the group that is due."""
-
-    takes_plain_arrays = True
-
-    def follow_group(self, change: Change) -> None:
-        """Creates the groups of all levels again, if their sizes still divide the workers."""
-        counting = self.engine.counting
-        assert isinstance(counting.schedule, Hierarchy)
-        _checked_levels(self.averager.period_group_size_dict, counting.comm.topology)
-        counting.levels = _groups(counting.comm, counting.schedule)
-
-
-def _groups(comm: Communicator, hierarchy: Hierarchy) -> list[Communicator]:
-    """This worker's group at every level, the largest first. Collective."""
-    # The first level has all workers, also if it is given as those of a job's only host.
-    return [comm, *(_group(comm, size) for _, size in hierarchy.levels[1:])]
+        return dict(reversed(list(zip(periods, self.counting.levels, strict=True))))
 
 
 def _checked_levels(given: object, topology: Topology | None) -> tuple[tuple[int, GroupSize], ...]:

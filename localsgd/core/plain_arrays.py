@@ -1,4 +1,4 @@
-"""``PlainArrays``: presents a program's own arrays to the engine as arenas.
+"""``PlainArrays``: presents a program's own arrays to a rule as arenas.
 
 Ranks compare names and shapes in their first collective with them, and again after a change. A rank
 whose arrays are invalid, or have changed, makes a call whose label names the entry. If the other
@@ -32,8 +32,10 @@ from localsgd.arrays.trees import (
 from localsgd.checks import agreed_beside, difference
 from localsgd.comm import NON_MEMBER, MismatchError, RankFailure
 from localsgd.comm.communicator import Array, Communicator
-from localsgd.core.engine import Engine
+from localsgd.core.kept_arrays import KeptArrays
+from localsgd.core.parameters import TrainedParameters
 from localsgd.core.refusals.models_in_turn import Turns
+from localsgd.core.rounds import Rounds
 
 
 class LazyArrays(partial[object]):
@@ -49,23 +51,26 @@ class PlainArrays:
         calls_to_watch: how many more steps should call ``watch_turns``.
     """
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, rounds: Rounds, kept: KeptArrays, trained: TrainedParameters) -> None:
+        self._comm = rounds.counting.comm
+        self._rounds = rounds
+        self._kept = kept
+        self._trained = trained
         self._arenas: tuple[BorrowedArena, ...] = ()
         self._forms: dict[str, object] = {}
         self._lines: list[str] = []
-        # The engine's order of names when the arenas were last checked against it.
+        # The rule's order of names when the arenas were last checked against it.
         self._order: Sequence[str] | None = None
         # For each group, the description of the arrays that its ranks have last compared.
         self._agreed: dict[Communicator, list[str]] = {}
         self.are_checked = False
-        self.needs_begin = engine.arrays.are_needed or not engine.arrays.are_plain
-        self._turns = Turns(engine)
+        self.needs_begin = self._kept.are_needed or not self._kept.are_plain
+        self._turns = Turns(rounds)
         self.calls_to_watch = self._turns.calls_left
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of the averager gets its arrays in its next call."""
-        return PlainArrays, (self._engine,)
+        return PlainArrays, (self._rounds, self._kept, self._trained)
 
     def watch_turns(self, params: object) -> None:
         """Raises ValueError if steps alternate between arrays of different names or shapes."""
@@ -74,7 +79,7 @@ class PlainArrays:
 
     def has_only(self, arena: Arena) -> bool:
         """Whether arrays with the layout of this arena would get it, and no other."""
-        return self._arenas == (arena,) and self._engine.trained.order == self._order
+        return self._arenas == (arena,) and self._trained.order == self._order
 
     def as_arenas(self, params: object, group: Communicator | None) -> _Loan:
         """A block in which arenas stand for the arrays; collective in ``group`` if there is one."""
@@ -96,11 +101,11 @@ class PlainArrays:
 
     def mean_of(self, params: object) -> Any:
         """As ``ModelAverager.mean_of``."""
-        comm = self._engine.counting.comm
+        comm = self._comm
         copies = mapped(lambda leaf: leaf.copy() if isinstance(leaf, np.ndarray) else leaf, params)
-        with PlainArrays(self._engine).as_arenas(copies, comm) as arenas:
+        with PlainArrays(self._rounds, self._kept, self._trained).as_arenas(copies, comm) as arenas:
             if comm is not NON_MEMBER:
-                self._engine.rounds.average_now(arenas)
+                self._rounds.average_now(arenas)
         return copies
 
     def fitting(self, params: object) -> tuple[Arena, ...]:
@@ -112,13 +117,12 @@ class PlainArrays:
 
     def _accept(self, entries: dict[str, Any], params: object) -> dict[str, Array]:
         """Checks the arrays, and makes new arenas if names, shapes, dtypes or the order are new."""
-        engine = self._engine
-        order = engine.trained.order
+        order = self._trained.order
         if order == self._order:
             arrays = untied_arrays(entries, self._forms)
             if _forms(arrays) == self._forms:
                 return arrays
-        if engine.arrays.leaves_out_frozen:
+        if self._kept.leaves_out_frozen:
             # Names that are already in the arenas keep their places.
             arrays = untied_arrays(entries, [*order, *self._forms])
             if _forms(arrays) == self._forms:
@@ -126,27 +130,26 @@ class PlainArrays:
             arrays = _in_order(arrays, order)
         else:
             arrays = arrays_to_average(entries)
-        engine.trained.check_workers(params)
+        self._trained.check_workers(params)
         self._arrange(arrays)
         self._order = order
         return arrays
 
     def _arrange(self, arrays: Mapping[str, Array]) -> None:
         """Makes arenas for these arrays in their order, unless the current ones fit."""
-        engine = self._engine
         layouts = [Layout.of(part) for part in by_dtype(arrays)]
         if layouts == [arena.layout for arena in self._arenas]:
             return
         lines = [line for layout in layouts for line in layout.lines()]
         if self._arenas:
-            if engine.arrays.are_needed and engine.arrays.begun:
+            if self._kept.are_needed and self._kept.begun:
                 raise ValueError(
                     "with outer=, compress= or merge=, params must keep their names, shapes and "
                     f"dtypes, got {difference(self._lines, lines)}: after a change, call "
                     "averager.reset() and averager.begin(params), or optimizer.restart()"
                 )
-            engine.trained.known = None
-        self._arenas = tuple(BorrowedArena(layout, engine.counting.comm) for layout in layouts)
+            self._trained.known = None
+        self._arenas = tuple(BorrowedArena(layout, self._comm) for layout in layouts)
         self._forms = _forms({name: arrays[name] for layout in layouts for name in layout.names})
         self._lines = lines
         self.are_checked = True
@@ -162,7 +165,7 @@ class PlainArrays:
             label = f"params with {difference(before, self._lines)}"
         compare = partial(agreed_beside, group, "params", lambda: self._lines, label=label)
         are_equal = False
-        if self._engine.arrays.leaves_out_frozen:
+        if self._kept.leaves_out_frozen:
             _, are_equal = compare(lines=lambda _: (), beside=list)
             if not are_equal:
                 order = group.collect_ranks(list(self._forms))[group.ranks_of(0)[group.part]]

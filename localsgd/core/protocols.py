@@ -13,6 +13,7 @@ from localsgd.arrays.resizing import Resizing, SavedStates
 from localsgd.checks import agreed_beside, caller_level, checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Communicator
+from localsgd.core.rule import Rule
 
 T = TypeVar("T")
 
@@ -180,7 +181,8 @@ def load_together(
         return step
 
     # Workers of asynchronous training have their own steps.
-    meets = getattr(averager, "meets", True)
+    rule = getattr(averager, "rule", None)
+    meets = not isinstance(rule, Rule) or rule.is_collective
     # Only the comparison is repeated, since the state may not fit fewer workers.
     loaded = Future[int]()
     try:
@@ -207,8 +209,8 @@ def load_together(
         for put_back in reversed(undo):
             put_back()
         raise
-    if "averager" not in state_dict:
-        getattr(averager, "start_period", lambda: None)()
+    if "averager" not in state_dict and isinstance(rule, Rule):
+        rule.start_period()
     if "step" not in state_dict:
         warnings.warn(
             "Loaded state dict does not contain a step counter for an averager. "

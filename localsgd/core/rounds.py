@@ -1,7 +1,7 @@
 """``Rounds``: what every round does, whatever the method.
 
 A round finds out what each worker weighs, lets the method combine the parameters, averages other
-arrays with them, and tells observers.
+arrays with them, and tells listeners.
 """
 
 from __future__ import annotations
@@ -19,23 +19,15 @@ from localsgd.comm.communicator import Communicator, Traffic, Update
 from localsgd.comm.groups.group import Group
 from localsgd.comm.support.log import log
 from localsgd.comm.traffic import fields_of
+from localsgd.core.companions import Companion, Scheduled, Withdrawing, has_come_due
 from localsgd.core.counting import Counting
+from localsgd.core.deciding import DecidingSchedule
 from localsgd.core.guard import Watch, named_error
-from localsgd.core.listeners import (
-    Companion,
-    Kind,
-    Observer,
-    Round,
-    Scheduled,
-    Withdrawing,
-    has_come_due,
-)
-from localsgd.core.options.adaptive_schedules import DecidingSchedule
-from localsgd.core.refusals.missing_samples import SampleCheck
+from localsgd.core.listeners import Kind, Listener, Round
 from localsgd.store import Flat
 
 if TYPE_CHECKING:
-    from localsgd.core.mean import Mean
+    from localsgd.core.rule import Rule
 
 
 class SelfAveraging(Protocol):
@@ -107,25 +99,24 @@ class Rounds:
 
     Attributes:
         count: the number of rounds so far.
-        observers: objects that are called for every round, in this order; they change nothing.
-        internal_observers: those that the program has not asked for, and does not see.
+        counting: the steps and samples.
+        listeners: they are told of every round, in this order.
+        ends_equal: whether the workers are equal after a round.
         watch: applies the guard.
-        sample_check: refuses equal weights after recorded ones.
         gradient_traffic: the bytes of the averages of gradients, which are no rounds.
         checkpoint_traffic: the time in the collectives of checkpoints between steps.
     """
 
     gradient_traffic = Traffic()
     checkpoint_traffic = Traffic()
-    internal_observers: tuple[Observer, ...] = ()
     _traffic: tuple[Any, ...] = fields_of(Traffic())
 
-    def __init__(self, counting: Counting, watch: Watch, *, equal: bool) -> None:
-        """``equal`` says whether workers are equal after a round."""
-        self._counting, self.watch, self._equal = counting, watch, equal
+    def __init__(self, counting: Counting, watch: Watch) -> None:
+        self.counting = counting
+        self.watch = watch
+        self.ends_equal = True
         self.count = 0
-        self.sample_check = SampleCheck(counting)
-        self.observers: list[Observer] = []
+        self.listeners: list[Listener] = []
 
     @property
     def traffic(self) -> Traffic:
@@ -145,7 +136,7 @@ class Rounds:
         fragment: int | None = None,
     ) -> Due:
         """Describes a round or a flush, of a fragment or of the whole model."""
-        last = self._counting.ledger.settled[-1 if fragment is None else fragment]
+        last = self.counting.ledger.settled[-1 if fragment is None else fragment]
         joining = [
             entry
             for entry in along
@@ -153,17 +144,17 @@ class Rounds:
             or not isinstance(entry, Scheduled)
             or has_come_due(entry.schedule, last, step)
         ]
-        return Due(kind, step, group, joining, last, fragment, step <= self._counting.initial_steps)
+        return Due(kind, step, group, joining, last, fragment, step <= self.counting.initial_steps)
 
-    def run(self, method: Mean[Any], arenas: Sequence[Arena], due: Due) -> bool:
+    def run(self, rule: Rule, arenas: Sequence[Arena], due: Due) -> bool:
         """Runs a round that is due; returns whether it took place. Collective."""
-        counting, ledger, group = self._counting, self._counting.ledger, due.group
-        if not (due.takes_the_mean or method.needs_round(arenas, due)):
+        counting, ledger, group = self.counting, self.counting.ledger, due.group
+        if not (due.takes_the_mean or rule.needs_round(arenas, due)):
             self._decide(due)
             return False
         level = counting.level_of(group) if due.fragment is None else due.fragment
-        if self.sample_check.is_active and due.kind == "round":
-            self.sample_check.check_round(level, group, due.step)
+        if counting.sample_check.is_active and due.kind == "round":
+            counting.check_samples(level, group, due.step)
         self.watch.left_out = False
         # The traffic of a subclass may include that of other groups.
         counters = group.counters if type(group) is Group else lambda: fields_of(group.traffic)
@@ -172,7 +163,7 @@ class Rounds:
         if counting.participation is not None and group is counting.comm and not due.takes_the_mean:
             weight = (1.0 if weight is None else weight) if counting.gives_after(due.step) else 0.0
         try:
-            weight = method.combine(arenas, due, weight)
+            weight = rule.combine(arenas, due, weight)
         except NoWeight:
             is_expected = self.expects_no_weight(group)
             if due.kind == "flush" or not is_expected:
@@ -184,7 +175,7 @@ class Rounds:
             # The next round of a larger group has other workers to continue from.
             return False
         due.join(weight, left_out=self.watch.left_out)
-        method.follow_round(arenas, due)
+        rule.follow_round(arenas, due)
         self._decide(due)
         ledger.settle(level, due.step)
         if due.done:
@@ -194,7 +185,7 @@ class Rounds:
 
     def expects_no_weight(self, group: Communicator) -> bool:
         """Whether it is no error that all workers of a round have the weight 0. Collective."""
-        ledger = self._counting.ledger
+        ledger = self.counting.ledger
         return ledger.uneven or any(group.collect_ranks(ledger.skipped))
 
     def average(
@@ -247,19 +238,19 @@ class Rounds:
 
     def average_now(self, buffers: Sequence[Flat]) -> None:
         """Sets buffers to the weighted mean of all workers, outside a round. Collective."""
-        counting = self._counting
+        counting = self.counting
         label = f"the mean after step {counting.step}"
         self.average(counting.comm, buffers, counting.weight(0), label)
 
     def announce(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
-        """Tells the observers that a round may follow."""
-        for observer in (*self.observers, *self.internal_observers):
-            observer.before(arenas, group, kind, step)
+        """Tells the listeners that a round may follow."""
+        for listener in tuple(self.listeners):
+            listener.before(arenas, group, kind, step)
 
     def complete(
         self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int, traffic: Traffic
     ) -> None:
-        """Counts a round whose result the parameters have, and tells the observers."""
+        """Counts a round whose result the parameters have, and tells the listeners."""
         self._complete(arenas, group, kind, step, fields_of(traffic))
 
     def _complete(
@@ -272,8 +263,8 @@ class Rounds:
     ) -> None:
         native.report_if_missing()
         self.count_round(group, kind, step, moved)
-        for observer in (*self.observers, *self.internal_observers):
-            observer.after(arenas, Round(kind, step, group, Traffic(*moved), self._equal))
+        for listener in tuple(self.listeners):
+            listener.after(arenas, Round(kind, step, group, Traffic(*moved), self.ends_equal))
 
     def count_round(
         self, group: Communicator, kind: Kind, step: int, moved: tuple[Any, ...]
@@ -291,6 +282,6 @@ class Rounds:
 
     def _decide(self, due: Due) -> None:
         """Lets an adaptive schedule decide on the next period after a round. Collective."""
-        schedule = self._counting.schedule
+        schedule = self.counting.schedule
         if due.kind == "round" and isinstance(schedule, DecidingSchedule):
             schedule.decide(due.step, due.group.collect_ranks(schedule.report(due.step)))

@@ -22,6 +22,7 @@ from threading import Lock
 from typing import Protocol, runtime_checkable
 
 from localsgd.checks import checked_count, checked_number, make_fields_plain, name_of, words_of
+from localsgd.comm.communicator import Communicator
 
 # A period that never ends, for a learning rate of 0.
 _NEVER = 1 << 62
@@ -37,6 +38,11 @@ class Schedule(Protocol):
         """Whether a round follows local step number ``step``, counted from 1."""
 
 
+def check_is_schedule(schedule: object) -> None:
+    if not isinstance(schedule, Schedule):
+        raise TypeError(f"schedule must have due(step), as every(8) has, got {schedule!r}")
+
+
 class Foreseeable:
     """A built-in schedule that never changes, so that an averager need not ask it in each step."""
 
@@ -44,6 +50,18 @@ class Foreseeable:
 
     def next_due(self, step: int) -> int:
         """The first step after this one that is due."""
+        raise NotImplementedError
+
+
+class InLevels(Foreseeable):
+    """A schedule whose rounds are those of several levels of groups, the largest first."""
+
+    def level_due(self, step: int) -> int | None:
+        """The number of the level that has a round after this step, or None."""
+        raise NotImplementedError
+
+    def groups(self, comm: Communicator) -> list[Communicator]:
+        """This worker's group at every level. Collective."""
         raise NotImplementedError
 
 

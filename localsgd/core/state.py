@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -11,11 +11,9 @@ from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import caller_level, is_called_by, words_of
 from localsgd.comm import NON_MEMBER, Topology
 from localsgd.comm.changes import Change
-from localsgd.comm.support.log import log
 from localsgd.core.counting import Counting
-from localsgd.core.options.adaptive_schedules import DecidingSchedule
-from localsgd.core.options.hyperparameters import Hyperparameters
-from localsgd.core.options.kept_arrays import KeptArrays, Use
+from localsgd.core.deciding import DecidingSchedule
+from localsgd.core.kept_arrays import KeptArrays, Use
 from localsgd.core.parameters import TrainedParameters
 from localsgd.core.replaced_schedule import ReplacedSchedule
 from localsgd.core.schedules import parsed_every
@@ -29,13 +27,12 @@ from localsgd.store import (
     resized_state,
     state_of,
 )
+from localsgd.store.hyperparameters import Hyperparameters
 
 # The entry of a state that names the rank that has saved it, since each rank saves only its part.
 SAVED_BY = "saved by"
-# The entry of a state that is saved after loading that of another rank, and before a step.
-_LACKS_ARRAYS = "lacks arrays"
 # Marks a state that was resized without the parts of some ranks, so that its arrays start again.
-_PARTIAL = "partial"
+PARTIAL = "partial"
 # The module that loads an optimizer's state, in which that of the averager is an entry.
 _LOADS_OPTIMIZERS = "localsgd.core.protocols"
 # To compare the shards of two layouts, cut a buffer of this length.
@@ -49,19 +46,12 @@ class State:
         for_joining: additional entries for a worker that joins.
         shares_optimizer: whether each rank also has only a part of the optimizer's state.
         replaced: knows whether the program has replaced the schedule.
-        arrange_for: for an averager whose fragments and arrays depend on its state. It gets a
-            state before that is loaded, and whether to replace also arrays that would fit.
-        after_loading: called when ``load`` has succeeded.
-        was_loaded: whether it ever has.
+        was_loaded: whether ``load`` has ever succeeded.
+        takes_other_ranks: whether a rank may load the state that another one has saved.
     """
 
     was_loaded = False
-    arrange_for: Callable[[Mapping[str, Any], bool], None] | None = None
-    after_loading: Callable[[], None] | None = None
-    # Whether the last ``load`` got the state of another rank, and has left out its arrays.
-    _lacks_arrays = False
-    # Whether it got a state that says so itself.
-    _was_partial = False
+    takes_other_ranks = False
 
     def __init__(self, counting: Counting, arrays: KeptArrays, trained: TrainedParameters) -> None:
         self._counting, self._arrays, self._trained = counting, arrays, trained
@@ -84,7 +74,7 @@ class State:
         """Saves attributes of the averager that are numbers and that a program may change."""
         self._numbers["averager"] = Hyperparameters(owner, names)
 
-    def words(self, averager: object) -> list[str]:
+    def description(self, rule: object) -> list[str]:
         """Descriptions that must be equal on a worker that joins."""
         with ExitStack() as stack:
             # A joining worker takes over numbers that were changed during training.
@@ -96,9 +86,9 @@ class State:
                 stack.callback(setattr, counting, "schedule", counting.schedule)
                 counting.schedule = self.replaced.original
             return [
-                f"averager {averager!r}",
+                f"averager {rule!r}",
                 f"outer optimizer {self._arrays.optimizer!r}",
-                f"codec {self._arrays.compressed.words}",
+                f"codec {self._arrays.codec_description}",
             ]
 
     def saved(self) -> dict[str, Any]:
@@ -107,32 +97,19 @@ class State:
             state = {**self._state("saved"), **self._saved_by()}
         if self._trained.paths and self._arrays.are_needed:
             state["paths"] = list(self._trained.paths)
-        if self._lacks_arrays:
-            state[_LACKS_ARRAYS] = True
         return state
 
     def load(self, state_dict: Mapping[str, Any]) -> None:
-        """As ``ModelAverager.load_state_dict``.
-
-        Scripts for DDP load the state of rank 0 on all ranks. With ``arrange_for`` that is allowed:
-        the arrays then start again from the model, as ``is_incomplete`` explains.
-        """
-        trained, is_foreign = self._trained, False
+        """As ``ModelAverager.load_state_dict``."""
+        trained = self._trained
         self._arrays.finish_rounds()
-        before = None if self.arrange_for is None else self.snapshot()
+        before = None
         try:
-            if self.arrange_for is not None:
-                # Arrays that are in parts wait for ``begin``, on the rank that has saved them, too.
-                is_divided = isinstance(state_dict, Mapping) and SAVED_BY in state_dict
-                self.arrange_for(state_dict, is_divided)
-                if is_foreign := self.of_another_rank(state_dict) and not self.shares_optimizer:
-                    empty = self.saved()["fragments"]
-                    state_dict = {**state_dict, "fragments": empty, SAVED_BY: None}
             frozen = frozen_in(state_dict) if self._arrays.leaves_out_frozen else []
             is_reordered = isinstance(state_dict, Mapping) and trained.has_other_order(state_dict)
             if (frozen != trained.frozen or is_reordered) and trained.known is not None:
                 # The saved arrays belong to other parameters, with which training begins again.
-                before = before or self.snapshot()
+                before = self.snapshot()
                 trained.reset()
             self._load(state_dict, "saved")
         except BaseException:
@@ -140,51 +117,18 @@ class State:
                 self.put_back(before)
             raise
         trained.frozen = frozen
-        self._lacks_arrays = is_foreign or _LACKS_ARRAYS in state_dict
         trained.paths = list(state_dict.get("paths", trained.paths))
-        self._was_partial = _PARTIAL in state_dict
-        if self._was_partial:
+        if PARTIAL in state_dict:
             trained.reset()
         self.was_loaded = True
-        if self.after_loading is not None:
-            self.after_loading()
-
-    def is_incomplete(self) -> bool:
-        """Whether a rank has loaded a state without its own arrays; warns once. Collective.
-
-        Loading is not collective, so the ranks find that out when training continues.
-        """
-        comm, own = self._counting.comm, [self._arrays.are_loaded, self._lacks_arrays]
-        loaded, lacking = zip(*comm.collect_ranks(own, label="the loaded state"), strict=True)
-        self._lacks_arrays = False
-        is_incomplete = any(lacking) or (any(loaded) and not all(loaded))
-        if is_incomplete and comm.rank == comm.part == 0:
-            log.warning(
-                "workers have loaded the optimizer's state of another rank, so outer momentum "
-                "starts again, and the run does not continue bit for bit. For that, let each rank "
-                "save its own state, as Checkpoints does"
-            )
-        was_partial, self._was_partial = self._was_partial, False
-        return is_incomplete or was_partial
 
     def resized(self, saved: SavedStates) -> dict[str, Any]:
         """As ``ModelAverager.resized_state``."""
-        if self.arrange_for is None:
-            return self._resized(saved)
-        self._arrays.finish_rounds()
-        before = self.snapshot()
-        try:
-            self.arrange_for(saved.own, False)
-            return self._resized(saved)
-        finally:
-            self.put_back(before)
-
-    def _resized(self, saved: SavedStates) -> dict[str, Any]:
         entries = self._entries("saved")
         current = saved.converted(lambda state: current_state(state, entries))
         own = {key: value for key, value in current.own.items() if key != SAVED_BY}
         if saved.is_partial and SAVED_BY in current.own:
-            own[_PARTIAL] = True
+            own[PARTIAL] = True
         return {**own, **resized_state(entries, current), **self._saved_by()}
 
     def snapshot(self) -> dict[str, Any]:
@@ -219,8 +163,6 @@ class State:
 
     def take_over(self, state: Mapping[str, Any]) -> None:
         """Loads another rank's ``for_new``, except what concerns only that one. Not collective."""
-        if self.arrange_for is not None:
-            self.arrange_for(state, False)
         self._trained.begin_alone(state.get("frozen", []))
         if not self._arrays.begun and self._trained.known is not None:
             self._arrays.begin_alone(self._trained.known)
@@ -257,8 +199,6 @@ class State:
         }
 
     def _load(self, state_dict: Mapping[str, Any], use: Use) -> None:
-        if self.arrange_for is not None:
-            self.arrange_for(state_dict, False)
         entries = self._entries(use)
         state = state_dict if use == "running" else current_state(state_dict, entries)
         state = self._counting.ledger.with_own_levels(state)

@@ -17,13 +17,8 @@ def _feature(option: str, refusal: str) -> bool:
 
 @dataclass(frozen=True)
 class Supports:
-    """The features of an averager; by default all.
+    """The features of a method; by default all."""
 
-    Attributes:
-        update_of: whether rounds compute a mean, which ``update_of`` can change.
-    """
-
-    update_of: bool = True
     companions: bool = _feature(
         '`state="mean"`',
         "{name} can only average parameters, got {given}: leave out state= and buffers=, or use a "
@@ -67,5 +62,4 @@ class Supports:
 
     def refused(self) -> list[str]:
         """The options that the averager refuses, as the manual writes them."""
-        features = (each for each in fields(self) if each.metadata)
-        return [each.metadata["option"] for each in features if not vars(self)[each.name]]
+        return [each.metadata["option"] for each in fields(self) if not vars(self)[each.name]]

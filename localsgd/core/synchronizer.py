@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 from localsgd.checks import Uses, check_turns, later_uses
 from localsgd.comm import NON_MEMBER, Workers
 from localsgd.core.attributes import cached_without_lock
-from localsgd.core.averager import ModelAverager, adjusts_optimizer
-from localsgd.core.listeners import Companion
+from localsgd.core.averager import ModelAverager
+from localsgd.core.companions import Companion
 from localsgd.core.options.gradient_stage import average_gradients, warmup_of
 from localsgd.core.options.optimizer_state import MeanState
 from localsgd.core.options.several_optimizers import optimizers_in
@@ -47,7 +47,7 @@ class Synchronizer:
     def __init__(self, optim: Any, averager: Any) -> None:
         """``averager`` may also be one that the program has written."""
         self.optim, self.averager = optim, averager
-        self._takes_means = not isinstance(averager, ModelAverager) or averager.begun
+        self._takes_means = not isinstance(averager, ModelAverager) or averager.rule.begun
         self._corrects = isinstance(optim, Correcting)
 
     def set_part(self, name: str, part: object) -> None:
@@ -58,7 +58,7 @@ class Synchronizer:
 
     @cached_without_lock
     def _adjusts(self) -> bool:
-        return self.core is not None and adjusts_optimizer(self.core)
+        return self.core is not None and self.core.rule.policy.adjusts
 
     @cached_without_lock
     def core(self) -> ModelAverager | None:
@@ -141,14 +141,14 @@ class Synchronizer:
     def begin(self) -> None:
         """Shows the averager the parameters before a local step changes them."""
         core, arenas, frozen = self.core, self.optim.arenas, getattr(self.optim, "frozen", ())
-        if core is not None and not core.has_begun_with(arenas, frozen=frozen):
-            if not core.has_started:
+        if core is not None and not core.rule.has_begun_with(arenas, frozen=frozen):
+            if not core.rule.trained.has_started:
                 _check_untrained(self.optim, core)
             self.hold(partial(core.continue_with, arenas, frozen=frozen))
 
     def follow_parameters(self) -> None:
         """As ``begin``, but a training that has not begun may still get its first values."""
-        if self.core is not None and self.core.has_started:
+        if self.core is not None and self.core.rule.trained.has_started:
             self.begin()
 
     def set_rate(self) -> None:
@@ -165,12 +165,12 @@ class Synchronizer:
             with self.unadjusted():
                 return None if closure is None else closure()
 
-        with nullcontext() if self.core is None else self.core.adjusting(self.optim):
+        with nullcontext() if self.core is None else self.core.rule.policy.adjusting(self.optim):
             return self.optim.step() if closure is None else self.optim.step(unadjusted_closure)
 
     def unadjusted(self) -> AbstractContextManager[None]:
         """A block in which the inner optimizer has the program's numbers, also during its step."""
-        return nullcontext() if self.core is None else self.core.unadjusted()
+        return nullcontext() if self.core is None else self.core.rule.policy.unadjusted()
 
     def announce_checked(self, *, skips: bool) -> None:
         """Raises the errors that the step would raise before anything changes, or announces it."""
@@ -184,10 +184,10 @@ class Synchronizer:
         core = self.core
         if core is None or self.gradients is not None:
             return False
-        counting = core.engine.counting
+        counting = core.counting
         if counting.step >= getattr(counting.schedule, "warmup_steps", 0):
             return False
-        return core.meets and core.comm is not NON_MEMBER and core.comm.size > 1
+        return core.rule.is_collective and core.comm is not NON_MEMBER and core.comm.size > 1
 
     def _averages_gradients(self) -> bool:
         """Whether gradients are averaged in the next step."""
@@ -202,14 +202,14 @@ class Synchronizer:
         steps = not skip
         if self.gradients is not None:
             core, trained = self.core_for("gradients"), trained_by(self.optim)
-            core.before_gradients(self.hold)
+            core.rule.policy.before_gradients(self.hold)
             self.begin()
             self._require_equal_start(core)
             average = partial(self.gradients.average, self.params, core, skip=skip, trained=trained)
-            with core.communicating():
+            with core.rule.policy.communicating():
                 steps = self.hold(average, due=self._averages_gradients())
         elif skip and self.core is not None:
-            self.core.take_back_samples()
+            self.core.counting.take_back()
         if steps:
             self.step_inner()
         else:
@@ -218,9 +218,9 @@ class Synchronizer:
     def _step_in_warmup(self, *, skip: bool) -> None:
         """Takes a step that keeps the workers equal; the first round still gets all samples."""
         core = self.core_for("warm-up")
-        samples = core.samples_of_step
+        samples = core.counting.samples_of_step
         if skip:
-            core.take_back_samples()
+            core.counting.take_back()
         # Other optimizers may not use ``arena.grad``.
         reads_arenas = all(
             isinstance(optim, Optimizer) or is_builtin(type(optim))
@@ -243,8 +243,11 @@ class Synchronizer:
         core = self.core_for("warm-up")
         weight = core.comm.weight_of(1 if samples is None else samples)
         label = f"step {core.step + 1} of the warm-up"
-        with core.communicating(), core._as_arenas(self.params, core.comm) as arenas:
-            core.engine.rounds.average(core.comm, core.engine.trained.of(arenas), weight, label)
+        with (
+            core.rule.policy.communicating(),
+            core.rule.as_arenas(self.params, core.comm) as arenas,
+        ):
+            core.rule.rounds.average(core.comm, core.rule.trained.of(arenas), weight, label)
 
     def _require_equal_start(self, core: ModelAverager) -> None:
         """Equal gradients would keep unequal workers apart for the whole warm-up. Collective."""
@@ -270,10 +273,13 @@ class Synchronizer:
         self._after_round(held)
         return held
 
+    def _has_begun(self) -> bool:
+        return self.averager.rule.begun
+
     def _count_with_survival(self, survival: Holder) -> object:
         core = self.core_for("survival")
-        due = core.is_due() or not self.averager.begun
-        of_all = core.next_group() is core.comm
+        due = core.is_due() or not self._has_begun()
+        of_all = core.rule.next_group() is core.comm
         held = self.hold(partial(self.averager.average_parameters, *self._arguments()), due=due)
         self._after_round(held)
         if of_all:
@@ -287,7 +293,7 @@ class Synchronizer:
             return
         self.announce("flush")
         # In asynchronous training, following changed parameters is a separate flush.
-        if self.core is not None and self.core.meets:
+        if self.core is not None and self.core.rule.is_collective:
             self.follow_parameters()
         self._after_round(self.hold(self._flush_averager))
 
@@ -305,7 +311,7 @@ class Synchronizer:
         core = self.core_for("restart()")
 
         def begin_again() -> None:
-            if core.keeps_arrays:
+            if core.rule.keeps_arrays:
                 core.reset()
             self.begin()
 
@@ -314,7 +320,7 @@ class Synchronizer:
     def close(self) -> None:
         """Ends the work in the background; not collective."""
         if not self.is_closed and self.core is not None:
-            self.core.end_background_work()
+            self.core.rule.close()
         self.is_closed = True
         stop_watching(self)
 
@@ -329,8 +335,8 @@ class Synchronizer:
             yield
             return
         self.begin()
-        if not core.meets:
-            core.allow_uneven(True)
+        if not core.rule.is_collective:
+            core.rule.allow_uneven(True)
             yield
             self.flush()
             return
@@ -344,7 +350,7 @@ class Synchronizer:
     def announce(self, kind: Kind, *, by_gradient: bool = False) -> None:
         """Within ``uneven()``, announces an operation that needs the workers without data."""
         if self._ends is not None:
-            with self.core_for("uneven()").communicating():
+            with self.core_for("uneven()").rule.policy.communicating():
                 self._ends.tell(kind, by_gradient=by_gradient)
 
     def hold(self, work: Callable[[], T], *, due: bool = True) -> T:
@@ -362,7 +368,8 @@ class Synchronizer:
         self.set_rate()
         if kind == "step" and (self.gradients is not None or self.is_warming_up):
             self.step_averaged(skip=True)
-        self._after_round(self.averager.sit_out(*self._arguments()))
+        self.core_for("uneven()").counting.sit_out()
+        self._after_round(self.averager.average_parameters(*self._arguments()))
 
     def _arguments(self) -> tuple[Any, ...]:
         """Those of a round; an averager that the program has written takes only parameters."""
@@ -370,7 +377,7 @@ class Synchronizer:
 
     def _after_round(self, held: object) -> None:
         """If a round left this worker out, resets its optimizer, unless it got the mean state."""
-        left_out = held and self.core is not None and self.core.left_out
+        left_out = held and self.core is not None and self.core.rule.rounds.watch.left_out
         if left_out and not any(isinstance(entry, MeanState) for entry in self.along):
             self._reset_state()
 
@@ -384,7 +391,7 @@ def _check_untrained(optim: InnerOptimizer, averager: ModelAverager) -> None:
     untrained = [
         n for arena in optim.arenas for n in arena if n not in arena.trainers and n not in listed
     ]
-    if untrained and averager.moves_unchanged:
+    if untrained and averager.rule.moves_unchanged:
         raise ValueError(
             f"no optimizer trains {untrained[0]!r}, but the codec or weight decay of rounds would "
             "change it: if it is frozen, put it into another Arena; if you update it yourself, "

@@ -1,26 +1,38 @@
-"""Checks an averager's arguments on all ranks, and builds its engine from them."""
+"""Compares an averager's arguments on all ranks, and builds the rule that they ask for."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeAlias, TypedDict, TypeVar
 
 from localsgd.checks import agreed_among, agreed_at_once, compare_program, words_of
 from localsgd.comm import Codec
 from localsgd.comm.communicator import Communicator
-from localsgd.core.counting import Counting, Ledger
-from localsgd.core.engine import Engine
+from localsgd.core.counting import Counting
+from localsgd.core.deciding import DecidingSchedule
 from localsgd.core.guard import Guard, Watch
-from localsgd.core.options.compressed_rounds import CompressedRounds
-from localsgd.core.options.kept_arrays import KeptArrays
-from localsgd.core.options.merges import Merge, Merges, checked_merge
-from localsgd.core.options.participation import Participation, checked_participation
+from localsgd.core.mean import Mean
 from localsgd.core.rounds import Rounds
-from localsgd.core.schedules import Schedule
-from localsgd.core.supports import Supports
+from localsgd.core.rule import Rule, Setup
+from localsgd.core.schedules import Schedule, check_is_schedule
 from localsgd.outer import OuterOptimizer
 
+if TYPE_CHECKING:
+    from localsgd.core.options.merges import Merge as Merge
+    from localsgd.core.options.participation import Participation as Participation
+
 S = TypeVar("S", bound=Schedule)
+MakeRule: TypeAlias = Callable[[Setup], Rule]
+
+
+class Options(TypedDict, total=False):
+    """The options that most averagers have; ``ModelAverager`` explains them."""
+
+    outer: OuterOptimizer | None
+    compress: Codec | None
+    error_feedback: bool
+    guard: Guard | None
+    merge: Merge | None
 
 
 def agreed_schedule(comm: Communicator, prepare: Callable[[], S]) -> S:
@@ -28,52 +40,54 @@ def agreed_schedule(comm: Communicator, prepare: Callable[[], S]) -> S:
     return agreed_among(comm, "schedules", prepare, _lines)
 
 
-def build_engine(
-    comm: Communicator,
-    prepare_schedule: Callable[[], Schedule],
-    *,
+def agreed_setup(
     name: str,
-    supports: Supports,
-    arrays_type: type[KeptArrays],
-    ledger: Ledger,
-    ends_equal: bool,
+    schedule: Schedule,
+    comm: Communicator,
+    *,
+    has_default_comm: bool,
     outer: OuterOptimizer | None,
     compress: Codec | None,
     error_feedback: bool,
     participation: Participation | None,
     guard: Guard | None,
     merge: Merge | None,
-) -> Engine:
-    """Collective; the arguments from ``outer`` on are those of ``ModelAverager``.
+) -> Setup:
+    """Collective. Ranks also compare the options that are off, since one may have them on."""
+    from localsgd.core.options.compressed_rounds import CompressedRounds
+    from localsgd.core.options.merges import checked_merge
+    from localsgd.core.options.participation import checked_participation
 
-    Args:
-        name, supports, arrays_type, ledger: describe the averager's class.
-        ends_equal: whether the workers are equal after a round.
-    """
     with agreed_at_once(comm):
-        schedule = agreed_schedule(comm, prepare_schedule)
-        chosen = agreed_among(
+        agreed_schedule(comm, lambda: _restarted(schedule))
+        agreed_among(
             comm, "participations", lambda: checked_participation(participation, comm), _lines
         )
-        watch = Watch(guard, comm, supports, name)
+        watch = Watch(guard, comm)
         agreed_among(comm, "outer optimizers", lambda: _check_outer(outer), lambda _: [repr(outer)])
-        compressed = CompressedRounds(compress, comm, error_feedback=error_feedback)
-        compressed.agree(outer)
+        CompressedRounds(compress, comm, error_feedback=error_feedback).agree(outer)
         method = agreed_among(
             comm, "merges", lambda: checked_merge(merge, comm, compress, name), _lines
         )
     compare_program(comm)
+    counting = Counting(comm, schedule, participation)
+    rounds = Rounds(counting, watch)
+    return Setup(name, counting, rounds, has_default_comm, outer, compress, error_feedback, method)
 
-    counting = Counting(comm, schedule, chosen, ledger)
-    rounds = Rounds(counting, watch, equal=ends_equal)
-    has_mean = supports.update_of and merge is None
-    arrays = arrays_type(comm, rounds, outer, compressed, steps_in_mean=has_mean)
-    engine = Engine(counting, rounds, arrays)
-    if method is not None:
-        arrays.merges = Merges(comm, method, outer, arrays.counts)
-        if supports.update_of:
-            engine.state.declare(arrays.merges.key, arrays.merges.kept)
-    return engine
+
+def default_rule(setup: Setup) -> Rule:
+    if setup.outer is None and setup.compress is None and setup.merge is None:
+        return Mean(setup)
+    from localsgd.core.options.anchored import AnchoredMean
+
+    return AnchoredMean(setup)
+
+
+def _restarted(schedule: Schedule) -> Schedule:
+    check_is_schedule(schedule)
+    if isinstance(schedule, DecidingSchedule):
+        schedule.restart()
+    return schedule
 
 
 def _check_outer(outer: object) -> None:

@@ -14,9 +14,9 @@ from localsgd.comm.communicator import Communicator
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.core.attributes import Shared
 from localsgd.core.averager import ModelAverager
+from localsgd.core.deciding import is_fixed
 from localsgd.core.guard import RAISING, Guard
 from localsgd.core.optimizer import PostLocalSGDOptimizer
-from localsgd.core.options.adaptive_schedules import is_fixed
 from localsgd.core.options.gradient_stage import GradientStage
 from localsgd.core.options.metrics import Spread
 from localsgd.core.options.optimizer_state import State
@@ -154,7 +154,7 @@ def add_observers(
 ) -> None:
     """Applies the options ``spread`` and ``fault_tolerant`` to a new training. Collective."""
     if spread is not None:
-        averager.observers.append(Spread(averager, spread))
+        averager.listeners.append(Spread(averager, spread))
     if survival is not None:
         if averager.comm.growable or averager.comm.joining:
             raise ValueError(

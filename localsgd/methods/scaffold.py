@@ -163,7 +163,7 @@ class SCAFFOLD(Method):
             require_exact(comm, "SCAFFOLD", rounds["compress"])
             made = periodic(period)(comm, steps, rounds)
             # The sum of all workers' control variates must stay zero.
-            made.shares_optimizer = True
+            made.rule.state.shares_optimizer = True
             return made
 
         def check(guard: Guard | None) -> None:

@@ -16,6 +16,7 @@ from localsgd.lr import Rate, apply_rate
 from localsgd.methods.method import LocalOptimizer, Method, nesterov
 from localsgd.outer import OuterOptimizer
 from localsgd.sites import Adapter, Data, Lot, SiteAverager, Where
+from localsgd.sites.averager import InRun
 from localsgd.tuning.inner_optimizer import kind_of
 
 if TYPE_CHECKING:
@@ -119,8 +120,8 @@ class SharedDiLoCo(Method):
         super().__init__(optim, make, **options)
 
     @property
-    def _site(self) -> SiteAverager:
-        return cast(SiteAverager, self._sync.core)
+    def _site(self) -> InRun:
+        return cast(SiteAverager, self._sync.core).rule
 
     @property
     def site(self) -> int | None:
@@ -174,7 +175,7 @@ class SharedDiLoCo(Method):
             RuntimeError: if this job is dropped three times in a row, for example because of NaN.
             Preempted: after ``SIGTERM`` or ``SIGUSR1``, once this site's steps are merged.
         """
-        averager, loads = self._site, []
+        site, loads = self._site, []
 
         def prepare() -> Data:
             count, size, load = self._source(samples, batch_size)
@@ -202,19 +203,17 @@ class SharedDiLoCo(Method):
                         f"epoch must be below the run's {data.total / count:g} epochs, got "
                         f"{epoch}: pass the number of epochs in your loop as epochs="
                     )
-            if averager.data not in (None, data):
-                raise ValueError(f"batches() must continue with {averager.data}, got {data}")
+            if site.data not in (None, data):
+                raise ValueError(f"batches() must continue with {site.data}, got {data}")
             return data
 
         self._sync.check_open()
         data = agreed(self.comm, "arguments of batches()", prepare, lambda it: [f"{it}, {epoch=}"])
-        if averager.data is None:
+        if site.data is None:
             self._sync.begin()
-            averager.prepare(data, self._adapter(), self._sync.optim)
+            site.prepare(data, self._adapter(), self._sync.optim)
         until = math.inf if epoch is None else (epoch + 1) * data.samples
-        return self._with_rate(
-            averager.batches(loads[0], until if until < data.total else math.inf)
-        )
+        return self._with_rate(site.batches(loads[0], until if until < data.total else math.inf))
 
     def _with_rate(self, batches: Iterator[Any]) -> Iterator[Any]:
         for batch in batches:
@@ -229,7 +228,7 @@ class SharedDiLoCo(Method):
         return samples, batch_size, iter
 
     def _adapter(self) -> Adapter:
-        buffers, frozen, checksum = self.buffers, self._site.engine.trained.frozen, 0
+        buffers, frozen, checksum = self.buffers, self._site.trained.frozen, 0
         all_rules = {} if buffers is None else buffers.rules
         rules = {name: rule for name, rule in all_rules.items() if rule not in ("equal", "keep")}
         views: Any = buffers

@@ -15,7 +15,9 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -28,8 +30,11 @@ from localsgd.comm import Codec, Traffic
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.support.log import log
 from localsgd.core.averager import ModelAverager
-from localsgd.core.listeners import Companion, is_buffers
-from localsgd.core.options.kept_arrays import KeptArrays
+from localsgd.core.companions import Companion, is_buffers
+from localsgd.core.counting import Counting
+from localsgd.core.kept_arrays import KeptArrays
+from localsgd.core.policy import StepPolicy
+from localsgd.core.rule import Rule, Setup
 from localsgd.core.schedules import every
 from localsgd.core.supports import Supports
 from localsgd.operations.checkpoint import Preempted
@@ -46,7 +51,7 @@ from localsgd.sites.records import FORMAT, Job, Settings, Update
 from localsgd.sites.replay import REPLAY, replayed
 from localsgd.sites.run import Log, Run
 from localsgd.sites.site import Site
-from localsgd.sites.stores import Where, open_store
+from localsgd.sites.stores import Store, Where, open_store
 from localsgd.sites.waiting import Wait
 from localsgd.tuning.hyperparameters import SHORTEST_PERIOD, Inner
 from localsgd.tuning.moments import SecondMoments
@@ -55,7 +60,7 @@ T = TypeVar("T")
 BLOCK, PIECE = 65_536, 64
 
 
-class _InRun(KeptArrays):
+class _RunArrays(KeptArrays):
     """Stands for anchor and outer state, which belong to the run."""
 
     are_needed = True
@@ -72,28 +77,29 @@ class _InRun(KeptArrays):
             raise ValueError("SharedDiLoCo cannot restart from other values: use another store")
 
 
-class SiteAverager(ModelAverager):
-    """Takes part in the run in a store; ``SharedDiLoCo`` explains the arguments.
+@dataclass(frozen=True)
+class _Arguments:
+    """Those of ``SharedDiLoCo``, checked.
 
     Attributes:
-        number: this site's; None while it has none.
-        has_ended: whether the run is finished, or this site has left it.
+        replay: the store, site and note of ``localsgd replay``, or None.
+        inner: the kind of the inner optimizer if the run chooses its numbers, or None.
     """
 
-    supports = Supports(
-        update_of=False, uneven=False, verify=False, new_schedule=False, survival=False
-    )
-    meets, _arrays_type = False, _InRun
-    data: Data | None = None
-    site: Site | None = None
-    number: int | None = None
-    has_ended = _has_looped = _has_epochs = _is_leaving = _got_signal = False
-    _is_between_epochs = False
-    _thread: threading.Thread | None = None
-    _notice: Notice | None = None
-    _script: Iterator[int] | None = None
-    _moments: SecondMoments | None = None
-    _along: Sequence[Companion] = ()
+    store: Store
+    replay: Any
+    compress: str
+    outer: str
+    inner: Inner | None
+    name: str | None
+    lost_after_s: float
+    keep: bool
+
+
+class SiteAverager(ModelAverager):
+    """Takes part in the run in a store; ``SharedDiLoCo`` explains the arguments."""
+
+    rule: InRun
 
     def __init__(
         self,
@@ -107,43 +113,90 @@ class SiteAverager(ModelAverager):
         name: str | None = None,
     ) -> None:
         """If ``outer`` is the kind of the inner optimizer, the run chooses it and the period."""
-        self._inner = InnerNumbers(outer) if isinstance(outer, str) else None
+        inner = outer if isinstance(outer, str) else None
 
-        def prepare() -> list[str]:
+        def prepare() -> _Arguments:
             if len(comm.ranks_of(0)) > 1:
                 raise ValueError("SharedDiLoCo needs a whole model on each rank, got a sharded one")
-            self._replay = json.loads(os.environ.get(REPLAY, "null"))
-            self._store = open_store(self._replay[0] if self._replay else store)
-            codec = "float32" if compress is None else getattr(compress, "name", repr(compress))
-            self._compress, self._name = codec_named(codec).name, name
-            self._outer = (
-                outer_name(outer) if isinstance(outer, str) else repr(outer_named(repr(outer)))
-            )
             if name is not None and not (isinstance(name, str) and name.isprintable()):
                 raise TypeError(f"name must be a line of text or None, got {name!r}")
-            self._lost_after_s = checked_number("lost_after_s", lost_after_s, above=0)
-            self._keep = checked_flag("keep", keep)
-            return [self._compress, self._outer, f"keep={keep}", f"name={name!r}"]
+            replay = json.loads(os.environ.get(REPLAY, "null"))
+            codec = "float32" if compress is None else getattr(compress, "name", repr(compress))
+            return _Arguments(
+                store=open_store(replay[0] if replay else store),
+                replay=replay,
+                compress=codec_named(codec).name,
+                outer=outer_name(inner) if inner else repr(outer_named(repr(outer))),
+                inner=inner,
+                name=name,
+                lost_after_s=checked_number("lost_after_s", lost_after_s, above=0),
+                keep=checked_flag("keep", keep),
+            )
 
-        agreed_among(comm, "settings", prepare, list)
-        super().__init__(every(SHORTEST_PERIOD if self._inner else period), comm, guard=None)
+        def lines(made: _Arguments) -> list[str]:
+            return [made.compress, made.outer, f"keep={keep}", f"name={name!r}"]
+
+        rule = partial(InRun, arguments=agreed_among(comm, "settings", prepare, lines))
+        super().__init__(every(SHORTEST_PERIOD if inner else period), comm, guard=None, rule=rule)
+
+
+class _Scaling(StepPolicy):
+    """Gives the inner optimizer the numbers that the run has chosen."""
+
+    adjusts = True
+
+    def __init__(self, counting: Counting, inner: InnerNumbers) -> None:
+        super().__init__(counting)
+        self._inner = inner
+
+    def adjusting(self, optim: Any) -> AbstractContextManager[None]:
+        return self._inner.applied(optim)
+
+    def unadjusted(self) -> AbstractContextManager[None]:
+        return self._inner.damping.suspended()
+
+
+class InRun(Rule):
+    """Hands a site's updates to the background thread, and applies the merges that this brings.
+
+    Attributes:
+        number: this site's; None while it has none.
+        has_ended: whether the run is finished, or this site has left it.
+    """
+
+    supports = Supports(uneven=False, verify=False, new_schedule=False, survival=False)
+    is_collective = False
+    data: Data | None = None
+    site: Site | None = None
+    number: int | None = None
+    has_ended = _has_looped = _has_epochs = _is_leaving = _got_signal = False
+    _is_between_epochs = False
+    _thread: threading.Thread | None = None
+    _notice: Notice | None = None
+    _script: Iterator[int] | None = None
+    _moments: SecondMoments | None = None
+    _along: Sequence[Companion] = ()
+
+    def __init__(self, setup: Setup, arguments: _Arguments) -> None:
+        super().__init__(setup, _RunArrays(setup.rounds))
+        self._arguments = arguments
+        self._replay = arguments.replay
+        self._inner = None if arguments.inner is None else InnerNumbers(arguments.inner)
+        if self._inner is not None:
+            self.policy = _Scaling(self.counting, self._inner)
         # The numbers of merges, of merged samples, of this site's among them, and of sites.
-        self._state, self._trained = [0, 0, 0, 1], 0
+        self._state = [0, 0, 0, 1]
+        self._trained = 0
+        self._last_step = 0
 
     def check_companions(self, along: Sequence[Companion]) -> None:
         if others := [entry.words for entry in along if not is_buffers(entry)]:
             raise ValueError(f"SharedDiLoCo can only merge parameters and buffers, got {others[0]}")
         self._along = along
 
-    def adjusting(self, optim: Any) -> AbstractContextManager[None]:
-        return nullcontext() if self._inner is None else self._inner.applied(optim)
-
-    def unadjusted(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._inner is None else self._inner.damping.suspended()
-
     @property
     def moves_unchanged(self) -> bool:
-        return self._compress.startswith(("sign", "twobit"))
+        return self._arguments.compress.startswith(("sign", "twobit"))
 
     @property
     def merged_samples(self) -> int:
@@ -163,9 +216,9 @@ class SiteAverager(ModelAverager):
         Args:
             optim: the inner optimizer, if a run that chooses its numbers is to keep its moments.
         """
-        assert self.engine.trained.known is not None
+        assert self.trained.known is not None
         self.data, self._adapter, comm = data, adapter, self.comm
-        self._arenas = arenas = self.engine.trained.known.arenas
+        self._arenas = arenas = self.trained.known.arenas
         names = [name for arena in arenas for name in arena]
         if len(set(names)) < len(names):
             raise ValueError(f"arenas must have distinct names, got {sorted(names)}")
@@ -181,14 +234,14 @@ class SiteAverager(ModelAverager):
             return
         settings = Settings(
             format=FORMAT,
-            period=0 if self._inner else int(self.period),
-            compress=self._compress,
-            outer=self._outer,
+            period=0 if self._inner else int(self.counting.period),
+            compress=self._arguments.compress,
+            outer=self._arguments.outer,
             samples=data.samples,
             epochs=-(-data.total // data.samples),
             seed=data.seed,
             shuffle=data.order,
-            keep=self._keep,
+            keep=self._arguments.keep,
             arenas=[*map(adapter.parameters, arenas)],
             buffers=self._buffers,
             frozen=adapter.frozen,
@@ -196,11 +249,11 @@ class SiteAverager(ModelAverager):
             piece=PIECE,
             tag=secrets.randbits(32),
             total=data.total,
-            name=self._name,
+            name=self._arguments.name,
         )
-        run = Run(settings, Client(self._store), handover.anchors)
+        run = Run(settings, Client(self._arguments.store), handover.anchors)
         run.buffers = adapter.packed(self._buffers)
-        job = Job(socket.gethostname(), comm.size, self.lot.unit, self._lost_after_s)
+        job = Job(socket.gethostname(), comm.size, self.lot.unit, self._arguments.lost_after_s)
         own, batch_size = self._moments, job.unit // comm.size
         moments = None if own is None else Moments(run, own.length, batch_size)
         self.site = Site(run, handover, job, adapter.rules, extend=data.extend, moments=moments)
@@ -214,7 +267,7 @@ class SiteAverager(ModelAverager):
 
         def read() -> int | None:
             with suppress(FileNotFoundError):
-                settings = None if self.comm.rank else Log(Client(self._store)).settings
+                settings = None if self.comm.rank else Log(Client(self._arguments.store)).settings
                 return settings.epochs if settings and settings.format == 1 else None
             return None
 
@@ -306,7 +359,7 @@ class SiteAverager(ModelAverager):
         if self.site is not None:
             self.site.is_idle = False
         waited_s = (time.monotonic() - begin) * has_begun
-        self.traffic += Traffic(seconds=waited_s, waited_s=waited_s)
+        self.rounds.traffic += Traffic(seconds=waited_s, waited_s=waited_s)
         return not self.has_ended
 
     def record_loss(self, loss: Any) -> None:
@@ -314,14 +367,14 @@ class SiteAverager(ModelAverager):
         if self.data is not None:
             self._losses.append(loss.detach() if hasattr(loss, "detach") else loss)
 
-    def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
-        """Counts a step, applies merges that have arrived, and makes an update if one is due."""
+    def after_step(self, params: Arenas, step: int, along: Sequence[Companion]) -> bool:
+        """Applies merges that have arrived, and makes an update if one is due."""
         if self.data is None or self._given != self.data.accumulate:
             given = 0 if self.data is None else self._given
             raise ValueError(self._misuse(f"a step followed {given}"))
-        samples, recorded = self.lot.finish_step(), self.samples_of_step
-        self.engine.counting.ledger.of_step, self._given = None, 0
-        self.step = self.comm.progress[0] = self.step + 1
+        samples, recorded = self.lot.finish_step(), self.counting.samples_of_step
+        self._given = 0
+        self.comm.progress[0] = self._last_step = step
         self._steps, self._trained = self._steps + 1, self._trained + samples
         self._update.steps, self._update.samples = (
             self._update.steps + 1,
@@ -329,7 +382,7 @@ class SiteAverager(ModelAverager):
         )
         own = max(1, len(range(self.comm.rank, samples, self.comm.size)))
         self._update.weight += own if recorded is None else recorded
-        self.engine.rounds.announce(self._arenas, self.comm, "round", self.step)
+        self.rounds.announce(self._arenas, self.comm, "round", step)
         if (site := self.site) is not None:
             began, self._step_began = self._step_began, time.monotonic()
             site.step_s += (self._step_began - began - site.step_s) / min(self._steps, 20)
@@ -364,7 +417,7 @@ class SiteAverager(ModelAverager):
 
     def exchange(self) -> bool:
         """Takes the news of the background thread; returns whether it had a merge. Collective."""
-        handover, rounds = self._handover, self.rounds
+        handover, rounds = self._handover, self.rounds.count
         is_signaled = self._notice is not None and bool(self._notice.name)
         is_free = handover.lock.acquire(blocking=False)
         try:
@@ -381,7 +434,7 @@ class SiteAverager(ModelAverager):
                         self._take(news)
                 # Only a replay can have more.
                 if not (news and self._replay):
-                    return self.rounds > rounds
+                    return self.rounds.count > rounds
         finally:
             if is_free:
                 handover.lock.release()
@@ -429,7 +482,7 @@ class SiteAverager(ModelAverager):
             self.comm.broadcast(inherited, 0)
             self._inner.inherited = self._moments, inherited
         if "period" in news:
-            self.engine.counting.schedule = every(news["period"])
+            self.counting.schedule = every(news["period"])
         if news.get("load") or news.get("shift"):
             self._receive(loads="load" in news)
         for ranges in news["deals"]:
@@ -442,15 +495,16 @@ class SiteAverager(ModelAverager):
             site.is_idle = site.is_idle and not site.queued
             sent, received = site.client.sent, site.client.received
             moved += Traffic(
-                sent=sent - self.traffic.sent, received=received - self.traffic.received
+                sent=sent - self.rounds.traffic.sent,
+                received=received - self.rounds.traffic.received,
             )
             if "cut" in news or not news.get("site", True):
                 site.wake.set()
         if "shift" in news:
             moved += Traffic(calls=1)
-            self.engine.rounds.complete(self._arenas, self.comm, "round", self.step, moved)
+            self.rounds.complete(self._arenas, self.comm, "round", self._last_step, moved)
         else:
-            self.traffic += moved
+            self.rounds.traffic += moved
 
     def _receive(self, *, loads: bool) -> None:
         """Sets the parameters to the run's model, or moves them by its change. Collective."""
@@ -475,7 +529,7 @@ class SiteAverager(ModelAverager):
             found = comm.collect([update.weight, loss if math.isfinite(loss) else None])
             update.weight, losses = sum(it[0] for it in found), [it[1] for it in found]
             loss = math.nan if None in losses else sum(losses) / len(losses)
-            self.engine.rounds.average(comm, self._arenas, weight, "an update of SharedDiLoCo")
+            self.rounds.average(comm, self._arenas, weight, "an update of SharedDiLoCo")
             for buffers in self._along:
                 buffers.join(comm, weight if update.weight else None)
         self._update, self._losses = Update(update.site), []

@@ -25,8 +25,12 @@ from localsgd import averagers as core
 from localsgd.arrays import Arena
 from localsgd.checks import Uses, caller_level, check_turns, checked_flag
 from localsgd.comm import NON_MEMBER, Communicator, MismatchError
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
+from localsgd.core.counting import Counting
+from localsgd.core.mean import Mean
+from localsgd.core.options.anchored import AnchoredMean
 from localsgd.core.refusals.models_in_turn import Turns
+from localsgd.core.rule import Rule
 from localsgd.core.schedules import Schedule
 from localsgd.outer import OuterOptimizer, SlowMo
 from localsgd.torch.device import host_access, may_link, to_device
@@ -59,8 +63,6 @@ from localsgd.torch.options.distributed_states import (
 from localsgd.torch.options.earlier_states import leave_out_frozen, may_include_frozen
 from localsgd.torch.selecting import Params, params_in, tensors_in, trained_params
 
-# Averagers whose rounds only replace the parameters by their mean.
-_MEANS = (core.ModelAverager, core.PeriodicModelAverager, core.HierarchicalModelAverager)
 _NOT_SAVED = (
     "torch.distributed.checkpoint has not saved each rank's anchor and outer momentum, so these "
     "restart. localsgd.torch.Checkpoints saves them"
@@ -118,7 +120,11 @@ def _steps_by_formula(averager: core.ModelAverager) -> bool:
     outer = averager.outer
     # That of SlowMo exists only in a round.
     has_formula = outer is None or isinstance(outer, SlowMo) or outer.scalar_step() is not None
-    return type(averager) in _MEANS and has_formula
+    return (
+        type(averager.rule) in (Mean, AnchoredMean)
+        and not isinstance(averager, core.MovesAverager)
+        and has_formula
+    )
 
 
 class CoreAverager(ModelAverager):
@@ -206,7 +212,7 @@ class CoreAverager(ModelAverager):
     @property
     def takes_the_mean(self) -> bool:
         """Whether rounds only replace the parameters by their mean."""
-        return type(self.averager) in _MEANS and self.averager.takes_the_mean
+        return type(self.averager.rule) is Mean and self.averager.rule.takes_the_mean
 
     @property
     def process_group(self) -> Any:
@@ -229,14 +235,15 @@ class CoreAverager(ModelAverager):
 
     def _change_workers(self, comm: Communicator) -> None:
         averager = self.averager
-        kept = {
-            name: getattr(averager, name) for name in ("step", "rounds", "traffic", "observers")
-        }
+        step, before = averager.step, averager.rule.rounds
         # In place, since optimizers and gradient stages refer to it.
         type(averager).__init__(averager, comm=comm, **self._arguments)
         self._turns = None
-        for name, value in kept.items():
-            setattr(averager, name, value)
+        averager.step = step
+        rounds = averager.rule.rounds
+        rounds.count = before.count
+        rounds.traffic = before.traffic
+        rounds.listeners = before.listeners
         self.progress = None, None, (), None
 
     @property
@@ -270,16 +277,20 @@ class CoreAverager(ModelAverager):
             RankFailure: if a worker died before the round.
             NotImplementedError, TypeError, ValueError: for parameters that cannot be averaged.
         """
-        return self._count_step(params, along, sits_out=False)
+        return self._count_step(params, along)
 
-    def sit_out(self, params: Params, along: Sequence[Companion] = ()) -> bool:
-        """Counts a step that this worker does not take because it has no data left."""
-        return self._count_step(params, along, sits_out=True)
+    @property
+    def rule(self) -> Rule:
+        return self.averager.rule
+
+    @property
+    def counting(self) -> Counting:
+        return self.averager.counting
 
     @property
     def begun(self) -> bool:
         """Whether the parameters have their arenas, and outer steps have an anchor."""
-        return self._home is not None and self.averager.begun
+        return self._home is not None and self.averager.rule.begun
 
     @property
     def arrangement(self) -> Arrangement | None:
@@ -288,7 +299,11 @@ class CoreAverager(ModelAverager):
 
     def attach(self, optim: Any, arrangement: Arrangement | None = None) -> None:
         """Sets the optimizer that has the parameters; for a copy, also their arrangement."""
-        if optim is not self._optim and self._known is not None and not self.averager.keeps_arrays:
+        if (
+            optim is not self._optim
+            and self._known is not None
+            and not self.averager.rule.keeps_arrays
+        ):
             # As in torch, optimizers may share it; the other one's parameters are still trained.
             self.reset()
         self._optim = optim
@@ -319,14 +334,14 @@ class CoreAverager(ModelAverager):
 
     def _begin_with_params(self, params: Params) -> None:
         # Placing parameters is collective, but workers may be lost or at other steps.
-        self.averager.meet_for_change()
+        self.averager.rule.meet_for_change()
         self.place(params)
         if self._wanted is not None and self._home is not None:
             self._arrange(self._wanted, params)
         elif self._known is None and self._home is not None:
             leave_out_frozen(self.averager, params)
         before, home, self._trained = self._known, self._home, _identities(params)
-        if home is None or (home is before and self.averager.begun):
+        if home is None or (home is before and self.averager.rule.begun):
             return
         with outside_modes(), host_access():
             self.averager.continue_with(home.arenas, by_name=False)
@@ -341,7 +356,7 @@ class CoreAverager(ModelAverager):
 
     def _resume_with_params(self, params: Params) -> None:
         if self._wanted is not None and self.averager.comm is not NON_MEMBER:
-            self.averager.meet_for_change()
+            self.averager.rule.meet_for_change()
             self.place(params)
             self._arrange(self._wanted, params)
             assert self._home is not None and self._known is not None
@@ -418,7 +433,7 @@ class CoreAverager(ModelAverager):
         if self.averager.comm is NON_MEMBER:
             return False
         home = self._home
-        if home is None or self.averager.meets:
+        if home is None or self.averager.rule.is_collective:
             # Otherwise ranks may be lost, and the others need not agree.
             self.begin(params)
             home = self._home
@@ -435,7 +450,7 @@ class CoreAverager(ModelAverager):
 
         The parameters do not change.
         """
-        if self.averager.meets or not self.has_begun_with(params):
+        if self.averager.rule.is_collective or not self.has_begun_with(params):
             self.begin(params)
         if self._home is None:
             return {}
@@ -455,7 +470,7 @@ class CoreAverager(ModelAverager):
         """How far the workers are from their mean, as in ``localsgd.ModelAverager``. Collective."""
         if isinstance(params, Iterator):
             params = list(params)
-        if self.averager.meets:
+        if self.averager.rule.is_collective:
             self.begin(params)
         with host_access():
             spread = self.averager.spread_of(self.arenas())
@@ -465,14 +480,6 @@ class CoreAverager(ModelAverager):
     def record_samples(self, count: int) -> None:
         """Adds ``count`` samples to this worker's weight in the next round."""
         self.averager.record_samples(count)
-
-    def forget_samples(self) -> None:
-        """Discards the samples recorded since the last round."""
-        self.averager.forget_samples()
-
-    def start_period(self) -> None:
-        """Discards what was counted since the last round, after ``step`` was set."""
-        self.averager.start_period()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns everything that this rank needs to resume."""
@@ -501,7 +508,7 @@ class CoreAverager(ModelAverager):
         """
         self._has_own_state = None
         self._before_loading = {}
-        needs_own_state = self.averager.engine.state.arrange_for is None
+        needs_own_state = not self.averager.rule.state.takes_other_ranks
         was_own = state_dict.get(HAS_OWN_STATE) if isinstance(state_dict, Mapping) else None
         if needs_own_state and (was_own or is_of_one_rank(state_dict) or mixes_ranks(state_dict)):
             self._load_distributed(state_dict)
@@ -515,7 +522,7 @@ class CoreAverager(ModelAverager):
     def _load_distributed(self, state_dict: Mapping[str, Any]) -> None:
         """Loads a state of ``torch.distributed.checkpoint``; only its step, if it does not fit."""
         self._has_own_state = False
-        if self.averager.engine.state.of_another_rank(state_dict) or mixes_ranks(state_dict):
+        if self.averager.rule.state.of_another_rank(state_dict) or mixes_ranks(state_dict):
             self._load_step(state_dict["step"])
             return
         before = self.averager.state_dict()
@@ -533,7 +540,7 @@ class CoreAverager(ModelAverager):
         try:
             wanted = None if saved is None else loaded_arrangement(saved, self._listed())
         except ValueError:
-            if self.averager.keeps_arrays:
+            if self.averager.rule.keeps_arrays:
                 raise
             wanted = None
         fits = wanted is None or are_same(wanted, self.arrangement or ())
@@ -560,10 +567,12 @@ class CoreAverager(ModelAverager):
         self._has_own_state = None
         self._before_loading = {}
         averager = self.averager
-        engine = averager.engine
+        rule = averager.rule
         # A rank that has loaded nothing cannot know whether the others have.
-        may_lack_state = engine.state.arrange_for is None and engine.arrays.are_divided
-        if self.comm is NON_MEMBER or (is_own is None and (averager.begun or not may_lack_state)):
+        may_lack_state = not rule.state.takes_other_ranks and rule.arrays.are_divided
+        if self.comm is NON_MEMBER or (
+            is_own is None and (averager.rule.begun or not may_lack_state)
+        ):
             return False
         have_own = self.comm.collect_ranks(bool(is_own), label="the loaded state")
         if all(have_own) or not any(have_own):
@@ -580,7 +589,7 @@ class CoreAverager(ModelAverager):
     def _undo_loading(self, before: Mapping[str, Any], warning: str = _NOT_SAVED) -> None:
         """Keeps the loaded step, and the samples that the program has recorded since."""
         step = self.step
-        samples = self.averager.engine.counting.ledger.of_step
+        samples = self.averager.counting.ledger.of_step
         self.reset()
         self.averager.load_state_dict(before)
         self._load_step(step, warning)
@@ -591,7 +600,7 @@ class CoreAverager(ModelAverager):
         warnings.warn(warning, stacklevel=caller_level())
         self.reset()
         self.step = step
-        self.start_period()
+        self.averager.rule.start_period()
 
     def _listed(self) -> list[Tensor]:
         return [param for group in self._optim.param_groups for param in group["params"]]
@@ -621,7 +630,7 @@ class CoreAverager(ModelAverager):
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._arguments, self._saved = state["arguments"], state["saved"]
 
-    def _count_step(self, params: Params, along: Sequence[Companion], *, sits_out: bool) -> bool:
+    def _count_step(self, params: Params, along: Sequence[Companion]) -> bool:
         """Lets the averager count a step, with the arenas of the parameters."""
         if self._has_own_state is not None:
             self._agree_on_loaded_states()
@@ -633,9 +642,9 @@ class CoreAverager(ModelAverager):
             if isinstance(params, Iterator):
                 params = list(params)
             self._check_turns(params, home)
-        method = averager.sit_out if sits_out else averager.average_parameters
-        due = averager.group_due(averager.step + 1)
-        if due is None and home is not None and averager.meets:
+        method = averager.average_parameters
+        due = averager.rule.group_due(averager.step + 1)
+        if due is None and home is not None and averager.rule.is_collective:
             return self._call_core(method, home, home.arenas, along, is_due=False)
         with nullcontext() if due is None and home is not None else outside_modes():
             if due is not None or home is None:
@@ -643,8 +652,10 @@ class CoreAverager(ModelAverager):
             else:
                 home.check_forms()
             arenas = self._arenas_in(home, due)
-            name = "localsgd.round" if averager.meets else "localsgd.exchange"
-            with nullcontext() if due is None and averager.meets else _in_profile(name):
+            name = "localsgd.round" if averager.rule.is_collective else "localsgd.exchange"
+            with (
+                nullcontext() if due is None and averager.rule.is_collective else _in_profile(name)
+            ):
                 return self._call_core(method, home, arenas, along, is_due=due is not None)
 
     def _check_turns(self, params: Params, home: Placed | None) -> None:
@@ -653,7 +664,7 @@ class CoreAverager(ModelAverager):
         if home is not None:
             check_turns(self, home.names, takes_means=self.takes_the_mean)
         if self._turns is None:
-            self._turns = Turns(self.averager.engine)
+            self._turns = Turns(self.averager.rule.rounds)
         if self._turns.calls_left and self.averager.period != 1:
             # Unlike ids, these tell a new tensor from one that has been freed.
             identities = set[WeakIdRef]()

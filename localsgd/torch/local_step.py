@@ -36,10 +36,10 @@ def local_step(
         return step()
     if isinstance(found_inf, Tensor) and _skips_on_device(optim, core, found_inf):
         if core is not None:
-            core.take_back_samples_if(found_inf > 0)
+            core.counting.take_back(found_inf > 0)
     elif found_inf:
         if core is not None:
-            core.take_back_samples()
+            core.counting.take_back()
         return None
     if not isinstance(found_inf, Tensor):
         return step()
@@ -67,7 +67,7 @@ def _skips_on_device(optim: Optimizer, core: ModelAverager | None, found_inf: Te
     if not optim.state and any(group.get("momentum") for group in optim.param_groups):
         return False
     # The ranks of an asynchronous worker exchange their samples in every step.
-    return core is None or core.meets or not isinstance(core.comm, Workers)
+    return core is None or core.rule.is_collective or not isinstance(core.comm, Workers)
 
 
 def check_not_captured(optim: Optimizer) -> None:

@@ -17,7 +17,7 @@ from torch.distributed.algorithms.model_averaging import averagers, hierarchical
 from localsgd import averagers as core
 from localsgd.averagers import GroupSize
 from localsgd.comm import Communicator
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
 from localsgd.core.replaced_schedule import ReplacedSchedule
 from localsgd.core.schedules import post_local
 from localsgd.torch.adapting import CoreAverager
@@ -98,7 +98,7 @@ class PeriodicModelAverager(CoreAverager):
         arguments = {**self._arguments, **changed}
         self.averager.schedule = post_local(**arguments)
         # As in torch, a load does not restore these numbers.
-        self.averager.engine.state.replaced = ReplacedSchedule(self.schedule)
+        self.averager.rule.state.replaced = ReplacedSchedule(self.schedule)
         self._arguments = arguments
 
 
@@ -201,7 +201,7 @@ class HierarchicalModelAverager(CoreAverager):
         super()._change_workers(comm)
         self._groups = None
 
-    def _count_step(self, params: Params, along: Sequence[Companion], *, sits_out: bool) -> bool:
+    def _count_step(self, params: Params, along: Sequence[Companion]) -> bool:
         if self._groups is not None and self._groups != self._followed:
             periods = [*self.period_group_size_dict]
             if self._groups.keys() != {*periods}:
@@ -210,9 +210,9 @@ class HierarchicalModelAverager(CoreAverager):
                     f"{[*self._groups]}: make a new averager for others"
                 )
             levels = [communicator(self._groups[period]) for period in reversed(periods)]
-            self._levels.engine.counting.levels = levels
+            self._levels.counting.levels = levels
             self._followed = dict(self._groups)
-        return super()._count_step(params, along, sits_out=sits_out)
+        return super()._count_step(params, along)
 
     @property
     def _levels(self) -> core.HierarchicalModelAverager:

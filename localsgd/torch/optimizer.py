@@ -143,8 +143,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             *others, last = optimizers_in(inner)
             along = [entry for each in others for entry in companions(each, core, state, None)]
             self.along = along + companions(last, core, state, buffers)
-            core.check_companions(self.along)
-        if self._sync.core is not None and self._sync.core.comes:
+            core.rule.check_companions(self.along)
+        if self._sync.core is not None and self._sync.core.rule.has_joined:
             # A worker that joins gets the state and the step of the others before its first step.
             self._sync.begin()
         self._sync.watch_inner_steps()
@@ -222,7 +222,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         if closure is None:
             self._call_closure_and_begin(None, micro_batches, counts)
         else:
-            if counts and sync.core is not None and not sync.core.begun:
+            if counts and sync.core is not None and not sync.core.rule.begun:
                 # Optimizers such as SAM move the parameters before they call the closure.
                 sync.begin()
             step = partial(
@@ -279,7 +279,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         if takes_step:
             self._sync.step_inner()
         if self._sync.core is not None:
-            self._sync.core.take_back_samples()
+            self._sync.core.counting.take_back()
         self._sync.announce_checked(skips=True)
         self._sync.count_step()
 

@@ -78,7 +78,7 @@ class TensorSynchronizer(Synchronizer):
             return
         self.averager.attach(self.optim)
         self.averager.make_equal = self.start.make_equal
-        if self.loads is None and core.keeps_arrays and self.watches_loads:
+        if self.loads is None and core.rule.keeps_arrays and self.watches_loads:
             self.averager.guarded = self.loads = LoadedWeights(self.averager, self.optim)
 
     def notes(self) -> dict[str, Any]:
@@ -133,7 +133,7 @@ class TensorSynchronizer(Synchronizer):
             self.loads.settle()
         if core is None or averager.has_begun_with(groups):
             return
-        if core.keeps_arrays and any(later_uses(core, self, True)):
+        if core.rule.keeps_arrays and any(later_uses(core, self, True)):
             raise ValueError(
                 f"each optimizer must have its own averager, got one for two of them: {core!r}"
             )
@@ -207,12 +207,12 @@ class TensorSynchronizer(Synchronizer):
 
     def _flush_averager(self) -> object:
         core = self.core
-        if core is None or core.comm is NON_MEMBER or not core.meets:
+        if core is None or core.comm is NON_MEMBER or not core.rule.is_collective:
             return super()._flush_averager()
-        weight = core.engine.counting.weight(0)
+        weight = core.counting.weight(0)
         held = super()._flush_averager()
         if core.comm.size > 1:
-            with core.communicating():
+            with core.rule.policy.communicating():
                 self._other_buffers.average(core, self.along, weight)
         self.start.drift.is_present = False
         return held
@@ -252,7 +252,7 @@ class TensorSynchronizer(Synchronizer):
         if core.comm is NON_MEMBER or self._ends is not None or self.survival is not None:
             return
         waits = any(map(waits_in_passes, self._wrappers.find()))
-        if core.meets:
+        if core.rule.is_collective:
             waits = any(core.comm.collect_ranks(waits, label="uneven()"))
         if waits:
             raise ValueError(
@@ -273,6 +273,9 @@ class TensorSynchronizer(Synchronizer):
         # The copy that undoes a round is also the one that the round works on.
         with host_access():
             return self.survival.hold(work)
+
+    def _has_begun(self) -> bool:
+        return self.averager.begun
 
     def _after_round(self, held: object) -> None:
         self.replicas.check_others(after_round=bool(held))

@@ -1,64 +1,32 @@
-"""``AutoAverager``: connects the choice of settings to the engine, which runs their rounds."""
+"""``AutoAverager``: checks the arguments of ``AutoSGD`` on all ranks, and makes its rule."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
-from localsgd.arrays import Arena, Arenas
-from localsgd.averagers.streaming.streams import Streams
 from localsgd.checks import agreed_among, checked_number
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.support.log import log
-from localsgd.comm.waiting import ADVICE
 from localsgd.core.averager import ModelAverager
-from localsgd.core.counting import Ledger
+from localsgd.core.companions import Companion
 from localsgd.core.guard import RAISING, Guard
-from localsgd.core.listeners import Companion, is_buffers
-from localsgd.core.refusals.replicas import ReplicaCheck
-from localsgd.core.supports import Supports
-from localsgd.store import Value, weakly
 from localsgd.tuning.forecast import Trainee
-from localsgd.tuning.full_rate import FullRate
 from localsgd.tuning.inner_optimizer import changes_in_words
-from localsgd.tuning.more_bits import MoreBits
-from localsgd.tuning.phases import InPhases
-from localsgd.tuning.policy import AutoPolicy
-from localsgd.tuning.probes import Size
-from localsgd.tuning.resources import Memory, Room
 from localsgd.tuning.reviews import Chooser, rehearsal
+from localsgd.tuning.rule import Tuned
 from localsgd.tuning.schedule import AutoSchedule, checked_settings, stays_synchronous
 from localsgd.tuning.setting import Setting
-from localsgd.tuning.states import Event, State
 from localsgd.tuning.stopwatch import Stopwatch
-from localsgd.tuning.switch import Switch
-
-ADVICE["round of fragment"] = "a worker that skips a step must call skip_step() instead of step()"
 
 
 class AutoAverager(ModelAverager):
-    """The averager of ``AutoSGD``, which explains the arguments.
+    """The averager of ``AutoSGD``, which explains the arguments."""
 
-    Attributes:
-        plan: its schedule, with the settings.
-        trainee: what the rule knows of model and optimizer.
-        stopwatch: times steps for the next review.
-        arguments: the beginning of the arguments in the line that it prints.
-        switch: has the state of the training, and changes its setting.
-        full_rate: keeps the rate of a program that changes its weights itself.
-        more_bits: replaces 2-bit gradients that would not converge.
-        copy_optimizer: gives all workers the optimizer state of the first that passes ``True``.
-    """
-
-    supports = Supports(update_of=False, new_schedule=False)
-    arguments = "optimizer, model=model"
-    copy_optimizer: Callable[[bool], None] | None = None
-    _arrays_type = Streams
-    _rule: InPhases
-    _policy: AutoPolicy
+    rule: Tuned
 
     def __init__(
         self,
@@ -70,6 +38,7 @@ class AutoAverager(ModelAverager):
         synchronous: bool | None = None,
         guard: Guard | None = RAISING,
         moments: Companion | None = None,
+        rule_type: type[Tuned] = Tuned,
     ) -> None:
         """Collective; ``moments`` shares the inner optimizer's, for ``moment_period``."""
         may_grow = comm is not NON_MEMBER and (comm.growable or comm.joining)
@@ -95,250 +64,23 @@ class AutoAverager(ModelAverager):
         suggests_local_steps = is_synchronous and not trainee.synchronous
         trainee = replace(trainee, synchronous=trainee.synchronous or is_synchronous)
         chooses = given is None and comm is not NON_MEMBER and (comm.size > 1 or may_grow)
-        self.stopwatch = Stopwatch(comm)
-        chooser = Chooser(comm, self.stopwatch, trainee, share) if chooses else None
-        self.plan = plan = AutoSchedule(given, chooser, has_gradients=trainee.has_gradients)
-        super().__init__(plan, comm, guard=guard)
-        plan.meets_anyway, plan.verify, plan.moments = may_grow, self.guard.verify, moments
+        stopwatch = Stopwatch(comm)
+        chooser = Chooser(comm, stopwatch, trainee, share) if chooses else None
+        if chooser is not None:
+            chooser.suggests_local_steps = suggests_local_steps
+        plan = AutoSchedule(given, chooser, has_gradients=trainee.has_gradients)
+        plan.meets_anyway = may_grow
+        plan.moments = moments
         plan.is_rehearsal = settings is None and given is not None
         plan.least_bits = trainee.least_bits
         plan.is_synchronous = trainee.synchronous
-        if chooser is not None:
-            chooser.suggests_local_steps = suggests_local_steps
-        self.trainee = trainee
-        engine, state = self.engine, self.engine.state
-        self._replicas = ReplicaCheck(comm)
-        self.full_rate = FullRate(comm, plan, trainee)
-        self.more_bits = MoreBits(engine.counting, plan)
-        self.switch = Switch(plan, engine, self._rule, weakly(self._adapted))
-        self._policy = AutoPolicy(engine, plan, self.stopwatch, weakly(self._take_first_guess))
-        state.declare("settings", Value(plan, "saved"))
-        state.declare("switch", Value(self.switch, "saved", missing=None))
-        state.declare("full rate", Value(self.full_rate, "is_needed", missing=False))
-        state.declare("more bits", Value(self.more_bits, "is_needed", missing=False))
-        state.declare("reset after", Value(plan, "reset_after", missing=0))
-        state.declare("reviews", {} if chooser is None else chooser.entries())
-        state.arrange_for, state.after_loading = weakly(self._arrange_for), weakly(self._resume)
+        rule = partial(rule_type, plan=plan, trainee=trainee, stopwatch=stopwatch)
+        super().__init__(plan, comm, guard=guard, rule=rule)
         if plan.is_rehearsal and comm is not NON_MEMBER and comm.rank == comm.part == 0:
             log.info(
                 f"as on a slow link, workers use {plan.setting.in_words}. "
-                f"{changes_in_words(plan.setting)}To repeat this run:\n  {self.line}"
+                f"{changes_in_words(plan.setting)}To repeat this run:\n  {self.rule.line}"
             )
-
-    def _adapted(self, setting: Setting) -> Setting:
-        """The setting that this program can take instead of one that the rule wants."""
-        return self.more_bits.instead_of(self.full_rate.instead_of(setting))
-
-    def _make_ledger(self) -> Ledger:
-        return Ledger(1, nested=False)
-
-    def _make_rule(self) -> InPhases:
-        assert isinstance(self.engine.arrays, Streams)
-        return InPhases(self, self.engine.arrays, self.plan.companions_due)
-
-    @property
-    def line(self) -> str:
-        """The Python code that repeats the settings so far."""
-        return f"AutoSGD({self.arguments}, settings={self.plan.as_code})"
-
-    def expect_differences(self, names: Sequence[str]) -> None:
-        """Names the parameters that each worker's forward pass changes, also before step 1."""
-        self._replicas.may_differ = names
-
-    def check_companions(self, along: Sequence[Companion]) -> None:
-        self.plan.meets_anyway |= any(map(is_buffers, along))
-        if self.plan.chooser is not None:
-            self.plan.chooser.prober.along = along
-
-    def begin(self, params: Arenas) -> None:
-        """As ``ModelAverager.begin``; if a rank lacks its part of a state, all start without.
-
-        Raises:
-            MismatchError: on every rank, if the workers are at different steps.
-            MemoryError: on every rank, if a host has too little for this or a given later setting.
-        """
-        if self.comm is NON_MEMBER:
-            return
-        if self._follows_switch:
-            self.begin_from_mean(params)
-            return
-        plan = self.plan
-        arenas = self.engine.trained.of(params)
-        # Another optimizer may be timing its step.
-        with self.stopwatch.paused():
-            self._replicas.require_same_step(self.step)
-            self._require_memory(arenas)
-            if is_incomplete := self.engine.state.is_incomplete():
-                self.switch.arrange(self.step)
-                self.equalize(arenas)
-            elif plan.keeps_equal or not self.step:
-                differ_by_rounding = self._replicas.compare(arenas, self.step)
-                # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
-                if (differ_by_rounding or self._replicas.may_differ) and plan.setting.period:
-                    self.equalize(arenas)
-            self._begin_rounds(params, are_equal=is_incomplete)
-
-    def begin_from_mean(self, params: Arenas) -> None:
-        """As ``begin``, for workers that may differ: two kinds of GPU round a step differently."""
-        arenas = self.engine.trained.of(params)
-        with self.stopwatch.paused():
-            self._replicas.require_same_step(self.step)
-            # Later settings are checked with the first, or by the chooser.
-            if not self.step:
-                self._require_memory(arenas)
-            if self.engine.state.is_incomplete():
-                self.switch.arrange(self.step)
-            if self._follows_switch or not self.plan.keeps_equal:
-                self.equalize(arenas)
-            self._begin_rounds(params, are_equal=True)
-
-    @property
-    def _follows_switch(self) -> bool:
-        """Whether the next step is the first of a setting that starts from equal workers."""
-        is_first = self.step == max(self.plan.past) > 0
-        return is_first and (self.switch.state is State.GOING_LOCAL or self.plan.setting.equalizes)
-
-    def _require_memory(self, arenas: Sequence[Arena]) -> None:
-        later = [setting for step, setting in (self.plan.given or {}).items() if step > self.step]
-        settings = [] if self.comm.joining else [self.plan.setting, *later]
-        if lack := Memory(self.comm, Size.of(arenas), Room.of(arenas), Setting()).lack(settings):
-            raise MemoryError(lack)
-
-    def _begin_rounds(self, params: Arenas, *, are_equal: bool) -> None:
-        streams = self.engine.arrays
-        assert isinstance(streams, Streams)
-        if self._follows_switch and self.plan.keeps_equal and self.copy_optimizer is not None:
-            self.copy_optimizer(not self.engine.counting.ledger.is_out_of_data)
-        with streams.of_equal_workers() if are_equal else nullcontext():
-            super().begin(params)
-        self.switch.report(Event.BEGIN)
-
-    def _begin_if_uneven(self) -> None:
-        """A worker that is out of data has no next step before which it could begin."""
-        if self.uneven and not self.begun:
-            assert self.engine.trained.known is not None
-            self.begin(self.engine.trained.known.whole)
-
-    def group_due(self, step: int) -> Communicator | None:
-        if self.comm is not NON_MEMBER and self.switch.is_due(step):
-            return self.comm
-        return super().group_due(step)
-
-    def record_rates(self, optim: Any) -> None:
-        """All that ``adjusting`` has to do before the first local setting."""
-        self._policy.record_rates(optim)
-
-    def count_step(self) -> None:
-        """Counts a step without recorded samples, after which the workers do not meet."""
-        counting = self.engine.counting
-        self.comm.progress[0] = counting.step = counting.step + 1
-        if self.plan.chooser is not None:
-            self.plan.chooser.count(counting.step)
-
-    def equalize(self, arenas: Sequence[Arena]) -> None:
-        """Sets these arenas to the exact mean of the workers, if they differ. Collective."""
-        self._rule.equalize(arenas)
-
-    def reset(self) -> None:
-        self.plan.reset_after = self.step
-        super().reset()
-
-    def restart(self, params: Arenas) -> None:
-        """After ``reset``, begins the current setting again from equal parameters. Collective."""
-        self.switch.restart()
-        self._begin_rounds(params, are_equal=False)
-
-    def fall_back(self) -> None:
-        """After ``reset``, averages gradients for the rest of the training. Collective."""
-        self.switch.fall_back()
-        self._begin_if_uneven()
-
-    def land(self, params: Arenas) -> None:
-        """As ``StreamingAverager.land``."""
-        self._rule.land_now(params)
-
-    def _synchronize(
-        self, arenas: Sequence[Arena], step: int, group: Communicator, along: Sequence[Companion]
-    ) -> bool:
-        """Reviews the setting if that is due; then runs the rounds of this step, or switches."""
-        plan = self.plan
-        chooser = plan.chooser
-        with self.stopwatch.waiting():
-            at_full_rate = None if self.switch.is_held else self.full_rate.review(step)
-        with self.stopwatch.paused() if plan.checks_bias(step) else nullcontext():
-            in_more_bits = None if self.switch.is_held else self.more_bits.review(step)
-        wanted = self.switch.wanted_after(step, arenas) or at_full_rate or in_more_bits
-        if not self.uneven:
-            self._check_workers(arenas, step)
-        if wanted is None or wanted == plan.setting:
-            # The step after a flush completes it, which no other period would make shorter.
-            follows_flush = self._rule.is_due(step)
-            with self.stopwatch.paused() if follows_flush else self.stopwatch.waiting():
-                self._rule.synchronize(arenas, "round", step, group, along)
-            if chooser is not None:
-                chooser.after_rounds()
-        else:
-            with self.stopwatch.paused():
-                self.switch.to(wanted, step, arenas, along)
-            self._begin_if_uneven()
-        if at_full_rate is not None and self.comm.rank == self.comm.part == 0:
-            log.info(
-                "the program regularly changes its weights outside of optimizer.step(), so from "
-                f"step {step + 1} on workers use its own learning rate"
-            )
-        if chooser is not None and wanted is not None:
-            chooser.report(max(plan.past), plan.setting, self.line)
-        return True
-
-    def _check_workers(self, arenas: Sequence[Arena], step: int) -> None:
-        if self.plan.checks_switch(step):
-            with self.stopwatch.paused():
-                if self._replicas.apart(arenas, step):
-                    self.equalize(arenas)
-        elif self.plan.compares_workers(step):
-            with self.stopwatch.paused():
-                if self.switch.state is State.FALLEN_BACK and self.plan.was_local:
-                    self._replicas.require_reunited(arenas, step)
-                else:
-                    self._replicas.compare(arenas, step)
-
-    def _take_first_guess(self, setting: Setting) -> None:
-        """Switches within a synchronous step, before its gradients are averaged."""
-        samples = self.samples_of_step
-        self.switch.to(setting, self.step)
-        if samples is not None and not self.plan.keeps_equal:
-            self.record_samples(samples)
-        assert self.plan.chooser is not None
-        self.plan.chooser.report(self.step, self.plan.setting, self.line)
-
-    # The state
-
-    def _arrange_for(self, state: Mapping[str, Any], always: bool) -> None:
-        if not isinstance(state, Mapping) or "settings" not in state:
-            raise ValueError(
-                "AutoSGD must load a state of AutoSGD, got one of another method: load it without "
-                "its 'averager', and training continues from the model"
-            )
-        if always or state["settings"] != self.plan.saved:
-            self.switch.load_settings(state["settings"])
-
-    def _resume(self) -> None:
-        if self.plan.chooser is not None:
-            self.plan.chooser.resume(self.step, self.plan.setting)
-
-    def start_period(self) -> None:
-        if self.switch.load_given(self.step):
-            # A state without this averager's was loaded, so all starts again from the model.
-            self.reset()
-        self.plan.restart(self.step)
-        self.plan.reset_after = 0
-        self._rule.streaming = self.plan.streaming
-        # A state without steps is that of a plain optimizer, with the program's betas.
-        self._policy.bias_correction.last = None if self.step else [None, 1]
-        super().start_period()
-
-    def words(self) -> list[str]:
-        return [f"AutoSGD with settings {self.plan.given!r} and {self.guard!r}"]
 
 
 def _most_careful(trainee: Trainee, comm: Communicator) -> Trainee:

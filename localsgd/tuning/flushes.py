@@ -20,10 +20,11 @@ from localsgd.averagers.streaming.fragment import can_divide
 from localsgd.averagers.streaming.stream import Stream
 from localsgd.comm import Codec
 from localsgd.comm.communicator import Array, Communicator
-from localsgd.core.engine import Engine
 from localsgd.core.options.compressed_rounds import Compression
 from localsgd.core.options.flush_weight import flush_weight
+from localsgd.core.rounds import Rounds
 from localsgd.core.schedules import Streaming
+from localsgd.core.state import State
 from localsgd.outer import ANCHOR
 from localsgd.store import Value
 
@@ -60,12 +61,12 @@ class CompressedFlushes:
         retracted: the fragments whose extrapolation the next step must restore.
     """
 
-    def __init__(self, engine: Engine) -> None:
-        self._counting, self._rounds = engine.counting, engine.rounds
+    def __init__(self, rounds: Rounds, state: State) -> None:
+        self._counting, self._rounds = rounds.counting, rounds
         self.last_step, self.was_frequent, self.retracted = -1, False, list[int]()
-        engine.state.declare("flushed after", Value(self, "last_step", missing=-1))
-        engine.state.declare("frequent flush", Value(self, "was_frequent", missing=False))
-        engine.state.declare("retracted", Value(self, "retracted", missing=[]))
+        state.declare("flushed after", Value(self, "last_step", missing=-1))
+        state.declare("frequent flush", Value(self, "was_frequent", missing=False))
+        state.declare("retracted", Value(self, "retracted", missing=[]))
 
     def flush(
         self,

@@ -12,14 +12,14 @@ from dataclasses import dataclass, replace
 
 from localsgd.arrays import Arena
 from localsgd.averagers.streaming.in_turn import InTurn
-from localsgd.averagers.streaming.streams import Streams
 from localsgd.checks import difference_of
 from localsgd.comm import Codec
 from localsgd.comm.communicator import Communicator
-from localsgd.core.averager import ModelAverager
-from localsgd.core.listeners import Companion, Kind
+from localsgd.core.companions import Companion
+from localsgd.core.listeners import Kind
 from localsgd.core.options.flush_weight import flush_weight
 from localsgd.core.rounds import Due
+from localsgd.core.rule import Setup
 from localsgd.core.schedules import Streaming
 from localsgd.outer import OuterOptimizer
 from localsgd.store import weakly
@@ -52,8 +52,7 @@ class InPhases(InTurn):
 
     def __init__(
         self,
-        averager: ModelAverager,
-        streams: Streams,
+        setup: Setup,
         companions_due: Callable[[Sequence[Companion], int, int], Sequence[Companion]],
     ) -> None:
         """``arrange`` must follow.
@@ -62,29 +61,28 @@ class InPhases(InTurn):
             companions_due: gets the companions, a step, and that of the first fragment's last round
                 or flush. It returns what to average after the step besides the parameters.
         """
-        super().__init__(averager, streams, Streaming(1, 1), keeps_progress=False)
+        super().__init__(setup, Streaming(1, 1), keeps_progress=False)
         self._phase, self._companions_due = Phase(), companions_due
-        self._guard = StreamGuard(self.engine, weakly(self.land))
-        self._flushes = CompressedFlushes(self.engine)
+        self._guard = StreamGuard(self.rounds, weakly(self.land))
+        self._flushes = CompressedFlushes(self.rounds, self.state)
         # Whether the workers were equal when the current flush began.
         self._are_equal = False
 
     def arrange(self, phase: Phase, streaming: Streaming) -> None:
         """Replaces fragments and arrays by those of a phase, which have not begun."""
-        streams = self._arrays()
+        streams = self.arrays
         self._follow(phase, streaming)
         streams.divide(
             streaming.fragments,
-            self.engine.counting,
             phase.codec,
             error_feedback=True,
             direct=phase.is_direct,
         )
-        self.engine.counting.ledger.resize(streaming.fragments, streaming.warmup_steps)
+        self.counting.ledger.resize(streaming.fragments, streaming.warmup_steps)
 
     def land_all(self, arenas: Sequence[Arena], along: Sequence[Companion], step: int) -> None:
         """Applies all running rounds, instead of the rounds after this step. Collective."""
-        rounds, comm = self.engine.rounds, self.averager.comm
+        rounds, comm = self.rounds, self.comm
         rounds.announce(arenas, comm, "round", step)
         with self._guard.repairing(arenas, rounds.due("round", step, comm, along)):
             self._restore(arenas, step)
@@ -94,19 +92,20 @@ class InPhases(InTurn):
         """After ``land_all``, gives the current fragments and arrays to a phase. Collective."""
         assert phase.codec is not None
         self._follow(phase, streaming)
-        self._arrays().continue_with_codec(phase.codec, arenas)
+        self.arrays.continue_with_codec(phase.codec, arenas)
 
     def _follow(self, phase: Phase, streaming: Streaming) -> None:
-        streams = self._arrays()
+        streams = self.arrays
         self._phase, self._flushes.retracted = phase, []
         self.streaming, self.keeps_progress = streaming, streaming.delay > 0
         self.mixing = phase.mixing
         streams.optimizer = phase.outer
         streams.has_rounds = not phase.keeps_equal
         is_serial = streaming.fragments * streaming.delay <= streaming.period
-        streams.serial = streaming if is_serial and self.averager.guard.verify is None else None
+        streams.serial = streaming if is_serial and self.guard.verify is None else None
 
-    def is_due(self, step: int) -> bool:
+    def completes_flush(self, step: int) -> bool:
+        """Whether the workers must meet after this step, also if the schedule has no round."""
         return bool(self._flushes.retracted) and step == self._flushes.last_step + 1
 
     def synchronize(
@@ -117,13 +116,13 @@ class InPhases(InTurn):
         group: Communicator,
         along: Sequence[Companion],
     ) -> bool:
-        self.engine.rounds.announce(arenas, group, kind, step)
-        due = self.engine.rounds.due(kind, step, group, along)
+        self.rounds.announce(arenas, group, kind, step)
+        due = self.rounds.due(kind, step, group, along)
         with self._guard.repairing(arenas, due):
             if kind == "flush":
                 self._flush(arenas, due)
             else:
-                last_met = self.engine.counting.ledger.settled[0]
+                last_met = self.counting.ledger.settled[0]
                 self._run_rounds(arenas, due, self._companions_due(along, step, last_met))
         if kind == "flush" or self._phase.keeps_equal:
             self._guard.verify_equal(arenas, due)
@@ -131,7 +130,7 @@ class InPhases(InTurn):
 
     def end_phase(self, arenas: Sequence[Arena], along: Sequence[Companion], step: int) -> None:
         """Makes the workers equal, instead of the rounds after this step. Collective."""
-        rounds, comm, phase = self.engine.rounds, self.averager.comm, self._phase
+        rounds, comm, phase = self.rounds, self.comm, self._phase
         rounds.announce(arenas, comm, "round", step)
         with self._guard.repairing(arenas, rounds.due("round", step, comm, along)):
             self._restore(arenas, step)
@@ -150,7 +149,7 @@ class InPhases(InTurn):
     def equalize(self, arenas: Sequence[Arena]) -> None:
         """Sets the workers to their exact mean if they differ, before ``begin``. Collective."""
         if self._workers_differ(arenas):
-            self.engine.rounds.average_now(arenas)
+            self.rounds.average_now(arenas)
 
     def _combine_whole(
         self, arenas: Sequence[Arena], due: Due, weight: float | None
@@ -161,7 +160,7 @@ class InPhases(InTurn):
         options, label = self._flush_options, due.label()
         weight = flush_weight(due.group, weight, label)
         if self._are_equal:
-            self.engine.rounds.watch.look(due.group, arenas, weight, label)
+            self.rounds.watch.look(due.group, arenas, weight, label)
         due.ready(weight)
         if options is not None and due.ends_phase:
             self._flushes.end_phase(self.streams, arenas, options, due.step)
@@ -183,7 +182,7 @@ class InPhases(InTurn):
                 alone.join(None)
             along = ()
         for of_fragment in self.rounds_due(arenas, "round", step, due.group, along):
-            self.engine.rounds.run(self, arenas, of_fragment)
+            self.rounds.run(self, arenas, of_fragment)
         for stream in arriving:
             self._guard.verify_result(stream, due, streaming, is_direct=self._phase.is_direct)
 
@@ -200,13 +199,13 @@ class InPhases(InTurn):
         if (options := self._flush_options) is None:
             self._flushes.retracted = []
         elif self._flushes.retracted:
-            before = self.averager.comm.traffic
+            before = self.comm.traffic
             self._flushes.restore(self.streams, arenas, options, step)
-            self.engine.rounds.traffic += self.averager.comm.traffic - before
+            self.rounds.traffic += self.comm.traffic - before
 
     def _run_blocking_rounds(self, arenas: Sequence[Arena], step: int) -> None:
         """One of every fragment, whatever the schedule says. Collective."""
-        rounds, comm = self.engine.rounds, self.averager.comm
+        rounds, comm = self.rounds, self.comm
         before = self.streaming, self.keeps_progress
         self.streaming, self.keeps_progress = replace(self.streaming, delay=0), False
         self.mixing = 0.0
@@ -219,15 +218,15 @@ class InPhases(InTurn):
 
     def _run(self, arenas: Sequence[Arena], rounds: Iterable[Due]) -> None:
         for due in rounds:
-            self.engine.rounds.run(self, arenas, due)
+            self.rounds.run(self, arenas, due)
 
     @property
     def _flush_options(self) -> FlushOptions | None:
         """None if flushes are exact, as always on one host."""
-        return self._phase.flush if len(self.averager.comm.topology.hosts) > 1 else None
+        return self._phase.flush if len(self.comm.topology.hosts) > 1 else None
 
     def _workers_differ(self, arenas: Sequence[Arena]) -> bool:
         """Whether any bit of the parameters differs. Collective."""
-        comm = self.averager.comm
+        comm = self.comm
         digests = [arena.digest() for arena in arenas] if comm.size > 1 else []
         return difference_of(comm, digests) is not None

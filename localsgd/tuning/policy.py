@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from localsgd.comm import Codec
 from localsgd.comm.codecs.levels import Levels
-from localsgd.core.engine import Engine
-from localsgd.core.listeners import Hold
+from localsgd.core.policy import Hold, StepPolicy
+from localsgd.core.rule import Rule
 from localsgd.store import Value
 from localsgd.tuning.inner_optimizer import BiasCorrection, Damping
 from localsgd.tuning.schedule import AutoSchedule
@@ -17,30 +17,40 @@ from localsgd.tuning.setting import Setting
 from localsgd.tuning.stopwatch import Stopwatch
 
 
-class AutoPolicy:
+class AutoPolicy(StepPolicy):
     """The ``StepPolicy`` of ``AutoSGD``.
 
     Attributes:
         bias_correction: follows the changes of Adam's betas.
+        before_step: called before each step of the inner optimizer, unless it is None.
     """
+
+    adjusts = True
+    before_step: Callable[[], None] | None = None
 
     def __init__(
         self,
-        engine: Engine,
+        rule: Rule,
         plan: AutoSchedule,
         stopwatch: Stopwatch,
         switch_now: Callable[[Setting], None],
     ) -> None:
         """``switch_now`` begins a setting in the middle of a synchronous step."""
-        self._counting, self._plan, self._stopwatch = engine.counting, plan, stopwatch
+        super().__init__(rule.counting)
+        self._plan = plan
+        self._stopwatch = stopwatch
         self._switch_now, self._damping = switch_now, Damping()
-        self.leaves_out_gradients = engine.rounds.watch.guard.not_finite == "leave out"
+        self.leaves_out_gradients = rule.guard.not_finite == "leave out"
         self.bias_correction = BiasCorrection()
         self._last_averaged: int | None = None
-        engine.state.declare("peak rates", Value(self._damping, "peaks", missing=[]))
-        engine.state.declare("last betas", Value(self.bias_correction, "last", missing=None))
+        rule.state.declare("peak rates", Value(self._damping, "peaks", missing=[]))
+        rule.state.declare("last betas", Value(self.bias_correction, "last", missing=None))
 
     def before_gradients(self, hold: Hold) -> None:
+        with self._counting.waiting():
+            self._look_ahead(hold)
+
+    def _look_ahead(self, hold: Hold) -> None:
         """In the first steps of a process, avoids gradients that would take far too long."""
         self._stopwatch.begin_pass()
         chooser, counting = self._plan.chooser, self._counting
@@ -66,11 +76,16 @@ class AutoPolicy:
     def gradient_codec(self) -> Codec | Levels | None:
         return self._plan.setting.gradient_codec if self._plan.averages_gradients else None
 
-    def communicating(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def communicating(self) -> Iterator[None]:
         # In local steps it stays within a host, and no setting would make it shorter.
-        return nullcontext() if self._plan.setting.period else self._stopwatch.waiting()
+        timed = nullcontext() if self._plan.setting.period else self._stopwatch.waiting()
+        with self._counting.waiting(), timed:
+            yield
 
     def adjusting(self, optim: Any) -> AbstractContextManager[None]:
+        if self.before_step is not None:
+            self.before_step()
         return self._damping.applied(optim, self._follow_setting(optim))
 
     def _follow_setting(self, optim: Any) -> Setting:

@@ -16,7 +16,7 @@ from localsgd.comm.codecs import PlacedCodec
 from localsgd.comm.communicator import Array, Communicator, Update
 from localsgd.comm.machine.cores import thread_count
 from localsgd.comm.support.log import log
-from localsgd.core.listeners import Companion, is_buffers
+from localsgd.core.companions import Companion, is_buffers
 from localsgd.core.options.gradient_pieces import Shape, matrix_shape
 from localsgd.outer.ramped import Ramped
 from localsgd.tuning.forecast import Costs, fewest_bits

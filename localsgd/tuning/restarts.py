@@ -19,7 +19,7 @@ from localsgd.comm import NotFiniteError
 from localsgd.comm.support.log import log
 from localsgd.comm.waiting import ADVICE
 from localsgd.store import Owner
-from localsgd.tuning.averager import AutoAverager
+from localsgd.tuning.rule import Tuned
 from localsgd.tuning.states import State
 
 _LABEL = "writes to the weights"
@@ -38,17 +38,17 @@ class Watcher(Protocol):
         """Gives all workers their mean, and calls ``start_again`` unless rounds end. Collective."""
 
 
-def can_fail_by_nan(averager: AutoAverager) -> bool:
+def can_fail_by_nan(rule: Tuned) -> bool:
     """False for a blocking round, which may work in the parameters' own memory."""
-    return averager.plan.setting.delay > 0 and averager.guard.not_finite == "raise"
+    return rule.plan.setting.delay > 0 and rule.guard.not_finite == "raise"
 
 
 class Restarts:
     """Runs the averager's work, and lets the watcher recover if needed. All of it is collective."""
 
-    def __init__(self, averager: AutoAverager, watcher: Watcher, *, repairs_nan: bool) -> None:
+    def __init__(self, rule: Tuned, watcher: Watcher, *, repairs_nan: bool) -> None:
         """``repairs_nan``: whether the watcher also recovers from NaN in the program's weights."""
-        self._averager = Owner(averager)
+        self._rule = Owner(rule)
         self._watcher = Owner(watcher)
         self._repairs_nan = repairs_nan
         self._has_logged = False
@@ -60,15 +60,15 @@ class Restarts:
             count_step: lets the averager do that, with its rounds or its switch.
             asks: whether the workers first ask each other, since this round cannot fail by NaN.
         """
-        averager = self._averager()
-        step = averager.step + 1
-        is_paused = averager.switch.state is State.PAUSED
-        if is_paused or (asks and averager.plan.setting.period and self._is_needed()):
-            averager.engine.counting.count_batch()
-            averager.count_step()
+        rule = self._rule()
+        step = rule.step + 1
+        is_paused = rule.switch.state is State.PAUSED
+        if is_paused or (asks and rule.plan.setting.period and self._is_needed()):
+            rule.counting.count_batch()
+            rule.count_step()
             self._watcher().recover()
         elif not self._succeeds(count_step):
-            averager.step = step
+            rule.counting.step = step
             self._watcher().recover()
 
     def run(self, work: Callable[[], object]) -> None:
@@ -83,11 +83,11 @@ class Restarts:
 
     def start_again(self, arenas: Sequence[Arena], *, logs: bool = True) -> None:
         """Begins new rounds from equal weights; rank 0 logs the first restart."""
-        averager = self._averager()
-        averager.restart(arenas)
-        if logs and not self._has_logged and averager.comm.rank == averager.comm.part == 0:
+        rule = self._rule()
+        rule.restart(arenas)
+        if logs and not self._has_logged and rule.comm.rank == rule.comm.part == 0:
             log.info(
-                f"after step {averager.step}, rounds start again from the mean of the workers, "
+                f"after step {rule.step}, rounds start again from the mean of the workers, "
                 "since weights had NaN or were changed outside of optimizer.step(). Each such "
                 "restart may send the whole model"
             )
@@ -104,8 +104,8 @@ class Restarts:
         return True
 
     def _is_needed(self) -> bool:
-        comm = self._averager().comm
-        with self._averager().communicating():
+        comm = self._rule().comm
+        with self._rule().policy.communicating():
             if not any(comm.collect_ranks(self._watcher().is_stale, label=_LABEL)):
                 return False
         if self._repairs_nan:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from localsgd.checks import checked_count, checked_flag
-from localsgd.core.listeners import Companion, has_come_due, is_buffers
+from localsgd.core.companions import Companion, has_come_due, is_buffers
 from localsgd.core.refusals.replicas import is_compared
 from localsgd.core.schedules import Schedule, Streaming, every
 from localsgd.tuning.reviews import Chooser

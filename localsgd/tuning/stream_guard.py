@@ -16,8 +16,7 @@ import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays, Layout
 from localsgd.averagers.streaming.stream import Stream
-from localsgd.core.engine import Engine
-from localsgd.core.rounds import Due
+from localsgd.core.rounds import Due, Rounds
 from localsgd.core.schedules import Streaming
 from localsgd.outer import ANCHOR
 
@@ -25,9 +24,9 @@ from localsgd.outer import ANCHOR
 class StreamGuard:
     """The checks of one averager before and after all rounds of a step."""
 
-    def __init__(self, engine: Engine, land: Callable[[Sequence[Arena]], None]) -> None:
+    def __init__(self, rounds: Rounds, land: Callable[[Sequence[Arena]], None]) -> None:
         """``land`` applies the results of all running rounds."""
-        self._counting, self._rounds, self._land = engine.counting, engine.rounds, land
+        self._counting, self._rounds, self._land = rounds.counting, rounds, land
 
     @contextmanager
     def repairing(self, arenas: Sequence[Arena], due: Due) -> Iterator[None]:

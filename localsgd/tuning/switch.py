@@ -21,8 +21,8 @@ from typing import Any
 
 from localsgd.arrays import Arena
 from localsgd.comm.support.log import log
-from localsgd.core.engine import Engine
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
+from localsgd.store import Owner
 from localsgd.tuning.phases import InPhases, Phase
 from localsgd.tuning.schedule import AutoSchedule
 from localsgd.tuning.setting import Setting, can_continue, phase_of
@@ -41,14 +41,12 @@ class Switch:
     def __init__(
         self,
         plan: AutoSchedule,
-        engine: Engine,
         phases: InPhases,
         adapt: Callable[[Setting], Setting],
     ) -> None:
         """``adapt`` returns the setting that the program can take instead of a wanted one."""
         self._plan = plan
-        self._engine = engine
-        self._phases = phases
+        self._rule = Owner(phases)
         self._adapt = adapt
         self._state = _state_with(plan.setting)
         self._is_held = False
@@ -118,11 +116,11 @@ class Switch:
         plan = self._plan
         if plan.setting.period is None or self._is_held:
             return False
-        has_one_host = len(self._engine.counting.comm.topology.hosts) == 1
+        has_one_host = len(self._rule().counting.comm.topology.hosts) == 1
         return plan.is_synchronous or (plan.given is None and has_one_host)
 
     def _log_end_of_local_steps(self, step: int) -> None:
-        comm = self._engine.counting.comm
+        comm = self._rule().counting.comm
         if comm.rank or comm.part:
             return
         reason = "all workers are on one host now"
@@ -162,21 +160,21 @@ class Switch:
             setting = self._fallback(step)
 
         if event is Event.CONTINUE:
-            self._phases.land_all(arenas, along, step)
+            self._rule().land_all(arenas, along, step)
             plan.add(step, setting)
-            self._phases.continue_as(arenas, self._phase_from(step), plan.streaming)
+            self._rule().continue_as(arenas, self._phase_from(step), plan.streaming)
         elif plan.keeps_equal and setting.period is None:
             plan.add(step, setting)
         else:
-            if self._engine.arrays.begun and not plan.keeps_equal:
+            if self._rule().arrays.begun and not plan.keeps_equal:
                 self._end_rounds(setting, step, arenas, along)
             plan.add(step, setting)
             self.arrange(step)
             # The program may train other parameters by the time that the setting begins.
-            self._engine.trained.order = []
+            self._rule().trained.order = []
 
         self.report(event)
-        self._engine.counting.step = step
+        self._rule().counting.step = step
         if plan.chooser is not None:
             plan.chooser.follow(step, setting)
         for follower in self.followers:
@@ -185,23 +183,23 @@ class Switch:
     def fall_back(self) -> None:
         """Ends local steps for good. Their rounds must have been dropped."""
         self.report(Event.HARM)
-        step = self._engine.counting.step
+        step = self._rule().counting.step
         self.to(self._fallback(step), step)
 
     def restart(self) -> None:
         """Starts the current setting again. Its rounds must have been dropped."""
-        self.arrange(self._engine.counting.step)
+        self.arrange(self._rule().counting.step)
         self.report(Event.LOCAL_STEPS if self._plan.setting.period else Event.GRADIENTS)
 
     def _end_rounds(
         self, following: Setting, step: int, arenas: Sequence[Arena], along: Sequence[Companion]
     ) -> None:
         if not following.equalizes:
-            self._phases.end_phase(arenas, along, step)
+            self._rule().end_phase(arenas, along, step)
             return
         # As before a fall-back, so that its logged line repeats it.
-        self._engine.trained.reset()
-        self._phases.equalize(arenas)
+        self._rule().trained.reset()
+        self._rule().equalize(arenas)
 
     def _event_of(self, setting: Setting) -> Event:
         if setting.period is None:
@@ -229,12 +227,12 @@ class Switch:
 
     @property
     def _may_fail(self) -> bool:
-        return self._phases.streams[0].may_fail
+        return self._rule().streams[0].may_fail
 
     def arrange(self, step: int) -> None:
-        """Gives the engine the current setting, with periods that count from this step."""
+        """Gives the rule the current setting, with periods that count from this step."""
         phase = self._phase_from(step)
-        self._phases.arrange(phase, self._plan.streaming)
+        self._rule().arrange(phase, self._plan.streaming)
 
     def _phase_from(self, step: int) -> Phase:
         plan = self._plan

@@ -1,4 +1,4 @@
-"""``WatchingAverager``: the averager of ``AutoSGD`` in numpy and JAX, which watches the weights.
+"""``Watched``: the rule of ``AutoSGD`` in numpy and JAX, which watches the weights.
 
 In local steps it connects ``WriteWatch`` and ``Restarts`` to arenas, as ``Safeguards`` does for the
 tensors of torch. In synchronous steps it adds nothing.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -17,13 +16,18 @@ import numpy as np
 
 from localsgd.arrays import Arena, Arenas, FlatArrays
 from localsgd.comm.communicator import Array, Communicator
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
+from localsgd.core.listeners import Kind
+from localsgd.core.rule import Setup
 from localsgd.store import Value, weakly
-from localsgd.tuning.averager import AutoAverager
+from localsgd.tuning.forecast import Trainee
 from localsgd.tuning.restarts import Restarts, can_fail_by_nan
+from localsgd.tuning.rule import Tuned
 from localsgd.tuning.sampling import ArenaSampler, NumpyOperations
+from localsgd.tuning.schedule import AutoSchedule
 from localsgd.tuning.setting import Setting
 from localsgd.tuning.states import State
+from localsgd.tuning.stopwatch import Stopwatch
 from localsgd.tuning.writes import WriteWatch
 
 # The weights may be infinite, or too large for float32.
@@ -51,7 +55,7 @@ class _StaleArena(Arena):
         return f"stale on {self.comm.rank}"
 
 
-class WatchingAverager(AutoAverager):
+class Watched(Tuned):
     """Starts the rounds again after a large write, and reports regular writes to ``FullRate``.
 
     Attributes:
@@ -60,36 +64,34 @@ class WatchingAverager(AutoAverager):
 
     arguments = "optimizer"
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        """As ``AutoAverager``."""
+    def __init__(
+        self, setup: Setup, plan: AutoSchedule, trainee: Trainee, stopwatch: Stopwatch
+    ) -> None:
         self.is_stale = False
         self._watch: WriteWatch | None = None
         self._names: Sequence[str] = ()
         self._earlier_writes: Mapping[str, Any] = {}
         self._has_looked = False
-        super().__init__(*arguments, **options)
+        super().__init__(setup, plan, trainee, stopwatch)
+        self.policy.before_step = weakly(self._look)
         self._restarts = Restarts(self, self, repairs_nan=False)
         self.full_rate.sees_writes = weakly(self._sees_regular_writes)
         self.switch.followers.append(weakly(self._follow_switch))
-        self.engine.state.declare("safeguards", Value(self, "saved_writes", missing={}))
+        self.state.declare("safeguards", Value(self, "saved_writes", missing={}))
 
     # Steps and rounds
 
-    def adjusting(self, optim: Any) -> AbstractContextManager[None]:
-        self._look()
-        return super().adjusting(optim)
-
-    def average_parameters(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
-        count_step = partial(super().average_parameters, params, along)
+    def after_step(self, params: Arenas, step: int, along: Sequence[Companion]) -> bool:
+        run_step = partial(super().after_step, params, step, along)
         if not self._takes_local_steps:
-            return count_step()
+            return run_step()
         # The optimizer takes no step if this worker skips it or is out of data.
         self._look()
-        is_due = self.is_due()
+        is_due = self.group_due(step) is not None
         if is_due:
-            self._restarts.meet(count_step, asks=not can_fail_by_nan(self))
+            self._restarts.meet(run_step, asks=not can_fail_by_nan(self))
         else:
-            count_step()
+            run_step()
         self._has_looked = False
         if self._watch is not None:
             with _quietly():
@@ -122,19 +124,26 @@ class WatchingAverager(AutoAverager):
 
     @property
     def _arenas(self) -> Sequence[Arena]:
-        known = self.engine.trained.known
+        known = self.trained.known
         return () if known is None else known.arenas
 
     def _settle(self) -> None:
         if self._takes_local_steps:
             self._look()
             self._has_looked = False
-            self._restarts.settle(partial(self._rule.land, self._for_rounds(self._arenas)))
+            self._restarts.settle(partial(self.land, self._for_rounds(self._arenas)))
 
-    def _synchronize(
-        self, arenas: Sequence[Arena], step: int, group: Communicator, along: Sequence[Companion]
+    def synchronize(
+        self,
+        arenas: Sequence[Arena],
+        kind: Kind,
+        step: int,
+        group: Communicator,
+        along: Sequence[Companion],
     ) -> bool:
-        return super()._synchronize(self._for_rounds(arenas), step, group, along)
+        if kind == "round":
+            arenas = self._for_rounds(arenas)
+        return super().synchronize(arenas, kind, step, group, along)
 
     def _for_rounds(self, arenas: Sequence[Arena]) -> Sequence[Arena]:
         return tuple(map(_StaleArena, arenas)) if self.is_stale else arenas
@@ -206,7 +215,7 @@ class WatchingAverager(AutoAverager):
     def recover(self) -> None:
         """Continues with new rounds from the workers' mean. Collective."""
         watch = self._watch
-        known = self.engine.trained.known
+        known = self.trained.known
         assert known is not None
         with self.stopwatch.paused():
             self.reset()

@@ -428,7 +428,7 @@ def _pre_forward(original: Any, ddp: Any, /, *inputs: Any, **named: Any) -> Any:
         wrapper.join_count = None
         if wrapper.passes is not None:
             wrapper.passes.training.begin_forward()
-            chooser = wrapper.passes.training.averager.plan.chooser
+            chooser = wrapper.passes.training.averager.rule.plan.chooser
             if chooser is not None and chooser.doubts_guess and wrapper.forward_passes == 1:
                 # A new reducer arranges its buckets here once, and waits for the other ranks.
                 begin_s = time.monotonic()

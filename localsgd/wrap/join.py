@@ -80,7 +80,7 @@ class Joining:
     def follow(self, *, is_local: bool) -> None:
         self._join._enable = not is_local
         self._join._set_joinable_configs()
-        self._training.averager.allow_uneven(is_local)
+        self._training.averager.rule.allow_uneven(is_local)
 
     def all_have_data(self, step: int) -> bool:
         comm = self._replica.comm
@@ -98,7 +98,7 @@ class Joining:
             leave_join()
             if has_failed:
                 return
-            training.averager.switch.hold()
+            training.averager.rule.switch.hold()
             if is_local:
                 self._take_part_in_rounds()
             own = training.averager.step, self.has_missed_optimizer
@@ -110,14 +110,14 @@ class Joining:
                 training.figures.merged_step = training.figures.steps
         finally:
             del self._join._get_num_nonjoined_procs
-            training.averager.allow_uneven(False)
-            training.averager.switch.release()
+            training.averager.rule.allow_uneven(False)
+            training.averager.rule.switch.release()
             self._replica.joining = None
         self._replica.follow(training.setting)
 
     def _take_part_in_rounds(self) -> None:
         training, comm = self._training, self._replica.comm
-        training.averager.engine.counting.ledger.sit_out(training.averager.step)
+        training.averager.counting.sit_out()
         while step := max(it or 0 for it in comm.collect(None, label=_LABEL)):
             training.set_step(step - 1)
             rounds = training.rounds

@@ -9,7 +9,7 @@ from localsgd.arrays import Arena
 from localsgd.comm import Communicator
 from localsgd.comm.support.patches import Feature, Function
 from localsgd.core.averager import ModelAverager
-from localsgd.core.listeners import WATCHERS, Kind, Round
+from localsgd.core.listeners import WATCHERS, Kind, Listener
 from localsgd.core.periodic import HierarchicalModelAverager, PeriodicModelAverager
 from localsgd.wrap.messages import say_once
 from localsgd.wrap.report import Report
@@ -22,7 +22,7 @@ _AVERAGERS = Feature(
 )
 
 
-class _OwnRounds:
+class _OwnRounds(Listener):
     """Observes the averagers of torch, and those of localsgd with the same names."""
 
     # Not an attribute of the object, which is copied and pickled with its averager.
@@ -39,13 +39,10 @@ class _OwnRounds:
 
     def observe(self, averager: ModelAverager) -> None:
         if isinstance(averager, PeriodicModelAverager | HierarchicalModelAverager):
-            averager.engine.rounds.internal_observers += (self,)
+            averager.listeners.append(self)
 
     def before(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
         self.notice()
-
-    def after(self, arenas: Sequence[Arena], held: Round) -> None:
-        pass
 
 
 @_AVERAGERS.patch(_UTILS, "average_parameters_or_parameter_groups")

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from localsgd.arrays import Arena
 from localsgd.comm.errors import NotFiniteError, name_ranks
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
 from localsgd.torch.device import all_finite
 from localsgd.torch.device.tensors import Copying
 from localsgd.torch.model import local_of
@@ -70,7 +70,7 @@ class Rounds:
             repair=self._repair,
             outer=outer,
         )
-        plan = averager.plan
+        plan = averager.rule.plan
         device = next(iter(self._params.values())).device
         copying = Copying(
             overlaps=lambda: plan.setting.delay > 0,
@@ -86,7 +86,7 @@ class Rounds:
         if replica.buffers():
             self.along.append(CopiedBuffers(replica.buffers))
         self._trained = optimizers.trained(None, 0)
-        averager.engine.trained.frozen = self._frozen
+        averager.rule.trained.frozen = self._frozen
         self._begins_spoiled = not any(self._are_finite(self.trained())) and not Rounds._has_stepped
 
     def prepare(self, optimizer: Optimizer | None) -> None:
@@ -99,31 +99,31 @@ class Rounds:
         if self._begins_spoiled:
             self._refuse_nan(optimizer)
         trained = self._optimizers.trained(optimizer, averager.step)
-        if averager.begun and trained == self._trained:
+        if averager.rule.begun and trained == self._trained:
             return
         Rounds._has_stepped = True
         self._trained = trained
-        of_engine = averager.engine.trained
-        begin = averager.begin_from_mean
-        with averager.switch.holding():
-            if averager.switch.state is State.PAUSED or (
-                averager.begun and averager.plan.keeps_equal
+        of_engine = averager.rule.trained
+        begin = averager.rule.begin_from_mean
+        with averager.rule.switch.holding():
+            if averager.rule.switch.state is State.PAUSED or (
+                averager.rule.begun and averager.rule.plan.keeps_equal
             ):
                 of_engine.frozen = self._frozen
-            elif not averager.begun:
+            elif not averager.rule.begun:
                 of_engine.frozen = self._frozen
                 safeguards.follow()
                 safeguards.restarts.run(partial(begin, self.arenas))
             elif self._frozen != of_engine.frozen:
                 safeguards.settle()
-                if averager.begun:
+                if averager.rule.begun:
                     change = partial(of_engine.continue_with, self.arenas, self._frozen, begin)
                     safeguards.restarts.run(partial(change, by_name=True))
                 safeguards.follow()
 
     def flush(self) -> None:
         """Gives all workers their mean. Collective."""
-        if self._averager.switch.state is State.PAUSED:
+        if self._averager.rule.switch.state is State.PAUSED:
             self.safeguards.take_mean()
             return
         with self.safeguards.flushing(looks=True):
@@ -167,7 +167,7 @@ class Rounds:
         """
         averager = self._averager
         comm = averager.comm
-        frozen = {*averager.engine.trained.frozen}
+        frozen = {*averager.rule.trained.frozen}
         trained = {name: it for name, it in self._params.items() if name not in frozen}
         arenas = weights_of(trained, comm)
         are_finite = self._are_finite(trained)

@@ -33,4 +33,4 @@ class Stages:
         if not any(training.averager.comm.collect_ranks(was_local, label="earlier local steps")):
             self._first_optimizers.update(training.optimizers)
         elif self._first_optimizers.isdisjoint(training.optimizers):
-            training.averager.plan.follows_local_steps = True
+            training.averager.rule.plan.follows_local_steps = True

@@ -146,7 +146,7 @@ class _Gathers:
         """Local steps need no such gather, so its time is a cost of synchronous ones."""
         if (training := self._training()) is None or self._is_local():
             return real()
-        with training.averager.stopwatch.waiting():
+        with training.averager.rule.stopwatch.waiting():
             return real()
 
     def _is_local(self) -> bool:

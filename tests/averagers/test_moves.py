@@ -150,7 +150,7 @@ def test_who_is_left_out_takes_the_others_result_and_is_none_the_worse(kind: str
             if turn == 1 and comm.rank == 2:
                 arena["m"][0] = np.nan
             averager.average_parameters(arena)
-            assert averager.left_out == (turn == 1 and comm.rank == 2)
+            assert averager.rule.rounds.watch.left_out == (turn == 1 and comm.rank == 2)
             kept = averager.state_dict()
             (key,) = set(kept) & {"sparse", "low rank", "directions"}
             assert all(np.isfinite(values).all() for values in kept[key][0].values())

@@ -91,7 +91,7 @@ def test_a_failed_round_leaves_all_as_it_was() -> None:
 def test_what_cannot_be_is_an_error() -> None:
     averager = ProportionalAverager(3, solo())
     with pytest.raises(ValueError, match="does not work with ProportionalAverager"):
-        averager.allow_uneven(True)
+        averager.rule.allow_uneven(True)
     for each in averager, deepcopy(averager):
         with pytest.raises(ValueError, match="must have 'share'"):
             each.load_state_dict({"step": 1})

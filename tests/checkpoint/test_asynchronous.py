@@ -102,7 +102,7 @@ def test_a_slow_worker_saves_when_the_fastest_is_due_and_not_again_at_that_step(
             slow_has_begun.wait(WAIT_S)
         else:
             slow_has_begun.set()
-            while not job.averager.part.meetings.is_asked:
+            while not job.averager.rule.part.meetings.is_asked:
                 compute()
         while job.averager.step < 15:
             if job.step():
@@ -129,7 +129,7 @@ def test_a_worker_that_is_out_of_data_saves_while_it_waits(tmp_path, flushes):
             has_finished.set()
         else:
             has_finished.wait(WAIT_S)
-            while job.averager.part.roster.behind(1) != [1]:
+            while job.averager.rule.part.roster.behind(1) != [1]:
                 compute()
             for _ in range(30):
                 job.step()
@@ -359,7 +359,7 @@ training = DecoupledDiLoCo(optim.SGD(params, lr=0.1), 4, 2, staleness=10**9, **o
 averager, parts = training.averager, {"params": params, "training": training}
 saves = Checkpoints("saved", parts, comm, when=every(10**9), preemption=every(5))
 worker = averager.worker
-if saves.load() and not averager.comes:
+if saves.load() and not averager.rule.has_joined:
     print("resumed", params.flat.tolist(), flush=True)
     sys.exit()
 try:
@@ -379,7 +379,7 @@ try:
     os.kill(os.getpid(), signal.SIGUSR1)
     training.flush()
 except Preempted:
-    if not averager.comes:
+    if not averager.rule.has_joined:
         print("stopped", params.flat.tolist(), flush=True)
     raise
 """

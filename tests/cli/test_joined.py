@@ -38,7 +38,7 @@ while (stays or merged < 3) if came else not over.exists():
     nap.wait(1e-3)
     training.step()
     if came:
-        lines = training.averager.part.new_events()
+        lines = training.averager.rule.part.new_events()
         merged += sum(line.get("how") == "merged" for line in lines)
         if stays and merged:
             over.touch()

@@ -162,7 +162,7 @@ def test_the_remedies_for_an_outer_optimizer_work(workers):
         assert params["new"] == 12
 
         averager.continue_with(params, frozen=["w"])
-        assert averager.has_begun_with(params, frozen=["w"])
+        assert averager.rule.has_begun_with(params, frozen=["w"])
         for _ in range(2):
             params = {key: array + 2 for key, array in params.items()}
             averager.average_parameters(params)

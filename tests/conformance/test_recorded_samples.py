@@ -119,7 +119,7 @@ def test_a_hierarchy_may_weight_only_its_rounds_of_all_workers():
         w = np.full(1, 4.0 * (comm.rank // 2))
         averager = HierarchicalModelAverager({1: 2, 3: 4})
         for _ in range(7):
-            if averager.next_group() is comm:
+            if averager.rule.next_group() is comm:
                 averager.record_samples(1 + 2 * (comm.rank // 2))
             averager.average_parameters(w)
         return w.item()

@@ -22,7 +22,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
 from support.workers import LAYOUTS, filled, outcomes
 
 pytestmark = pytest.mark.main

@@ -25,7 +25,7 @@ from localsgd import (
     run_threads,
 )
 from localsgd.comm import Update, solo
-from localsgd.core.listeners import has_come_due
+from localsgd.core.companions import has_come_due
 from localsgd.store import Keep
 from support.averager_kinds import KINDS, arenas, nesterov, train
 

@@ -208,7 +208,7 @@ def test_the_first_rank_and_the_one_left_out_say_so(recwarn: pytest.WarningsReco
         arena = arena_of(comm, [NAN if comm.rank == 1 else 1.0])
         averager = ModelAverager(every(1), comm, guard=LEAVES)
         averager.average_parameters(arena)
-        return averager.left_out
+        return averager.rule.rounds.watch.left_out
 
     warnings.simplefilter("always")
     assert run_threads(3, work) == [False, True, False]

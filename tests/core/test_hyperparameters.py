@@ -90,8 +90,8 @@ def test_a_worker_that_joins_is_as_the_others_whatever_was_set_since() -> None:
     make, numbers_of, _ = MADE["outer"]
     averager, joining = make(0.5), make(0.5)
     numbers_of(averager)["lr"] = 0.25
-    assert joining.words() == averager.words()
-    joining.engine.state.take_over(averager.engine.state.for_new())
+    assert joining.words() == averager.rule.description()
+    joining.rule.state.take_over(averager.rule.state.for_new())
     assert numbers_of(joining)["lr"] == numbers_of(averager)["lr"] == 0.25
 
 

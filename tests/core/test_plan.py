@@ -106,7 +106,7 @@ def test_a_subclass_of_a_built_in_schedule_is_asked_in_each_step():
 def test_a_worker_outside_the_group_has_no_rounds_whatever_group_is_due():
     def work(comm):
         averager = ModelAverager(every(1), NON_MEMBER)
-        averager.group_due = lambda step: comm
+        averager.rule.group_due = lambda step: comm
         return averager.average_parameters(np.zeros(1))
 
     assert run_threads(1, work) == [False]
@@ -116,8 +116,8 @@ def test_a_copy_may_reach_the_averager_from_its_engine():
     def work(comm):
         arena = Arena([np.zeros(3)], comm)
         averager = trained(arena, comm)
-        averager.observers.append(averager)
-        assert copy.deepcopy(averager.engine).rounds.observers[0].step == 9
+        averager.listeners.append(averager)
+        assert copy.deepcopy(averager.engine).rounds.listeners[0].step == 9
 
     run_threads(1, work)
 

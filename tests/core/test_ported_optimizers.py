@@ -74,7 +74,7 @@ def test_the_names_of_methods_and_read_only_attributes_are_set_on_the_wrapper():
 def test_a_step_enters_a_block_that_the_program_has_set_on_the_averager():
     optimizer = wrapped(optim.SGD(Arena(np.zeros(1), solo()), lr=1))
     adjusted = []
-    optimizer.averager.adjusting = lambda inner: nullcontext(adjusted.append(inner))
+    optimizer.averager.rule.policy.adjusting = lambda inner: nullcontext(adjusted.append(inner))
     optimizer.step()
     assert adjusted == [optimizer.optim]
 

@@ -56,7 +56,7 @@ def test_the_round_of_a_fragment_changes_nothing_if_all_steps_were_skipped(delay
         for _ in range(3):
             arena.flat[:] += 1 + comm.rank
             averager.record_samples(1)
-            averager.take_back_samples()
+            averager.counting.take_back()
             averager.average_parameters(arena)
         return arena.flat[0]
 
@@ -72,7 +72,7 @@ def test_a_flag_that_is_read_later_takes_back_the_samples_of_its_step(samples, w
         arena = filled(comm, comm.rank)
         for _ in range(2):
             averager.record_samples(samples)
-            averager.take_back_samples_if(np.bool_(comm.rank or not samples))
+            averager.counting.take_back(np.bool_(comm.rank or not samples))
             averager.average_parameters(arena)
         return arena.flat[0]
 

@@ -102,7 +102,7 @@ def slow_connection():
     for model in steps(40):
         native_kernel(0.02)
         ends.append(torch.accelerator.current_stream().record_event())
-        laps = training_of(model).averager.stopwatch.laps
+        laps = training_of(model).averager.rule.stopwatch.laps
         longest_s = max([longest_s, *(lap.whole_s for lap in laps)])
     return longest_s, had_ended
 

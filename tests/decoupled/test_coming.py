@@ -62,7 +62,7 @@ def train_for_ever(arena: Arena, training: DecoupledDiLoCo) -> NoReturn:
 
 def least_merged(training: DecoupledDiLoCo, seen: Counter[int]) -> int:
     """Of how many merges of each fragment this worker's copies were a part, at least."""
-    lines = training.averager.part.new_events()
+    lines = training.averager.rule.part.new_events()
     seen.update(line["fragment"] for line in lines if line.get("how") == "merged")
     return min(seen[fragment] for fragment in range(2))
 
@@ -133,7 +133,7 @@ def test_a_run_outlives_all_who_began_it(
             if order < size and order <= len(merged) and averager.step >= 20:
                 raise KeyError
         training.flush()
-        roster, off = averager.part.roster, float(np.abs(arena.flat - 1).max())
+        roster, off = averager.rule.part.roster, float(np.abs(arena.flat - 1).max())
         return [roster.owner(fragment) for fragment in range(2)], off
 
     def visit() -> None:
@@ -192,7 +192,7 @@ def test_nobody_waits_for_one_that_comes(monkeypatch: pytest.MonkeyPatch, hosts:
                 if comm.rank == 1:
                     raise KeyError
                 step(arena, training, 1.0)
-            offers = training.averager.part.offers
+            offers = training.averager.rule.part.offers
             begun = [offer.taken % 2**32 for offer in offers]
             while len(seen) < size - 1:
                 step(arena, training, 1.0)
@@ -256,7 +256,7 @@ def test_nobody_comes_in_the_place_of_who_has_finished(monkeypatch: pytest.Monke
         elif comm.rank == 1:
             raise KeyError
         else:
-            while len(training.averager.part.roster.lost) < 2:
+            while len(training.averager.rule.part.roster.lost) < 2:
                 step(arena, training, 1.0)
             for _ in range(100):
                 step(arena, training, 1.0)
@@ -301,7 +301,7 @@ def test_workers_from_outside_come_and_go(
     def body(comm: Communicator) -> bytes:
         arena, training = training_of(comm)
         step(arena, training, 1.0)
-        roster = training.averager.part.roster
+        roster = training.averager.rule.part.roster
         # Until all have seen that nobody is there any more.
         while not over.is_set() or len(roster.lost) < len(visits):
             step(arena, training, 1.0 + comm.rank)
@@ -360,7 +360,7 @@ while not (folder / "merged").exists():
     nap.wait(1e-3)
     training.step()
     if came:
-        merged += sum(line.get("how") == "merged" for line in averager.part.new_events())
+        merged += sum(line.get("how") == "merged" for line in averager.rule.part.new_events())
         if merged > 6:
             (folder / "merged").touch()
 training.flush()
@@ -419,7 +419,7 @@ while (count := len([*folder.glob("merged-*")])) < last:
     nap.wait(1e-3)
     training.step()
     if came:
-        merged += sum(line.get("how") == "merged" for line in averager.part.new_events())
+        merged += sum(line.get("how") == "merged" for line in averager.rule.part.new_events())
         if merged > 6:
             (folder / f"merged-{averager.worker}").touch()
 training.flush()

@@ -49,7 +49,7 @@ class Fates:
 
     def look(self, averager: DecoupledAverager) -> None:
         """Ends a worker, or has it wait for all who are to come."""
-        me, came = averager.worker, averager.part.joined
+        me, came = averager.worker, averager.rule.part.joined
         is_lost = me in (self._founders if came is None else self._came[: self._later])
         if is_lost and averager.step - (came or 0) >= FEW:
             # Somebody must have what was merged, who stays.
@@ -78,7 +78,7 @@ def trained(
         fates.come(averager.worker)
     for budget in BUDGETS:
         while averager.merged_samples < budget:
-            if averager.begun:
+            if averager.rule.begun:
                 fates.look(averager)
             arena.grad.flat[:] = arena.flat - np.sin(averager.step + averager.worker)
             compute()

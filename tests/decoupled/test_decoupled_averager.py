@@ -61,7 +61,12 @@ def write_log(
         takes: for each rank the number of the merge that it took over, by step.
     """
     folder.mkdir()
-    head = {"kind": "run", "format": FORMAT, "size": size, "averager": "; ".join(averager.words())}
+    head = {
+        "kind": "run",
+        "format": FORMAT,
+        "size": size,
+        "averager": "; ".join(averager.rule.description()),
+    }
     of_owner = [
         {
             "kind": "merge",
@@ -295,7 +300,7 @@ def test_a_worker_that_stands_still_delays_nobody(tmp_path: Path) -> None:
             arena.grad.flat[:] = arena.flat
             compute()
             training.step()
-            if comm.rank and min(offer.taken for offer in averager.part.offers) >= 5:
+            if comm.rank and min(offer.taken for offer in averager.rule.part.offers) >= 5:
                 break
         others_are_done.wait(WAIT_S)
         assert comm.rank or averager.step == 1
@@ -338,7 +343,7 @@ def test_a_run_is_replayed_to_the_bit(tmp_path: Path, size: int, mixing: float |
                 compute()
             least = 15 * (me + 1)
             steps[me] = averager.step
-            return averager.step < least or min(o.taken for o in averager.part.offers) < 3
+            return averager.step < least or min(o.taken for o in averager.rule.part.offers) < 3
 
         def again(averager: DecoupledAverager) -> bool:
             return averager.step < steps[me]
@@ -374,7 +379,7 @@ def test_a_worker_that_is_not_finite_is_left_out_and_goes_on_from_the_merge(
             if comm.rank == 1 and number == 2:
                 arena.flat[:] = np.nan
             averager.average_parameters(arena)
-            assert averager.left_out == (comm.rank == 1 and number == 3)
+            assert averager.rule.rounds.watch.left_out == (comm.rank == 1 and number == 3)
             if number == 3:
                 # v left after step 2 at 2, NaN, 6, and has come; what was done since is half kept.
                 own = [4 + 0.5 * (3 - 4), 4.0, 4 + 0.5 * (9 - 4)]
@@ -555,7 +560,7 @@ def test_what_cannot_be_combined_is_refused() -> None:
             DecoupledAverager(2, 1, alone),
             gradients=GradientStage("host", alone),
         )
-    assert training.averager.group_due(2) is None
+    assert training.averager.rule.group_due(2) is None
     with pytest.raises(ValueError, match=r"begin\(params\) must be called before"):
         DecoupledAverager(2, 1, solo()).average_parameters(arena)
 

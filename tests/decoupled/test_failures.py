@@ -56,7 +56,7 @@ def test_workers_may_end_at_their_own_speed_without_a_flush() -> None:
         for step in range(8):
             if comm.rank == 0 and step == 4:
                 # Until the other has been seen to end.
-                optimizer.averager.part.roster.tell = slow.set
+                optimizer.averager.rule.part.roster.tell = slow.set
                 assert slow.wait(WAIT_S)
             optimizer.step()
         return optimizer.averager.step

@@ -55,7 +55,7 @@ def test_a_run_ends_equal_and_is_replayed_to_the_bit(tmp_path: Path, hosts: str)
         averager.begin(arena)
         count = tmp_path / f"steps-{me}"
         while (
-            min(offer.taken for offer in averager.part.offers) < 4
+            min(offer.taken for offer in averager.rule.part.offers) < 4
             if "log" in folders
             else averager.step < int(count.read_text())
         ):
@@ -125,14 +125,14 @@ def test_others_go_on_without_a_host(hosts: str, lost: list[int]) -> None:
             4, 3, comm, outer=nesterov(), quorum=Quorum(size), staleness=10**9
         )
         averager.begin(arena)
-        offers = averager.part.offers
+        offers = averager.rule.part.offers
         while min(offer.taken for offer in offers) < 2:
             step(arena, me, averager.step)
             compute()
             averager.average_parameters(arena)
         if me in lost:
             raise KeyError(f"rank {me}")
-        while averager.part.roster.lost != set(lost):
+        while averager.rule.part.roster.lost != set(lost):
             step(arena, me, averager.step)
             compute()
             averager.average_parameters(arena)

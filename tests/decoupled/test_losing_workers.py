@@ -34,11 +34,11 @@ def pull(arena: Arena, rank: int) -> None:
 
 def round_of(averager: DecoupledAverager, fragment: int) -> int:
     """How many merges of a fragment this worker has taken over, at most; terms are above."""
-    return averager.part.offers[fragment].taken % 2**32
+    return averager.rule.part.offers[fragment].taken % 2**32
 
 
 def term_of(averager: DecoupledAverager, fragment: int) -> int:
-    return averager.part.offers[fragment].taken >> 32
+    return averager.rule.part.offers[fragment].taken >> 32
 
 
 @pytest.mark.parametrize(("size", "lost"), [(3, [1]), *long((2, [0]), (4, [0, 1]), (4, [3]))])
@@ -76,7 +76,7 @@ def test_others_go_on_with_the_fragments_of_who_is_lost(size: int, lost: list[in
             if merged and all(term_of(averager, f) for f in changed):
                 done.add(me)
         averager.flush(arena)
-        assert comm.size == len(kept) and averager.part.roster.lost == set(lost)
+        assert comm.size == len(kept) and averager.rule.part.roster.lost == set(lost)
         assert len({tuple(row) for row in comm.collect(arena.flat.tolist())}) == 1
         return arena.flat.tobytes()
 
@@ -98,7 +98,7 @@ def test_a_merge_of_a_flush_in_which_its_owner_dies_is_done_by_another(size: int
         averager.begin(arena)
         arena.flat[...] = 1 + (me == 1)
         averager.average_parameters(arena)
-        for held in averager.part.owner.owned.values() if me == 1 else ():
+        for held in averager.rule.part.owner.owned.values() if me == 1 else ():
             vars(held.state)["take"] = partial(die_after, held.state.take)
         averager.flush(arena)
         assert comm.size == size - 1
@@ -171,14 +171,14 @@ def goes_on():
         # As many as it took, and who was lost as many as rank 0.
         path = steps if steps.exists() else folder.parent / "steps-0"
         return averager.step < int(path.read_text())
-    taken = averager.part.offers[1].taken
+    taken = averager.rule.part.offers[1].taken
     return averager.step < 60 or taken >> 32 < 1 or taken % 2**32 < 7
 
 
 while goes_on():
     arena.flat[...] -= 0.05 * (arena.flat - np.sin(averager.step + me + np.arange(150.0)))
     ends = {"in a step": signal.SIGKILL, "stopped": signal.SIGSTOP}
-    if how in ends and me == 1 and averager.part.offers[1].taken >= 2:
+    if how in ends and me == 1 and averager.rule.part.offers[1].taken >= 2:
         os.kill(os.getpid(), ends[how])
     if not again:
         # One that nobody ends: the others get the processor.

@@ -17,7 +17,7 @@ def naps(comm: Communicator) -> list[float]:
     arena = Arena({"w": np.ones(4)}, comm)
     training = DecoupledDiLoCo(optim.SGD(arena, lr=0.1), period=10, fragments=1)
     training.step()
-    owner = training.averager.part.owner
+    owner = training.averager.rule.part.owner
     found = [owner.nap_s(look_s, serves=False) for look_s in (0.0, 1e-4)]
     found.append(owner.nap_s(0.0, serves=True))
     training.flush()

@@ -245,7 +245,7 @@ def test_a_run_that_ended_without_a_flush_is_done_again(tmp_path: Path) -> None:
         if comm.rank in steps:
             for taken in range(steps[comm.rank]):
                 # The last step of one comes after the other has ended.
-                while taken == steps.get(1, 0) - 1 and not training.averager.part.roster.lost:
+                while taken == steps.get(1, 0) - 1 and not training.averager.rule.part.roster.lost:
                     time.sleep(0.01)
                 step()
             rests.set()
@@ -253,7 +253,7 @@ def test_a_run_that_ended_without_a_flush_is_done_again(tmp_path: Path) -> None:
             return arena.flat.tobytes()
         step()
         assert rests.wait(WAIT_S)
-        offer = training.averager.part.offers[0]
+        offer = training.averager.rule.part.offers[0]
         merges = offer.taken + 3
         while offer.taken < merges:
             step()

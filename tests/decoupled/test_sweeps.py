@@ -35,7 +35,7 @@ def test_a_finished_training_frees_its_memory_threads_and_files(tmp_path, hosts)
             saves.after(step)
         training.flush()
         saves.close()
-        return [ref(params), ref(training.averager), ref(training.averager.part.mirror.shared)]
+        return [ref(params), ref(training.averager), ref(training.averager.rule.part.mirror.shared)]
 
     def body(comm):
         comm.barrier()

@@ -29,7 +29,7 @@ while averager.step < 400 or averager.merged_samples < 800:
     begin = time.monotonic()
     training.step()
     took_s.append(time.monotonic() - begin)
-for line in averager.part.new_events():
+for line in averager.rule.part.new_events():
     merged.update((line["fragment"], who["rank"]) for who in line.get("who", ()))
 training.flush()
 print(json.dumps([sorted(merged), took_s[1:], arena.flat[[0, -1]].tolist()]))

@@ -91,7 +91,7 @@ class Worker(trainings.Worker):
 
     def take_steps(self, steps: range) -> None:
         calls_averager = "averager" in self.parts
-        if calls_averager and not self._averager.begun:
+        if calls_averager and not self._averager.rule.begun:
             self._averager.begin(self._tree)
         for step in steps:
             if self._is_weighed:

@@ -34,7 +34,7 @@ def trained(
                 begin = comm.computed()
             arena.grad.flat[:] = arena.flat - np.sin(number + comm.rank)
             training.step()
-            lines = training.averager.part.new_events()
+            lines = training.averager.rule.part.new_events()
             taken += sum(line["kind"] == "take" for line in lines)
         took_s = comm.computed() - begin
         training.flush()

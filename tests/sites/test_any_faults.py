@@ -91,7 +91,7 @@ class World:
                     raise
                 job.is_serving = None
             self.busy.pop()
-        if job in self.alive and (job.is_serving is None or job.averager.has_ended):
+        if job in self.alive and (job.is_serving is None or job.averager.rule.has_ended):
             self.alive.remove(job)
 
 
@@ -126,7 +126,7 @@ def train_with_faults(seed):
     # Sums of float32; the smallest share of a sample is a thousand times larger.
     np.testing.assert_allclose(last.params["seen"], shares, atol=1e-5)
     for job in world.jobs:
-        if job.averager.has_ended and job.training.progress == 1:
+        if job.averager.rule.has_ended and job.training.progress == 1:
             assert job.params["seen"].tobytes() == last.params["seen"].tobytes()
     return world.happened
 

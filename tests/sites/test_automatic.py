@@ -40,7 +40,7 @@ def start(world, up_s=0.01, down_s=0.01, *, after_s=0.0, steps=None, **options):
 
 
 def to_the_end(world):
-    world.run(lambda: all(job.averager.has_ended for job in world.jobs), 1.0, 20_000)
+    world.run(lambda: all(job.averager.rule.has_ended for job in world.jobs), 1.0, 20_000)
     assert_once_per_epoch(world.store, [job.trained for job in world.jobs], epochs=2)
     assert all(len(job.trained) == 1 for job in world.jobs)
 
@@ -115,7 +115,7 @@ def with_adam(store, clock):
 
 
 def next_move(job):
-    job.averager.exchange()
+    job.averager.rule.exchange()
     before = job.params["w"][0]
     job.step()
     return job.params["w"][0] - before

@@ -239,7 +239,7 @@ from localsgd.sites import Folder
 class Endless(Folder):
     def get(self, key, most_bytes):
         os.kill(os.getpid(), signal.SIGTERM)
-        training.averager.site.client.stopped.wait()
+        training.averager.rule.site.client.stopped.wait()
         raise OSError("stopped")
 
 training = SharedDiLoCo(optim.SGD(Arena({"w": np.zeros(2)}), lr=1.0), Endless("run"))

@@ -89,7 +89,9 @@ class ArrayProgram(Program):
         return self.inner.arenas
 
     def has_followed(self):
-        return self.training.averager.has_begun_with(self.inner.arenas, frozen=self.inner.frozen)
+        return self.training.averager.rule.has_begun_with(
+            self.inner.arenas, frozen=self.inner.frozen
+        )
 
     def prepare_load(self, frozen):
         """The optimizer's state says what is frozen."""

@@ -31,7 +31,9 @@ def puppet(store, clock, samples=64, batch=2, step_s=1.0, **options):
 def finish(puppets, clock):
     limit = clock.now + 10_000
     run_together(
-        puppets, clock, lambda: clock.now > limit or all(it.averager.has_ended for it in puppets)
+        puppets,
+        clock,
+        lambda: clock.now > limit or all(it.averager.rule.has_ended for it in puppets),
     )
     assert clock.now <= limit
 

@@ -103,7 +103,7 @@ class Reference:
 
     def regroup(self):
         self.mark_idle()
-        self.averager.regroup()
+        self.averager.rule.regroup()
 
     def restart(self):
         params = self.averager.params
@@ -140,7 +140,7 @@ class Reference:
     def skip_step(self):
         self.zero_grad()
         self.follow()
-        self.averager.take_back_samples()
+        self.averager.counting.take_back()
         self.count()
 
     def count(self, *, works=True):

@@ -40,7 +40,7 @@ def trial(kind, comm, method, folder):
     saves.save(5)
     saves.close()
     averager = getattr(training.averager, "averager", training.averager)
-    arenas = averager.engine.trained.known.whole
+    arenas = averager.rule.trained.known.whole
     return [ref(each) for each in (training, training.optim, averager, saves, *arenas)]
 
 

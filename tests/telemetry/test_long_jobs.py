@@ -56,12 +56,12 @@ def job(tmp_path, monkeypatch):
         saved = []
         for state in states:
             training = training_on(solo())
-            training.averager.observers.append(automatic.AutomaticStart(training.averager))
+            training.averager.listeners.append(automatic.AutomaticStart(training.averager))
             if state is not None:
                 training.load_state_dict(state)
             for _ in range(4):
                 training.step()
-            for observer in [*training.averager.observers]:
+            for observer in [*training.averager.listeners]:
                 observer.close()
             saved.append(training.state_dict())
         return saved

@@ -105,7 +105,7 @@ def test_a_first_guess_probes_no_compression_and_needs_no_correction(workers, me
         params.grad.flat[:] = comm.rank + 1
         for _ in range(48):
             training.step()
-        return training.averager.plan.past, 48 / comm.computed()
+        return training.averager.rule.plan.past, 48 / comm.computed()
 
     # Exact gradients take about 100 steps.
     link = {"network": "wan=400kbit/s,1ms", "step_time_s": 1.0}
@@ -224,7 +224,7 @@ def test_it_chooses_again_only_if_a_change_lasts(lasts, messages):
 
     def work(comm):
         params, training = start(comm)
-        return finished(params, training, end), training.averager.plan.past
+        return finished(params, training, end), training.averager.rule.plan.past
 
     found = on_link(2.9, work, stragglers={(it, step): 49.0 for it in range(4) for step in slow})
     _, *settings = found.results[0][1].values()

@@ -131,9 +131,9 @@ def test_comparing_the_pace_makes_no_local_step_longer_and_survives_a_copy():
         while training.steps < 250:
             step(params, training)
             clock.append(comm.computed())
-        while training._auto.plan.chooser._message is None:
+        while training._auto.rule.plan.chooser._message is None:
             step(params, training)
-        copied = deepcopy(training._auto.plan.chooser._message)
+        copied = deepcopy(training._auto.rule.plan.chooser._message)
         return {*np.diff(clock[50:]).round(1)}, len(copied.of_ranks(None))
 
     network = f"wan={32 * VALUES / 1.25}bit/s,750ms"
@@ -181,7 +181,7 @@ def test_a_first_guess_is_corrected_after_few_steps_if_it_missed_the_computation
         params, training = start(comm)
         for _ in range(12):
             step(params, training)
-        return [it.period for it in training._auto.plan.past.values()], training.setting
+        return [it.period for it in training._auto.rule.plan.past.values()], training.setting
 
     periods, setting = simulate(work, workers=2, step_time_s=1.0, network=link(400)).results[0]
     assert periods[0] > 10_000 and setting.period < 60 and setting.outer_momentum > 0
@@ -193,7 +193,7 @@ def test_waiting_for_rare_rounds_does_not_count_as_computation():
     def work(comm):
         params = Arena({f"w{i}": np.zeros(16, np.float32) for i in range(4)}, comm)
         training = AutoSGD(optim.SGD(params, lr=0.01), synchronous=False)
-        chooser = training._auto.plan.chooser
+        chooser = training._auto.rule.plan.chooser
         for _ in range(600):
             step(params, training)
         return max(timing.bare_s for timing in chooser.choice.table.values())

@@ -40,7 +40,7 @@ def test_the_estimate_is_what_the_arrays_take(setting, hosts, models):
             params.grad.flat[:] = np.random.default_rng([comm.rank, step]).normal(size=1200)
             training.step()
         training.averager.land(params)
-        streams = training.averager.engine.arrays.streams
+        streams = training.averager.rule.arrays.streams
         buffers = {it.flat.ctypes.data: it.flat for s in streams for it in s.fragment.parts}
         buffers.pop(params.flat.ctypes.data, None)
         kept = [of for s in streams for each in s.group.kept.values() for of in each.arrays]
@@ -78,7 +78,7 @@ def test_a_running_training_compresses_its_gradients_if_rounds_do_not_fit(caplog
         for _ in range(5):
             params.grad.flat[:] = comm.rank
             training.step()
-        return training.averager.plan.setting, params.flat[0]
+        return training.averager.rule.plan.setting, params.flat[0]
 
     # Exact gradients take 3 steps, and the chooser times some of them.
     found = simulate(work, workers=2, step_time_s=1.0, network="wan=12.8kbit/s,1ms").results
@@ -94,7 +94,7 @@ def test_so_does_one_whose_first_step_finds_a_hopeless_link(caplog):
     def work(comm):
         params = model(comm)
         training = AutoSGD(optim.SGD(params, 1.0), synchronous=False)
-        training.averager.plan.chooser.prober.exact = lambda size: Costs(0, exact_s=1e6)
+        training.averager.rule.plan.chooser.prober.exact = lambda size: Costs(0, exact_s=1e6)
         params.grad.flat[:] = comm.rank
         training.step()
         return params.flat[0]
@@ -167,7 +167,7 @@ def test_a_forked_process_holds_no_second_copy_of_the_arrays_of_rounds():
         params = Arena({"w": np.zeros(1 << 22, np.float32)}, comm)
         training = AutoSGD(optim.SGD(params, 1.0), settings={0: {**BLOCKING, "direct": True}})
         training.step()
-        (stream,) = training.averager.engine.arrays.streams
+        (stream,) = training.averager.rule.arrays.streams
         return [*stream.group.kept["outer"].arrays[0].values()]
 
     arrays = run_threads(2, work, hosts="1+1")[0]

@@ -427,7 +427,7 @@ def test_a_guard_verifies_the_anchors_of_direct_rounds(spoils):
         params, training = two_matrices(comm, {0: DIRECT}, guard=Guard(verify=every(1)))
         train(params, training, 3)
         if spoils and comm.rank == 2:
-            training.averager.engine.arrays.streams[0].group.kept["outer"].arrays[0]["anchor"] += 1
+            training.averager.rule.arrays.streams[0].group.kept["outer"].arrays[0]["anchor"] += 1
         with pytest.raises(MismatchError, match="anchor") if spoils else nullcontext():
             train(params, training, 4)
 

@@ -89,7 +89,7 @@ def test_the_chooser_corrects_a_guess_in_this_way_and_its_line_repeats_the_run()
     def work(comm, settings=None):
         params, training = start(comm, settings=settings)
         train(params, training, 100)
-        past = training.averager.plan.past
+        past = training.averager.rule.plan.past
         return {step: it.options() for step, it in past.items()}, params.flat.tolist()
 
     slow = {(rank, 1): 1.0 for rank in (0, 1)}

@@ -15,7 +15,7 @@ def train(seconds, exact_s, synchronous=False, **options):
     def work(comm):
         params = Arena({"w": np.zeros(SHAPE, np.float32)}, comm)
         optimizer = AutoSGD(optim.Adam(params, lr=1e-3), synchronous=synchronous, **options)
-        plan = optimizer.averager.plan
+        plan = optimizer.averager.rule.plan
         random = np.random.default_rng(comm.rank)
         for _ in seconds:
             if plan.chooser is not None:

@@ -99,7 +99,7 @@ def train(first, last, states=None, step_s=1.0):
                 vars(link)["bandwidth_bit_s"] = 32 * 128**2 / 5.5
             params.grad.flat[:] = comm.rank
             training.step()
-        return training.averager.plan.past, deepcopy(training.state_dict())
+        return training.averager.rule.plan.past, deepcopy(training.state_dict())
 
     job = simulate(work, workers=2, network=[link], step_time_s=step_s)
     return zip(*job.results, strict=True)

@@ -60,7 +60,7 @@ def train(comm, steps=24, inner=optim.AdamW, state=None, synchronous=False, **op
     for _ in range(steps):
         params.grad.flat[:] = params.flat - random.random(params.flat.size, np.float32)
         training.step()
-    return training.averager.plan.past, params.flat.tobytes(), training.state_dict()
+    return training.averager.rule.plan.past, params.flat.tobytes(), training.state_dict()
 
 
 def on_link(exact_s, **options):

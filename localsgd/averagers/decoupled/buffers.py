@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from localsgd.averagers.decoupled.participant import Participant
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
 
 
 class FlushedBuffers:

@@ -16,16 +16,15 @@ from typing import TYPE_CHECKING
 
 from localsgd.arrays import Arenas, Plan, fragments_of
 from localsgd.averagers.streaming.in_turn import InTurn
-from localsgd.averagers.streaming.streams import Streams
 from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number
 from localsgd.comm import Codec
 from localsgd.comm.groups.conversion import CommLike
-from localsgd.core.averager import ModelAverager, Options
-from localsgd.core.counting import Ledger
+from localsgd.core.averager import ModelAverager, OfRule
 from localsgd.core.guard import RAISING, Guard
 from localsgd.core.options.merges import Merge
+from localsgd.core.rule import Setup
 from localsgd.core.schedules import Streaming
-from localsgd.core.supports import Supports
+from localsgd.core.wiring import Options
 from localsgd.outer import OuterOptimizer
 
 if TYPE_CHECKING:
@@ -41,10 +40,13 @@ class StreamingAverager(ModelAverager):
 
     Workers differ while rounds are running, and afterwards because of ``mixing``.
     ``average_parameters`` returns whether a round of a fragment has started or ended.
+
+    Attributes:
+        mixing: how much of its own value a worker keeps when a result arrives; you can change it.
     """
 
-    supports = Supports(update_of=False, leaving_out=False, verify=False, new_schedule=False)
-    _arrays_type = Streams
+    rule: InTurn
+    mixing = OfRule[float]()
 
     def __init__(
         self,
@@ -93,7 +95,14 @@ class StreamingAverager(ModelAverager):
             return [repr(made), f"mixing={mixing}", f"keep_progress={keep_progress}", *plan]
 
         self.streaming = agreed_among(comm, "fragments", prepare, words, by_part=True)
-        self._keeps_progress = keep_progress and delay > 0
+
+        def make_rule(setup: Setup) -> InTurn:
+            rule = InTurn(setup, self.streaming, keeps_progress=keep_progress and delay > 0)
+            rule.arrays.divide(fragments, compress, error_feedback=error_feedback)
+            rule.mixing = float(mixing)
+            rule.state.declare_numbers(rule, "mixing")
+            return rule
+
         super().__init__(
             self.streaming,
             comm,
@@ -103,44 +112,15 @@ class StreamingAverager(ModelAverager):
             error_feedback=error_feedback,
             guard=guard,
             merge=merge,
+            rule=make_rule,
         )
-        engine = self.engine
-        self._streams.divide(fragments, engine.counting, compress, error_feedback=error_feedback)
-        self.mixing = float(mixing)
-        engine.state.declare_numbers(self._in_turn, "mixing")
-
-    def _make_ledger(self) -> Ledger:
-        return Ledger(self.streaming.fragments, nested=False)
-
-    def _make_rule(self) -> InTurn:
-        assert isinstance(self.engine.arrays, Streams)
-        self._streams = self.engine.arrays
-        self._in_turn = InTurn(
-            self, self._streams, self.streaming, keeps_progress=self._keeps_progress
-        )
-        return self._in_turn
-
-    @property
-    def mixing(self) -> float:
-        """How much of its own value a worker keeps when a result arrives; you can change it."""
-        return self._in_turn.mixing
-
-    @mixing.setter
-    def mixing(self, mixing: float) -> None:
-        self._in_turn.mixing = mixing
 
     def land(self, params: Arenas) -> None:
         """Waits for all running rounds, and applies their results now.
 
         Not collective, except between ``load_state_dict`` and the first step.
         """
-        self._in_turn.land_now(params)
-
-    def words(self) -> list[str]:
-        plan = self._streams.plan
-        plan = plan if isinstance(plan, int) else [list(names) for names in plan]
-        own = f"mixing={self.mixing}, keep_progress={self._in_turn.keeps_progress}"
-        return [*super().words(), f"fragments {plan!r}, {own}"]
+        self.rule.land_now(params)
 
 
 class OverlappedAverager(StreamingAverager):

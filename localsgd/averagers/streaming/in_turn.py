@@ -9,15 +9,18 @@ from localsgd.averagers.streaming.fragment import Fragment
 from localsgd.averagers.streaming.stream import Stream
 from localsgd.averagers.streaming.streams import Streams
 from localsgd.comm.communicator import Communicator
-from localsgd.core.averager import ModelAverager
-from localsgd.core.listeners import Companion, Kind
-from localsgd.core.mean import Mean
+from localsgd.core.companions import Companion
+from localsgd.core.counting import Ledger
+from localsgd.core.listeners import Kind
+from localsgd.core.options.anchored import Anchored
 from localsgd.core.rounds import Due
+from localsgd.core.rule import Setup
 from localsgd.core.schedules import Streaming
-from localsgd.store import Owner, weakly
+from localsgd.core.supports import Supports
+from localsgd.store import weakly
 
 
-class InTurn(Mean[ModelAverager]):
+class InTurn(Anchored):
     """Starts the round of one fragment after the other, and applies results when they are due.
 
     Attributes:
@@ -27,24 +30,27 @@ class InTurn(Mean[ModelAverager]):
         keeps_progress: whether the steps during a round are added to its result.
     """
 
+    supports = Supports(leaving_out=False, verify=False, new_schedule=False)
     begins_itself = True
+    arrays: Streams
 
-    def __init__(
-        self,
-        averager: ModelAverager,
-        streams: Streams,
-        streaming: Streaming,
-        *,
-        keeps_progress: bool,
-    ) -> None:
-        super().__init__(averager)
-        self._arrays, self.keeps_progress = Owner(streams), keeps_progress
-        self.streaming, self.mixing = streaming, 0.0
-        streams.land = weakly(self.land)
+    def __init__(self, setup: Setup, streaming: Streaming, *, keeps_progress: bool) -> None:
+        super().__init__(setup, Streams(setup, steps_in_mean=False))
+        self.streaming = streaming
+        self.keeps_progress = keeps_progress
+        self.mixing = 0.0
+        self.counting.ledger = Ledger(streaming.fragments, nested=False)
+        self.arrays.land = weakly(self.land)
 
     @property
     def streams(self) -> Sequence[Stream]:
-        return self._arrays().streams
+        return self.arrays.streams
+
+    def description(self) -> list[str]:
+        plan = self.arrays.plan
+        plan = plan if isinstance(plan, int) else [list(names) for names in plan]
+        own = f"mixing={self.mixing}, keep_progress={self.keeps_progress}"
+        return [*super().description(), f"fragments {plan!r}, {own}"]
 
     def rounds_due(
         self,
@@ -55,7 +61,7 @@ class InTurn(Mean[ModelAverager]):
         along: Sequence[Companion],
     ) -> Iterator[Due]:
         """A flush waits for all running rounds, and then averages every fragment."""
-        schedule, rounds = self.streaming, self.engine.rounds
+        schedule, rounds = self.streaming, self.rounds
         if kind == "flush":
             self.land(arenas)
         else:
@@ -70,7 +76,7 @@ class InTurn(Mean[ModelAverager]):
         """Starts the round of a fragment; before streaming begins, averages everything."""
         if due.fragment is None:
             return self._combine_whole(arenas, due, weight)
-        stream, outer = self.streams[due.fragment], self.averager.outer
+        stream, outer = self.streams[due.fragment], self.outer
         if due.kind == "flush":
             return self._average(stream.fragment, arenas, weight, due.label(), due.ready)
         label = due.label(self.begin_round(due))
@@ -80,8 +86,8 @@ class InTurn(Mean[ModelAverager]):
                 due.ready(weight)
                 due.join(weight)
             due.along = []
-        stream.samples, due.done = self.engine.counting.ledger.samples[due.fragment], False
-        in_background, saves_memory = self.streaming.delay > 0, self._arrays().saves_memory
+        stream.samples, due.done = self.counting.ledger.samples[due.fragment], False
+        in_background, saves_memory = self.streaming.delay > 0, self.arrays.saves_memory
         if saves_memory:
             # The buffers are free, unless the program has set the step during a round.
             self.land(arenas)
@@ -107,14 +113,14 @@ class InTurn(Mean[ModelAverager]):
     def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
         if due.fragment is None:
             for index, stream in enumerate(self.streams):
-                self.engine.counting.ledger.settle(index, due.step)
+                self.counting.ledger.settle(index, due.step)
                 if due.kind == "round":
                     stream.set_anchor(arenas)
 
     def evaluate(self, copies: Sequence[FlatArrays]) -> None:
         """The mean of a fragment is weighted by the samples since its last round started."""
-        counting = self.engine.counting
-        if not self.engine.arrays.begun:
+        counting = self.counting
+        if not self.arrays.begun:
             super().evaluate(copies)
             return
         for index, stream in enumerate(self.streams):
@@ -125,17 +131,17 @@ class InTurn(Mean[ModelAverager]):
     def land(self, arenas: Sequence[Arena]) -> None:
         """Waits for all running rounds, and applies their results."""
         for stream in self.streams:
-            self._arrive(stream, arenas, self.engine.counting.step)
+            self._arrive(stream, arenas, self.counting.step)
 
     def land_now(self, params: Arenas) -> None:
         """As ``land``, at the program's request; a state that was just loaded may have rounds."""
-        if not self.averager.begun and any(stream.is_running for stream in self.streams):
-            self.averager.begin(params)
-        self.land(self.engine.trained.of(params))
+        if not self.begun and any(stream.is_running for stream in self.streams):
+            self.begin(params)
+        self.land(self.trained.of(params))
 
     def _arrive(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
         if stream.arrive(arenas, self.mixing):
-            self.engine.rounds.complete(arenas, self.averager.comm, "round", step, stream.traffic)
+            self.rounds.complete(arenas, self.comm, "round", step, stream.traffic)
 
     def _average(
         self,
@@ -147,7 +153,7 @@ class InTurn(Mean[ModelAverager]):
     ) -> float | None:
         """Sets a fragment to its mean; the anchor does not change. Collective."""
         fragment.take(arenas)
-        comm = self.averager.comm
-        weight = self.engine.rounds.average(comm, fragment.parts, weight, label, ready=ready)
+        comm = self.comm
+        weight = self.rounds.average(comm, fragment.parts, weight, label, ready=ready)
         fragment.give(arenas)
         return weight

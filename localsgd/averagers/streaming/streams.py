@@ -15,9 +15,9 @@ from localsgd.averagers.streaming.stream import Stream
 from localsgd.checks import agreed_among
 from localsgd.comm import Codec
 from localsgd.comm.changes import Change
-from localsgd.core.counting import Counting
+from localsgd.core.kept_arrays import Use
+from localsgd.core.options.anchored import AnchoredArrays
 from localsgd.core.options.compressed_rounds import CompressedRounds
-from localsgd.core.options.kept_arrays import KeptArrays, Use
 from localsgd.core.options.merges import Merges
 from localsgd.core.options.outer_steps import OuterSteps
 from localsgd.core.schedules import Streaming
@@ -27,7 +27,7 @@ from localsgd.store import Entries, Group, Parameter, Parameters, Pool
 _Sharing: TypeAlias = Literal["own buffers", "one buffer", "in place"]
 
 
-class Streams(KeptArrays):
+class Streams(AnchoredArrays):
     """A ``Stream`` for every fragment.
 
     Attributes:
@@ -52,7 +52,6 @@ class Streams(KeptArrays):
     def divide(
         self,
         plan: int | Plan,
-        counting: Counting,
         codec: Codec | None,
         *,
         error_feedback: bool,
@@ -64,7 +63,7 @@ class Streams(KeptArrays):
             direct: whether hosts exchange their changes directly; needs a codec and ``optimizer``.
         """
         comm, outer, merges = self._comm, self.optimizer, self.merges
-        self.plan, self._counting = plan, counting
+        self.plan = plan
         self._codec, self._is_direct = codec, direct
         may_fail = any(kept.may_fail for kept in self)
 
@@ -199,7 +198,7 @@ class Streams(KeptArrays):
 
     def regroup(self, parameters: Parameters | None, change: Change) -> None:
         """Running rounds are canceled as if they had not started, also if a worker joins."""
-        samples = self._counting.ledger.samples
+        samples = self._rounds.counting.ledger.samples
         for index, stream in enumerate(self.streams):
             if stream.give_up() and stream.samples is not None:
                 samples[index] = stream.samples + (samples[index] or 0)

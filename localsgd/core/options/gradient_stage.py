@@ -108,7 +108,7 @@ class GradientStage:
         """The workers whose gradients are averaged in the next step, if any."""
         if self.comm is NON_MEMBER:
             return None
-        return self.comm if averager.averages_gradients else self._host
+        return self.comm if averager.rule.policy.averages_gradients else self._host
 
     def average(
         self,
@@ -150,27 +150,27 @@ class GradientStage:
             for subset in (trained if clips else ())
             for part in stretches_of(subset)
         ]
-        samples = averager.samples_of_step
+        samples = averager.counting.samples_of_step
         self.own_norm = self.norm = np.nan
-        if group is not None and averager.leaves_out_gradients and not skip:
+        if group is not None and averager.rule.policy.leaves_out_gradients and not skip:
             skip = is_left_out(averager, all(all_finite(it.grad.flat) for it in arenas))
         if skip:
-            averager.take_back_samples()
+            averager.counting.take_back()
             if group is None:
                 return False
         elif self._max_own_norm is not None:
             self.own_norm = self._clip(covered, self._max_own_norm)
-        sample_check = averager.engine.rounds.sample_check
+        sample_check = averager.rule.counting.sample_check
         if sample_check.is_active and group is self.comm and not skip:
             sample_check.check("gradients", samples, group, averager.step + 1)
         if group is not None and not average_gradients(group, arenas, averager, samples, skip=skip):
             if group is self.comm:
-                averager.forget_samples()
+                averager.counting.forget_samples()
             return False
         if self._max_norm is not None:
             self.norm = self._clip(covered, self._max_norm)
         if group is self.comm:
-            averager.forget_samples()
+            averager.counting.forget_samples()
         return True
 
     def _clip(self, gradients: Sequence[Array], limit: float) -> float:
@@ -200,7 +200,7 @@ def average_gradients(
     label = f"gradients of step {averager.step + 1}"
     if seen is not None:
         label += ", weighted by samples"
-    codec = codec_among(group, averager.gradient_codec)
+    codec = codec_among(group, averager.rule.policy.gradient_codec)
     try:
         with measured(averager, group, group.traffic), group.as_one():
             _average(group, arenas, codec, 0.0 if skip else weight, label)
@@ -260,9 +260,9 @@ def is_left_out(averager: ModelAverager, is_finite: bool) -> bool:
 @contextmanager
 def measured(averager: ModelAverager, group: Communicator, before: Traffic) -> Iterator[None]:
     """Counts the wait for an average of gradients, and its traffic since ``before``."""
-    with averager.communicating():
+    with averager.rule.policy.communicating():
         yield
-    averager.engine.rounds.gradient_traffic += group.traffic - before
+    averager.rule.rounds.gradient_traffic += group.traffic - before
 
 
 def squares_of(flat: Array) -> float:

@@ -14,7 +14,7 @@ import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.comm.communicator import Array, Communicator
-from localsgd.core.options.outer_steps import Counts
+from localsgd.core.kept_arrays import Counts
 from localsgd.core.schedules import every
 from localsgd.outer import Anchor, OuterOptimizer
 from localsgd.store import Keep, Kept, Owner

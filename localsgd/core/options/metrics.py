@@ -11,13 +11,13 @@ from localsgd.averagers import StreamingAverager
 from localsgd.checks import agreed_among, words_of
 from localsgd.comm.communicator import Array, Communicator
 from localsgd.core.averager import ModelAverager
-from localsgd.core.listeners import Kind, Round
-from localsgd.core.options.adaptive_schedules import is_fixed
+from localsgd.core.deciding import is_fixed
+from localsgd.core.listeners import Kind, Listener, Round
 from localsgd.core.schedules import Schedule
 from localsgd.store import Owner
 
 
-class Spread:
+class Spread(Listener):
     """An observer that measures this worker's distance from the mean before some rounds.
 
     Attributes:
@@ -38,7 +38,7 @@ class Spread:
                 raise TypeError(f"spread must be a schedule such as every(10), got {schedule!r}")
             if schedule is not None and isinstance(averager, StreamingAverager):
                 raise ValueError(f"spread must be None with fragments, got {schedule!r}")
-            if schedule is not None and not averager.meets:
+            if schedule is not None and not averager.rule.is_collective:
                 raise ValueError(
                     f"spread must be None with asynchronous training, got {schedule!r}"
                 )
@@ -81,7 +81,7 @@ class Spread:
 
 def metrics_of(averager: ModelAverager) -> dict[str, float]:
     """The result of ``PostLocalSGDOptimizer.metrics``, without the prefix."""
-    rounds = averager.engine.rounds
+    rounds = averager.rule.rounds
     traffic = averager.traffic + rounds.gradient_traffic + rounds.checkpoint_traffic
     found: dict[str, float] = {
         "rounds": averager.rounds,
@@ -90,7 +90,7 @@ def metrics_of(averager: ModelAverager) -> dict[str, float]:
         "comm_s": traffic.seconds,
         "waited_s": traffic.waited_s,
     }
-    for observer in averager.observers:
+    for observer in averager.listeners:
         if isinstance(observer, Spread) and observer.measured:
             found["distance"] = observer.measured["distance2"] ** 0.5
     return found

@@ -21,9 +21,9 @@ from localsgd.checks import agreed_among, words_of
 from localsgd.comm.communicator import Array, Communicator, address_of, as_bytes
 from localsgd.comm.dtypes import all_finite
 from localsgd.core.averager import ModelAverager
+from localsgd.core.companions import Companion, Scheduled
+from localsgd.core.deciding import is_fixed
 from localsgd.core.guard import Guard
-from localsgd.core.listeners import Companion, Scheduled
-from localsgd.core.options.adaptive_schedules import is_fixed
 from localsgd.core.options.gradient_stage import GradientStage
 from localsgd.core.protocols import InnerOptimizer
 from localsgd.core.schedules import Schedule
@@ -324,7 +324,7 @@ def companions(
 
     def prepare() -> list[str]:
         check_policy(state, partial(averaged_keys, optim))
-        if may_reset(state, averager.guard) and not isinstance(optim, Resettable):
+        if may_reset(state, averager.rule.guard) and not isinstance(optim, Resettable):
             raise TypeError(
                 "optim must have reset_state if state is 'reset' or a guard leaves workers out, "
                 f"got {optim!r}"
@@ -340,7 +340,7 @@ def companions(
                 "gradients must be averaged among the averager's workers, got "
                 f"{gradients.comm!r} and {comm!r}: pass comm=averager.comm to GradientStage"
             )
-        if gradients is not None and gradients.after == "host" and not averager.meets:
+        if gradients is not None and gradients.after == "host" and not averager.rule.is_collective:
             raise ValueError(
                 "asynchronous training cannot average gradients, since workers take different "
                 f"numbers of steps, got gradients={gradients!r}"

@@ -16,13 +16,13 @@ anchor, divided among its ranks.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import groupby
 from typing import Any
 
 import numpy as np
 
 from localsgd.comm.communicator import Array, Communicator, Update
 from localsgd.comm.dtypes import work_dtype
+from localsgd.core.kept_arrays import Counts
 from localsgd.outer import ANCHOR, Anchor, Numbers, OuterOptimizer
 from localsgd.store import SAME_ON_HOSTS, SHARD, Entries, Flat, Form, Keep, Kept, Lendable
 
@@ -30,27 +30,6 @@ _FORM = Form(
     lambda rounds, arrays: {"rounds": rounds, "arrays": list(arrays)},
     lambda saved: (saved["rounds"], saved["arrays"]),
 )
-
-
-class Counts:
-    """Numbers the outer steps of each parameter from 1, as Adam's bias correction needs it.
-
-    Attributes:
-        missed: for parameters that were added later, how many steps their buffer is ahead.
-    """
-
-    def __init__(self) -> None:
-        self.missed: dict[str, int] = {}
-
-    def of(self, buffer: Flat, number: int) -> Numbers:
-        """The parameters' numbers for the outer step of a buffer with this number."""
-        if not self.missed:
-            return number
-        found = []
-        for missed, names in groupby(buffer.names, lambda name: self.missed.get(name, 0)):
-            places = [buffer.slice_of(name) for name in names]
-            found.append((slice(places[0].start, places[-1].stop), number - missed))
-        return found
 
 
 class OuterSteps:
@@ -196,15 +175,3 @@ class InParts:
 def start_of(part: slice, starts: Iterable[int]) -> int:
     """Of the starts of a rank's parts, that of the one which contains these elements."""
     return max(start for start in starts if start <= part.start)
-
-
-def in_turn(first: Update | None, then: Update | None) -> Update | None:
-    """Applies two rules for the mean, one after the other."""
-    if first is None or then is None:
-        return first or then
-
-    def update(part: slice, mean: Array) -> None:
-        first(part, mean)
-        then(part, mean)
-
-    return update

@@ -76,7 +76,7 @@ class UnevenEnds:
         """
         averager.comm.agree(averager.step, "the step at which uneven() begins")
         self._averager, self._take_part = averager, take_part
-        averager.allow_uneven(True)
+        averager.rule.allow_uneven(True)
 
     @contextmanager
     def until_all_are_done(self) -> Iterator[None]:
@@ -88,7 +88,7 @@ class UnevenEnds:
             self._leave(error)
             raise
         finally:
-            self._averager.allow_uneven(False)
+            self._averager.rule.allow_uneven(False)
 
     def tell(self, kind: Kind, *, by_gradient: bool = False) -> None:
         """Announces what this worker, which has data, is about to do, if it needs the others.
@@ -98,10 +98,10 @@ class UnevenEnds:
         """
         averager = self._averager
         step = averager.step + (kind == "step")
-        group = averager.group_due(step) if kind == "step" else averager.comm
+        group = averager.rule.group_due(step) if kind == "step" else averager.comm
         if group is not None or by_gradient:
-            of_gradient = by_gradient and averager.samples_of_step is not None
-            of_round = group is not None and averager.has_samples(group)
+            of_gradient = by_gradient and averager.counting.samples_of_step is not None
+            of_round = group is not None and averager.counting.has_samples(group)
             self._exchange(astuple(Wanted(kind, step, of_gradient, of_round)))
 
     def _take_part_in_rest(self) -> None:

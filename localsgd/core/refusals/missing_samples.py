@@ -7,7 +7,6 @@ of FedAvg suggest, would get equal weights in all later ones.
 from __future__ import annotations
 
 from localsgd.comm.communicator import Communicator
-from localsgd.core.counting import Counting
 
 
 class SampleCheck:
@@ -18,18 +17,10 @@ class SampleCheck:
         skipped_step: the last step that this worker has skipped, which needs no samples.
     """
 
-    def __init__(self, counting: Counting) -> None:
-        self._counting = counting
+    def __init__(self) -> None:
         self.is_active = False
         self.skipped_step = 0
         self._weighted: set[int | str] = set()
-
-    def check_round(self, level: int, group: Communicator, step: int) -> None:
-        """As ``check``, unless no step since the last round needs samples."""
-        ledger = self._counting.ledger
-        settled = ledger.settled[level]
-        if self.is_active and self.skipped_step <= settled < step and not ledger.uneven:
-            self.check(level, ledger.samples[level], group, step)
 
     def check(self, kind: int | str, samples: int | None, group: Communicator, step: int) -> None:
         """Call it before an average. Collective if it raises.

@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from collections.abc import Set as AbstractSet
 
 from localsgd.comm import NON_MEMBER
-from localsgd.core.engine import Engine
+from localsgd.core.rounds import Rounds
 
 # A program that passes parts of its model in turn shows that within so many calls.
 _WATCHED_CALLS = 100
@@ -19,9 +19,9 @@ class Turns:
         calls_left: how many more steps should call ``watch``.
     """
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-        comm = engine.counting.comm
+    def __init__(self, rounds: Rounds) -> None:
+        self._rounds = rounds
+        comm = rounds.counting.comm
         self.calls_left = _WATCHED_CALLS if comm is not NON_MEMBER and comm.size > 1 else 0
         # The parameters of earlier steps; those of the last step are at the end.
         self._models: list[AbstractSet[Hashable]] = []
@@ -39,7 +39,7 @@ class Turns:
             ValueError: if the step returns to an earlier model, and leaves out parameters of the
                 last one, which has had neither a round nor a flush.
         """
-        counting = self._engine.counting
+        counting = self._rounds.counting
         if counting.step < counting.initial_steps:
             return
         if model and self._models[-1:] != [model]:
@@ -49,7 +49,7 @@ class Turns:
             self._models.clear()
 
     def _change_to(self, model: AbstractSet[Hashable]) -> None:
-        rounds = self._engine.rounds.count
+        rounds = self._rounds.count
         if model in self._models:
             if self._models[-1] - model and rounds == self._rounds_before:
                 raise ValueError(

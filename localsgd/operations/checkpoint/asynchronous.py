@@ -59,7 +59,7 @@ class AsynchronousSaver:
         self.averager = self._trainings[0][1]
         self._names = [name for name, part in parts.items() if averager_of(part, comm)]
         self._samplers = {name: it for name, it in parts.items() if isinstance(it, ShardSampler)}
-        self._number, self._count, self._is_closed = self.averager.pauses.add(self), 0, False
+        self._number, self._count, self._is_closed = self.averager.rule.pauses.add(self), 0, False
         self.resume(self.averager.step, -1)
 
     def resume(self, own_step: int, step: int, *, is_uneven: bool = False) -> None:
@@ -82,7 +82,7 @@ class AsynchronousSaver:
         """As ``Checkpoints.after``."""
         self._note(step)
         averager, count = self.averager, self._count
-        part, preemption = averager.part, self._saves.preemption
+        part, preemption = averager.rule.part, self._saves.preemption
         checks = preemption is not None and preemption.due(step)
         if checks:
             self.poll()
@@ -91,29 +91,29 @@ class AsynchronousSaver:
         else:
             stops = self._notice is not None and part.roster.is_stopping
         due = self._saves.when.due(step) and step > self.saved_step
-        if averager.comes:
+        if averager.rule.has_joined:
             return self._after_joined(step, due=due, stops=stops or (checks and self._is_signaled))
         # If the result must not depend on timing, each worker pauses after its own due step.
-        is_asked = not averager.is_reproducible and part.meetings.is_asked
+        is_asked = not averager.rule.is_reproducible and part.meetings.is_asked
         found = self._comm.within([due or stops, is_asked])
         if any(asks for asks, _ in found):
-            averager.pauses.pause(part, "ask", self._number)
+            averager.rule.pauses.pause(part, "ask", self._number)
         elif any(answers for _, answers in found):
-            averager.pauses.pause(part, "answer")
+            averager.rule.pauses.pause(part, "answer")
         return self._count > count
 
     def save(self, step: int) -> None:
         """As ``Checkpoints.save``."""
         averager = self.averager
-        if averager.comes:
-            if averager.begun and averager.part.roster.saves_alone:
+        if averager.rule.has_joined:
+            if averager.rule.begun and averager.rule.part.roster.saves_alone:
                 self._save_alone(step)
             return
-        if not averager.begun:
+        if not averager.rule.begun:
             self._saves._write(step, own_steps=True)
             return
-        averager.pauses.pause(averager.part, "save()")
-        with averager.pauses.paused():
+        averager.rule.pauses.pause(averager.rule.part, "save()")
+        with averager.rule.pauses.paused():
             self._flush()
             self._together(lambda: self._saves._write(step, own_steps=True))
 
@@ -123,21 +123,24 @@ class AsynchronousSaver:
         # After an error, the others may never come.
         if was_closed or sys.exc_info()[0] is not None:
             return
-        training, is_behind = self._trainings[0][0], self._is_uneven and not self.averager.begun
+        training, is_behind = (
+            self._trainings[0][0],
+            self._is_uneven and not self.averager.rule.begun,
+        )
         if is_behind and isinstance(training, PostLocalSGDOptimizer):
             # This worker may have had no steps left, while others begin with their first one.
             training._sync.begin()
-        pauses = self.averager.pauses
-        while self.averager.begun and not pauses.pause(self.averager.part, "close()"):
+        pauses = self.averager.rule.pauses
+        while self.averager.rule.begun and not pauses.pause(self.averager.rule.part, "close()"):
             with pauses.paused():
                 _flush(*self._trainings[0])
 
     def poll(self) -> None:
         if self._is_signaled and not self._is_closed:
-            self.averager.part.meetings.ask_to_stop(self.averager.step)
+            self.averager.rule.part.meetings.ask_to_stop(self.averager.step)
 
     def save_now(self, *, between_steps: bool) -> None:
-        averager, saves, part = self.averager, self._saves, self.averager.part
+        averager, saves, part = self.averager, self._saves, self.averager.rule.part
         # The program may count something else than steps, such as epochs.
         step = averager.step if self._step == self._averager_step else self._step
         # A worker that waits at the end of an epoch must come to that end again after a resume.
@@ -172,7 +175,7 @@ class AsynchronousSaver:
 
     def _after_joined(self, step: int, *, due: bool, stops: bool) -> bool:
         """As ``after``, on a worker that has joined."""
-        saves = (due or stops) and self.averager.part.roster.saves_alone
+        saves = (due or stops) and self.averager.rule.part.roster.saves_alone
         if saves:
             self._save_alone(step)
         elif stops:
@@ -204,14 +207,14 @@ class AsynchronousSaver:
 
     def _flush(self) -> None:
         """Flushes the trainings in which any worker has taken a step since the last flush."""
-        own = [averager.is_flushed for _, averager in self._trainings]
+        own = [averager.rule.is_flushed for _, averager in self._trainings]
         found = self._together(lambda: self._comm.collect(own))
         for index, (training, averager) in enumerate(self._trainings):
             if not all(flushed[index] for flushed in found):
                 _flush(training, averager)
 
     def _together(self, work: Callable[[], Any]) -> Any:
-        return self.averager.part.meetings.together(_WHERE, work)
+        return self.averager.rule.part.meetings.together(_WHERE, work)
 
 
 def _flush(part: Any, averager: DecoupledAverager) -> None:
@@ -219,7 +222,7 @@ def _flush(part: Any, averager: DecoupledAverager) -> None:
     if hasattr(part, "optim"):
         part.flush()
     elif part is averager:
-        averager.flush(averager.arenas)
+        averager.flush(averager.rule.arenas)
     else:
         averager.flush(part.arenas())
         part.take()

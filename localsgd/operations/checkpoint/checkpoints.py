@@ -25,8 +25,8 @@ from localsgd.comm.communicator import Communicator, Json, Request, Traffic
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.comm.support.log import log
+from localsgd.core.deciding import is_fixed
 from localsgd.core.listeners import averagers_on
-from localsgd.core.options.adaptive_schedules import is_fixed
 from localsgd.core.schedules import Schedule
 from localsgd.operations.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.operations.checkpoint.disks import disks_of, why_unwritable
@@ -332,7 +332,7 @@ class Checkpoints:
         if spent.calls == 1:
             waiting = Traffic(seconds=spent.seconds, waited_s=spent.waited_s)
             for averager in averagers_on(self._comm):
-                averager.engine.rounds.checkpoint_traffic += waiting
+                averager.rule.rounds.checkpoint_traffic += waiting
 
     def _end_preempted(self, step: int) -> NoReturn:
         """Ends the program with the checkpoint of this step, or the last one if it was skipped."""
@@ -528,7 +528,7 @@ class Checkpoints:
     def _saver(self) -> AsynchronousSaver | None:
         """What decides when to save, once asynchronous training has begun."""
         saver = self._asynchronous
-        return saver if saver is not None and saver.averager.begun else None
+        return saver if saver is not None and saver.averager.rule.begun else None
 
     def _prepare_folder(self) -> bool:
         """Makes the folder; returns whether it is certain that no other job has it. Collective."""

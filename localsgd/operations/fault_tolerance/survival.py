@@ -105,10 +105,10 @@ class Survival:
             if not any(hasattr(part, "optimizer") for part in parts):
                 parts = (*parts, *trained.schedulers())
         self._parts = Parts(parts, [comm, everybody, training, training.optim])
-        trained.averager.supports.require("survival", type(trained.averager).__name__)
+        trained.averager.rule.supports.require("survival", type(trained.averager).__name__)
         if trained.is_resuming:
             trained.resume()
-        self._arrays = trained.averager.engine.arrays
+        self._arrays = trained.averager.rule.arrays
         self._arrays.prepare_for_losses()
         self.lost = 0
         self.joined, self._wanted = comm.joining, comm.size
@@ -327,7 +327,7 @@ class Survival:
                 comm.map_again(array)
         if comm.size > len(change.numbers):
             self._hand_over(len(change.numbers))
-        self._averager.regroup(change)
+        self._averager.rule.regroup(change)
         trained.regroup()
         self._parts.regroup()
 

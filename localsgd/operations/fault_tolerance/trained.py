@@ -83,7 +83,7 @@ class Trained:
     @property
     def begun(self) -> bool:
         """Whether ``begin`` was called, if that is necessary."""
-        return self.averager.begun
+        return self.averager.rule.begun
 
     def begin(self) -> None:
         """Passes the parameters to the averager. Collective."""
@@ -100,7 +100,7 @@ class Trained:
     @property
     def is_resuming(self) -> bool:
         """Whether a state was loaded that other workers can only read after ``begin``."""
-        return self.averager.has_started and not self.begun
+        return self.averager.rule.trained.has_started and not self.begun
 
     def _which_parameters(self) -> Any:
         """Which parameters are trained now, for ``_return_to``."""
@@ -117,7 +117,7 @@ class Trained:
         return [
             *(line for arena in self.arenas for line in arena.layout.lines()),
             f"optimizer {type(training.optim).__name__}",
-            *self.averager.words(),
+            *self.averager.rule.description(),
             f"gradients {training.gradients!r}",
             *(f"along {type(entry).__name__}" for entry in training.along),
         ]
@@ -126,14 +126,14 @@ class Trained:
         """The state that a new worker takes over from this one, besides ``arrays``."""
         return {
             "optim": self._training.optim.state_dict(),
-            "averager": self.averager.engine.state.for_new(),
+            "averager": self.averager.rule.state.for_new(),
             "buffers": [buffers.state_dict() for buffers in self.buffers],
         }
 
     def take_over(self, state: Mapping[str, Any]) -> None:
         """Loads the ``state_for_new`` of another worker; not collective."""
         self._training.optim.load_state_dict(state["optim"])
-        self.averager.engine.state.take_over(state["averager"])
+        self.averager.rule.state.take_over(state["averager"])
         for buffers, values in zip(self.buffers, state["buffers"], strict=True):
             buffers.load_state_dict(values)
 
@@ -147,7 +147,7 @@ class Trained:
             copy[...] = array
         self._copied_from, self._of_averager = (
             (arenas, gradients),
-            self.averager.engine.state.snapshot(),
+            self.averager.rule.state.snapshot(),
         )
         self._parameters = self._which_parameters()
         self._states = [self._copied(part) for part in self.parts]
@@ -162,6 +162,6 @@ class Trained:
         arrays = [*(arena.flat for arena in arenas), *gradients]
         for copy, array in zip(self._copies, arrays, strict=True):
             array[...] = copy
-        self.averager.engine.state.put_back(self._of_averager)
+        self.averager.rule.state.put_back(self._of_averager)
         for part, state in zip(self.parts, self._states, strict=True):
             part.load_state_dict(state)

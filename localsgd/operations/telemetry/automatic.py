@@ -19,7 +19,7 @@ from localsgd.arrays import Arena
 from localsgd.checks.folder_lock import FolderInUse, folder_at
 from localsgd.comm import Communicator, all_ranks
 from localsgd.core.averager import ModelAverager
-from localsgd.core.listeners import WATCHERS, Kind, Round
+from localsgd.core.listeners import WATCHERS, Kind, Listener
 from localsgd.operations.telemetry.recorder import warn_unrecorded
 from localsgd.operations.telemetry.telemetry import Telemetry
 
@@ -30,7 +30,7 @@ _IDENTITY = ".training"
 _STARTED: Counter[str] = Counter()
 
 
-class AutomaticStart:
+class AutomaticStart(Listener):
     """Observes an averager until its first round, and then starts its telemetry.
 
     At that time all ranks take part.
@@ -44,15 +44,12 @@ class AutomaticStart:
         averager = self._averager
         is_restart = os.environ.get("LOCALSGD_RESTART", "0") != "0"
         try:
-            made = self._start(arenas, is_resumed=is_restart or averager.engine.state.was_loaded)
+            made = self._start(arenas, is_resumed=is_restart or averager.rule.state.was_loaded)
         except FolderInUse:
             made = self._start(arenas, is_resumed=False)
-        averager.observers.remove(self)
+        averager.listeners.remove(self)
         if made is not None:
             made.before(arenas, group, kind, step)
-
-    def after(self, arenas: Sequence[Arena], held: Round) -> None:
-        """Never called: this object is replaced before the first round."""
 
     def _start(self, arenas: Sequence[Arena], *, is_resumed: bool) -> Telemetry | None:
         ranks = all_ranks(self._averager.comm)
@@ -100,4 +97,4 @@ def _new_folder(folder: Path, identity: str) -> str:
 
 def observe_all() -> None:
     """Records every averager that is created from now on."""
-    WATCHERS.append(lambda averager: averager.observers.append(AutomaticStart(averager)))
+    WATCHERS.append(lambda averager: averager.listeners.append(AutomaticStart(averager)))

@@ -21,7 +21,7 @@ from localsgd.checks import caller_level
 from localsgd.checks.folder_lock import Unwritable, folder_at, hold_folder
 from localsgd.comm import NON_MEMBER, Communicator, Traffic, all_ranks
 from localsgd.core.averager import ModelAverager
-from localsgd.core.listeners import Kind, Round
+from localsgd.core.listeners import Kind, Listener, Round
 from localsgd.core.options.metrics import Spread
 from localsgd.core.schedules import Schedule
 from localsgd.operations.telemetry.live import Progress
@@ -39,7 +39,7 @@ class Training(Protocol):
     def averager(self) -> Any: ...
 
 
-class Telemetry:
+class Telemetry(Listener):
     """Records what one rank does and how long it waits, in ``rank-R.jsonl`` of a folder.
 
         with Telemetry("runs/a", training) as telemetry:
@@ -125,7 +125,7 @@ class Telemetry:
         self._is_open = True
         if rank == 0:
             self._progress = Progress.on_terminal(place, total_steps, progress)
-        self.averager.observers.append(self)
+        self.averager.listeners.append(self)
 
     def _hold(self, folder: Path, ranks: Communicator) -> bool:
         """Locks the folder; returns whether it can be written to. Collective."""
@@ -221,7 +221,7 @@ class Telemetry:
         """Writes the totals and stops observing. Not collective."""
         if self._is_open:
             self._is_open = False
-            self.averager.observers.remove(self)
+            self.averager.listeners.remove(self)
             end = {"kind": "end", "step": self.averager.step, "at_s": self._clock()}
             self._write({**end, **vars(self._comm.traffic + self._elsewhere)})
         if self._recorder is not None:

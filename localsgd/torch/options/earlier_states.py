@@ -29,7 +29,7 @@ def leave_out_frozen(averager: core.ModelAverager, params: Params) -> None:
     Compression then starts from the workers' mean. Asynchronous training continues without outer
     momentum, as it does after any freeze.
     """
-    if averager.begun or not averager.step:
+    if averager.rule.begun or not averager.step:
         return
     state, comm = averager.state_dict(), averager.comm
     if not may_include_frozen(state, params):

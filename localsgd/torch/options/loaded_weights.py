@@ -93,7 +93,11 @@ class LoadedWeights:
         return any(id(param) in own for param in module.parameters())
 
     def remember_weights(self) -> None:
-        if self._before is None and self._averager.has_started and not self.is_resuming:
+        if (
+            self._before is None
+            and self._averager.rule.trained.has_started
+            and not self.is_resuming
+        ):
             self._before = self._checksums()
 
     def note_load(self) -> None:
@@ -133,12 +137,16 @@ class LoadedWeights:
     ) -> bool:
         self.settle()
         averager = self._averager
-        if self._was_replaced and not averager.meets:
+        if self._was_replaced and not averager.rule.is_collective:
             raise ValueError(
                 "asynchronous training cannot continue from weights that load_state_dict() has "
                 "replaced: load the optimizer's state too, or start a new training from them"
             )
-        if not is_due or not averager.meets or averager.next_group() is not averager.comm:
+        if (
+            not is_due
+            or not averager.rule.is_collective
+            or averager.rule.next_group() is not averager.comm
+        ):
             return count()
         if self._was_replaced:
             with suppress(MismatchError):
@@ -154,7 +162,7 @@ class LoadedWeights:
 
     def flush(self, arenas: Sequence[Arena], flush: Callable[[], bool]) -> bool:
         self.settle()
-        if self._averager.meets:
+        if self._averager.rule.is_collective:
             self._restart_if_replaced(f"flush after step {self._averager.step}")
         return flush()
 
@@ -162,14 +170,14 @@ class LoadedWeights:
         """Begins again from the mean of the workers that have loaded weights, if any have."""
         averager = self._averager
         comm = averager.comm
-        with averager.communicating():
+        with averager.rule.policy.communicating():
             replaced = comm.collect_ranks(self._was_replaced, label=label)
         if not any(replaced):
             return
         weight = float(any(replaced[rank] for rank in comm.ranks_of(comm.rank)))
         arenas = self._adapter.arenas()
         averager.reset()
-        averager.engine.rounds.average(comm, arenas, weight, "loaded weights")
+        averager.rule.rounds.average(comm, arenas, weight, "loaded weights")
         averager.continue_with(arenas, by_name=False)
         hand_back()
         self.reset()

@@ -30,7 +30,7 @@ from localsgd.checks import agreed_among
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Array, Communicator
 from localsgd.core.averager import ModelAverager
-from localsgd.core.listeners import Companion
+from localsgd.core.companions import Companion
 from localsgd.core.options.optimizer_state import (
     MeanState,
     State,
@@ -323,9 +323,9 @@ def companions(
 
     def prepare() -> list[str]:
         check_policy(state, averaged)
-        may_reset(state, averager.guard)
+        may_reset(state, averager.rule.guard)
         # The direct rounds of AutoSGD have an outer step that only takes the mean.
-        setting = getattr(getattr(averager, "plan", None), "setting", None)
+        setting = getattr(getattr(averager.rule, "plan", None), "setting", None)
         is_plain = setting is not None and not setting.outer_momentum
         if is_free and averager.outer is not None and not is_plain:
             raise ValueError(

@@ -64,7 +64,9 @@ class OtherBuffers:
             shared = {n: t for n, t in tensors.items() if f"{index} {n} {Form.of(t)}" in common}
             if shared:
                 rules = buffer_rules(model)
-                join_buffers(shared, rules, group, weight, is_withdrawn=averager.left_out)
+                join_buffers(
+                    shared, rules, group, weight, is_withdrawn=averager.rule.rounds.watch.left_out
+                )
 
     def _models(self, params: Sequence[Tensor]) -> list[Module]:
         """In the same order on all ranks."""

@@ -122,7 +122,7 @@ class AutoSGD(auto.AutoSGD, Method):
         averager, comm = self._auto, self.comm
         self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
         self._scales = Scales()
-        averager.engine.state.declare(
+        averager.rule.state.declare(
             "mixes modes", Value(self._eval_passes, "mixes_modes", missing=False)
         )
         if comm is NON_MEMBER:
@@ -134,7 +134,7 @@ class AutoSGD(auto.AutoSGD, Method):
         )
         if has_gradients:
             self._prepare_kernels(model)
-        if (chooser := averager.plan.chooser) is not None:
+        if (chooser := averager.rule.plan.chooser) is not None:
             time_by_device(comm, model.parameters())
             chooser.expect(adopted.params.arenas)
             chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=has_gradients)
@@ -145,12 +145,12 @@ class AutoSGD(auto.AutoSGD, Method):
             for entry in self.along if comm.size > 1 or comm.growable or comm.joining else ():
                 if isinstance(entry, ModuleBuffers) and entry.affecting_steps():
                     stage.mirror = Mirror(entry)
-        averager.switch.followers.append(weakly(self._follow))
+        averager.rule.switch.followers.append(weakly(self._follow))
         self._sync_norms = [each for each in model.modules() if isinstance(each, SyncBatchNorm)]
 
     def _prepare_kernels(self, model: Module) -> None:
         """For all settings that may come, since the first is chosen within a backward pass."""
-        given = self._auto.plan.given
+        given = self._auto.rule.plan.given
         settings = [Setting(bits=4), Setting(bits=2)] if given is None else given.values()
         for setting in settings:
             prepare_kernels(codec_among(self.comm, setting.gradient_codec), model.parameters())
@@ -173,19 +173,19 @@ class AutoSGD(auto.AutoSGD, Method):
 
     def _count_if_skipped(self) -> None:
         # In uneven(), workers need not take the same number of steps.
-        if self._auto.uneven:
+        if self._auto.counting.ledger.uneven:
             return
         self._discarded = self.steps, False
-        if self._auto.averages_gradients:
+        if self._auto.rule.policy.averages_gradients:
             return
         # NaN is the usual reason to skip a step, so there is no need to ask the others.
         if has_finite_gradients(self._own_params()):
-            with self._auto.communicating():
+            with self._auto.rule.policy.communicating():
                 if self._discards.is_common(self.steps, self.setting.period or 1):
                     return
         self._discards.record_step(is_skipped=True)
         self._sync.begin()
-        self._auto.take_back_samples()
+        self._auto.counting.take_back()
         self._sync.announce_checked(skips=True)
         self._sync.count_step()
         self._discarded = self.steps, True
@@ -266,8 +266,8 @@ class AutoSGD(auto.AutoSGD, Method):
         if self._sync_norms:
             self._check_sync_norms()
         if stage is None:
-            if self.comm is not NON_MEMBER and not self._auto.uneven:
-                self._auto.before_gradients(self._sync.hold)
+            if self.comm is not NON_MEMBER and not self._auto.counting.ledger.uneven:
+                self._auto.rule.policy.before_gradients(self._sync.hold)
             return loss
         if stage is self._stage and stage.group is not None and not stage.is_averaged:
             # As after torch.autograd.grad, no_sync or a pass in eval mode.
@@ -288,7 +288,7 @@ class AutoSGD(auto.AutoSGD, Method):
         """Prepares for synchronous steps after local ones. Collective."""
         if before.period is None or after.period is not None:
             return
-        if self._auto.averages_gradients:
+        if self._auto.rule.policy.averages_gradients:
             self._scales.make_equal(self.comm, in_step="found_inf" in vars(self))
         if isinstance(self.optim, LBFGS):
             self.optim.state.clear()

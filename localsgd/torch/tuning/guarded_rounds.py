@@ -10,9 +10,9 @@ from torch import Tensor
 from torch.nn import Module
 
 from localsgd.arrays import Arena
-from localsgd.averagers.streaming.streams import Streams
+from localsgd.core.listeners import Listener
 from localsgd.core.options.several_optimizers import optimizers_in
-from localsgd.store import Value, weakly
+from localsgd.store import Value
 from localsgd.torch.adapting import CoreAverager
 from localsgd.torch.device import Tensors, hand_back, host_access
 from localsgd.torch.device.protection import preserving
@@ -46,12 +46,11 @@ class GuardedRounds:
         self._has_looked = False
         params = dict(model.named_parameters())
         tables = tables_with_max_norm(params, [model])
-        self._averager.expect_differences(tables)
+        self._averager.rule.expect_differences(tables)
         self.safeguards.tables = {id(params[name]) for name in tables}
-        state = self._averager.engine.state
+        state = self._averager.rule.state
         state.declare("safeguards", Value(self.safeguards, "saved", missing={}))
-        self._resume = state.after_loading
-        state.after_loading = weakly(self._after_loading)
+        self._averager.listeners.append(_LoadListener(self.safeguards))
 
     # What the safeguards need
 
@@ -72,10 +71,10 @@ class GuardedRounds:
 
     def before_change(self) -> None:
         """Call it before training continues with other parameters. Collective."""
-        if self._averager.plan.setting.period and self._adapter.begun:
+        if self._averager.rule.plan.setting.period and self._adapter.begun:
             with (
                 host_access(),
-                self._averager.switch.holding(),
+                self._averager.rule.switch.holding(),
                 self.safeguards.changing(looks=True),
             ):
                 self.safeguards.settle()
@@ -99,7 +98,7 @@ class GuardedRounds:
             if not is_due:
                 return count()
             self._protect(arenas)
-            asks = not can_fail_by_nan(self._averager)
+            asks = not can_fail_by_nan(self._averager.rule)
             self.safeguards.meet(lambda: self._preserving(count, self._arriving()), asks=asks)
             return True
         finally:
@@ -108,7 +107,7 @@ class GuardedRounds:
 
     def flush(self, arenas: Sequence[Arena], flush: Callable[[], bool]) -> bool:
         """Collective."""
-        if not self._averager.plan.setting.period:
+        if not self._averager.rule.plan.setting.period:
             return flush()
         self._protect(arenas)
         with self.safeguards.flushing(looks=not self._swaps_weights):
@@ -143,12 +142,18 @@ class GuardedRounds:
         averager, arrangement = self._averager, self._adapter.arrangement
         if not (self.safeguards.protection.resting and arrangement):
             return []
-        streams = cast(Streams, averager.engine.arrays).streams
-        indexes = averager.plan.streaming.arriving(averager.step + 1)
+        streams = averager.rule.arrays.streams
+        indexes = averager.rule.plan.streaming.arriving(averager.step + 1)
         parts = (part for index in indexes for part in streams[index].fragment.parts)
         return [arrangement[part.index][name] for part in parts for name in part.names]
 
-    def _after_loading(self) -> None:
-        self.safeguards.stop_watching()
-        if self._resume is not None:
-            self._resume()
+
+class _LoadListener(Listener):
+    """Ends the watch of the weights when a state is loaded, without keeping the training alive."""
+
+    def __init__(self, safeguards: Safeguards) -> None:
+        self._safeguards = ref(safeguards)
+
+    def after_load(self) -> None:
+        if (safeguards := self._safeguards()) is not None:
+            safeguards.stop_watching()

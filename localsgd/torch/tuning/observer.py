@@ -85,7 +85,7 @@ class Observer:
 
     def before_step(self, *, counts_nan: bool) -> None:
         self._start = self.sample
-        is_written = self._watch.before_step(self._averager.step, self._averager.plan.period)
+        is_written = self._watch.before_step(self._averager.step, self._averager.rule.plan.period)
         if is_written is not None:
             self.is_stale |= is_written if counts_nan else is_written & self.sample.isfinite().all()
         self._before = self.sample
@@ -152,13 +152,15 @@ class Observer:
     def _record_round(self, step: Step) -> None:
         self.check.record_round(step)
         # While others are out of data, rounds may leave this worker as it is.
-        if self._count_period() and not self._averager.uneven:
+        if self._count_period() and not self._averager.counting.ledger.uneven:
             self.check.end_period([id(param) in self._resting for param in self.params.values()])
 
     def _count_period(self) -> bool:
         """Returns whether all parameters have had another round."""
         averager = self._averager
-        is_complete = averager.rounds >= self._rounds_at_period + averager.plan.setting.fragments
+        is_complete = (
+            averager.rounds >= self._rounds_at_period + averager.rule.plan.setting.fragments
+        )
         if is_complete:
             self._rounds_at_period = averager.rounds
             self._periods += 1

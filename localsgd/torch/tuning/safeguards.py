@@ -95,21 +95,21 @@ class Safeguards:
         self.tables: set[int] = set()
         self._repair = None if repair is None else weakly(repair)
         self._repairs_nan = repair is not None
-        self.restarts = Restarts(averager, self, repairs_nan=self._repairs_nan)
-        self._switch = averager.switch
+        self.restarts = Restarts(averager.rule, self, repairs_nan=self._repairs_nan)
+        self._switch = averager.rule.switch
         self._switch.followers.append(weakly(self._follow_switch))
         self._switch.allows_local_steps = weakly(self._allows_local_steps)
-        averager.full_rate.sees_writes = weakly(self._sees_regular_writes)
-        averager.copy_optimizer = weakly(self.copy_first_worker)
+        averager.rule.full_rate.sees_writes = weakly(self._sees_regular_writes)
+        averager.rule.copy_optimizer = weakly(self.copy_first_worker)
         comm = averager.comm
         team = comm.topology.neighbours(comm.rank) if has_levels else comm.ranks_of(comm.rank)
         self._collectives = CollectiveWatch(optimizers, team)
         self._causes = Causes(comm, optimizers, self._collectives)
         # It is seen first in a step with equal gradients, in which it can do no harm.
-        is_careful = averager.plan.has_gradients and averager.plan.is_automatic
-        self._is_untested = is_careful and bool(averager.trainee.untested)
+        is_careful = averager.rule.plan.has_gradients and averager.rule.plan.is_automatic
+        self._is_untested = is_careful and bool(averager.rule.trainee.untested)
         is_suspect = self._is_untested or self._collectives.is_likely
-        is_on_probation = averager.plan.has_gradients and is_suspect
+        is_on_probation = averager.rule.plan.has_gradients and is_suspect
         self._outer = [*map(ref, outer)]
         self.protection = Protection()
         self._messages: set[str] = set()
@@ -126,10 +126,10 @@ class Safeguards:
         self._copied: set[int] = set()
         self._sought_step = 0
         self._has_stepped = self._has_met = False
-        plan = averager.plan
+        plan = averager.rule.plan
         if is_on_probation and plan.given and plan.setting.period:
             plan.given = {max(1, step): setting for step, setting in plan.given.items()}
-            averager.start_period()
+            averager.rule.start_period()
         if plan.chooser is not None:
             plan.chooser.guesses_gradients = is_on_probation
 
@@ -141,7 +141,7 @@ class Safeguards:
 
     def follow(self) -> None:
         """Call it when a setting has begun, or other parameters are trained."""
-        if self._averager.plan.setting.period is None:
+        if self._averager.rule.plan.setting.period is None:
             return
         params = {name: it for name, it in self._guarded.trained().items() if local_of(it).numel()}
         if self._observer is not None and self._observer.watches(params):
@@ -192,7 +192,7 @@ class Safeguards:
 
     def take_step(self, step: Step, closure: Closure | None) -> Any:
         """Lets the optimizer take its step, and returns the result."""
-        if self._averager.trainee.synchronous:
+        if self._averager.rule.trainee.synchronous:
             return step(closure)
         loss = self._collectives.run(step, closure)
         if not self._has_stepped:
@@ -300,7 +300,7 @@ class Safeguards:
             return
         self.protection.pruned = self._pruned.among(self._observer.params, self._observer.sample)
         self.protection.resting = self._resting.params(
-            self._averager.step, self._averager.plan.period
+            self._averager.step, self._averager.rule.plan.period
         )
         if not self._has_met:
             self._has_met = True
@@ -318,7 +318,7 @@ class Safeguards:
 
     def settle(self) -> None:
         """Applies running rounds, and recovers now if the next round would fail."""
-        self.restarts.settle(partial(self._averager.land, self._guarded.arenas))
+        self.restarts.settle(partial(self._averager.rule.land_now, self._guarded.arenas))
 
     def take_mean(self) -> bool:
         """Makes the workers equal; False if none has finite weights.
@@ -329,13 +329,13 @@ class Safeguards:
         with outside_modes():
             arenas = self._guarded.arenas if self._repair is None else self._repair()
             if arenas is not None:
-                self._averager.equalize(arenas)
+                self._averager.rule.equalize(arenas)
         return arenas is not None
 
     def recover(self) -> None:
         """Continues from the workers' mean: with new rounds, or without if they do not hold."""
         averager = self._averager
-        with averager.stopwatch.paused():
+        with averager.rule.stopwatch.paused():
             cause, is_false_alarm = self._causes.find(self._observer)
             cause = cause or self._unknown_ways()
             if not self.take_mean():
@@ -347,7 +347,7 @@ class Safeguards:
                 self._observer.check_all_rounds()
             if cause is not None and not self._switch.is_held:
                 self._announce_fallback(cause, averager.step)
-                averager.fall_back()
+                averager.rule.fall_back()
                 return
             is_write = cause is None and not is_false_alarm
             self.restarts.start_again(self._guarded.arenas, logs=is_write)
@@ -382,11 +382,13 @@ class Safeguards:
         self._seek_copies()
         has_shards = any(map(is_sharded, self._guarded.trained().values()))
         return self._causes.untested(
-            self._averager.trainee.untested, keeps_copy=bool(self._copied), has_shards=has_shards
+            self._averager.rule.trainee.untested,
+            keeps_copy=bool(self._copied),
+            has_shards=has_shards,
         )
 
     def _announce_fallback(self, cause: Cause, step: int) -> None:
-        if not self._averager.plan.has_gradients:
+        if not self._averager.rule.plan.has_gradients:
             raise RuntimeError(
                 f"{cause.seen}, and the workers of a sharded model cannot average their gradients "
                 f"instead. {cause.remedy}"

@@ -50,7 +50,7 @@ class Pruned:
     def among(self, params: Mapping[str, Tensor], sample: Tensor) -> set[int]:
         """Their ids; ``sample`` has a row for each parameter. Collective if they are sought."""
         if self.next_step is not None and self._averager.step >= self.next_step:
-            setting = self._averager.plan.setting
+            setting = self._averager.rule.plan.setting
             # Anchor and momentum may still have what such a codec has made of the zeros.
             lacks_zero = setting.bits in (1, 2) or setting.continues
             self.names = self._find(params, sample) if lacks_zero else []

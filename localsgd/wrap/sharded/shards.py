@@ -124,7 +124,7 @@ class Shards:
         parts = len(self.comm.ranks_of(0))
         training.figures.count_pass(parts * sum(gradient.nbytes for gradient in gradients))
         if not self.is_local:
-            with training.averager.stopwatch.waiting():
+            with training.averager.rule.stopwatch.waiting():
                 self._average_between_hosts(gradients)
 
     def _average_between_hosts(self, gradients: Sequence[Tensor]) -> None:

@@ -18,7 +18,7 @@ def test_before_any_measurement_they_have_2_bits_unless_that_is_useless_or_harmf
     def work(comm):
         model = nn.Linear(1, 1)
         optimizer = AutoSGD(kind(model.parameters()), model=model, comm=comm, synchronous=False)
-        optimizer._auto.fall_back()
+        optimizer._auto.rule.fall_back()
         return optimizer.setting.bits
 
     assert run_threads(2, work, hosts=hosts) == [bits] * 2

@@ -4,51 +4,61 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import groupby
 from typing import Any, Literal, TypeAlias
 
 from localsgd.arrays import Arena
 from localsgd.comm.changes import Change
-from localsgd.comm.communicator import Communicator
-from localsgd.core.options.compressed_rounds import CompressedRounds
-from localsgd.core.options.merges import Merges
-from localsgd.core.options.outer_steps import Counts, OuterSteps
 from localsgd.core.rounds import Rounds
-from localsgd.outer import OuterOptimizer
-from localsgd.store import Entries, Group, Keep, Kept, Parameter, Parameters
-from localsgd.store.kept import all_begun
+from localsgd.outer import Numbers, OuterOptimizer
+from localsgd.store import Entries, Flat, Group, Keep, Kept, Parameter, Parameters
 
 # What a state is for: a checkpoint; undoing a round, without unfinished work in the background; or
 # a worker that joins.
 Use: TypeAlias = Literal["saved", "running", "joining"]
 
 
-class KeptArrays:
-    """The arrays for a whole model; iterating gives each ``Kept``.
+class Counts:
+    """Numbers the outer steps of each parameter from 1, as Adam's bias correction needs it.
 
     Attributes:
-        optimizer: the outer optimizer, which ``outer`` or else ``merges`` applies.
-        own: arrays that a method declares, whole on every rank.
+        missed: for parameters that were added later, how many steps their buffer is ahead.
+    """
+
+    def __init__(self) -> None:
+        self.missed: dict[str, int] = {}
+
+    def of(self, buffer: Flat, number: int) -> Numbers:
+        """The parameters' numbers for the outer step of a buffer with this number."""
+        if not self.missed:
+            return number
+        found = []
+        for missed, names in groupby(buffer.names, lambda name: self.missed.get(name, 0)):
+            places = [buffer.slice_of(name) for name in names]
+            found.append((slice(places[0].start, places[-1].stop), number - missed))
+        return found
+
+
+class KeptArrays:
+    """The arrays that a method declares; iterating gives each ``Kept``.
+
+    Attributes:
+        optimizer: the outer optimizer, if a subclass has one.
+        own: the declared arrays, whole on every rank.
         counts: the numbers of outer steps.
-        has_update: whether the averager changes the mean with its ``update_of``.
-        is_always_divided: whether a method's own arrays differ between the ranks that save them.
+        is_always_divided: whether the arrays differ between the ranks that save them.
     """
 
     are_of_fragments = False
+    optimizer: OuterOptimizer | None = None
+    codec_description = "none"
 
-    def __init__(
-        self,
-        comm: Communicator,
-        rounds: Rounds,
-        optimizer: OuterOptimizer | None,
-        compressed: CompressedRounds,
-        *,
-        steps_in_mean: bool,
-    ) -> None:
-        self._comm, self._rounds, self.optimizer = comm, rounds, optimizer
-        self.counts, self.compressed, self.own = Counts(), compressed, Kept(comm)
-        self.outer = OuterSteps(optimizer if steps_in_mean else None, comm, self.counts)
-        self.merges: Merges | None = None
-        self.has_update = self.is_always_divided = False
+    def __init__(self, rounds: Rounds) -> None:
+        self._comm = rounds.counting.comm
+        self._rounds = rounds
+        self.counts = Counts()
+        self.own = Kept(self._comm)
+        self.is_always_divided = False
 
     def keep(self, keeps: Callable[[], Mapping[str, Keep]]) -> Kept:
         """Declares a method's own arrays."""
@@ -57,12 +67,13 @@ class KeptArrays:
 
     def groups(self, parameters: Parameters | None) -> Sequence[Group]:
         """The arrays, and the buffers that they belong to."""
-        kept = {"outer": self.outer.kept, "compression": self.compressed.kept, "own": self.own}
-        if self.merges is not None:
-            kept["merges"] = self.merges.kept
+        kept = self._by_name()
         if parameters is None:
             return [Group((), [], kept)]
         return [Group(parameters.arenas, parameters.places, kept)]
+
+    def _by_name(self) -> dict[str, Kept]:
+        return {"own": self.own}
 
     def __iter__(self) -> Iterator[Kept]:
         for group in self.groups(None):
@@ -75,17 +86,22 @@ class KeptArrays:
     @property
     def are_plain(self) -> bool:
         """Whether there is no outer optimizer, no codec and no ``merge``."""
-        return self.optimizer is None and self.merges is None and not self.compressed.wanted
+        return True
+
+    @property
+    def are_inactive(self) -> bool:
+        """Whether a round of all is a plain mean, as also with a codec on one host."""
+        return not self.are_needed
 
     @property
     def leaves_out_frozen(self) -> bool:
         """Whether a round could move a frozen parameter, which a plain mean cannot."""
-        return self.has_update or self.are_needed
+        return self.are_needed
 
     @property
     def are_divided(self) -> bool:
         """Whether each rank saves only its part, such as its shard of the anchor."""
-        return self.is_always_divided or self.outer.outer is not None or self.compressed.acts
+        return self.is_always_divided
 
     @property
     def are_loaded(self) -> bool:
@@ -94,17 +110,17 @@ class KeptArrays:
 
     @property
     def begun(self) -> bool:
-        if self.merges is not None and not self.merges.kept.begun:
-            return False
-        return all_begun(self.outer.kept, self.compressed.kept, self.own)
+        return self.own.begun
+
+    def check_parameters(self, arenas: Sequence[Arena]) -> None:
+        """Lets the method refuse its first parameters. Collective."""
+
+    def require_fit(self, arenas: Sequence[Arena]) -> None:
+        """Raises on every rank if the loaded shards of one have other lengths. Collective."""
 
     def begin(self, arenas: Sequence[Arena]) -> None:
         """Creates the arrays for these parameters. Collective."""
-        self.outer.kept.begin(arenas)
-        self.compressed.begin(arenas)
         self.own.begin(arenas)
-        if self.merges is not None:
-            self.merges.kept.begin(arenas)
 
     def begin_alone(self, parameters: Parameters) -> None:
         """In a joining worker, creates the arrays for the parameters that the others train."""
@@ -150,16 +166,14 @@ class KeptArrays:
         for group in self.groups(parameters):
             for index, places in enumerate(group.places):
                 merged = group.kept["merges"].arrays[index] if "merges" in group.kept else {}
-                steps = merged.get("outer steps", group.kept["outer"].rounds)
+                stepped = group.kept["outer"].rounds if "outer" in group.kept else 0
+                steps = merged.get("outer steps", stepped)
                 found.update(dict.fromkeys(places, int(steps)))
         return found
 
     def entries(self, use: Use) -> dict[str, Entries]:
         """The entries of the state."""
-        if use == "joining":
-            return self.outer.for_joining
-        kept = {"outer": self.outer.kept, "compression": self.compressed.kept}
-        return {name: each for name, each in kept.items() if each.is_needed}
+        return {}
 
     def prepare_for_losses(self) -> None:
         """Makes rounds repeatable from now on. Collective if training has begun."""
