@@ -41,6 +41,7 @@ from localsgd import (
     optim,
     outer,
 )
+from localsgd.gossip.rules import WithNeighbors
 
 # On a busy machine nobody is taken for silent who is not; who is stopped is not waited for.
 DEADLINE_S, STOPPED_S = 30.0, 1.0
@@ -129,13 +130,13 @@ class Outer(outer.SGD):
         self._fate.meet("in a pass")
 
 
-class Mixing(gossip.GossipAverager):
+class FatedMix(WithNeighbors):
     """D-PSGD, in whose mixing a worker may meet its fate."""
 
     fate: Fate
 
-    def _mix(self, index: int, arena: Any, neighbours: Any) -> None:
-        super()._mix(index, arena, neighbours)
+    def mix(self, index: int, arena: Any, neighbours: Any) -> None:
+        super().mix(index, arena, neighbours)
         self.fate.meet("in a pass")
 
 
@@ -149,8 +150,8 @@ def averager_of(kind: str, comm: Communicator, fate: Fate) -> ModelAverager:
             return StreamingAverager(6, 2, comm, outer=Outer(fate), delay=delay, mixing=0.5)
         case "delayed":
             return OverlappedAverager(3, delay, comm, outer=Outer(fate))
-    averager = Mixing(every(3), gossip.ring(), comm)
-    averager.fate = fate
+    averager = ModelAverager(every(3), comm, rule=partial(FatedMix, graph=gossip.ring()))
+    averager.rule.fate = fate
     return averager
 
 

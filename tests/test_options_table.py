@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -154,12 +155,26 @@ def test_exactly_the_exceptions_of_the_page_are_refused(method: str) -> None:
     }
 
 
+def example_of(kind):
+    values = {
+        "schedule": localsgd.every(2),
+        "graph": gossip.ring(),
+        "codec": localsgd.codecs.Sign(),
+        "period_group_size_dict": {2: "world"},
+        "period": 2,
+        **dict.fromkeys(["fragments", "delay", "rank", "threshold", "gamma"], 1),
+    }
+    names = inspect.signature(kind).parameters.keys() & values.keys()
+    return kind(**{name: values[name] for name in names}, comm=localsgd.solo())
+
+
 def test_the_page_lists_what_each_averager_refuses() -> None:
     kinds = [getattr(localsgd, name) for name in localsgd.__all__ if name.endswith("Averager")]
     kinds += [getattr(gossip, name) for name in gossip.__all__ if name.endswith("Averager")]
     rows: dict[str, list[str]] = {}
     for kind in kinds:
-        rows.setdefault(", ".join(kind.supports.refused()), []).append(f"`{kind.__name__}`")
+        refused = example_of(kind).rule.supports.refused()
+        rows.setdefault(", ".join(refused), []).append(f"`{kind.__name__}`")
     wanted = [f"| {', '.join(names)} | {refused} |" for refused, names in rows.items() if refused]
     table = (
         PAGE.read_text().partition("| averager | refuses |\n|---|---|\n")[2].partition("\n\n")[0]

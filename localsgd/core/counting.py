@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from localsgd.checks import checked_flag
 from localsgd.comm import NON_MEMBER
@@ -194,9 +194,9 @@ class Counting:
 
     def group_due(self, step: int) -> Communicator | None:
         """The group that the schedule wants to average after a step, or None."""
-        if not isinstance(self.schedule, InLevels):
+        if len(self.levels) == 1:
             return self.comm if self.schedule.due(step) else None
-        level = self.schedule.level_due(step)
+        level = cast(InLevels, self.schedule).level_due(step)
         return None if level is None else self.levels[level]
 
     @property

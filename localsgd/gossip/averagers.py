@@ -9,6 +9,7 @@ Decentralized stochastic optimization and gossip algorithms with compressed comm
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, ClassVar
 
@@ -40,16 +41,15 @@ class Gossip(ModelAverager):
     graph = OfRule[Graph]()
     mixed = OfRule[int]()
     _rule_type: ClassVar[type[WithNeighbors]] = WithNeighbors
+    # The further arguments of that rule.
+    _arguments: Mapping[str, Any] = {}
 
-    def __init__(
-        self, schedule: Schedule, graph: Graph, comm: CommLike | None = None, **numbers: Any
-    ) -> None:
+    def __init__(self, schedule: Schedule, graph: Graph, comm: CommLike | None = None) -> None:
         """Collective: schedule and graph must be equal on all ranks.
 
         Args:
             schedule, comm: as in ``ModelAverager``.
             graph: of ``localsgd.gossip``.
-            numbers: those of a subclass, for its rule.
 
         Raises:
             TypeError: for something that is not a graph, and for adaptive schedules.
@@ -69,7 +69,9 @@ class Gossip(ModelAverager):
             return graph
 
         agreed_among(comm, "graphs", prepare, lambda made: [repr(made)])
-        super().__init__(schedule, comm, rule=partial(self._rule_type, graph=graph, **numbers))
+        super().__init__(
+            schedule, comm, rule=partial(self._rule_type, graph=graph, **self._arguments)
+        )
 
 
 class GossipAverager(Gossip):
@@ -148,8 +150,8 @@ class NoLoCoAverager(Gossip):
             )
 
         numbers = agreed_among(comm, "numbers of NoLoCo", prepare, lambda made: [repr(made)])
-        lr, momentum, pull = numbers
-        super().__init__(schedule, random_pairs(seed), comm, lr=lr, momentum=momentum, pull=pull)
+        self._arguments = dict(zip(("lr", "momentum", "pull"), numbers, strict=True))
+        super().__init__(schedule, random_pairs(seed), comm)
 
 
 class ChocoAverager(Gossip):
@@ -196,4 +198,5 @@ class ChocoAverager(Gossip):
             return [codec.name, repr(float(gamma))]
 
         agreed_among(comm, "codecs", prepare, lambda words: words)
-        super().__init__(schedule, graph, comm, codec=codec, gamma=float(gamma))
+        self._arguments = {"codec": codec, "gamma": float(gamma)}
+        super().__init__(schedule, graph, comm)

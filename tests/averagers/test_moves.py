@@ -175,7 +175,7 @@ def test_a_state_of_another_outer_optimizer_is_refused_and_changes_nothing(kind:
     waiting.load_state_dict(one.state_dict())
     with pytest.raises(ValueError, match=r"a saved state must have the arrays"):
         trained(solo(), waiting)
-    assert not waiting.begun
+    assert not waiting.rule.begun
 
 
 def test_two_rates_are_refused_on_every_rank() -> None:

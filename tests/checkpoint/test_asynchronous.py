@@ -370,7 +370,7 @@ try:
             os.kill(os.getpid(), signal.SIGKILL)
         if {
             "on time": (worker, averager.step) == (1, 12),
-            "lost": worker == 2 and len(averager._part.roster.live) == 2,
+            "lost": worker == 2 and len(averager.rule._part.roster.live) == 2,
             "joined": worker > 2,
         }.get(how):
             os.kill(os.getpid(), signal.SIGUSR1)

@@ -23,6 +23,7 @@ from localsgd import (
     solo,
 )
 from localsgd.core.companions import Companion
+from localsgd.core.options.anchored import Anchored
 from support.workers import LAYOUTS, filled, outcomes
 
 pytestmark = pytest.mark.main
@@ -185,18 +186,15 @@ def test_parameters_must_be_arenas_or_arrays() -> None:
 def test_a_method_with_outer_state_gives_its_rule_for_the_mean() -> None:
     """Moving half of the way from 0 to the mean: workers at 0..2 meet at 1/2, then keep 1/4."""
 
-    class HalfWay(ModelAverager):
+    class HalfWay(Anchored):
         mix = 0.25
 
-        def update_of(self, index: int, arena: Arena) -> Any:
-            def update(part: slice, mean: np.ndarray) -> None:
-                mean *= 0.5
-
-            return update
+        def updates(self, arenas, due):
+            return [lambda part, mean: np.multiply(mean, 0.5, out=mean)], ""
 
     def work(comm: Communicator) -> list[float]:
         arena = filled(comm, comm.rank)
-        HalfWay(every(1), comm).average_parameters(arena)
+        ModelAverager(every(1), comm, rule=HalfWay).average_parameters(arena)
         return arena.flat.tolist()
 
     assert run_threads(3, work, hosts="2+1") == [

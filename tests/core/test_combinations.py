@@ -24,8 +24,9 @@ from localsgd import (
     outer,
     run_threads,
 )
-from localsgd.comm import Update, solo
+from localsgd.comm import solo
 from localsgd.core.companions import has_come_due
+from localsgd.core.mean import Mean
 from localsgd.store import Keep
 from support.averager_kinds import KINDS, arenas, nesterov, train
 
@@ -136,34 +137,9 @@ def test_all_give_in_synchronous_steps_whatever_the_sample_of_workers() -> None:
     assert run_threads(3, work) == [[3, 3, 3, 1]] * 3
 
 
-def test_a_rule_for_the_mean_comes_before_the_outer_step() -> None:
-    """The mean of 1 and 3 moves on by 1 to 3; an outer rate of 1/2 goes half of the way from 0."""
-
-    class Shifted(ModelAverager):
-        def update_of(self, index: int, arena: Arena) -> Update:
-            def shift(part: slice, mean: np.ndarray) -> None:
-                mean += 1
-
-            return shift
-
-    def work(comm: Communicator) -> float:
-        params = Arena({"w": np.zeros(2)}, comm, grad=False)
-        averager = Shifted(every(1), comm, outer=outer.SGD(0.5))
-        averager.begin(params)
-        params.flat[:] = 1 + 2 * comm.rank
-        averager.average_parameters(params)
-        return float(params.flat[0])
-
-    assert run_threads(2, work) == [1.5, 1.5]
-
-
-def test_a_rule_for_the_mean_is_refused_where_no_round_takes_one() -> None:
-    class Shifted(StreamingAverager):
-        def update_of(self, index: int, arena: Arena) -> None:
-            return None
-
-    with pytest.raises(TypeError, match="Shifted must not define update_of"):
-        Shifted(4, 2, solo())
+def test_a_rule_without_an_anchor_refuses_an_outer_optimizer():
+    with pytest.raises(TypeError, match="the rule must derive from Anchored, got Mean"):
+        ModelAverager(every(1), solo(), outer=outer.SGD(0.5), rule=Mean)
 
 
 @pytest.mark.parametrize(

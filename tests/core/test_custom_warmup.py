@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from localsgd import ModelAverager, PeriodicModelAverager, run_threads
+from localsgd import ModelAverager, post_local, run_threads
+from localsgd.core.mean import Mean
 
 pytestmark = pytest.mark.main
 
@@ -12,11 +13,11 @@ def test_the_first_round_may_leave_out_a_worker():
     def work(comm):
         pair = comm.split(comm.rank < 2)
 
-        class InPair(PeriodicModelAverager):
+        class InPair(Mean):
             def group_due(self, step):
-                return pair if comm.rank < 2 and self.schedule.due(step) else None
+                return pair if comm.rank < 2 and self.counting.schedule.due(step) else None
 
-        averager = InPair(2, warmup_steps=1, comm=comm)
+        averager = ModelAverager(post_local(2, 1), comm, rule=InPair)
         w = np.full(1, float(comm.rank))
         for _ in range(2):
             averager.average_parameters(w)

@@ -27,11 +27,6 @@ from support.watchdog import WAIT_S
 pytestmark = pytest.mark.main
 
 
-class Shrinking(ModelAverager):
-    def update_of(self, index, arena):
-        return lambda part, mean: np.multiply(mean, 0.5, out=mean)
-
-
 def nesterov():
     return outer.SGD(0.7, momentum=0.9, nesterov=True)
 
@@ -46,7 +41,6 @@ AVERAGERS = {
     ),
     "sparse": lambda comm: SparseAverager(every(2), codecs.Sign(), comm),
     "CHOCO": lambda comm: gossip.ChocoAverager(every(2), gossip.ring(), codecs.Sign(), 0.3, comm),
-    "update_of": partial(Shrinking, every(2)),
 }
 
 

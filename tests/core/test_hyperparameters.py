@@ -30,6 +30,11 @@ from localsgd import (
 
 pytestmark = pytest.mark.main
 
+
+def of_rule(averager):
+    return vars(averager.rule)
+
+
 # Makes an averager with a number, and gives where that is, under which name.
 MADE: dict[str, tuple[Callable[[Any], ModelAverager], Callable[[Any], dict[str, Any]], str]] = {
     "outer": (
@@ -49,12 +54,12 @@ MADE: dict[str, tuple[Callable[[Any], ModelAverager], Callable[[Any], dict[str, 
     ),
     "mixing": (
         lambda n: StreamingAverager(2, 1, solo(), mixing=n),
-        lambda averager: vars(averager._in_turn),
+        lambda averager: vars(averager.rule),
         "mixing",
     ),
     "sparse": (lambda n: SparseAverager(every(2), codecs.TopK(1, 2), solo(), lr=n), vars, "lr"),
-    "elastic": (lambda n: ElasticAverager(every(2), solo(), alpha=n), vars, "alpha"),
-    "noloco": (lambda n: gossip.NoLoCoAverager(every(2), solo(), pull=n), vars, "pull"),
+    "elastic": (lambda n: ElasticAverager(every(2), solo(), alpha=n), of_rule, "alpha"),
+    "noloco": (lambda n: gossip.NoLoCoAverager(every(2), solo(), pull=n), of_rule, "pull"),
 }
 
 
@@ -90,7 +95,7 @@ def test_a_worker_that_joins_is_as_the_others_whatever_was_set_since() -> None:
     make, numbers_of, _ = MADE["outer"]
     averager, joining = make(0.5), make(0.5)
     numbers_of(averager)["lr"] = 0.25
-    assert joining.words() == averager.rule.description()
+    assert joining.rule.description() == averager.rule.description()
     joining.rule.state.take_over(averager.rule.state.for_new())
     assert numbers_of(joining)["lr"] == numbers_of(averager)["lr"] == 0.25
 

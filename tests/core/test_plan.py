@@ -10,6 +10,7 @@ import pytest
 
 from localsgd import Arena, ModelAverager, every, run_threads
 from localsgd.comm import NON_MEMBER
+from localsgd.core.mean import Mean
 from localsgd.core.periodic import Hierarchy
 from support.kernels import require_kernels
 
@@ -66,7 +67,7 @@ def test_an_averager_does_not_keep_the_memory_of_an_arena():
         del arena
         gc.collect()
         assert [reference() for reference in references] == [None, None]
-        assert not averager._step_plan._rounds
+        assert not averager.rule._plan.rounds
 
     run_threads(2, work)
 
@@ -78,14 +79,14 @@ def test_ranks_may_differ_in_which_rounds_they_have_planned(count, has_arena):
 
     def work(comm):
         arena = Arena([np.zeros(count)], comm)
-        subclass = type("ModelAverager", (ModelAverager,), {"__module__": __name__})
-        averager = (subclass if comm.rank else ModelAverager)(every(1), comm)
+        subclass = type("Unplanned", (Mean,), {"__module__": __name__})
+        averager = ModelAverager(every(1), comm, rule=subclass if comm.rank else Mean)
         values = arena.flat if has_arena else np.zeros(count)
         for step in range(1, 6):
             values += 2 * comm.rank
             averager.average_parameters(arena if has_arena else values)
             assert set(values.tolist()) == {step}
-        return bool(averager._step_plan._rounds)
+        return bool(averager.rule._plan.rounds)
 
     assert run_threads(2, work) == [True, False]
 
@@ -112,18 +113,18 @@ def test_a_worker_outside_the_group_has_no_rounds_whatever_group_is_due():
     assert run_threads(1, work) == [False]
 
 
-def test_a_copy_may_reach_the_averager_from_its_engine():
+def test_a_copy_may_reach_the_averager_from_its_rule():
     def work(comm):
         arena = Arena([np.zeros(3)], comm)
         averager = trained(arena, comm)
         averager.listeners.append(averager)
-        assert copy.deepcopy(averager.engine).rounds.listeners[0].step == 9
+        assert copy.deepcopy(averager.rule).rounds.listeners[0].step == 9
 
     run_threads(1, work)
 
 
 def test_a_subclass_is_asked_in_every_step():
-    class Pausing(ModelAverager):
+    class Pausing(Mean):
         is_paused = False
 
         def group_due(self, step):
@@ -131,9 +132,9 @@ def test_a_subclass_is_asked_in_every_step():
 
     def work(comm):
         w = np.zeros(1)
-        averager = Pausing(every(2), comm)
+        averager = ModelAverager(every(2), comm, rule=Pausing)
         before = [averager.average_parameters(w) for _ in range(5)]
-        averager.is_paused = True
+        averager.rule.is_paused = True
         return before.count(True), any(averager.average_parameters(w) for _ in range(4))
 
     assert run_threads(2, work) == [(2, False)] * 2

@@ -1,7 +1,6 @@
 """The wrapper stands in for a program's optimizer."""
 
 import copy
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import numpy as np
@@ -69,14 +68,6 @@ def test_the_names_of_methods_and_read_only_attributes_are_set_on_the_wrapper():
     optimizer.decay = lambda: optimizer.optim.decay(0.5)
     optimizer.decay()
     assert (optimizer.name, optimizer.lr) == ("local descent", 0.25)
-
-
-def test_a_step_enters_a_block_that_the_program_has_set_on_the_averager():
-    optimizer = wrapped(optim.SGD(Arena(np.zeros(1), solo()), lr=1))
-    adjusted = []
-    optimizer.averager.rule.policy.adjusting = lambda inner: nullcontext(adjusted.append(inner))
-    optimizer.step()
-    assert adjusted == [optimizer.optim]
 
 
 def test_arrays_that_move_to_another_group_keep_their_anchors():

@@ -20,6 +20,7 @@ from localsgd import (
     run_threads,
     solo,
 )
+from localsgd.core.mean import Mean
 from support.workers import begin, drift, outcomes
 
 pytestmark = pytest.mark.main
@@ -70,7 +71,7 @@ def test_some_workers_with_data_recording_samples_is_an_error_on_every_rank(
         assert f"step 1 on rank 1; step 1 with {what} weighted by samples on rank 2" in str(outcome)
 
 
-class SeldomElsewhere(ModelAverager):
+class SeldomElsewhere(Mean):
     """Rank 0 has a group after every step, the others only after every second one."""
 
     def group_due(self, step: int) -> Communicator | None:
@@ -91,7 +92,7 @@ def test_a_step_that_needs_some_ranks_only_is_an_error_on_every_rank(
 ) -> None:
     def work(comm: Communicator) -> None:
         arena = Arena({"x": np.zeros(1)}, comm)
-        averager = SeldomElsewhere(every(1), comm)
+        averager = ModelAverager(every(1), comm, rule=SeldomElsewhere)
         training = PostLocalSGDOptimizer(optim.SGD(arena, lr=1.0), averager)
         with training.uneven():
             for _ in range(of_others if comm.rank else of_rank_0):

@@ -18,6 +18,7 @@ from localsgd import (
     run_threads,
     when,
 )
+from localsgd.core.mean import Mean
 from support.workers import begin, drift
 
 pytestmark = pytest.mark.main
@@ -177,11 +178,12 @@ def test_outside_of_the_context_no_weight_is_an_error_still() -> None:
     run_threads(2, work)
 
 
-class Pairs(ModelAverager):
+class Pairs(Mean):
     """Averages with the neighbour after odd steps, and with the one across after even steps."""
 
-    def __init__(self, comm: Communicator) -> None:
-        super().__init__(every(1), comm)
+    def __init__(self, setup):
+        super().__init__(setup)
+        comm = self.comm
         self.near, self.far = comm.split(comm.rank // 2), comm.split(comm.rank % 2)
 
     def group_due(self, step: int) -> Communicator | None:
@@ -196,7 +198,9 @@ def test_every_rank_may_have_a_group_of_its_own() -> None:
 
     def work(comm: Communicator) -> tuple[float, int]:
         arena = Arena({"x": np.zeros(1)}, comm)
-        training = PostLocalSGDOptimizer(optim.SGD(arena, lr=1.0), Pairs(comm))
+        training = PostLocalSGDOptimizer(
+            optim.SGD(arena, lr=1.0), ModelAverager(every(1), comm, rule=Pairs)
+        )
         with training.uneven():
             for _ in range(1 + comm.rank // 2):
                 arena.grad["x"] -= comm.rank + 1.0

@@ -237,7 +237,7 @@ def test_an_observer_sees_the_parameters_before_and_after_the_mean():
         averager = ours.PeriodicModelAverager(RARELY)
         averager.place([param])
         param.detach().fill_(2.0 * comm.rank)
-        averager.averager.observers.append(looking)
+        averager.averager.listeners.append(looking)
         averager.average_parameters([param])
         return looking.seen, param.item()
 

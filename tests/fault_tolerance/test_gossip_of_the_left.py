@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ import pytest
 from localsgd import (
     Arena,
     Communicator,
+    ModelAverager,
     PostLocalSGDOptimizer,
     Survival,
     codecs,
@@ -20,6 +22,7 @@ from localsgd import (
     run_threads,
 )
 from localsgd.arrays import Arena as AnyArena
+from localsgd.gossip.rules import WithNeighbors
 from support.marked import long
 
 COUNT, STEPS = 11, 12
@@ -100,13 +103,13 @@ def d_psgd(round: int, left: Sequence[int], x: Any) -> Any:
     return gossip.ring().matrix(len(left)) @ x
 
 
-class Dying(gossip.GossipAverager):
+class Dying(WithNeighbors):
     """D-PSGD, in whose third round one rank raises when it has mixed and served its neighbours."""
 
     dies = False
 
-    def _mix(self, index: int, arena: AnyArena, neighbours: Any) -> None:
-        super()._mix(index, arena, neighbours)
+    def mix(self, index: int, arena: AnyArena, neighbours: Any) -> None:
+        super().mix(index, arena, neighbours)
         if self.dies and self.mixed == 2:
             raise KeyError
 
@@ -121,9 +124,9 @@ def test_a_round_is_held_by_all_that_are_left(hosts: str, in_the_round: bool) ->
     In a ring of 4 rank 3 is no neighbour of rank 1, and holds its round again all the same.
     """
 
-    def make(comm: Communicator) -> gossip.GossipAverager:
-        averager = Dying(every(2), gossip.ring(), comm)
-        averager.dies = in_the_round and comm.rank == 1
+    def make(comm: Communicator) -> ModelAverager:
+        averager = ModelAverager(every(2), comm, rule=partial(Dying, graph=gossip.ring()))
+        averager.rule.dies = in_the_round and comm.rank == 1
         return averager
 
     found = trained(hosts, make, {} if in_the_round else {1: 5}, flush=False)

@@ -29,6 +29,7 @@ from localsgd import (
     run_threads,
     solo,
 )
+from localsgd.core.options.anchored import Anchored
 from support.marked import long
 from support.watchdog import WAIT_S
 
@@ -106,7 +107,7 @@ def test_the_mean_is_that_of_the_remaining_workers() -> None:
     assert run_threads(3, body, fault_tolerant=True) == [[1.0] * 3] * 2
 
 
-class LostAtTheStart(ModelAverager):
+class LostAtTheStart(Anchored):
     """Rank 1 of it is lost when the others have begun, or are about to."""
 
     def begin(self, params: Any) -> None:
@@ -127,7 +128,7 @@ FIRST_STEPS: dict[str, Callable[[Any, Communicator], Any]] = {
     ),
     "OverlappedSGD": lambda inner, comm: OverlappedSGD(inner, 2, 1, comm=comm),
     "Lost": lambda inner, comm: PostLocalSGDOptimizer(
-        inner, LostAtTheStart(every(2), comm, outer=outer.SGD(1.0))
+        inner, ModelAverager(every(2), comm, outer=outer.SGD(1.0), rule=LostAtTheStart)
     ),
 }
 

@@ -140,7 +140,7 @@ class Reference:
     def skip_step(self):
         self.zero_grad()
         self.follow()
-        self.averager.counting.take_back()
+        self.averager.take_back_samples()
         self.count()
 
     def count(self, *, works=True):

@@ -137,7 +137,7 @@ def test_ranks_with_different_momenta_choose_for_the_highest(monkeypatch):
 
     def work(comm):
         trainee = Trainee(momentum=[0.9, 0.99][comm.rank])
-        return AutoAverager(comm, trainee, synchronous=False).plan.setting.period
+        return AutoAverager(comm, trainee, synchronous=False).rule.plan.setting.period
 
     assert run_threads(2, work, hosts="1+1") == [84, 84]
 

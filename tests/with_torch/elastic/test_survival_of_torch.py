@@ -14,6 +14,7 @@ from torch import nn
 
 import localsgd
 from localsgd import Arena, Communicator, ModelAverager, every, optim, outer, run_threads
+from localsgd.core.options.anchored import Anchored
 from localsgd.torch import (
     GradientStage,
     LocalSGD,
@@ -96,7 +97,7 @@ def test_the_mean_is_that_of_the_remaining_workers() -> None:
     assert run_threads(3, body, fault_tolerant=True) == [[1.0] * 3] * 2
 
 
-class LostAtTheStart(ModelAverager):
+class LostAtTheStart(Anchored):
     """Rank 1 of it is lost when the others have begun, or are about to."""
 
     def begin(self, params: Any) -> None:
@@ -113,8 +114,8 @@ def test_a_worker_may_be_lost_before_its_first_step(during: bool, outside: Any) 
     def body(comm: Communicator) -> Any:
         me = comm.rank
         param = nn.Parameter(torch.zeros(3))
-        kind = LostAtTheStart if during else ModelAverager
-        averager = kind(every(2), comm, outer=outside)
+        options = {"rule": LostAtTheStart} if during else {}
+        averager = ModelAverager(every(2), comm, outer=outside, **options)
         training = PostLocalSGDOptimizer(torch.optim.SGD([param], lr=1.0), averager)
         survival = Survival(training)
         if me == 1 and not during:

@@ -13,6 +13,7 @@ from torch.nn import Parameter
 import localsgd
 import localsgd.torch as ours
 from localsgd import MismatchError, run_threads, solo
+from localsgd.core.options.anchored import Anchored
 
 RARELY = 1_000_000
 
@@ -56,8 +57,8 @@ def test_options_need_an_averager_of_ours() -> None:
         copy.deepcopy(optimizer)
 
 
-class Halfway(localsgd.ModelAverager):
-    """Somebody's own averager of the core: every worker keeps half of its own value."""
+class Halfway(Anchored):
+    """A program's own rule: every worker keeps half of its own value."""
 
     mix = 0.5
 
@@ -73,7 +74,7 @@ def test_a_subclass_of_the_cores_averager_works_in_one_line_with_every_option() 
         model.running_mean.fill_(2.0 * comm.rank)
         optimizer = ours.PostLocalSGDOptimizer(
             torch.optim.SGD(model.parameters(), lr=0.1),
-            Halfway(localsgd.every(1), comm),
+            localsgd.ModelAverager(localsgd.every(1), comm, rule=Halfway),
             state="mean",
             buffers=adopted.buffers,
         )
