@@ -49,7 +49,7 @@ class Listener:
         step.
         """
 
-    def after(self, arenas: Sequence[Arena], held: Round) -> None:
+    def after(self, arenas: Sequence[Arena], completed: Round) -> None:
         """Called after a round; in the background, when its result arrives. Not collective."""
 
     def after_load(self) -> None:

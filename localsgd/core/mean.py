@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 from localsgd.arrays import Arena, as_arenas
 from localsgd.arrays.arena import are_arenas
@@ -34,17 +34,21 @@ from localsgd.outer import OuterOptimizer
 
 
 class Mean(Rule):
-    """The weighted mean of arenas or plain arrays."""
+    """The weighted mean of arenas or plain arrays.
+
+    Attributes:
+        plans_steps: it is not inherited, since a subclass may override members that a plan skips.
+    """
 
     takes_plain_arrays = True
+    plans_steps: ClassVar[bool] = True
 
     def __init__(self, setup: Setup, arrays: KeptArrays | None = None) -> None:
         super().__init__(setup, arrays)
         self._plan = StepPlan()
         self._may_plan = (
             self.comm is not NON_MEMBER
-            # A subclass may override any member that a plan skips.
-            and is_builtin(type(self))
+            and vars(type(self)).get("plans_steps", False)
             and (setup.outer is None or _ignores_steps(setup.outer))
         )
 

@@ -245,7 +245,7 @@ def can_continue(before: Setting, after: Setting) -> bool:
 
 
 def phase_of(setting: Setting, *, keeps_equal: bool) -> Phase:
-    """What the engine needs of a setting's communication and outer step, besides the schedule."""
+    """What the rule needs of a setting's communication and outer step, besides the schedule."""
     if setting.period is None:
         return Phase(keeps_equal=keeps_equal)
     flush = None

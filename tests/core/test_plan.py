@@ -79,7 +79,7 @@ def test_ranks_may_differ_in_which_rounds_they_have_planned(count, has_arena):
 
     def work(comm):
         arena = Arena([np.zeros(count)], comm)
-        subclass = type("Unplanned", (Mean,), {"__module__": __name__})
+        subclass = type("Unplanned", (Mean,), {"__module__": "localsgd.averagers.new"})
         averager = ModelAverager(every(1), comm, rule=subclass if comm.rank else Mean)
         values = arena.flat if has_arena else np.zeros(count)
         for step in range(1, 6):

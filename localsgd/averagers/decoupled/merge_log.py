@@ -48,7 +48,7 @@ class MergeLog:
     """Writes one worker's files, if there is a folder.
 
     Attributes:
-        events: new lines for observers, with their time (``at_s``), until they are removed. They
+        events: new lines for listeners, with their time (``at_s``), until they are removed. They
             include merges in the background.
     """
 

@@ -210,6 +210,8 @@ class Anchored(Rule):
 class AnchoredMean(Anchored, Mean):
     """``Anchored``, with the plain arrays and the planned steps of ``Mean``."""
 
+    plans_steps = True
+
 
 def changes_zeros(codec: Codec) -> bool:
     """Whether it decodes a zero to another number, as one that only sends signs does."""
