@@ -1,28 +1,14 @@
-"""Attributes of a training whose values are in its ``Synchronizer`` or its inner optimizer."""
+"""Attributes of a wrapper that are cached, or that its inner optimizer has."""
 
 from __future__ import annotations
 
 from functools import cached_property
 from inspect import isfunction
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 T = TypeVar("T")
 # By these, the library tells an inner optimizer from a training.
 _OF_ANY_OPTIMIZER = ("arenas", "frozen")
-
-
-class Shared(Generic[T]):
-    """The synchronizer's attribute of the same name."""
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, training: Any, owner: type | None = None) -> T:
-        found: Any = self if training is None else getattr(training._sync, self._name)
-        return found  # type: ignore[no-any-return]
-
-    def __set__(self, training: Any, value: T) -> None:
-        training._sync.set_part(self._name, value)
 
 
 class cached_without_lock(cached_property[T]):  # noqa: N801
@@ -40,13 +26,15 @@ class cached_without_lock(cached_property[T]):  # noqa: N801
             return vars(instance).setdefault(self.attrname, self.func(instance))
 
 
-def is_forwarded(training: object, name: str) -> bool:
+def is_forwarded(training: Any, name: str) -> bool:
     """Whether an attribute is one that only the optimizer of the program has."""
     own = vars(training)
-    if "_sync" not in own or name in own or name.startswith("__") or hasattr(type(training), name):
+    if "optim" not in own or name in own or name.startswith("__") or hasattr(type(training), name):
         return False
-    sync = own["_sync"]
-    return sync.forwards_attributes and name not in _OF_ANY_OPTIMIZER and hasattr(sync.optim, name)
+    optim = own["optim"]
+    if not training._forwards_attributes or type(optim).__module__.startswith("localsgd."):
+        return False
+    return name not in _OF_ANY_OPTIMIZER and hasattr(optim, name)
 
 
 def set_forwarded(training: Any, name: str, value: object) -> bool:

@@ -2,6 +2,7 @@
 
 The wrapper has no state of its own. Parameter groups and optimizer state are those of the inner
 optimizer, and the step count is the averager's. ``localsgd.torch`` derives its class from this one.
+Options wrap the two calls of a step; see ``stages.py``.
 
 Source: torch.distributed.optim.PostLocalSGDOptimizer (PyTorch 2.13), with the same members and
 state dict.
@@ -10,36 +11,36 @@ state dict.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from inspect import signature
 from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays import Buffers
 from localsgd.arrays.resizing import SavedStates
-from localsgd.checks import checked_count, from_npz
+from localsgd.checks import from_npz
 from localsgd.comm import NON_MEMBER, Communicator, Traffic
-from localsgd.core.attributes import Shared, is_forwarded, set_forwarded
+from localsgd.core import optimizer_wiring as wiring
+from localsgd.core.attributes import is_forwarded, set_forwarded
+from localsgd.core.averager import ModelAverager
 from localsgd.core.companions import Companion
-from localsgd.core.options.gradient_stage import GradientStage, divide
-from localsgd.core.options.metrics import metrics_of
-from localsgd.core.options.optimizer_state import State, companions
-from localsgd.core.options.several_optimizers import as_one, has_plain_arrays, optimizers_in
-from localsgd.core.own_optimizer import ArraySynchronizer, passing_arguments
+from localsgd.core.optimizer_wiring import GradientStage, OwnOptimizer, Rate, State
 from localsgd.core.protocols import (
     ArrayOptimizer,
     Averager,
     Holder,
     InnerOptimizer,
+    Stateful,
     load_together,
     resized,
-    trained_by,
 )
-from localsgd.core.refusals.inner_steps import watch_inner_steps
-from localsgd.core.synchronizer import Synchronizer
-from localsgd.lr import Rate, begin_rate
+from localsgd.core.stages import Stages, closed
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+# The attributes that stages read, which can be replaced at any time.
+_PARTS = frozenset({"optim", "averager", "gradients", "rate", "survival", "along"})
 
 
 class PostLocalSGDOptimizer:
@@ -77,13 +78,18 @@ class PostLocalSGDOptimizer:
         along: what rounds average in addition to the parameters.
     """
 
-    optim: Shared[InnerOptimizer] = Shared()
-    averager: Shared[Any] = Shared()
-    gradients: Shared[GradientStage | None] = Shared()
-    rate: Shared[Rate | None] = Shared()
-    survival: Shared[Holder | None] = Shared()
-    along: Shared[Sequence[Companion]] = Shared()
+    optim: InnerOptimizer
+    averager: Any
+    gradients: GradientStage | None
+    rate: Rate | None
+    survival: Holder | None
+    along: Sequence[Companion]
     buffers: Buffers | None = None
+    _stages: Stages
+    _on_close: list[Callable[[], object]]
+    # Only if the program has written the optimizer, for plain arrays.
+    _own_optimizer: OwnOptimizer | None = None
+    _forwards_attributes = True
 
     def __init__(
         self,
@@ -116,64 +122,77 @@ class PostLocalSGDOptimizer:
                 other workers than the averager's.
             MismatchError: on every rank, if options differ or those of another rank are invalid.
         """
-        is_plain = has_plain_arrays(optim)
-        if is_plain and gradients is not None:
-            raise TypeError(
-                "gradients= needs an optimizer of localsgd.optim, got a "
-                f"{type(optim).__name__}: leave it out, and the warm-up averages parameters; or "
-                "call localsgd.average_parameters(gradients, averager.comm) in each of its steps"
-            )
-        inner: Any = optim if is_plain else as_one(optim)
+        self._set_up(wiring.checked_optimizer(optim, gradients), averager, Stages)
+        self.gradients = gradients
+        self.buffers = buffers
+        self.rate = rate
+        wiring.attach_options(self, state)
+
+    def _set_up(self, optim: Any, averager: object, stages: type[Stages]) -> None:
+        """Makes this a wrapper without options."""
         if not isinstance(averager, Averager):
             raise TypeError(
                 f"averager must have step and average_parameters(params), got {averager!r}"
             )
-        self._sync = sync = (ArraySynchronizer if is_plain else Synchronizer)(inner, averager)
-        self.gradients, self.buffers, self.rate = gradients, buffers, rate
-        has_options = any(option is not None for option in (gradients, buffers, rate))
-        if has_options or state != "local" or sync.core is not None:
-            core = sync.core_for("options")
-            *others, last = optimizers_in(inner)
-            along = [
-                it for each in others for it in companions(core, each, state, None, None, None)
-            ]
-            self.along = along + companions(core, last, state, gradients, buffers, rate)
-            core.rule.check_companions(self.along)
-            if rate is not None:
-                begin_rate(inner.param_groups)
-            if core.rule.has_joined:
-                sync.begin()
-        watch_inner_steps(sync)
+        vars(self).update(_stages=stages(self, {}), _on_close=[], buffers=None, _own_optimizer=None)
+        vars(self).update(dict.fromkeys(_PARTS), optim=optim, averager=averager, along=())
+
+    @property
+    def _core(self) -> ModelAverager | None:
+        """The averager of ``localsgd.averagers``; None if the program has its own."""
+        return self.averager if isinstance(self.averager, ModelAverager) else None
+
+    def _core_for(self, option: str) -> ModelAverager:
+        """As ``_core``; raises TypeError if the program has its own, without this option."""
+        core = self._core
+        if core is None:
+            raise TypeError(
+                f"{option} must have an averager of localsgd.averagers, got {self.averager!r}"
+            )
+        return core
+
+    def _params_for_averager(self) -> tuple[Callable[[], Any], object]:
+        """A function that returns the parameters, and what steps may pass instead, or None."""
+        if self._own_optimizer is not None:
+            return self._own_optimizer.params(self.optim, self._core)
+        return partial(getattr, self.optim, "arenas"), None
+
+    def _has_begun(self) -> bool:
+        return self._core is None or self._core.rule.begun
+
+    def _reset_state(self) -> None:
+        self.optim.reset_state()  # type: ignore[attr-defined]
 
     @property
     def comm(self) -> Communicator:
         """The workers."""
-        return self._sync.core_for("comm").comm
+        return self._core_for("comm").comm
 
     @property
     def steps(self) -> int:
         """The number of steps so far, including those of a loaded checkpoint."""
-        return self._sync.averager.step
+        step: int = self.averager.step
+        return step
 
     @property
     def rounds(self) -> int:
         """The number of rounds so far."""
-        return self._sync.core_for("rounds").rounds
+        return self._core_for("rounds").rounds
 
     @property
     def traffic(self) -> Traffic:
         """The bytes and seconds of this worker's rounds so far."""
-        return self._sync.core_for("traffic").traffic
+        return self._core_for("traffic").traffic
 
     @property
     def worker(self) -> int:
         """This worker's rank; in asynchronous training a unique number, also if it has joined."""
-        return self._sync.core_for("worker").rule.role()[0]
+        return self._core_for("worker").rule.role()[0]
 
     @property
     def leads(self) -> bool:
         """Whether this worker should do what only one does, such as writing the model."""
-        return self._sync.core_for("leads").rule.role()[1]
+        return self._core_for("leads").rule.role()[1]
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -185,41 +204,30 @@ class PostLocalSGDOptimizer:
         """The inner optimizer's state, the same object."""
         return self.optim.state
 
-    @passing_arguments
-    def step(
-        self, closure: Callable[[], float] | None = None, *, micro_batches: int = 1
-    ) -> float | None:
+    def step(self, /, *args: Any, **kwargs: Any) -> Any:
         """Takes one local step, and averages gradients before it and parameters after it if due.
 
-        Collective if something is averaged. Afterwards the gradients are zero. With your own
-        optimizer of plain arrays, it takes the arguments of that ``step`` and returns its result.
-
-        Args:
-            closure: computes the loss and the gradients first.
-            micro_batches: how many gradients were added up; the step uses their mean.
+        Collective if something is averaged. Call it as ``step(closure=None, *, micro_batches=1)``:
+        ``closure`` computes the loss and the gradients first, and ``micro_batches`` is how many
+        gradients were added up; the step uses their mean. With ``localsgd.optim``, the gradients
+        are zero afterwards. With your own optimizer of plain arrays, it takes the arguments of that
+        ``step`` instead.
 
         Returns:
-            What ``closure`` returned.
+            The result of the inner optimizer's step, which is the closure's loss.
 
         Raises:
             TypeError, ValueError: for an invalid hyperparameter; the gradients are unchanged.
             MismatchError, RankFailure: if an average fails. If it was one of gradients, the step
                 was not taken; if it was the round, the step was taken but not counted.
         """
-        sync, loss = self._sync, None
-        skips = sync.prepare_step(skips=False)
-        if not skips and sync.gradients is None and micro_batches == 1 and not sync.is_warming_up:
-            loss = sync.step_inner(closure)
-            sync.announce("step")
-        else:
-            count = checked_count("micro_batches", micro_batches, at_least=1)
-            loss = None if closure is None or skips else closure()
-            sync.announce_checked(skips=skips)
-            for subset in trained_by(sync.optim) if count > 1 else ():
-                divide(subset, count)
-            sync.step_averaged(skip=skips)
-        sync.count_step()
-        return loss
+        calls = self._stages.calls
+        result = calls.step(*args, **kwargs)
+        calls.count()
+        return result
+
+    # For ``help``, and for libraries that look for ``closure``.
+    vars(step)["__signature__"] = signature(lambda self, closure=None, *, micro_batches=1: None)
 
     def skip_step(self) -> None:
         """Counts a step without using this worker's gradient, for example after an overflow.
@@ -229,10 +237,9 @@ class PostLocalSGDOptimizer:
         the others, so all stay equal. If all workers skip, or if each uses its own gradient,
         parameters do not change. A worker of several ranks skips the step if one of them does.
         """
-        self._sync.prepare_step(skips=True)
-        self._sync.announce_checked(skips=True)
-        self._sync.step_averaged(skip=True)
-        self._sync.count_step()
+        calls = self._stages.calls
+        calls.skip()
+        calls.count()
 
     def uneven(self) -> AbstractContextManager[None]:
         """Lets workers take different numbers of steps; afterwards all have the same parameters.
@@ -254,7 +261,7 @@ class PostLocalSGDOptimizer:
                 different things; on the others, if an exception ends the block on one rank.
             RankFailure: on the others, if a rank fails before all are done.
         """
-        return self._sync.uneven()
+        return wiring.uneven(self)
 
     def flush(self) -> None:
         """Averages now, as before evaluating or saving, without counting a step. Collective.
@@ -263,7 +270,9 @@ class PostLocalSGDOptimizer:
             TypeError: if the averager cannot.
             ValueError: if your own optimizer has stepped without changing an array of its groups.
         """
-        self._sync.flush()
+        if not hasattr(self.averager, "flush"):
+            raise TypeError(f"averager must have flush(params), got {self.averager!r}")
+        self._stages.calls.flush()
 
     def mean(self) -> dict[Any, Any]:
         """The mean of the workers' parameters, for evaluation; it changes nothing. Collective.
@@ -271,7 +280,9 @@ class PostLocalSGDOptimizer:
         Returns:
             An array for the name of every parameter; with torch, a tensor for every one trained.
         """
-        return self._sync.mean()
+        self._core_for("mean()")
+        mean: dict[Any, Any] = self._stages.calls.mean()
+        return mean
 
     def close(self) -> None:
         """Flushes, and ends the training and its threads. Collective.
@@ -282,7 +293,15 @@ class PostLocalSGDOptimizer:
         try:
             self.flush()
         finally:
-            self._sync.close()
+            self._close()
+
+    def _close(self) -> None:
+        """Ends the work in the background; not collective."""
+        if "closed" not in self._stages.attached and self._core is not None:
+            self._core.rule.close()
+        self._stages.attach("closed", closed)
+        while self._on_close:
+            self._on_close.pop()()
 
     def __enter__(self) -> Self:
         return self
@@ -291,7 +310,7 @@ class PostLocalSGDOptimizer:
         if kind is None:
             self.close()
         else:
-            self._sync.close()
+            self._close()
 
     def metrics(self, prefix: str = "localsgd/") -> dict[str, float]:
         """This worker's figures of communication so far, for a logger. Not collective.
@@ -303,7 +322,7 @@ class PostLocalSGDOptimizer:
             ``comm_s``, of which ``waited_s`` was spent waiting for other workers; and for a method
             with ``spread=``, the last ``distance`` of this worker from the mean before a round.
         """
-        found = metrics_of(self._sync.core_for("metrics()"))
+        found = wiring.metrics_of(self._core_for("metrics()"))
         return {prefix + name: value for name, value in found.items()}
 
     def restart(self) -> None:
@@ -315,7 +334,15 @@ class PostLocalSGDOptimizer:
         Raises:
             ValueError: in asynchronous training.
         """
-        self._sync.restart()
+        core = self._core_for("restart()")
+        calls = self._stages.calls
+
+        def begin_again() -> None:
+            if core.rule.keeps_arrays:
+                core.reset()
+            calls.begin()
+
+        calls.hold(begin_again)
 
     def zero_grad(self) -> None:
         """Sets the gradients to zero; with ``localsgd.optim``, ``step`` does that itself."""
@@ -324,9 +351,14 @@ class PostLocalSGDOptimizer:
     def add_param_group(self, param_group: Mapping[str, Any]) -> None:
         """Adds parameters to train and average. Collective, as in the inner optimizer."""
         # A loaded state belongs to the former parameters.
-        self._sync.follow_parameters()
-        self._sync.hold(lambda: self.optim.add_param_group(param_group))
-        self._sync.follow_parameters()
+        self._follow_parameters()
+        self._stages.calls.hold(lambda: self.optim.add_param_group(param_group))
+        self._follow_parameters()
+
+    def _follow_parameters(self) -> None:
+        """A training that has not begun may still get its first values, so it does not begin."""
+        if self._core is not None and self._core.rule.trained.has_started:
+            self._stages.calls.begin()
 
     def state_dict(self) -> dict[str, Any]:
         """The inner optimizer's state dict, with the step counter as ``"step"``.
@@ -335,8 +367,14 @@ class PostLocalSGDOptimizer:
         With your own optimizer of plain arrays, ``"averager"`` is left out if the step suffices to
         resume. Its entries with these three names are saved as ``"optimizer.step"`` and so on.
         """
-        state = {**self._sync.inner_state(), "step": self.averager.step}
-        if self._sync.saves_averager:
+        core = self._core
+        own = self._own_optimizer
+        # A signal handler may call this during a step.
+        with nullcontext() if core is None else core.rule.policy.unadjusted():
+            inner = self.optim.state_dict() if own is None else own.state_of(self.optim)
+        state = {**inner, "step": self.averager.step}
+        is_needed = own is None or core is None or own.needs_state_of(core)
+        if is_needed and isinstance(self.averager, Stateful):
             state["averager"] = self.averager.state_dict()
         if self.buffers is not None:
             state["buffers"] = self.buffers.state_dict()
@@ -347,7 +385,7 @@ class PostLocalSGDOptimizer:
 
         The inner optimizer gets the state of one of the saved ranks.
         """
-        averager = self._sync.core or self.averager
+        averager = self._core or self.averager
         return resized(saved, {"": self.optim, "averager": averager, "buffers": self.buffers})
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -362,11 +400,20 @@ class PostLocalSGDOptimizer:
             TypeError, ValueError: if it does not fit; then nothing has changed on any rank.
             MismatchError: on every rank, if steps differ or another rank's does not fit.
         """
-        core, buffers = self._sync.core, {} if self.buffers is None else {"buffers": self.buffers}
-        comm = NON_MEMBER if core is None else core.comm
-        hold = partial(self._sync.hold, due=comm is not NON_MEMBER)
+        own = self._own_optimizer
+        parts: dict[str, Stateful] = {"": self.optim if own is None else own.loader_of(self.optim)}
+        if self.buffers is not None:
+            parts["buffers"] = self.buffers
+        comm = NON_MEMBER if self._core is None else self._core.comm
         state = from_npz(state_dict, keeps_arrays=True)
-        load_together(comm, state, self.averager, {"": self._sync.inner_part, **buffers}, hold)
+        load_together(comm, state, self.averager, parts, self._stages.calls.hold)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy builds its own calls, since these refer to the parts of the original."""
+        return {**vars(self), "_stages": {**self._stages.attached}, "_on_close": []}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _stages=Stages(self, state["_stages"]))
 
     if not TYPE_CHECKING:
         # Hidden from type checkers, which would otherwise accept any misspelled attribute.
@@ -377,7 +424,9 @@ class PostLocalSGDOptimizer:
             return super().__getattribute__(name)
 
         def __setattr__(self, name: str, value: Any) -> None:
-            if not set_forwarded(self, name, value):
+            if name in _PARTS:
+                self._stages.set_part(name, value)
+            elif not set_forwarded(self, name, value):
                 super().__setattr__(name, value)
 
     def __repr__(self) -> str:

@@ -135,7 +135,7 @@ def load_together(
     state_dict: Mapping[str, Any],
     averager: Averager,
     parts: Mapping[str, Stateful],
-    hold: Callable[[Callable[[], object]], object],
+    hold: Callable[[Callable[[], object]], object] = lambda work: work(),
 ) -> None:
     """Loads every part's entry, and the averager with its step. Collective.
 
@@ -191,8 +191,6 @@ def load_together(
         loaded.set_exception(error)
 
     def compare() -> object:
-        if comm is NON_MEMBER:
-            return loaded.result()
         return agreed_beside(
             comm,
             "state dicts",
@@ -204,7 +202,10 @@ def load_together(
         )
 
     try:
-        hold(compare)
+        if comm is NON_MEMBER:
+            loaded.result()
+        else:
+            hold(compare)
     except BaseException:
         for put_back in reversed(undo):
             put_back()

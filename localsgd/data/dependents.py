@@ -26,10 +26,10 @@ def dependents(*owners: object) -> list[Any]:
     return [part for part in found if part is not None]
 
 
-class _Activity(threading.local):
-    """Counts the training steps of this thread, so that a sampler knows if a batch was used."""
+class _CountedSteps(threading.local):
+    """The steps of all wrappers in this thread, by which a sampler knows if a batch was used."""
 
-    steps = 0
+    total = 0
 
 
-ACTIVITY = _Activity()
+COUNTED_STEPS = _CountedSteps()

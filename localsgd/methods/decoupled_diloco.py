@@ -118,4 +118,4 @@ class DecoupledDiLoCo(Method):
     @property
     def merged_samples(self) -> int:
         """The samples, or steps, that all workers have contributed to this worker's model."""
-        return cast(DecoupledAverager, self._sync.core).merged_samples
+        return cast(DecoupledAverager, self._core).merged_samples

@@ -12,7 +12,6 @@ from localsgd.checks import agreed_among, agreed_at_once, refuse_options, words_
 from localsgd.comm import Codec
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.groups.conversion import CommLike
-from localsgd.core.attributes import Shared
 from localsgd.core.averager import ModelAverager
 from localsgd.core.deciding import is_fixed
 from localsgd.core.guard import RAISING, Guard
@@ -65,7 +64,7 @@ class Options(TypedDict, total=False):
 class Method(PostLocalSGDOptimizer):
     """The base class of the methods."""
 
-    averager: Shared[ModelAverager]
+    averager: ModelAverager
     # Which of the options ``outer``, ``merge`` and ``participation`` a method has.
     _round_options: ClassVar[tuple[str, ...]] = ()
     _as_one = staticmethod(as_one)
@@ -110,20 +109,20 @@ class Method(PostLocalSGDOptimizer):
     @property
     def period(self) -> Any:
         """Steps per round; to change it, set ``schedule = every(…, after=steps)`` everywhere."""
-        return self._sync.core_for("period").period
+        return self._core_for("period").period
 
     @period.setter
     def period(self, period: Any) -> None:
-        self._sync.core_for("period").period = period
+        self._core_for("period").period = period
 
     @property
     def schedule(self) -> Any:
         """When rounds are due; you can replace it, equally on all ranks, as by ``every(8)``."""
-        return self._sync.core_for("schedule").schedule
+        return self._core_for("schedule").schedule
 
     @schedule.setter
     def schedule(self, schedule: Schedule) -> None:
-        self._sync.core_for("schedule").schedule = schedule
+        self._core_for("schedule").schedule = schedule
 
     def record_samples(self, count: int) -> None:
         """Adds to the samples seen since the last round (``ModelAverager.record_samples``)."""

@@ -12,11 +12,13 @@ from localsgd.comm import Codec, Communicator, codecs
 from localsgd.comm.communicator import as_bytes
 from localsgd.comm.groups.conversion import CommLike
 from localsgd.core.options.several_optimizers import optimizers_in
+from localsgd.core.stages import refuse_closed
 from localsgd.lr import Rate, apply_rate
 from localsgd.methods.method import LocalOptimizer, Method, nesterov
 from localsgd.outer import OuterOptimizer
 from localsgd.sites import Adapter, Data, Lot, SiteAverager, Where
 from localsgd.sites.averager import InRun
+from localsgd.store import weakly
 from localsgd.tuning.inner_optimizer import kind_of
 
 if TYPE_CHECKING:
@@ -60,9 +62,6 @@ class SharedDiLoCo(Method):
     store holds two snapshots and up to 64 means. Rank 0 needs memory for up to five more copies of
     the trained parameters, and for two more during a slow snapshot.
     """
-
-    # The synchronizer would follow this site's steps.
-    rate: Rate | None = None
 
     def __init__(
         self,
@@ -118,10 +117,12 @@ class SharedDiLoCo(Method):
             return SiteAverager(store, period, comm, chosen, compress, lost_after_s, keep, name)
 
         super().__init__(optim, make, **options)
+        # The stage would follow this site's steps, and not the samples of all sites.
+        self._stages.detach("rate")
 
     @property
     def _site(self) -> InRun:
-        return cast(SiteAverager, self._sync.core).rule
+        return cast(SiteAverager, self._core).rule
 
     @property
     def site(self) -> int | None:
@@ -207,11 +208,12 @@ class SharedDiLoCo(Method):
                 raise ValueError(f"batches() must continue with {site.data}, got {data}")
             return data
 
-        self._sync.check_open()
+        if "closed" in self._stages.attached:
+            refuse_closed()
         data = agreed(self.comm, "arguments of batches()", prepare, lambda it: [f"{it}, {epoch=}"])
         if site.data is None:
-            self._sync.begin()
-            site.prepare(data, self._adapter(), self._sync.optim)
+            self._stages.calls.begin()
+            site.prepare(data, self._adapter(), self.optim)
         until = math.inf if epoch is None else (epoch + 1) * data.samples
         return self._with_rate(site.batches(loads[0], until if until < data.total else math.inf))
 
@@ -243,7 +245,7 @@ class SharedDiLoCo(Method):
         def read() -> dict[str, Any]:
             return {name: views[name] for name in rules}
 
-        return Adapter(self._sync._reset_state, checksum, rules, read, write)
+        return Adapter(weakly(self._reset_state), checksum, rules, read, write)
 
     def record_loss(self, loss: Any) -> None:
         """Records the loss of a batch for ``localsgd status``, without waiting for a device."""
@@ -255,7 +257,7 @@ class SharedDiLoCo(Method):
             self._site.leave()
         finally:
             self._site.stop()
-            self._sync.close()
+            self._close()
 
     def __exit__(self, kind: object, *error: object) -> None:
         if kind is not None:

@@ -8,43 +8,32 @@ Source: torch.distributed.optim.PostLocalSGDOptimizer (PyTorch 2.13).
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from inspect import signature
 from typing import Any
+from weakref import ref
 
-import torch
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from localsgd.arrays.resizing import SavedStates
-from localsgd.checks import checked_count
+from localsgd.checks import caller_level
 from localsgd.comm import NON_MEMBER
 from localsgd.core import optimizer as training
-from localsgd.core.attributes import Shared
 from localsgd.core.averager import ModelAverager
-from localsgd.core.options.optimizer_state import State
-from localsgd.core.options.several_optimizers import optimizers_in
+from localsgd.core.optimizer_wiring import Rate, State
 from localsgd.core.protocols import Averager, load_together
-from localsgd.lr import Rate, begin_rate
+from localsgd.torch import optimizer_wiring as wiring
 from localsgd.torch.adapting import CoreAverager
-from localsgd.torch.gradients import GradientStage
-from localsgd.torch.local_step import check_not_captured, local_step
-from localsgd.torch.model import (
-    ModuleBuffers,
-    check_no_masters,
-    check_optimizer,
-    check_workers,
-)
-from localsgd.torch.model.adoption import adopt_with, check_model
-from localsgd.torch.options.checkpointing import makes_state, with_mark, without_mark
-from localsgd.torch.options.distributed_states import without_incomplete_averager
-from localsgd.torch.options.optimizer_state import companions, is_schedule_free
-from localsgd.torch.options.several_optimizers import as_one
-from localsgd.torch.selecting import params_in
-from localsgd.torch.synchronizer import NOTES, TensorSynchronizer
+from localsgd.torch.optimizer_wiring import GradientStage, ModuleBuffers, Tracking
+
+# A stage calls the hooks. torch would wrap the step for this, which costs 10 µs per step, and would
+# call global hooks twice, since the inner optimizer calls them, too.
+vars(training.PostLocalSGDOptimizer.step)["hooked"] = True
 
 
 class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
@@ -61,6 +50,10 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     >>> w.tolist(), optimizer.state_dict()["step"]
     ([7.0, 7.0], 3)
 
+    If a ``GradScaler`` found infinite gradients on this rank, ``step`` skips the local step, but
+    counts it. It raises ``RuntimeError`` while a CUDA graph is being captured. Call ``skip_step``
+    for any other step that this rank skips, so that all ranks count the same.
+
     Attributes:
         optim: the inner optimizer.
         averager: the averager, which also counts the steps.
@@ -69,11 +62,13 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     """
 
     # type: torch's optimizers have tensors instead of arenas
-    optim: Shared[Optimizer] = Shared()  # type: ignore[assignment]
-    gradients: Shared[GradientStage | None] = Shared()  # type: ignore[assignment]
-    _sync: TensorSynchronizer
-    # Whether the inner optimizer has had state, which shows if it has master weights.
-    _state_checked = False
+    optim: Optimizer  # type: ignore[assignment]
+    gradients: GradientStage | None  # type: ignore[assignment]
+    _tracking: Tracking
+    _warned: set[str]
+    _reference: ref[Optimizer]
+    # As in torch, whose schedulers and scalers keep their own attributes on each optimizer.
+    _forwards_attributes = False
     # Whether it notices all large writes to the weights, as ``AutoSGD`` does.
     _has_safeguards = False
 
@@ -113,41 +108,31 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             ValueError: if the optimizer does not support the policy, or does not have the key.
             MismatchError: on every rank, if options differ or those of another rank are invalid.
         """
-        inner = as_one(optim)
-        check_optimizer(inner)
+        inner = wiring.checked_optimizer(optim)
         if isinstance(averager, ModelAverager):
             averager = CoreAverager(averager)
-        if not isinstance(averager, Averager):
-            raise TypeError(
-                f"averager must have step and average_parameters(params), got {averager!r}"
-            )
         # The constructor of ``Optimizer`` needs parameters; this only makes its tables of hooks.
-        self.__setstate__({"optim": inner, "averager": averager})
-        self.gradients, self.rate = gradients, rate
-        if rate is not None:
-            if not isinstance(rate, Rate):
-                raise TypeError(f"rate must be one of localsgd.lr, as cosine(900), got {rate!r}")
-            begin_rate(inner.param_groups)
-        if self._sync.core is not None:
-            check_workers(params_in(inner.param_groups).values(), self._sync.core.comm)
-        if model is not None:
-            check_model(model, params_in(inner.param_groups).values())
-            model = model.module if isinstance(model, DistributedDataParallel) else model
-            adopted = adopt_with(model, self._sync.core_for("model").comm, "keep")
-            buffers = adopted.buffers if buffers is None else buffers
-        self._sync.start.watch(model, is_equal=False)
-        self._sync.watches_loads = not self._has_safeguards
-        self._sync.attach()
-        if state != "local" or buffers is not None or is_schedule_free(inner):
-            core = self._sync.core_for("state and buffers")
-            *others, last = optimizers_in(inner)
-            along = [entry for each in others for entry in companions(each, core, state, None)]
-            self.along = along + companions(last, core, state, buffers)
-            core.rule.check_companions(self.along)
-        if self._sync.core is not None and self._sync.core.rule.has_joined:
-            # A worker that joins gets the state and the step of the others before its first step.
-            self._sync.begin()
-        self._sync.watch_inner_steps()
+        self.__setstate__({"optim": inner, "averager": averager, "rate": rate})
+        self.gradients = gradients
+        wiring.attach_options(self, model, state, buffers)
+
+    @property
+    def _core(self) -> ModelAverager | None:
+        return self.averager.averager if isinstance(self.averager, CoreAverager) else None
+
+    def _params_for_averager(self) -> tuple[Callable[[], Any], object]:
+        return partial(getattr, self.optim, "param_groups"), None
+
+    def _has_begun(self) -> bool:
+        return bool(self.averager.begun)
+
+    def _reset_state(self) -> None:
+        wiring.reset_states(self.optim)
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._warned:
+            self._warned.add(warning)
+            warnings.warn(warning, stacklevel=caller_level())
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -169,119 +154,33 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         """The inner optimizer's defaults, the same object; empty if it has none."""
         return getattr(self.optim, "defaults", {})
 
-    def step(self, closure: Callable[[], Any] | None = None, *, micro_batches: int = 1) -> Any:
-        """Takes a local step, then averages if a round is due.
+    def register_step_pre_hook(self, hook: Any) -> RemovableHandle:
+        """As in torch; the hook is called before the local step."""
+        self._stages.attach("step_hooks", partial(wiring.call_step_hooks, self._reference))
+        return super().register_step_pre_hook(hook)
 
-        Collective if a round is due. If a ``GradScaler`` found infinite gradients on this rank, the
-        local step is skipped, but counted.
+    def register_step_post_hook(self, hook: Any) -> RemovableHandle:
+        """As in torch; the hook is called after the round, if there is one."""
+        self._stages.attach("step_hooks", partial(wiring.call_step_hooks, self._reference))
+        return super().register_step_post_hook(hook)
 
-        Args:
-            closure: computes the loss and the gradients; the optimizer may call it several times.
-            micro_batches: how many gradients were added up; the step uses their mean.
+    def uneven(self) -> AbstractContextManager[None]:
+        """As in ``localsgd.PostLocalSGDOptimizer``; not with DDP and ``post_localSGD_hook``."""
+        return wiring.uneven(self)
 
-        Returns:
-            The result of the inner optimizer's step, which is the closure's loss.
+    def restart(self) -> None:
+        """Continues from parameters that the program has replaced, as by its best ones. Collective.
 
-        Raises:
-            MismatchError, RankFailure: from the round. The local step was taken, but the averager
-                has not counted it.
-            RuntimeError: while a CUDA graph is being captured.
+        See ``localsgd.PostLocalSGDOptimizer.restart``.
         """
-        return self._step(closure, micro_batches, torch.compiler.is_compiling())
+        super().restart()
+        if self._tracking.loads is not None:
+            self._tracking.loads.reset()
 
-    # Hooks are called below. torch would wrap the step for this, which costs 10 µs per step, and
-    # would call global hooks twice, since the inner optimizer calls them, too.
-    step.hooked = True  # type: ignore[attr-defined]
-
-    # A compiled step would trace what the workers tell each other. type: torch does not type it
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _step(self, closure: Callable[[], Any] | None, micro_batches: int, is_traced: bool) -> Any:
-        sync = self._sync
-        optim = sync.optim
-        sync.check_open()
-        if is_traced:
-            sync.say_once(
-                "torch.compile(optimizer.step) leaves the step as it is, since it communicates: "
-                "pass fused=True to the optimizer, or compile its own step before you wrap it"
-            )
-        check_not_captured(optim)
-        arguments: tuple[Any, ...] = (self,) if closure is None else (self, closure)
-        named: dict[str, Any] = {}
-        for hook in self._optimizer_step_pre_hooks.values():
-            changed = hook(self, arguments, named)
-            if changed is not None:
-                arguments, named = changed
-                closure = named.get("closure", arguments[1] if len(arguments) > 1 else None)
-        if sync.gradients is not None and closure is None:
-            sync.gradients.check_step()
-        counts = not makes_state(optim.param_groups)
-        if counts and sync.rate is not None:
-            sync.set_rate()
-
-        step: Callable[[], Any] = sync.step_inner
-        if closure is None:
-            self._call_closure_and_begin(None, micro_batches, counts)
-        else:
-            if counts and sync.core is not None and not sync.core.rule.begun:
-                # Optimizers such as SAM move the parameters before they call the closure.
-                sync.begin()
-            step = partial(
-                sync.step_inner,
-                partial(self._call_closure_and_begin, closure, micro_batches, counts),
-            )
-        # A ``GradScaler`` sets these attributes while it calls this method.
-        own = self.__dict__
-        loss = local_step(optim, sync.core, step, own.get("found_inf"), own.get("grad_scale"))
-        if not self._state_checked and getattr(optim, "state", None):
-            check_no_masters(optim)
-            self._state_checked = True
-
-        if counts:
-            sync.announce_checked(skips=False)
-            sync.count_step()
-        for post_hook in self._optimizer_step_post_hooks.values():
-            post_hook(self, arguments, named)
-        return loss
-
-    def _call_closure_and_begin(
-        self, closure: Callable[[], Any] | None, micro_batches: int, counts: bool
-    ) -> Any:
-        """Calls the closure, and follows it: it may initialize, freeze or unfreeze parameters."""
-        sync = self._sync
-        loss = None if closure is None else closure()
-        if counts:
-            if (stage := sync.gradients) is not None:
-                stage.is_scaled = stage.is_scaled or "found_inf" in vars(self)
-                stage.note_late_samples()
-            loss = self._with_gradients(loss)
-            sync.begin()
-        if micro_batches != 1:
-            _divide_gradients(sync.optim, micro_batches)
-        return loss
-
-    def _with_gradients(self, loss: Any) -> Any:
-        """Called when the gradients of a step are there; returns the loss for the optimizer."""
-        return loss
-
-    def skip_step(self) -> None:
-        """Call it instead of ``step`` if this rank skips a step, so that all ranks count the same.
-
-        Collective if a round is due, or if gradients are averaged. In that case this rank takes the
-        same step as the others, with the mean of their gradients, so that replicas stay equal.
-        Samples recorded for the step are discarded. Steps that a ``GradScaler`` skips are counted
-        already.
-        """
-        self._sync.check_open()
-        self.optim.zero_grad()
-        takes_step = self.gradients is not None and self.gradients.average(skip=True)
-        self._sync.begin()
-        self._sync.set_rate()
-        if takes_step:
-            self._sync.step_inner()
-        if self._sync.core is not None:
-            self._sync.core.counting.take_back()
-        self._sync.announce_checked(skips=True)
-        self._sync.count_step()
+    def _close(self) -> None:
+        super()._close()
+        if self.gradients is not None:
+            self.gradients.close()
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Accumulates gradients without averaging them in the warm-up, like DDP's ``no_sync``."""
@@ -294,7 +193,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Removes the gradients, or sets them to zero."""
         # apex's and DeepSpeed's optimizers take no argument.
-        optim = self._sync.optim
+        optim = self.optim
         kind: Any = type(optim)
         if _takes_set_to_none(kind):
             optim.zero_grad(set_to_none=set_to_none)
@@ -317,23 +216,23 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)
         complete = not self._has_outer_state()
-        state = with_mark(super().state_dict(), self.averager.step, complete=complete)
+        state = wiring.with_mark(super().state_dict(), self.averager.step, complete=complete)
         if isinstance(self.averager, CoreAverager):
-            state["averager"].update(self._sync.notes())
+            state["averager"].update(self._tracking.notes())
         for post_hook in self._optimizer_state_dict_post_hooks.values():
             changed = post_hook(self, state)
             state = state if changed is None else changed
         return state
 
     def _has_outer_state(self) -> bool:
-        return isinstance(self.averager, CoreAverager) and not self.averager.takes_the_mean
+        return isinstance(self.averager, CoreAverager) and not self.averager.rule.takes_the_mean
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
         """This rank's state, from one saved with another number or layout of ranks. Collective."""
-        state = super().resized_state(without_incomplete_averager(saved))
+        state = super().resized_state(wiring.without_incomplete_averager(saved))
         if "averager" in state and isinstance(self.averager, CoreAverager):
             own = saved.own["averager"]
-            notes = {key: own[key] for key in NOTES if key in own}
+            notes = {key: own[key] for key in wiring.NOTES if key in own}
             state["averager"] = {**state["averager"], **notes}
         return state
 
@@ -354,9 +253,9 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             state = state if changed is None else changed
         # Each rank by itself, as torch's optimizers; rounds find ranks that loaded other steps.
         parts: Any = {"": self.optim}
-        load_together(NON_MEMBER, without_mark(state), self.averager, parts, lambda work: work())
+        load_together(NON_MEMBER, wiring.without_mark(state), self.averager, parts)
         has_notes = isinstance(self.averager, CoreAverager)
-        self._sync.after_loading(state.get("averager", {}) if has_notes else {})
+        self._tracking.after_loading(state.get("averager", {}) if has_notes else {})
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 
@@ -377,29 +276,27 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         arrangement = state.pop("arrangement", None)
-        self._sync = TensorSynchronizer(state.pop("optim"), state.pop("averager"))
-        self.rate, self.along = state.pop("rate", None), state.pop("_along", ())
-        super().__setstate__(state)
+        self._set_up(state.pop("optim"), state.pop("averager"), wiring.UntracedStages)
+        self.rate = state.pop("rate", None)
+        self.along = state.pop("_along", ())
+        self._warned = set()
+        self._reference = ref(self)
+        Optimizer.__setstate__(self, state)
         if isinstance(self.averager, CoreAverager):
             self.averager.attach(self.optim, arrangement)
-        self._sync.start.accept_parameters()
+        wiring.attach_stages(self)
 
     def __repr__(self) -> str:
         return repr(self.optim)
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        """Makes a ``GradScaler`` call ``step`` even if it found infinities."""
+        """Makes a ``GradScaler`` call ``step`` even if it found infinities; it asks first."""
+        if "scaler" not in self._stages.attached:
+            self._stages.attach("scaler", wiring.follow_scaler)
         return True
 
 
 @cache
 def _takes_set_to_none(kind: type[Optimizer]) -> bool:
     return not hasattr(kind, "zero_grad") or len(signature(kind.zero_grad).parameters) > 1
-
-
-def _divide_gradients(optim: Optimizer, count: int) -> None:
-    checked_count("micro_batches", count, at_least=1)
-    for param in set(params_in(optim.param_groups).values()):
-        if param.grad is not None:
-            param.grad.div_(count)

@@ -22,6 +22,16 @@ def public_names(module):
     return getattr(module, "__all__", defined)
 
 
+def members_of(value):
+    """Those of a class, with the attributes that it declares for its objects."""
+    if not inspect.isclass(value):
+        return []
+    return [
+        *dir(value),
+        *(name for base in value.__mro__ for name in inspect.get_annotations(base)),
+    ]
+
+
 def print_with_arguments(path, value, words):
     print(path)
     function = value.__init__ if inspect.isclass(value) else value
@@ -37,8 +47,9 @@ def main():
         for name in words.intersection(public_names(module)):
             value = getattr(module, name)
             print_with_arguments(f"{package}.{name}", value, words)
-            for member in words.intersection(dir(value)) if inspect.isclass(value) else ():
-                print_with_arguments(f"{package}.{name}.{member}", getattr(value, member), words)
+            for member in words.intersection(members_of(value)):
+                path = f"{package}.{name}.{member}"
+                print_with_arguments(path, getattr(value, member, None), words)
 
 
 if __name__ == "__main__":

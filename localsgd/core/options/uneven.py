@@ -17,16 +17,19 @@ Based on torch.distributed.algorithms.Join (PyTorch 2.13).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
+from functools import partial
 from itertools import chain, repeat
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
-from localsgd.comm import MismatchError, RankFailure
+from localsgd.comm import NON_MEMBER, MismatchError, RankFailure
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.errors import name_ranks
 from localsgd.core.averager import ModelAverager
+from localsgd.core.options.warmup import is_warming_up
+from localsgd.core.stages import Calls, preceded
 
 _LEAVING = "leaving uneven()"
 
@@ -60,67 +63,129 @@ class Wanted:
         return f"{self.kind} {self.step}{f' with {words} weighted by samples' if words else ''}"
 
 
+@contextmanager
+def uneven(training: Any) -> Iterator[None]:
+    """The block of ``PostLocalSGDOptimizer.uneven``."""
+    core = training._core_for("uneven()")
+    stages = training._stages
+    if "uneven" in stages.attached:
+        raise ValueError("uneven() must not be nested, got a second one")
+    if training.survival is not None:
+        raise ValueError("uneven() does not work together with a Survival, got one")
+    if core.comm is NON_MEMBER:
+        yield
+        return
+    stages.calls.begin()
+    if not core.rule.is_collective:
+        core.rule.allow_uneven(True)
+        yield
+        training.flush()
+        return
+    ends = UnevenEnds(core)
+    stages.attach("uneven", ends)
+    try:
+        yield
+        ends.take_part_in_rest(training)
+    except Exception as error:
+        ends.leave(error)
+        raise
+    finally:
+        core.rule.allow_uneven(False)
+        stages.detach("uneven")
+
+
 class UnevenEnds:
-    """One worker's side of ``uneven()``, until all workers are done."""
+    """The stage that announces this worker's collectives while it has data."""
 
-    def __init__(self, averager: ModelAverager, take_part: Callable[[Kind | None], object]) -> None:
+    def __init__(self, averager: ModelAverager) -> None:
         """Collective: all workers must be at the same step.
-
-        Args:
-            averager: counts the steps.
-            take_part: takes part in an operation of workers with data, without contributing; None
-                stands for a step that they have taken without the others.
 
         Raises:
             MismatchError: on every rank, if their steps differ.
         """
         averager.comm.agree(averager.step, "the step at which uneven() begins")
-        self._averager, self._take_part = averager, take_part
+        self._averager = averager
+        self._has_data = True
+        self._is_step_announced = False
         averager.rule.allow_uneven(True)
 
-    @contextmanager
-    def until_all_are_done(self) -> Iterator[None]:
-        """Runs a block, then takes part in what others do. After an error, they get one too."""
-        try:
-            yield
-            self._take_part_in_rest()
-        except Exception as error:
-            self._leave(error)
-            raise
-        finally:
-            self._averager.rule.allow_uneven(False)
+    def __call__(self, training: Any, calls: Calls) -> Calls:
+        stage = training.gradients
 
-    def tell(self, kind: Kind, *, by_gradient: bool = False) -> None:
-        """Announces what this worker, which has data, is about to do, if it needs the others.
+        def before_step() -> None:
+            if stage is not None:
+                self.announce_step(by_gradient=stage.group_due(self._averager) is not None)
+            elif is_warming_up(self._averager):
+                self.announce_step(by_gradient=True)
 
-        Args:
-            by_gradient: whether it is a step with averaged gradients.
-        """
+        def count() -> object:
+            self.announce_step(by_gradient=False)
+            self._is_step_announced = False
+            return calls.count()
+
+        announcing = replace(
+            calls,
+            count=count,
+            flush=preceded(partial(self._announce, "flush"), calls.flush),
+            mean=preceded(partial(self._announce, "mean"), calls.mean),
+        )
+        # With torch, gradients are averaged and announced in the backward pass.
+        if "gradients" not in training._stages.attached:
+            return announcing
+        step = preceded(before_step, calls.step)
+        return replace(announcing, step=step, skip=preceded(before_step, calls.skip))
+
+    def announce_step(self, *, by_gradient: bool) -> None:
+        """Announces the next step before its first collective, which may average gradients."""
+        if self._has_data and not self._is_step_announced:
+            self._announce("step", by_gradient=by_gradient)
+            self._is_step_announced = True
+
+    def _announce(self, kind: Kind, *, by_gradient: bool = False) -> None:
+        """Tells the others what this worker is about to do, if it needs them."""
+        if not self._has_data:
+            return
         averager = self._averager
         step = averager.step + (kind == "step")
-        group = averager.rule.group_due(step) if kind == "step" else averager.comm
-        if group is not None or by_gradient:
-            of_gradient = by_gradient and averager.counting.samples_of_step is not None
-            of_round = group is not None and averager.counting.has_samples(group)
-            self._exchange(astuple(Wanted(kind, step, of_gradient, of_round)))
+        with averager.rule.policy.communicating():
+            group = averager.rule.group_due(step) if kind == "step" else averager.comm
+            if group is not None or by_gradient:
+                of_gradient = by_gradient and averager.counting.samples_of_step is not None
+                of_round = group is not None and averager.counting.has_samples(group)
+                self._exchange(astuple(Wanted(kind, step, of_gradient, of_round)))
 
-    def _take_part_in_rest(self) -> None:
+    def take_part_in_rest(self, training: Any) -> None:
         """Takes part in what others do until all are done, and then in a last round."""
+        self._has_data = False
         averager = self._averager
+        stages = training._stages
         while True:
             averager.comm.within(averager.step, label="the end of a worker's data")
             wanted = self._exchange(("done", averager.step))
             before = wanted.before if isinstance(wanted, Wanted) else wanted
             while averager.step < before:
-                self._take_part(None)
+                stages.calls.sit_out()
             if not isinstance(wanted, Wanted):
                 break
             if wanted.gradient_by_samples:
                 averager.record_samples(0)
-            self._take_part(wanted.kind)
-        self._take_part("flush")
+            self._take_part(training, wanted.kind)
+        stages.calls.flush()
 
-    def _leave(self, error: Exception) -> None:
+    def _take_part(self, training: Any, kind: Kind) -> None:
+        """Joins an operation of the workers with data, without contributing."""
+        calls = training._stages.calls
+        if kind == "mean":
+            calls.mean()
+        elif kind == "flush":
+            calls.flush()
+        else:
+            has_warmup = "gradients" in training._stages.attached and is_warming_up(self._averager)
+            if training.gradients is not None or has_warmup:
+                calls.skip()
+            calls.sit_out()
+
+    def leave(self, error: Exception) -> None:
         """Leaves after an error, which the others receive with their next call.
 
         Does not wait for them. All leave together, so their next calls match again.
@@ -128,14 +193,14 @@ class UnevenEnds:
         known = isinstance(error, MismatchError)
         reasons = () if known else (f"{_LEAVING} after {type(error).__name__}: {error}",)
 
-        def leave(comm: Communicator) -> None:
+        def tell_others(comm: Communicator) -> None:
             with suppress(RankFailure):
                 for label in chain(reasons, repeat(_LEAVING)):
                     with suppress(MismatchError):
                         comm.collect(None, label=label)
                         return
 
-        self._averager.comm.start(leave)
+        self._averager.comm.start(tell_others)
 
     def _exchange(self, entry: tuple[object, ...]) -> Wanted | int:
         """Tells all workers what this one is about to do, or that it is done. Collective.

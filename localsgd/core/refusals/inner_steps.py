@@ -15,8 +15,8 @@ from inspect import getattr_static, isfunction
 from operator import getitem
 from threading import RLock
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakKeyDictionary, finalize, ref
+from typing import Any, NamedTuple
+from weakref import finalize, ref
 
 from localsgd.checks import is_called_by
 from localsgd.comm import NON_MEMBER
@@ -24,15 +24,11 @@ from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.protocols import Correcting
 from localsgd.optim.optimizer import STEP_COUNTERS, Optimizer
 
-if TYPE_CHECKING:
-    from localsgd.core.synchronizer import Synchronizer
-
 # A program may take a step or two to create the optimizer's state, or to compile it.
 _ALLOWED_STEPS = 2
-# The modules in which wrappers step their inner optimizers.
-_WRAPPERS = ("localsgd.core.synchronizer", "localsgd.core.own_optimizer")
+# The module in which wrappers step their inner optimizers.
+_WRAPPERS = "localsgd.core.stages"
 
-_WATCHES: WeakKeyDictionary[Synchronizer, InnerSteps] = WeakKeyDictionary()
 _REPLACED: dict[type, _Replacement] = {}
 # Workers that are threads share classes. The garbage collector may end a watch at any time.
 _LOCK = RLock()
@@ -59,8 +55,8 @@ class InnerSteps:
         undo: what ``stop`` calls.
     """
 
-    def __init__(self, sync: Synchronizer) -> None:
-        self._sync = ref(sync)
+    def __init__(self, training: Any) -> None:
+        self._training = ref(training)
         self._counts = Counter[int]()
         self._first_progress: tuple[int, int] | None = None
         self.is_watching = True
@@ -68,14 +64,14 @@ class InnerSteps:
 
     def count(self, index: int) -> None:
         """Call it before a step of the optimizer with this number; the third raises an error."""
-        sync = self._sync()
-        if sync is None or not self.is_watching:
+        training = self._training()
+        if training is None or not self.is_watching:
             return
-        progress = sync.averager.step, 0 if sync.core is None else sync.core.rounds
+        progress = training.averager.step, 0 if training._core is None else training._core.rounds
         if self._first_progress is None:
             self._first_progress = progress
         # A program may also call the averager itself.
-        if progress != self._first_progress or any(map(is_called_by, _WRAPPERS)):
+        if progress != self._first_progress or is_called_by(_WRAPPERS):
             self.stop()
             return
         self._counts[index] += 1
@@ -96,20 +92,20 @@ class InnerSteps:
         return SimpleNamespace, (), {"is_watching": False}
 
 
-def optimizers_to_watch(sync: Synchronizer) -> list[Any]:
+def optimizers_to_watch(training: Any) -> list[Any]:
     """The optimizers that the program has passed; none outside of the group."""
-    if sync.core is not None and sync.core.comm is NON_MEMBER:
+    if training._core is not None and training._core.comm is NON_MEMBER:
         return []
-    if isinstance(sync.optim, Correcting):
-        return [getattr(sync.optim, "_optim", sync.optim)]
-    return list(optimizers_in(sync.optim))
+    if isinstance(training.optim, Correcting):
+        return [getattr(training.optim, "_optim", training.optim)]
+    return list(optimizers_in(training.optim))
 
 
-def watch_inner_steps(sync: Synchronizer) -> None:
+def watch_inner_steps(training: Any) -> None:
     """Watches optimizers without hooks, until the training steps, closes or is deleted."""
-    watch = _WATCHES[sync] = InnerSteps(sync)
-    finalize(sync, watch.stop)
-    for index, optim in enumerate(optimizers_to_watch(sync)):
+    watch = InnerSteps(training)
+    training._on_close.append(finalize(training, watch.stop))
+    for index, optim in enumerate(optimizers_to_watch(training)):
         count = partial(watch.count, index)
         if "step" in getattr(optim, "__dict__", ()):
             _replace_in_object(optim, count, watch.undo)
@@ -118,11 +114,6 @@ def watch_inner_steps(sync: Synchronizer) -> None:
             watch.undo.callback(_remove_counter, id(optim), count)
         else:
             _replace_in_class(optim, count, watch.undo)
-
-
-def stop_watching(sync: Synchronizer) -> None:
-    if (watch := _WATCHES.pop(sync, None)) is not None:
-        watch.stop()
 
 
 def _remove_counter(identity: int, count: Callable[[], None]) -> None:

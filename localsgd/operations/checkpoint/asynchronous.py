@@ -129,7 +129,7 @@ class AsynchronousSaver:
         )
         if is_behind and isinstance(training, PostLocalSGDOptimizer):
             # This worker may have had no steps left, while others begin with their first one.
-            training._sync.begin()
+            training._stages.calls.begin()
         pauses = self.averager.rule.pauses
         while self.averager.rule.begun and not pauses.pause(self.averager.rule.part, "close()"):
             with pauses.paused():

@@ -115,7 +115,7 @@ class Survival:
         self._respawn, self._joined, self._has_grown = Respawn(), 0, False
         self._trained, self._averager = trained, trained.averager
         self._own, self._known, self._is_holding = _Progress(), _Progress(), False
-        trained.be_held_by(self)
+        trained.attach(self)
         if self.joined:
             self._parts.include_dependents()
             self._join()

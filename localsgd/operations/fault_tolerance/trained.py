@@ -11,6 +11,7 @@ from localsgd.comm.communicator import Array
 from localsgd.core.averager import ModelAverager
 from localsgd.core.options.several_optimizers import has_plain_arrays
 from localsgd.core.protocols import Correcting, Holder, Stateful
+from localsgd.operations.fault_tolerance.stages import repeat_after_losses, welcome_workers
 
 
 class Trained:
@@ -62,9 +63,11 @@ class Trained:
         averages_optimizer = len(self._training.along) > len(self.buffers)
         return [*self.buffers, self._training.optim] if averages_optimizer else self.buffers
 
-    def be_held_by(self, holder: Holder) -> None:
+    def attach(self, holder: Holder) -> None:
         """Lets this ``Survival`` run all rounds and averages of gradients from now on."""
         self._training.survival = holder
+        self._training._stages.attach("survival", repeat_after_losses)
+        self._training._stages.attach("joining", welcome_workers)
 
     def regroup(self) -> None:
         """Adapts gradients and their corrections to the current workers. Collective."""

@@ -12,7 +12,6 @@ from torch.optim import Optimizer
 
 from localsgd.checks import agreed_at_once
 from localsgd.comm import NON_MEMBER, Codec
-from localsgd.core.attributes import Shared
 from localsgd.core.guard import RAISING, Guard
 from localsgd.core.options.optimizer_state import State
 from localsgd.core.options.several_optimizers import optimizers_in
@@ -36,7 +35,7 @@ class Method(method.Method, PostLocalSGDOptimizer):
     """The base class of the methods."""
 
     # type: it has the averager of ``localsgd``
-    averager: Shared[CoreAverager]  # type: ignore[assignment]
+    averager: CoreAverager  # type: ignore[assignment]
     _as_one = staticmethod(as_one)
 
     def __init__(
@@ -95,8 +94,8 @@ class Method(method.Method, PostLocalSGDOptimizer):
         PostLocalSGDOptimizer.__init__(
             self, inner, averager, state=state, buffers=buffers, rate=rate
         )
-        self._sync.replicas.is_method = True
-        self._sync.start.watch(model, is_equal=True)
+        self._tracking.replicas.is_method = True
+        self._tracking.start.watch(model, is_equal=True)
         if gradients is not None:
             self.gradients = GradientStage(gradients, averager)
         add_observers(self, made, spread, Survival if fault_tolerant else None)

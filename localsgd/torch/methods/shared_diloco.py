@@ -14,6 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sequential
 from localsgd.comm.communicator import Array, as_bytes
 from localsgd.methods import method, shared_diloco
 from localsgd.sites import Adapter, Lot
+from localsgd.store import weakly
 from localsgd.torch.device import host_access
 from localsgd.torch.device.forms import array_on, tensor_on
 from localsgd.torch.distributed import outside_modes
@@ -90,7 +91,8 @@ class SharedDiLoCo(shared_diloco.SharedDiLoCo, _WithModel):
                 buffers.load_state_dict({name: tensor_on(it.copy()) for name, it in values.items()})
 
         rules = {} if buffers is None else {name: buffers.rules[name] for name in read()}
-        return Adapter(self._sync._reset_state, checksum, rules, read, write, exported, _access)
+        reset_state = weakly(self._reset_state)
+        return Adapter(reset_state, checksum, rules, read, write, exported, _access)
 
 
 class _Indices:

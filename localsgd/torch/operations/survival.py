@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from functools import partial
 from typing import Any
 from weakref import proxy
 
@@ -20,6 +21,7 @@ from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.protocols import Holder, Stateful
 from localsgd.operations import fault_tolerance as core
 from localsgd.operations.fault_tolerance import Trained
+from localsgd.operations.fault_tolerance.stages import repeat_after_losses
 from localsgd.torch.adapting import CoreAverager
 from localsgd.torch.device import host_access, to_host
 from localsgd.torch.distributed import outside_modes
@@ -84,8 +86,10 @@ class TrainedTensors(Trained):
         copies.update((id(tensor), tensor.cpu()) for tensor in there if is_sharded(tensor))
         return deepcopy(state, copies)
 
-    def be_held_by(self, holder: Holder) -> None:
-        super().be_held_by(holder)
+    def attach(self, holder: Holder) -> None:
+        super().attach(holder)
+        # The copy that undoes a round is also the one that the round works on.
+        self._training._stages.attach("survival", partial(repeat_after_losses, within=host_access))
         if self._training.gradients is not None:
             self._training.gradients.holder = holder
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
 
 from localsgd.checks import caller_level, is_called_by
 from localsgd.comm.support.patches import Feature
+from localsgd.core.stages import Calls, uncounted
 
 _STEP = "averager_step"
 _CHECKPOINT = "torch.distributed.checkpoint.state_dict"
@@ -61,6 +62,16 @@ def without_mark(state_dict: Mapping[str, Any]) -> dict[str, Any]:
     if not given and found:
         given = {"step": found[0].item() if isinstance(found[0], Tensor) else found[0]}
     return {**state_dict, "param_groups": plain, **given}
+
+
+def ignore_making_state(training: Any, calls: Calls) -> Calls:
+    """The stage by which a step that only creates state is left to the inner optimizer."""
+    optim = training.optim
+
+    def inner_step(closure: Callable[[], Any] | None = None) -> Any:
+        return calls.inner_step() if closure is None else calls.inner_step(closure)
+
+    return uncounted(calls, lambda *args, **kwargs: makes_state(optim.param_groups), inner_step)
 
 
 def makes_state(param_groups: Sequence[Mapping[str, Any]]) -> bool:

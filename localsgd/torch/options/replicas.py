@@ -102,13 +102,13 @@ class Replicas:
                 stacklevel=caller_level(),
             )
 
-    def check_others(self, *, after_round: bool) -> None:
+    def check_others(self, had_round: object) -> None:
         """Warns of parameters that have changed by the first round, but that no training averages.
 
         Another optimizer may step after this one, so the check waits for the second step.
         """
         self._steps += 1
-        if not self._others or not after_round or self._steps < 2:
+        if not self._others or not had_round or self._steps < 2:
             return
         others, self._others = self._others, []
         # Workers that are threads may create their trainings meanwhile.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, cast
@@ -15,6 +16,7 @@ from torch.optim import LBFGS, Optimizer
 
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.core.options.gradient_exchange import codec_among
+from localsgd.core.stages import Calls, uncounted
 from localsgd.methods import auto
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.store import Value, weakly
@@ -24,10 +26,12 @@ from localsgd.torch.gradients.scales import Scales
 from localsgd.torch.gradients.stage import After, has_finite_gradients
 from localsgd.torch.methods.method import Method
 from localsgd.torch.model import ModuleBuffers, adopt
+from localsgd.torch.options.closures import with_gradients
 from localsgd.torch.options.several_optimizers import as_one
 from localsgd.torch.tuning.discards import Discards
 from localsgd.torch.tuning.eval_passes import CHANGED_TOO_EARLY, EvalPasses
 from localsgd.torch.tuning.guarded_rounds import GuardedRounds
+from localsgd.torch.tuning.safeguards import Safeguards
 from localsgd.torch.tuning.timing import DeviceTasks, time_by_device
 from localsgd.tuning.setting import Setting
 
@@ -80,6 +84,8 @@ class AutoSGD(auto.AutoSGD, Method):
 
     _sync_norms: Sequence[SyncBatchNorm] = ()
     _has_safeguards = True
+    # None outside of the group.
+    _safeguards: Safeguards | None = None
     # The optimizers of a framework's model share the newest stage, which only its own follows.
     _stage: GradientStage | None = None
     # The steps when ``zero_grad`` last discarded gradients, and whether it counted that as one.
@@ -122,6 +128,8 @@ class AutoSGD(auto.AutoSGD, Method):
         averager, comm = self._auto, self.comm
         self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
         self._scales = Scales()
+        self._stages.attach("synchronous_step", _keep_steps_equal)
+        self._stages.attach("discards", _ignore_counted_step)
         averager.rule.state.declare(
             "mixes modes", Value(self._eval_passes, "mixes_modes", missing=False)
         )
@@ -129,9 +137,10 @@ class AutoSGD(auto.AutoSGD, Method):
             return
         adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
         levels = has_gradients and has_levels(comm, options)
-        self.averager.guarded = self._sync.guarded = GuardedRounds(
-            self.averager, inner, model, has_levels=levels
-        )
+        guarded = GuardedRounds(self.averager, inner, model, has_levels=levels)
+        self.averager.guarded = guarded
+        self._safeguards = guarded.safeguards
+        self._stages.attach("safeguards", guarded)
         if has_gradients:
             self._prepare_kernels(model)
         if (chooser := averager.rule.plan.chooser) is not None:
@@ -184,17 +193,17 @@ class AutoSGD(auto.AutoSGD, Method):
                 if self._discards.is_common(self.steps, self.setting.period or 1):
                     return
         self._discards.record_step(is_skipped=True)
-        self._sync.begin()
+        calls = self._stages.calls
+        calls.begin()
         self._auto.counting.take_back()
-        self._sync.announce_checked(skips=True)
-        self._sync.count_step()
+        calls.count()
         self._discarded = self.steps, True
 
     def _advise_of_discard(self) -> None:
         """Warns if the program has moved on from discarded gradients without ending their step."""
         if self._discarded is not None:
             self._discarded = None
-            self._sync.say_once(
+            self._warn_once(
                 "gradients were discarded without optimizer.step(), which makes workers wait for "
                 "each other on a slow link: to skip a step, call optimizer.skip_step(), and put a "
                 "pass that is no step into `with optimizer.no_sync():`"
@@ -211,12 +220,11 @@ class AutoSGD(auto.AutoSGD, Method):
         discarded, self._discarded = self._discarded, None
         return discarded == (self.steps, True)
 
-    # type: torch does not type it
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _step(self, closure: Callable[[], Any] | None, micro_batches: int, is_traced: bool) -> Any:
-        if self._was_counted(has_closure=closure is not None):
-            return None
-        return super()._step(closure, micro_batches, is_traced)
+    def restart(self) -> None:
+        """Continues from parameters that the program has replaced. Collective."""
+        if self._safeguards is not None:
+            self._safeguards.accept_writes()
+        super().restart()
 
     def flush(self) -> None:
         """Gives all workers the same model, as before evaluating or saving. Collective."""
@@ -252,14 +260,16 @@ class AutoSGD(auto.AutoSGD, Method):
                 "has not been started: call localsgd.frameworks.connect() first, or use BatchNorm"
             )
         if self.setting.period:
-            self._sync.say_once(
+            self._warn_once(
                 "SyncBatchNorm waits for all workers also in local steps: on a slow link, use "
                 "BatchNorm, whose statistics AutoSGD averages"
             )
 
     def _with_gradients(self, loss: Any) -> Any:
         """Makes a synchronous step equal on all workers, however the loop has got its gradients."""
-        stage, found_inf = self.gradients, vars(self).get("found_inf")
+        stage = self.gradients
+        found_inf = vars(self).get("found_inf")
+        hold = self._stages.calls.hold
         if found_inf is not None:
             self._scales.find_scaler()
         self._record_step()
@@ -267,21 +277,21 @@ class AutoSGD(auto.AutoSGD, Method):
             self._check_sync_norms()
         if stage is None:
             if self.comm is not NON_MEMBER and not self._auto.counting.ledger.uneven:
-                self._auto.rule.policy.before_gradients(self._sync.hold)
+                self._auto.rule.policy.before_gradients(hold)
             return loss
         if stage is self._stage and stage.group is not None and not stage.is_averaged:
             # As after torch.autograd.grad, no_sync or a pass in eval mode.
             if stage.changes_after_pass:
-                self._sync.say_once(CHANGED_TOO_EARLY)
+                self._warn_once(CHANGED_TOO_EARLY)
             stage.average()
             if isinstance(found_inf, Tensor) and (group := stage.group) is not None:
-                found_inf.fill_(any(self._sync.hold(lambda: group.collect(bool(found_inf)))))
-                self._sync.hold(lambda: self._scales.make_equal(group, in_step=True))
+                found_inf.fill_(any(hold(lambda: group.collect(bool(found_inf)))))
+                hold(lambda: self._scales.make_equal(group, in_step=True))
         if stage is self._stage:
             stage.forget_passes(self._own_params())
         if isinstance(self.optim, LBFGS) and loss is not None and stage.group is not None:
             # The loss decides how often it calls the closure.
-            loss = self._sync.hold(partial(_mean_loss, loss, stage.group))
+            loss = hold(partial(_mean_loss, loss, stage.group))
         return loss
 
     def _follow(self, before: Setting, after: Setting) -> None:
@@ -292,6 +302,22 @@ class AutoSGD(auto.AutoSGD, Method):
             self._scales.make_equal(self.comm, in_step="found_inf" in vars(self))
         if isinstance(self.optim, LBFGS):
             self.optim.state.clear()
+
+
+def _keep_steps_equal(training: AutoSGD, calls: Calls) -> Calls:
+    """The stage that averages gradients which no backward pass has averaged."""
+    # A bound method would keep the training alive.
+    step = with_gradients(calls.step, lambda loss: training._with_gradients(loss))
+    return replace(calls, step=step)
+
+
+def _ignore_counted_step(training: AutoSGD, calls: Calls) -> Calls:
+    """The stage that drops a step which ``zero_grad`` has already counted as skipped."""
+
+    def was_counted(closure: Callable[[], Any] | None = None, **options: object) -> bool:
+        return training._was_counted(has_closure=closure is not None)
+
+    return uncounted(calls, was_counted, lambda *args, **kwargs: None)
 
 
 def _mean_loss(loss: Tensor | float, group: Communicator) -> Tensor | float:

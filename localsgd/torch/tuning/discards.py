@@ -14,7 +14,7 @@ from torch import Tensor
 
 from localsgd.comm import Communicator
 from localsgd.comm.groups.unanimous import is_unanimous
-from localsgd.data.dependents import ACTIVITY
+from localsgd.data.dependents import COUNTED_STEPS
 from localsgd.torch.tuning.skips import Skips
 
 # A worker waits this long for an answer, and until one that is so many times slower has caught up.
@@ -37,12 +37,14 @@ class Discards:
         if not self._steps_since:
             self._since_s = self._comm.now()
         self._skips.record_step(is_skipped=is_skipped)
-        self._all_steps = ACTIVITY.steps + 1
+        self._all_steps = COUNTED_STEPS.total + 1
         self._steps_since += 1
 
     def record_discard(self, params: Iterable[Tensor]) -> bool:
         """Records that their gradients are discarded; returns whether that may be a skip."""
-        return self._skips.record_discard(params, took_last_step=self._all_steps == ACTIVITY.steps)
+        return self._skips.record_discard(
+            params, took_last_step=self._all_steps == COUNTED_STEPS.total
+        )
 
     def is_common(self, step: int, period: int) -> bool:
         """Whether all workers discard gradients after this step; all that do get the same answer.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, cast
 from weakref import proxy, ref
 
@@ -12,6 +13,7 @@ from torch.nn import Module
 from localsgd.arrays import Arena
 from localsgd.core.listeners import Listener
 from localsgd.core.options.several_optimizers import optimizers_in
+from localsgd.core.stages import Calls, preceded
 from localsgd.store import Value
 from localsgd.torch.adapting import CoreAverager
 from localsgd.torch.device import Tensors, hand_back, host_access
@@ -19,7 +21,7 @@ from localsgd.torch.device.protection import preserving
 from localsgd.torch.model import local_of
 from localsgd.torch.options.max_norm import tables_with_max_norm
 from localsgd.torch.options.optimizer_state import is_schedule_free
-from localsgd.torch.tuning.collectives import Closure, Step
+from localsgd.torch.tuning.collectives import Closure
 from localsgd.torch.tuning.safeguards import Safeguards
 from localsgd.tuning.averager import AutoAverager
 from localsgd.tuning.restarts import can_fail_by_nan
@@ -69,7 +71,16 @@ class GuardedRounds:
 
     # What the training calls
 
-    def before_change(self) -> None:
+    def __call__(self, training: object, calls: Calls) -> Calls:
+        """The stage that runs the inner optimizer's steps under the safeguards."""
+
+        def step(closure: Closure | None = None) -> Any:
+            self._look()
+            return self.safeguards.take_step(calls.step, closure)
+
+        return replace(calls, step=step, begin=preceded(self._before_change, calls.begin))
+
+    def _before_change(self) -> None:
         """Call it before training continues with other parameters. Collective."""
         if self._averager.rule.plan.setting.period and self._adapter.begun:
             with (
@@ -80,11 +91,6 @@ class GuardedRounds:
                 self.safeguards.settle()
             self.safeguards.seek_pruned()
         self.safeguards.stop_watching()
-
-    def take_step(self, step: Step, closure: Closure | None) -> Any:
-        """Takes the step of the inner optimizer."""
-        self._look()
-        return self.safeguards.take_step(step, closure)
 
     def count_step(
         self, arenas: Sequence[Arena], count: Callable[[], bool], *, is_due: bool

@@ -1,4 +1,4 @@
-"""The step of the inner optimizer, which a ``GradScaler`` may skip.
+"""The stage for a ``GradScaler``, which may skip the step of the inner optimizer.
 
 Source: torch.amp.GradScaler.step (PyTorch 2.13).
 """
@@ -6,6 +6,8 @@ Source: torch.amp.GradScaler.step (PyTorch 2.13).
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from inspect import signature
 from typing import Any
 
@@ -15,25 +17,39 @@ from torch.optim import Optimizer
 
 from localsgd.comm import Workers
 from localsgd.core.averager import ModelAverager
-from localsgd.torch.device import is_capturing
+from localsgd.core.stages import Calls
 
 
-def local_step(
+def follow_scaler(training: Any, calls: Calls) -> Calls:
+    """A scaler sets ``found_inf`` and ``grad_scale`` on the wrapper while it calls ``step``."""
+    optim = training.optim
+    core = training._core
+
+    def step(*args: Any) -> Any:
+        given = vars(training)
+        found_inf = given.get("found_inf")
+        if found_inf is None:
+            return calls.step(*args)
+        local_step = partial(calls.step, *args)
+        return _scaled_step(optim, core, local_step, found_inf, given.get("grad_scale"))
+
+    return replace(calls, step=step)
+
+
+def _scaled_step(
     optim: Optimizer,
     core: ModelAverager | None,
     step: Callable[[], Any],
-    found_inf: Tensor | int | None,
+    found_inf: Tensor | int,
     grad_scale: Tensor | None,
 ) -> Any:
     """Takes a local step, unless a ``GradScaler`` has found infinite gradients.
 
     Args:
         step: calls the step of ``optim``.
-        found_inf: from the scaler, if there is one; 0 if there are no gradients.
+        found_inf: from the scaler; 0 if there are no gradients.
         grad_scale: the scaler's scale; None if the gradients have been unscaled.
     """
-    if found_inf is None:
-        return step()
     if isinstance(found_inf, Tensor) and _skips_on_device(optim, core, found_inf):
         if core is not None:
             core.counting.take_back(found_inf > 0)
@@ -68,22 +84,6 @@ def _skips_on_device(optim: Optimizer, core: ModelAverager | None, found_inf: Te
         return False
     # The ranks of an asynchronous worker exchange their samples in every step.
     return core is None or core.rule.is_collective or not isinstance(core.comm, Workers)
-
-
-def check_not_captured(optim: Optimizer) -> None:
-    first = _first_parameter(optim)
-    if first is not None and is_capturing(first.device):
-        raise RuntimeError(
-            "step() must not be captured in a graph, whose replays would neither count steps nor "
-            "average: capture the forward and backward pass, and call step() after each replay"
-        )
-
-
-def _first_parameter(optim: Optimizer) -> Any:
-    for group in optim.param_groups:
-        for param in group["params"]:
-            return param
-    return None
 
 
 def _unscales(optim: Optimizer) -> bool:
