@@ -17,6 +17,7 @@ _MOVED = {
     "localsgd.engine.participation": "localsgd.core.options.participation",
     "localsgd.schedules.deciding": "localsgd.core.options.adaptive_schedules",
     "localsgd.schedules.fixed": "localsgd.core.schedules",
+    "localsgd.torch.averagers": "localsgd.torch",
     "localsgd.torch.averagers.hierarchical": "localsgd.torch",
     "localsgd.torch.averagers.periodic": "localsgd.torch",
     "localsgd.torch.gradients.hook": "localsgd.torch",

@@ -57,7 +57,7 @@ def timed_steps(model, optimizer, inputs):
     """The seconds of each step after the first period, and whether a round ended in it."""
 
     def rounds():
-        return optimizer.averager.averager.rounds if hasattr(optimizer, "averager") else 0
+        return optimizer.averager.rounds if hasattr(optimizer, "averager") else 0
 
     found = []
     for _ in range((1 + PERIODS) * PERIOD):

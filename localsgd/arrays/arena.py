@@ -237,9 +237,11 @@ class Arena(FlatArrays):
     Attributes:
         trainers: the optimizer that trains each parameter, for ``localsgd.optim``.
         has_memory: False if the values are elsewhere, and only ``read`` and fragments reach them.
+        checks_start: whether ``begin`` compares the workers even if the values are no numpy arrays.
     """
 
     has_memory = True
+    checks_start = False
 
     def can_divide(self) -> bool:
         """Whether a host's ranks have equal values, of which each can read and write a part."""

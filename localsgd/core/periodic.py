@@ -202,6 +202,9 @@ class HierarchicalModelAverager(ModelAverager):
 
     @warmup_steps.setter
     def warmup_steps(self, steps: int) -> None:
+        self._set_warmup(steps)
+
+    def _set_warmup(self, steps: int) -> None:
         counting = self.counting
         counting.initial_steps = checked_count("warmup_steps", steps, at_least=0)
         self._hierarchy = Hierarchy(self._hierarchy.levels, counting.initial_steps)

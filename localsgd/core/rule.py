@@ -331,7 +331,8 @@ class Rule:
                 return
             self._unequal_start = None
             unequal = None
-            if self._needs_equal_start() and are_of_numpy(arenas):
+            compares = are_of_numpy(arenas) or any(arena.checks_start for arena in arenas)
+            if compares and self._needs_equal_start():
                 unequal = first_unequal(self.comm, trained.of(arenas), "begin()")
             if unequal is not None and self.step > 0:
                 # The workers have taken local steps, as in a job that only restores the step.

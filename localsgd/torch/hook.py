@@ -24,7 +24,7 @@ from localsgd.torch.device.forms import Form
 from localsgd.torch.distributed import ProcessGroup, communicator, has_this_rank, of_host
 from localsgd.torch.distributed.groups import has_world
 from localsgd.torch.distributed.modes import keep_hooks_in_thread
-from localsgd.torch.gradients.warmup import HookWarmup, all_warmups, hook_states
+from localsgd.torch.wiring import HookWarmup, all_warmups, hook_states
 
 # DDP checks the annotations of a hook and does not accept strings, so this module has no postponed
 # annotations. torch's stubs do not name the class, and some builds of torch do not have it.

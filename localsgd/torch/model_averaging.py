@@ -1,39 +1,166 @@
 """Periodic and hierarchical averaging, with the interface of torch.
 
+These are the averagers of ``localsgd`` with an adapter for tensors, and with torch's attributes.
+
 Source: torch.distributed.algorithms.model_averaging (PyTorch 2.13): names, arguments, steps.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
-from itertools import count
-from typing import Any
-from weakref import WeakValueDictionary
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any
 
-import torch.distributed as dist
 from torch.distributed.algorithms.model_averaging import averagers, hierarchical_model_averager
 
-from localsgd import averagers as core
-from localsgd.averagers import GroupSize
+from localsgd.checks import as_plain
 from localsgd.comm import Communicator
+from localsgd.core import averager as core
+from localsgd.core import periodic
 from localsgd.core.companions import Companion
+from localsgd.core.periodic import GroupSize
 from localsgd.core.replaced_schedule import ReplacedSchedule
 from localsgd.core.schedules import post_local
-from localsgd.torch.adapting import CoreAverager
+from localsgd.core.wiring import Options
+from localsgd.torch import wiring
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.distributed import ProcessGroup, communicator, either
 from localsgd.torch.distributed.groups import as_torch_world
+from localsgd.torch.distributed.subgroups import torch_subgroup
 from localsgd.torch.selecting import Params
 
-# This rank's groups for each division of the ranks. torch keeps a group's threads and sockets until
-# it is destroyed, so later hierarchies reuse these.
-_TORCH_GROUPS: WeakValueDictionary[object, dist.ProcessGroup] = WeakValueDictionary()
-# The averager that has each of them. Two never share one, since a program may destroy it.
-_OWNERS: WeakValueDictionary[tuple[object, int], CoreAverager] = WeakValueDictionary()
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+@averagers.ModelAverager.register
+class ModelAverager(ABC):
+    """Base class of averagers, which are called after each local step.
+
+    Attributes:
+        process_group: the workers.
+        step: the number of local steps so far, counted by ``average_parameters``.
+    """
+
+    step: int
+    process_group: Any
+
+    def __init__(self, process_group: ProcessGroup = None) -> None:
+        """Collective when a process group is used for the first time."""
+        if process_group is None:
+            comm = communicator(None)
+            process_group = as_torch_world(comm) or comm
+        self.process_group = process_group
+        self.step = 0
+
+    @abstractmethod
+    def average_parameters(self, params: Params) -> object:
+        """Counts a local step, and averages the parameters if a round is due."""
+
+
+class _LikeTorch(core.ModelAverager, ModelAverager):
+    """What torch's averagers allow: to set the workers, and to be pickled."""
+
+    # The constructor's arguments, except the workers.
+    _arguments: dict[str, Any]
+    _process_group: ProcessGroup = None
+    # Has the state after unpickling, until the first use.
+    _unpickled: Any = None
+
+    def _start(self, process_group: ProcessGroup, **arguments: Any) -> None:
+        self._unpickled = None
+        self._process_group = process_group
+        self._arguments = arguments
+        self._construct(communicator(process_group))
+        adapter_of(self)
+
+    def _construct(self, comm: Communicator) -> None:
+        """Runs the constructor of the core's class. Collective."""
+        super().__init__(comm=comm, **self._arguments)
+
+    @property
+    def process_group(self) -> Any:
+        """The workers, as passed to the constructor. Setting it is collective among the new ones.
+
+        By default it is torch's default group if the program has started that, and else ``comm``.
+        """
+        if self._process_group is not None:
+            return self._process_group
+        return as_torch_world(self.comm) or self.comm
+
+    @process_group.setter
+    def process_group(self, process_group: ProcessGroup) -> None:
+        comm = communicator(process_group)
+        if comm is not self.comm:
+            self._change_workers(comm)
+        self._process_group = process_group
+
+    def _change_workers(self, comm: Communicator) -> None:
+        if not self.rule.takes_the_mean:
+            raise AttributeError(
+                "with outer=, compress= or merge=, the workers cannot be set: make a new averager"
+            )
+        adapter = adapter_of(self)
+        step = self.step
+        before = self.rule.rounds
+        self._construct(comm)
+        self.step = step
+        self.rule.rounds.count = before.count
+        self.rule.rounds.traffic = before.traffic
+        self.rule.rounds.listeners = before.listeners
+        self.adapter = adapter
+        adapter.rule = self.rule
+        adapter.placement.follow(self.rule)
+
+    @property
+    def step(self) -> int:
+        """The number of local steps so far."""
+        return self.counting.step if self._unpickled is None else int(self._unpickled.saved["step"])
+
+    @step.setter
+    def step(self, step: int) -> None:
+        if self._unpickled is None:
+            self.counting.step = as_plain(step)
+        else:
+            self._unpickled.saved["step"] = step
+
+    def __getstate__(self) -> dict[str, Any]:
+        """The arguments and the state. The unpickled averager uses all workers of its job."""
+        if self._process_group is not None:
+            raise TypeError(
+                "only averagers of all workers whose class torch has, too, can be pickled, got "
+                f"{type(self).__name__} of {self.process_group!r}: save its state_dict()"
+            )
+        return {"arguments": self._arguments, "saved": self.state_dict()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self._arguments = state["arguments"]
+        self.adapter = self._unpickled = wiring.unpickled(self, state)
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            """The first use after unpickling is collective."""
+            if self._unpickled is not None and name in ("comm", "counting", "rule", "_hierarchy"):
+                self._unpickled.connect()
+            return object.__getattribute__(self, name)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _LikeTorch:
+        """A copy with its own step counter, for the same workers; not collective."""
+        copied = memo[id(self)] = type(self).__new__(type(self))
+        if self._unpickled is not None:
+            copied.__setstate__(deepcopy(self.__getstate__(), memo))
+            return copied
+        for name, value in vars(self).items():
+            is_of_groups = name in ("_process_group", "_groups", "_followed")
+            vars(copied)[name] = value if is_of_groups else deepcopy(value, memo)
+        return copied
 
 
 @averagers.PeriodicModelAverager.register
-class PeriodicModelAverager(CoreAverager):
+class PeriodicModelAverager(_LikeTorch, periodic.PeriodicModelAverager):
     """Averages the parameters every ``period`` steps after a warm-up.
 
     Rounds follow steps w+1, w+1+p, w+1+2p, …, with w the warm-up steps and p the period.
@@ -57,26 +184,18 @@ class PeriodicModelAverager(CoreAverager):
         process_group: ProcessGroup = None,
         *,
         comm: ProcessGroup = None,
+        **options: Unpack[Options],
     ) -> None:
-        """Collective; both numbers must be equal on all ranks.
+        """Collective. Options, warnings and errors are those of ``localsgd.PeriodicModelAverager``.
 
         Args:
             period: steps per round, at least 1.
             warmup_steps: steps before the first round, at least 0.
             comm, process_group: two names for the workers; None for all.
-
-        Warns:
-            UserWarning: for a period of 1, which saves no communication.
-
-        Raises:
-            TypeError, ValueError: for an invalid number; ``warmup_steps`` is checked first.
-            MismatchError: on every rank, if the numbers differ between ranks.
+            **options: ``outer``, ``compress``, ``error_feedback``, ``guard`` and ``merge``.
         """
-        process_group = either(comm, process_group)
-        comm = communicator(process_group)
-        super().__init__(core.PeriodicModelAverager(period, warmup_steps, comm))
-        self._process_group = process_group
-        self._arguments = {"period": period, "warmup_steps": warmup_steps}
+        workers = either(comm, process_group)
+        self._start(workers, period=period, warmup_steps=warmup_steps, **options)
 
     @property
     def period(self) -> int:
@@ -84,7 +203,7 @@ class PeriodicModelAverager(CoreAverager):
 
     @period.setter
     def period(self, value: int) -> None:
-        self._set(period=value)
+        self._set(period=value, warmup_steps=self.warmup_steps)
 
     @property
     def warmup_steps(self) -> int:
@@ -92,18 +211,17 @@ class PeriodicModelAverager(CoreAverager):
 
     @warmup_steps.setter
     def warmup_steps(self, value: int) -> None:
-        self._set(warmup_steps=value)
+        self._set(period=self.period, warmup_steps=value)
 
-    def _set(self, **changed: int) -> None:
-        arguments = {**self._arguments, **changed}
-        self.averager.schedule = post_local(**arguments)
+    def _set(self, **numbers: int) -> None:
+        self.schedule = post_local(**numbers)
         # As in torch, a load does not restore these numbers.
-        self.averager.rule.state.replaced = ReplacedSchedule(self.schedule)
-        self._arguments = arguments
+        self.rule.state.replaced = ReplacedSchedule(self.schedule)
+        self._arguments = {**self._arguments, **numbers}
 
 
 @hierarchical_model_averager.HierarchicalModelAverager.register
-class HierarchicalModelAverager(CoreAverager):
+class HierarchicalModelAverager(_LikeTorch, periodic.HierarchicalModelAverager):
     """Averages often in small groups and rarely in large ones.
 
     Among the levels whose period divides the step, the one with the largest group averages. As in
@@ -130,44 +248,38 @@ class HierarchicalModelAverager(CoreAverager):
         process_group: ProcessGroup = None,
         *,
         comm: ProcessGroup = None,
+        **options: Unpack[Options],
     ) -> None:
-        """Collective.
+        """Collective. Options, warnings and errors are those of the class in ``localsgd``.
 
         Args:
             period_group_size_dict: the group size for each period, in any order: a number of
                 consecutive ranks, ``"host"``, or ``"world"``. One level must have all workers.
             warmup_steps: steps before the first round, at least 0.
             comm, process_group: two names for the workers; None for all.
-
-        Warns:
-            UserWarning: for a period of 1 at the level of all workers.
-
-        Raises:
-            TypeError, ValueError: for an invalid number or size.
-            MismatchError: on every rank, if the arguments differ between ranks.
+            **options: ``outer``, ``compress``, ``error_feedback``, ``guard`` and ``merge``.
         """
-        process_group = either(comm, process_group)
-        comm = communicator(process_group)
-        super().__init__(core.HierarchicalModelAverager(period_group_size_dict, warmup_steps, comm))
-        self._process_group = process_group
-        sizes = dict(period_group_size_dict or {})
-        self._arguments = {"period_group_size_dict": sizes, "warmup_steps": warmup_steps}
+        workers = either(comm, process_group)
+        levels = period_group_size_dict
+        self._start(workers, period_group_size_dict=levels, warmup_steps=warmup_steps, **options)
+        self._arguments["period_group_size_dict"] = dict(levels or {})
         self._make_torch_groups()
 
     def _make_torch_groups(self) -> None:
         """Collective, so it cannot wait until some rank reads the groups."""
-        world = as_torch_world(self.comm)
+        comm = self.comm
+        world = as_torch_world(comm)
         if world is None or world is not self.process_group:
             return
         self._groups = OrderedDict()
         for period, size in self.period_group_size_dict.items():
-            if self._levels.groups[period].size == self.comm.size:
+            if self.groups[period].size == comm.size:
                 self._groups[period] = world
                 continue
-            blocks: Sequence[Sequence[int]] = self.comm.topology.hosts
+            blocks: Sequence[Sequence[int]] = comm.topology.hosts
             if isinstance(size, int):
-                blocks = [range(first, first + size) for first in range(0, self.comm.size, size)]
-            self._groups[period] = _torch_group(self, blocks)
+                blocks = [range(first, first + size) for first in range(0, comm.size, size)]
+            self._groups[period] = torch_subgroup(self, comm, blocks)
         self._followed = dict(self._groups)
 
     @property
@@ -177,13 +289,8 @@ class HierarchicalModelAverager(CoreAverager):
 
     @warmup_steps.setter
     def warmup_steps(self, value: int) -> None:
-        self._levels.warmup_steps = value
+        self._set_warmup(value)
         self._arguments = {**self._arguments, "warmup_steps": value}
-
-    @property
-    def period_group_size_dict(self) -> dict[int, GroupSize]:
-        """The levels, the smallest group first."""
-        return self._levels.period_group_size_dict
 
     @property
     def period_process_group_dict(self) -> OrderedDict[int, Any]:
@@ -191,7 +298,8 @@ class HierarchicalModelAverager(CoreAverager):
 
         They are groups of torch if ``process_group`` is its default group, and else communicators.
         """
-        return OrderedDict(self._levels.groups) if self._groups is None else self._groups
+        groups = self.groups
+        return OrderedDict(groups) if self._groups is None else self._groups
 
     @period_process_group_dict.setter
     def period_process_group_dict(self, groups: OrderedDict[int, Any]) -> None:
@@ -201,40 +309,18 @@ class HierarchicalModelAverager(CoreAverager):
         super()._change_workers(comm)
         self._groups = None
 
-    def _count_step(self, params: Params, along: Sequence[Companion]) -> bool:
+    def average_parameters(self, params: Params, along: Sequence[Companion] = ()) -> bool:
+        """Counts a local step, and averages in the group that is due."""
         if self._groups is not None and self._groups != self._followed:
-            periods = [*self.period_group_size_dict]
-            if self._groups.keys() != {*periods}:
-                raise ValueError(
-                    f"period_process_group_dict must keep the periods {periods}, got "
-                    f"{[*self._groups]}: make a new averager for others"
-                )
-            levels = [communicator(self._groups[period]) for period in reversed(periods)]
-            self._levels.counting.levels = levels
-            self._followed = dict(self._groups)
-        return super()._count_step(params, along)
+            self._follow_groups(self._groups)
+        return super().average_parameters(params, along)
 
-    @property
-    def _levels(self) -> core.HierarchicalModelAverager:
-        averager = self.averager
-        assert isinstance(averager, core.HierarchicalModelAverager)
-        return averager
-
-
-def _torch_group(owner: CoreAverager, blocks: Sequence[Sequence[int]]) -> dist.ProcessGroup:
-    """The group of torch for the block that has this rank. Collective."""
-    comm = owner.comm
-    label = "the groups of a hierarchy"
-    division = tuple(map(tuple, blocks))
-    # Ranks may free an averager at different times.
-    in_use = [index for other, index in [*_OWNERS] if other == division]
-    taken = {index for of_rank in comm.collect(in_use, label=label) for index in of_rank}
-    key = division, next(index for index in count() if index not in taken)
-    _OWNERS[key] = owner
-    exists = _TORCH_GROUPS.get(key) in dist.distributed_c10d._world.pg_map
-    if not all(comm.collect(exists, label=label)):
-        for ranks in blocks:
-            group = dist.new_group([*ranks])
-            if comm.rank in ranks:
-                _TORCH_GROUPS[key] = group
-    return _TORCH_GROUPS[key]
+    def _follow_groups(self, groups: Mapping[int, Any]) -> None:
+        periods = [*self.period_group_size_dict]
+        if groups.keys() != {*periods}:
+            raise ValueError(
+                f"period_process_group_dict must keep the periods {periods}, got "
+                f"{[*groups]}: make a new averager for others"
+            )
+        self.counting.levels = [communicator(groups[period]) for period in reversed(periods)]
+        self._followed = dict(groups)

@@ -28,7 +28,7 @@ from localsgd.core.averager import ModelAverager
 from localsgd.core.optimizer_wiring import Rate, State
 from localsgd.core.protocols import Averager, load_together
 from localsgd.torch import optimizer_wiring as wiring
-from localsgd.torch.adapting import CoreAverager
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.optimizer_wiring import GradientStage, ModuleBuffers, Tracking
 
 # A stage calls the hooks. torch would wrap the step for this, which costs 10 µs per step, and would
@@ -109,22 +109,16 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             MismatchError: on every rank, if options differ or those of another rank are invalid.
         """
         inner = wiring.checked_optimizer(optim)
-        if isinstance(averager, ModelAverager):
-            averager = CoreAverager(averager)
         # The constructor of ``Optimizer`` needs parameters; this only makes its tables of hooks.
         self.__setstate__({"optim": inner, "averager": averager, "rate": rate})
         self.gradients = gradients
         wiring.attach_options(self, model, state, buffers)
 
-    @property
-    def _core(self) -> ModelAverager | None:
-        return self.averager.averager if isinstance(self.averager, CoreAverager) else None
-
     def _params_for_averager(self) -> tuple[Callable[[], Any], object]:
         return partial(getattr, self.optim, "param_groups"), None
 
     def _has_begun(self) -> bool:
-        return bool(self.averager.begun)
+        return adapter_of(self.averager).placement.begun
 
     def _reset_state(self) -> None:
         wiring.reset_states(self.optim)
@@ -217,7 +211,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             hook(self)
         complete = not self._has_outer_state()
         state = wiring.with_mark(super().state_dict(), self.averager.step, complete=complete)
-        if isinstance(self.averager, CoreAverager):
+        if self._core is not None:
             state["averager"].update(self._tracking.notes())
         for post_hook in self._optimizer_state_dict_post_hooks.values():
             changed = post_hook(self, state)
@@ -225,12 +219,12 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         return state
 
     def _has_outer_state(self) -> bool:
-        return isinstance(self.averager, CoreAverager) and not self.averager.rule.takes_the_mean
+        return self._core is not None and not adapter_of(self._core).takes_the_mean
 
     def resized_state(self, saved: SavedStates) -> dict[str, Any]:
         """This rank's state, from one saved with another number or layout of ranks. Collective."""
         state = super().resized_state(wiring.without_incomplete_averager(saved))
-        if "averager" in state and isinstance(self.averager, CoreAverager):
+        if "averager" in state and self._core is not None:
             own = saved.own["averager"]
             notes = {key: own[key] for key in wiring.NOTES if key in own}
             state["averager"] = {**state["averager"], **notes}
@@ -254,7 +248,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         # Each rank by itself, as torch's optimizers; rounds find ranks that loaded other steps.
         parts: Any = {"": self.optim}
         load_together(NON_MEMBER, wiring.without_mark(state), self.averager, parts)
-        has_notes = isinstance(self.averager, CoreAverager)
+        has_notes = self._core is not None
         self._tracking.after_loading(state.get("averager", {}) if has_notes else {})
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
@@ -272,7 +266,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             "rate": self.rate,
             "_along": self.along,
         }
-        return {**state, "arrangement": getattr(self.averager, "arrangement", None)}
+        arrangement = None if self._core is None else adapter_of(self._core).arrangement
+        return {**state, "arrangement": arrangement}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         arrangement = state.pop("arrangement", None)
@@ -282,8 +277,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         self._warned = set()
         self._reference = ref(self)
         Optimizer.__setstate__(self, state)
-        if isinstance(self.averager, CoreAverager):
-            self.averager.attach(self.optim, arrangement)
+        if self._core is not None:
+            adapter_of(self._core).attach(self.optim, arrangement)
         wiring.attach_stages(self)
 
     def __repr__(self) -> str:

@@ -60,7 +60,7 @@ def test_training_continues_while_a_copy_is_stuck_and_a_merge_arrives(monkeypatc
         params = [Parameter(torch.zeros(2, device=device))]
         options = {"quorum": Quorum(1), "staleness": 10**6}
         optimizer = ours.DecoupledDiLoCo(SGD(params, lr=0.1), 2, 1, comm=comm, **options)
-        averager = optimizer.averager.averager
+        averager = optimizer.averager
         step(optimizer, params, comm.rank)
         if comm.rank == 0:
             assert is_stuck.wait(WAIT_S)

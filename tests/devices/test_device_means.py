@@ -19,6 +19,7 @@ import localsgd
 import localsgd.torch as ours
 from localsgd import MismatchError, NotFiniteError
 from localsgd.comm import FLOAT16, NoWeight
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.device import link_for, mean
 from localsgd.torch.distributed.versions import method_of
 from support.accelerator import on_connected_devices
@@ -151,7 +152,8 @@ def test_what_is_not_finite_is_reported_as_on_the_host(policy):
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", UserWarning)
             try:
-                ours.CoreAverager(inner).average_parameters([param])
+                adapter_of(inner)
+                inner.average_parameters([param])
             except NotFiniteError as error:
                 said = str(error)
         assert ("rank 1, the first in '0' (number 0)" in said) == (policy == "raise")
@@ -235,9 +237,9 @@ def test_an_observer_sees_the_parameters_before_and_after_the_mean():
     def body(comm, device):
         param, looking = Parameter(torch.zeros(1, device=device)), Looking()
         averager = ours.PeriodicModelAverager(RARELY)
-        averager.place([param])
+        averager.begin([param])
         param.detach().fill_(2.0 * comm.rank)
-        averager.averager.listeners.append(looking)
+        averager.listeners.append(looking)
         averager.average_parameters([param])
         return looking.seen, param.item()
 
@@ -246,8 +248,8 @@ def test_an_observer_sees_the_parameters_before_and_after_the_mean():
 
 def test_nan_on_a_device_is_found_before_a_codec_gets_it():
     def body(comm, device):
-        inner = localsgd.ModelAverager(localsgd.every(1), comm, compress=FLOAT16)
-        averager, param = ours.CoreAverager(inner), Parameter(torch.ones(4, device=device))
+        averager = ours.PeriodicModelAverager(RARELY, comm=comm, compress=FLOAT16)
+        param = Parameter(torch.ones(4, device=device))
         averager.begin([param])
         param.detach().fill_(torch.nan if comm.rank == 1 else 2.0)
         with pytest.raises(NotFiniteError, match="rank 1"):
@@ -259,7 +261,7 @@ def test_nan_on_a_device_is_found_before_a_codec_gets_it():
 def test_workers_are_compared_by_the_mean_on_their_devices():
     def body(comm, device):
         guard = localsgd.Guard(verify=localsgd.every(1))
-        averager = ours.CoreAverager(localsgd.ModelAverager(localsgd.every(1), comm, guard=guard))
+        averager = ours.PeriodicModelAverager(RARELY, comm=comm, guard=guard)
         param = Parameter(torch.full((3,), 2.0 * comm.rank, device=device))
         averager.average_parameters([param])
         return param.tolist()

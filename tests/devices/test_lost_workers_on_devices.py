@@ -108,7 +108,7 @@ def test_a_worker_that_joins_asynchronous_training_gets_the_model_on_its_device(
         if joins:
             has_joined.set()
         while not has_joined.is_set():
-            if comm.rank == 1 and optimizer.averager.averager.rounds >= 3:
+            if comm.rank == 1 and optimizer.averager.rounds >= 3:
                 raise KeyError
             param.grad = param.detach() - 1
             compute()

@@ -286,7 +286,7 @@ def test_a_result_is_mixed_into_what_an_observer_has_changed_on_the_host():
     def body(comm, device):
         params = [Parameter(torch.ones(n, device=device)) for n in (2, 3)]
         optimizer = METHODS["mixing"](SGD(params, lr=0.1, foreach=False), comm=comm)
-        optimizer.averager.averager.listeners.append(Halving())
+        optimizer.averager.listeners.append(Halving())
         found = train(optimizer, params, 9, comm.rank)
         optimizer.flush()
         return found

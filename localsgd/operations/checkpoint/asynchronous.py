@@ -29,10 +29,8 @@ _WHERE = "a checkpoint"
 
 def averager_of(part: Any, comm: Communicator) -> DecoupledAverager | None:
     """The averager of a part that is an asynchronous training of these workers."""
-    # PyTorch has an adapter between the training and its averager.
-    while part is not None and not isinstance(part, DecoupledAverager):
-        part = getattr(part, "averager", None)
-    return part if part is not None and part.comm is comm else None
+    averager = getattr(part, "averager", part)
+    return averager if isinstance(averager, DecoupledAverager) and averager.comm is comm else None
 
 
 class AsynchronousSaver:
@@ -221,8 +219,5 @@ def _flush(part: Any, averager: DecoupledAverager) -> None:
     """Flushes a training, or an averager that the program calls itself."""
     if hasattr(part, "optim"):
         part.flush()
-    elif part is averager:
-        averager.flush(averager.rule.arenas)
     else:
-        averager.flush(part.arenas())
-        part.take()
+        averager.flush(averager.rule.arenas)

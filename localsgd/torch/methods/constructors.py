@@ -50,7 +50,9 @@ class LocalSGD(Method):
             synchronous_steps: the number of first steps that each average parameters.
             gradients: a model of which only the gradients are averaged, in the warm-up.
             process_group: another name for ``comm``.
-            outer_on_device: as in ``CoreAverager``; for ``DiLoCo`` and ``SlowMo``.
+            outer_on_device: whether the outer steps of ``DiLoCo`` and ``SlowMo`` run on the
+                workers' devices, if a backend connects these. Each of n devices then has 1/n of
+                the anchor and of the outer state. Rounds with compression still use the host.
             state, buffers, rate: as in ``PostLocalSGDOptimizer``.
             compress, error_feedback, guard: as in ``localsgd.ModelAverager``.
 

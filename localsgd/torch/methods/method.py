@@ -10,16 +10,20 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from localsgd.checks import agreed_at_once
+from localsgd.checks import agreed_at_once, checked_flag
 from localsgd.comm import NON_MEMBER, Codec
+from localsgd.core.averager import ModelAverager
 from localsgd.core.guard import RAISING, Guard
+from localsgd.core.mean import Mean
+from localsgd.core.options.anchored import AnchoredMean
 from localsgd.core.options.optimizer_state import State
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.schedules import Schedule
 from localsgd.lr import Rate
 from localsgd.methods import method
 from localsgd.methods.method import Recipe, add_observers, round_options
-from localsgd.torch.adapting import CoreAverager
+from localsgd.outer import SlowMo
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.distributed import ProcessGroup, communicator, either
 from localsgd.torch.gradients import GradientStage, can_average_gradients, close_stage_of
 from localsgd.torch.model import ModuleBuffers, adopt_whole, workers_training
@@ -34,8 +38,6 @@ from localsgd.tuning.averager import AutoAverager
 class Method(method.Method, PostLocalSGDOptimizer):
     """The base class of the methods."""
 
-    # type: it has the averager of ``localsgd``
-    averager: CoreAverager  # type: ignore[assignment]
     _as_one = staticmethod(as_one)
 
     def __init__(
@@ -90,15 +92,27 @@ class Method(method.Method, PostLocalSGDOptimizer):
         has_rounds = made.period != 1 and not isinstance(made, AutoAverager)
         if has_rounds and state != "reset" and comm is not NON_MEMBER and comm.size > 1:
             _check_keeps_rounds(inner)
-        averager = CoreAverager(made, outer_on_device=outer_on_device)
-        PostLocalSGDOptimizer.__init__(
-            self, inner, averager, state=state, buffers=buffers, rate=rate
-        )
+        if checked_flag("outer_on_device", outer_on_device):
+            _check_steps_by_formula(made)
+            adapter_of(made).placement.outer_on_device = True
+        PostLocalSGDOptimizer.__init__(self, inner, made, state=state, buffers=buffers, rate=rate)
         self._tracking.replicas.is_method = True
         self._tracking.start.watch(model, is_equal=True)
         if gradients is not None:
-            self.gradients = GradientStage(gradients, averager)
+            self.gradients = GradientStage(gradients, made)
         add_observers(self, made, spread, Survival if fault_tolerant else None)
+
+
+def _check_steps_by_formula(averager: ModelAverager) -> None:
+    """Raises ValueError unless outer steps have a ``scalar_step``, which also works on tensors."""
+    outer = averager.outer
+    # That of SlowMo exists only in a round.
+    has_formula = outer is None or isinstance(outer, SlowMo) or outer.scalar_step() is not None
+    if not (has_formula and type(averager.rule) in (Mean, AnchoredMean)):
+        raise ValueError(
+            "outer_on_device needs blocking rounds whose outer optimizer is outer.SGD without "
+            f"restarts or outer.SlowMo, as in DiLoCo and SlowMo, got {averager!r}"
+        )
 
 
 def _check_keeps_rounds(inner: Any) -> None:

@@ -28,6 +28,7 @@ from localsgd.torch.device import (
 )
 from localsgd.torch.device.forms import Form
 from localsgd.torch.device.views import is_plain_on_cpu
+from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model.allocation import keep_freed_memory, return_freed_memory
 from localsgd.torch.model.layouts import (
     ParameterSlot,
@@ -153,7 +154,8 @@ class Placed:
     def reshard(self) -> None:
         """After a round: makes FSDP2 gather the weights again."""
         if self._sharded:
-            reshard(self._sharded)
+            with outside_modes():
+                reshard(self._sharded)
 
 
 def placed(

@@ -17,12 +17,13 @@ from localsgd.checks import instances_of
 from localsgd.comm import RankFailure
 from localsgd.comm.changes import Change
 from localsgd.comm.communicator import Array
+from localsgd.core.averager import ModelAverager
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.protocols import Holder, Stateful
 from localsgd.operations import fault_tolerance as core
 from localsgd.operations.fault_tolerance import Trained
 from localsgd.operations.fault_tolerance.stages import repeat_after_losses
-from localsgd.torch.adapting import CoreAverager
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.device import host_access, to_host
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model import is_sharded, with_arrays, with_tensors
@@ -56,16 +57,17 @@ class TrainedTensors(Trained):
         """Raises TypeError if it is not one, or its averager is not from ``localsgd``."""
         if not isinstance(training, PostLocalSGDOptimizer):
             raise TypeError(f"training must be an optimizer of localsgd.torch, got {training!r}")
-        if not isinstance(training.averager, CoreAverager):
+        if not isinstance(training.averager, ModelAverager):
             raise TypeError(
                 f"training must have an averager of localsgd, got {training.averager!r}"
             )
-        self._training, self._wrapped = proxy(training), training.averager
-        self.averager = self._wrapped.averager
+        self._training = proxy(training)
+        self.averager = training.averager
+        self._adapter = adapter_of(self.averager)
 
     @property
     def arenas(self) -> Sequence[Arena]:
-        return self._wrapped.arenas()
+        return self._adapter.placement.arenas
 
     def _gradients(self) -> Sequence[Array]:
         return [] if self._training.gradients is None else self._training.gradients.memory
@@ -113,19 +115,19 @@ class TrainedTensors(Trained):
 
     @property
     def begun(self) -> bool:
-        return self._wrapped.begun
+        return self._adapter.placement.begun
 
     def begin(self) -> None:
-        self._wrapped.begin(self._training.param_groups)
+        self._adapter.begin(self._training.param_groups)
 
     def resume(self) -> None:
-        self._wrapped.resume(self._training.param_groups)
+        self._adapter.resume(self._training.param_groups)
 
     def _which_parameters(self) -> Any:
-        return self._wrapped.progress
+        return self._adapter.placement.progress
 
     def _return_to(self, parameters: Any) -> None:
-        self._wrapped.progress = parameters
+        self._adapter.placement.progress = parameters
 
     @outside_modes()
     def state_for_new(self) -> dict[str, Any]:
@@ -134,6 +136,6 @@ class TrainedTensors(Trained):
 
     @outside_modes()
     def take_over(self, state: Mapping[str, Any]) -> None:
-        self._wrapped.reshard()
+        self._adapter.placement.reshard()
         tensors = {name: with_tensors(state[name]) for name in ("optim", "buffers")}
         super().take_over({**state, **tensors})

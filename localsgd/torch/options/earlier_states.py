@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from localsgd import averagers as core
 from localsgd.comm.support.log import log
+from localsgd.core.rule import Rule
 from localsgd.store import ANEW
 from localsgd.torch.selecting import Params, params_in, trained_params
 
@@ -23,15 +23,15 @@ def may_include_frozen(state: object, params: Params) -> bool:
     return len(trained_params(params)) < len(params_in(params))
 
 
-def leave_out_frozen(averager: core.ModelAverager, params: Params) -> None:
+def leave_out_frozen(rule: Rule, params: Params) -> None:
     """Discards loaded arrays that include frozen parameters. Collective if there may be any.
 
     Compression then starts from the workers' mean. Asynchronous training continues without outer
     momentum, as it does after any freeze.
     """
-    if averager.rule.begun or not averager.step:
+    if rule.begun or not rule.step:
         return
-    state, comm = averager.state_dict(), averager.comm
+    state, comm = rule.state_dict(), rule.comm
     if not may_include_frozen(state, params):
         return
     ranks = comm.collect(_lengths(state, comm.rank), label="the lengths of saved arrays")
@@ -50,7 +50,7 @@ def leave_out_frozen(averager: core.ModelAverager, params: Params) -> None:
         own = state["decoupled"]
         state["decoupled"] = {**own, "numbers": [0] * len(own["seen"]), "owned": None}
         lost = "outer momentum"
-    averager.load_state_dict(state)
+    rule.load_state_dict(state)
     if comm.rank == 0:
         log.warning(
             f"training continues without {lost}: an earlier release saved it after parameters "

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
-from weakref import WeakSet, proxy
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -22,7 +22,8 @@ from localsgd.arrays import Arena
 from localsgd.comm import MismatchError
 from localsgd.comm.support.log import log
 from localsgd.comm.support.patches import Feature, Function
-from localsgd.torch.adapting import CoreAverager
+from localsgd.core.averager import ModelAverager
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.device import hand_back
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model import local_of
@@ -73,9 +74,8 @@ class LoadedWeights:
             belong to its state.
     """
 
-    def __init__(self, adapter: CoreAverager, optim: Any) -> None:
-        self._adapter: CoreAverager = proxy(adapter)
-        self._averager = adapter.averager
+    def __init__(self, averager: ModelAverager, optim: Any) -> None:
+        self._averager = averager
         self._optim = optim
         self.is_resuming = False
         self._was_replaced = False
@@ -175,10 +175,10 @@ class LoadedWeights:
         if not any(replaced):
             return
         weight = float(any(replaced[rank] for rank in comm.ranks_of(comm.rank)))
-        arenas = self._adapter.arenas()
-        averager.reset()
+        arenas = adapter_of(averager).placement.arenas
+        averager.rule.reset()
         averager.rule.rounds.average(comm, arenas, weight, "loaded weights")
-        averager.continue_with(arenas, by_name=False)
+        averager.rule.continue_with(arenas, by_name=False)
         hand_back()
         self.reset()
         if comm.rank == comm.part == 0 and not self._has_logged:

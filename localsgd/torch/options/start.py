@@ -20,7 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from localsgd.comm import Communicator
 from localsgd.comm.groups.workers import same_part
 from localsgd.comm.support.log import log
-from localsgd.core.averager import ModelAverager
+from localsgd.core.rule import Rule
 from localsgd.torch.device import hand_back
 from localsgd.torch.model.adoption import buffer_rules, with_own_start
 from localsgd.torch.model.quantized import is_quantized
@@ -73,17 +73,17 @@ class Start:
         """Call it when a state was loaded, which belongs to the current parameters."""
         self._known = {id(param): param for param in self._params().values()}
 
-    def make_equal(self, averager: ModelAverager) -> None:
+    def make_equal(self, rule: Rule) -> None:
         """Call it when training begins, or continues with other parameters. Collective."""
-        comm = averager.comm
+        comm = rule.comm
         if comm.size > 1:
             hand_back()
             group = same_part(comm)
-            unrelated = self._unrelated(group, averager)
-            if copied := self._copy(group, unrelated, averager.step):
+            unrelated = self._unrelated(group, rule)
+            if copied := self._copy(group, unrelated, rule.step):
                 self._finish_copy(comm)
                 if comm.rank == comm.part == 0:
-                    self._log_copy({name: unrelated[name] for name in copied}, averager.step)
+                    self._log_copy({name: unrelated[name] for name in copied}, rule.step)
         self.accept_parameters()
         self._versions = None
         self.drift.comm = comm
@@ -104,19 +104,17 @@ class Start:
             copied += copy_differing(group, {name: tensors[name] for name in names})
         return copied
 
-    def _unrelated(self, group: Communicator, averager: ModelAverager) -> dict[str, Tensor]:
+    def _unrelated(self, group: Communicator, rule: Rule) -> dict[str, Tensor]:
         """The parameters whose values may have different origins, by name. Collective."""
         params = self._params()
-        if averager.step:
+        if rule.step:
             new = [name for name, param in params.items() if id(param) not in self._known]
         else:
             new = [
-                name
-                for name, param in params.items()
-                if not self._was_trained(param, averager.comm)
+                name for name, param in params.items() if not self._was_trained(param, rule.comm)
             ]
         frozen = self._frozen(params.values())
-        if new and not averager.step and not self._is_model_equal:
+        if new and not rule.step and not self._is_model_equal:
             new += [name for name, param in frozen.items() if not self._is_written(param)]
         kept = with_own_start(params.values())
         tensors = {name: it for name, it in {**params, **frozen}.items() if id(it) not in kept}

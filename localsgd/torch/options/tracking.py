@@ -14,6 +14,7 @@ from localsgd.core.averager import ModelAverager
 from localsgd.core.options.gradient_stage import warmup_of
 from localsgd.core.stages import Calls, followed
 from localsgd.data.feed import own_feed
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.device import wait_for_devices
 from localsgd.torch.gradients.scales import begin_with_equal_scales
 from localsgd.torch.gradients.warmup import HookWarmup
@@ -49,14 +50,15 @@ class Tracking:
 
     def connect(self, training: Any) -> None:
         """Lets the training's averager use its optimizer and its start."""
-        averager = training.averager
         core = training._core
         if core is None:
             return
-        averager.attach(training.optim)
-        averager.make_equal = self.start.make_equal
+        adapter = adapter_of(core)
+        adapter.attach(training.optim)
+        adapter.placement.make_equal = self.start.make_equal
         if self.loads is None and core.rule.keeps_arrays and self.watches_loads:
-            averager.guarded = self.loads = LoadedWeights(averager, training.optim)
+            self.loads = LoadedWeights(core, training.optim)
+            adapter.guard_by(self.loads)
 
     def notes(self) -> dict[str, Any]:
         """The entries that the training adds to its averager's state."""
@@ -102,7 +104,6 @@ class Tracking:
     def begin_with_tensors(self, training: Any, calls: Calls) -> Calls:
         """The stage that lets the averager begin, or continue with other parameters."""
         optim = training.optim
-        averager = training.averager
         core = training._core
         stage = training.gradients
         if core is None:
@@ -111,7 +112,7 @@ class Tracking:
         def begin_together() -> None:
             self._check_gradients(core, has_stage=stage is not None)
             calls.begin()
-            averager.begin(optim.param_groups)
+            core.begin(optim.param_groups)
             group = None if stage is None else stage.group
             # A worker that joins begins while the others train.
             if group is not None and not (core.comm.growable or core.comm.joining):
@@ -120,7 +121,7 @@ class Tracking:
         def begin() -> None:
             if self.loads is not None:
                 self.loads.settle()
-            if averager.has_begun_with(optim.param_groups):
+            if adapter_of(core).has_begun_with(optim.param_groups):
                 return
             if core.rule.keeps_arrays and any(later_uses(core, self, True)):
                 raise ValueError(

@@ -20,6 +20,7 @@ from localsgd.core.stages import Calls, uncounted
 from localsgd.methods import auto
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.store import Value, weakly
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradients
 from localsgd.torch.gradients.device_codec import prepare_kernels
 from localsgd.torch.gradients.scales import Scales
@@ -137,8 +138,8 @@ class AutoSGD(auto.AutoSGD, Method):
             return
         adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
         levels = has_gradients and has_levels(comm, options)
-        guarded = GuardedRounds(self.averager, inner, model, has_levels=levels)
-        self.averager.guarded = guarded
+        guarded = GuardedRounds(averager, inner, model, has_levels=levels)
+        adapter_of(averager).guard_by(guarded)
         self._safeguards = guarded.safeguards
         self._stages.attach("safeguards", guarded)
         if has_gradients:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, cast
-from weakref import proxy, ref
+from typing import Any
+from weakref import ref
 
 from torch import Tensor
 from torch.nn import Module
@@ -15,7 +15,7 @@ from localsgd.core.listeners import Listener
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.stages import Calls, preceded
 from localsgd.store import Value
-from localsgd.torch.adapting import CoreAverager
+from localsgd.torch.adapter import adapter_of
 from localsgd.torch.device import Tensors, hand_back, host_access
 from localsgd.torch.device.protection import preserving
 from localsgd.torch.model import local_of
@@ -32,14 +32,14 @@ class GuardedRounds:
 
     def __init__(
         self,
-        adapter: CoreAverager,
+        averager: AutoAverager,
         optim: Any,
         model: Module,
         *,
         has_levels: bool,
     ) -> None:
-        self._adapter: CoreAverager = proxy(adapter)
-        self._averager = cast(AutoAverager, adapter.averager)
+        self._placement = adapter_of(averager).placement
+        self._averager = averager
         self._model = ref(model)
         optimizers = optimizers_in(optim)
         # Before a flush, its eval() replaces all weights for a while.
@@ -59,7 +59,7 @@ class GuardedRounds:
     def trained(self) -> dict[str, Tensor]:
         model = self._model()
         names = {} if model is None else {id(it): name for name, it in model.named_parameters()}
-        arenas = self._adapter.arrangement or ()
+        arenas = self._placement.arrangement or ()
         return {names.get(id(it), name): it for arena in arenas for name, it in arena.items()}
 
     def in_use(self, params: Sequence[Tensor]) -> list[Tensor]:
@@ -67,7 +67,7 @@ class GuardedRounds:
 
     @property
     def arenas(self) -> Sequence[Arena]:
-        return self._adapter.arenas()
+        return self._placement.arenas
 
     # What the training calls
 
@@ -82,7 +82,7 @@ class GuardedRounds:
 
     def _before_change(self) -> None:
         """Call it before training continues with other parameters. Collective."""
-        if self._averager.rule.plan.setting.period and self._adapter.begun:
+        if self._averager.rule.plan.setting.period and self._placement.begun:
             with (
                 host_access(),
                 self._averager.rule.switch.holding(),
@@ -145,7 +145,7 @@ class GuardedRounds:
 
     def _arriving(self) -> list[Tensor]:
         """The parameters that get a result after this step, if any of all are resting."""
-        averager, arrangement = self._averager, self._adapter.arrangement
+        averager, arrangement = self._averager, self._placement.arrangement
         if not (self.safeguards.protection.resting and arrangement):
             return []
         streams = averager.rule.arrays.streams

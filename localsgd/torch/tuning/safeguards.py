@@ -325,7 +325,7 @@ class Safeguards:
 
         Running rounds are dropped, since the program may have loaded other weights.
         """
-        self._averager.reset()
+        self._averager.rule.reset()
         with outside_modes():
             arenas = self._guarded.arenas if self._repair is None else self._repair()
             if arenas is not None:

@@ -66,7 +66,7 @@ def test_it_measures_the_link_between_devices_and_the_copies_to_the_host():
         optimizer = AutoSGD(
             torch.optim.SGD(model.parameters()), model=model, comm=comm, synchronous=False
         )
-        chooser = optimizer.averager.averager.rule.plan.chooser
+        chooser = optimizer.averager.rule.plan.chooser
         costs = chooser.prober.exact(chooser._size)
         assert costs.copy_s > 0 and costs.gradients_s(None, 4) == costs.direct_s > 0
 

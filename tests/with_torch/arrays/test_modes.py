@@ -63,7 +63,7 @@ def averagers(comm: Any, within: Within) -> Any:
     model = trainer(comm)
     params = list(model.parameters())
     averager = within(lambda: ours.PeriodicModelAverager(2, 0, comm))
-    within(lambda: averager.place(params))
+    within(lambda: averager.begin(params))
     found = [within(lambda: averager.average_parameters(params))]
     check_trainable(params, leaves=True)
     for step in range(3):

@@ -234,9 +234,9 @@ def test_a_method_gets_another_period_by_another_schedule() -> None:
     assert training.period == 4
     found = []
     for step in range(1, 9):
-        weight.grad, rounds = torch.ones(1), training.averager.averager.rounds
+        weight.grad, rounds = torch.ones(1), training.averager.rounds
         training.step()
-        if training.averager.averager.rounds > rounds:
+        if training.averager.rounds > rounds:
             found.append(step)
     assert found == [4, 8]
 

@@ -221,7 +221,7 @@ def test_a_scaler_unscales_before_the_correction(way: str, unscaled: bool) -> No
                     scaler.update()
                 found.append(param.tolist())
             sum_of_rates = training.state_dict()["param_groups"][0]["sum_of_rates"]
-            return found, sum_of_rates, training.averager.averager.rounds
+            return found, sum_of_rates, training.averager.rounds
 
         assert train(True) == train(False)
         assert train(True)[1:] == (0.5, 2)

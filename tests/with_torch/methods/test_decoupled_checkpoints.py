@@ -63,7 +63,7 @@ def test_workers_at_different_steps_save_without_a_flush_and_resume(tmp_path, si
                 raise KeyError
             if number == 8:
                 # Otherwise the others might save at an earlier step.
-                roster = training.averager.averager.rule.part.roster
+                roster = training.averager.rule.part.roster
                 while roster.behind(1) != [1]:
                     compute()
             saves.after(number)

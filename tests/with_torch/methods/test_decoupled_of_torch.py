@@ -43,7 +43,7 @@ def test_who_comes_begins_where_the_others_stand(hosts: str) -> None:
             compute()
             training.step()
             if came:
-                events = training.averager.averager.rule.part.new_events()  # type: ignore[attr-defined]
+                events = training.averager.rule.part.new_events()  # type: ignore[attr-defined]
                 merged += sum(line.get("how") == "merged" for line in events)
                 if merged >= 3:
                     has_merged.set()

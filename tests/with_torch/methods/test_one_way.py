@@ -160,9 +160,9 @@ def test_a_class_of_torch_takes_the_outer_steps(kind):
 
 def test_options_reach_the_rounds_or_are_refused():
     def made(method, **options):
-        return method(SGD(line(0).parameters(), 1), 2, comm=solo(), **options).averager.averager
+        return method(SGD(line(0).parameters(), 1), 2, comm=solo(), **options).averager
 
-    assert not made(LocalSGD, merge=partial(LowRankAverager, rank=1)).takes_the_mean
+    assert not made(LocalSGD, merge=partial(LowRankAverager, rank=1)).rule.takes_the_mean
     outer = ours.outer.SGD(0.5)
     for method in (LocalSGD, ours.StreamingDiLoCo, ours.OverlappedSGD, ours.DecoupledDiLoCo):
         assert repr(made(method, outer=outer).outer) == repr(outer)

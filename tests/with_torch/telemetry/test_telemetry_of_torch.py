@@ -25,7 +25,7 @@ def test_rounds_of_a_module_are_written_and_their_spread(tmp_path: Path) -> None
                 (weight * (1.0 + 2 * comm.rank)).sum().backward()
                 training.step()
                 telemetry.log(loss=weight.detach())
-        return averager.averager.traffic.host_read
+        return averager.traffic.host_read
 
     for rank, read in enumerate(run_threads(2, work)):
         text = (tmp_path / f"rank-{rank}.jsonl").read_text()

@@ -101,7 +101,7 @@ def test_a_worker_without_data_gives_what_it_has_once() -> None:
     """Rounds after every step: together at -1, then the other goes on alone to -3."""
 
     def body(comm: Any) -> Any:
-        averager = ours.CoreAverager(localsgd.ModelAverager(localsgd.every(1), comm))
+        averager = localsgd.ModelAverager(localsgd.every(1), comm)
         return trained(comm, averager, [1, 3][comm.rank])
 
     assert run_threads(2, body) == [(-3.0, 3)] * 2
