@@ -136,7 +136,7 @@ class Placed:
     def can_average_in_place(self, comm: Communicator) -> bool:
         """Whether all ranks have only plain tensors on the CPU. Collective."""
         # A worker that replaces a lost one would not know the answer.
-        if not isinstance(comm, Group) or comm.transport.fault_tolerant:
+        if not isinstance(comm, Group) or comm.transport.fault_tolerant or comm.joining:
             return False
         are_plain = all(is_plain_on_cpu(tensor) for tensor, _ in self._pairs)
         return all(comm.collect_ranks(are_plain, label="tensors on the CPU"))
