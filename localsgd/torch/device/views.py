@@ -13,7 +13,6 @@ from torch.nn import Parameter
 
 from localsgd.comm.chain import Chain
 from localsgd.torch.device.access import Slot
-from localsgd.torch.device.flat import flat_of
 
 
 def is_plain_on_cpu(tensor: Tensor) -> bool:
@@ -61,4 +60,5 @@ def _is_dense(slot: Slot) -> bool:
     tensor = slot.tensor
     if not (is_plain_on_cpu(tensor) and slot.form.fits(tensor)):
         return False
-    return not tensor.numel() or flat_of(tensor, slot.host).data_ptr() == tensor.data_ptr()
+    is_lazy_view = tensor.is_conj() or tensor.is_neg()
+    return not is_lazy_view and tensor.detach().permute(slot.form.order).is_contiguous()
