@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
+from localsgd.comm import NON_MEMBER
 from localsgd.core.companions import Companion
 from localsgd.core.options import stages
 from localsgd.core.options.gradient_stage import GradientStage
@@ -13,10 +15,14 @@ from localsgd.core.options.own_optimizer import OwnOptimizer
 from localsgd.core.options.several_optimizers import as_one, has_plain_arrays, optimizers_in
 from localsgd.core.options.uneven import uneven
 from localsgd.core.options.warmup import average_in_step
+from localsgd.core.protocols import Correcting
 from localsgd.core.refusals.inner_steps import watch_inner_steps
 from localsgd.core.refusals.sharing import SharingCheck
 from localsgd.core.stages import Stage
 from localsgd.lr import Rate, begin_rate
+
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
 
 __all__ = [
     "COMMON_STAGES",
@@ -27,6 +33,7 @@ __all__ = [
     "attach_options",
     "checked_optimizer",
     "metrics_of",
+    "optimizers_to_watch",
     "uneven",
 ]
 
@@ -53,9 +60,9 @@ def checked_optimizer(optim: Any, gradients: GradientStage | None) -> Any:
     return optim
 
 
-def attach_options(training: Any, state: State) -> None:
+def attach_options(training: PostLocalSGDOptimizer, state: State) -> None:
     """Checks the options of a new wrapper on all ranks, and attaches its stages. Collective."""
-    attached = {
+    attached: dict[str, Stage] = {
         **COMMON_STAGES,
         "gradients": average_in_step,
         "worker_ranks": stages.skip_together,
@@ -84,4 +91,13 @@ def attach_options(training: Any, state: State) -> None:
             begin_rate(training.optim.param_groups)
         if core.rule.has_joined:
             training._stages.calls.begin()
-    watch_inner_steps(training)
+    watch_inner_steps(training, optimizers_to_watch(training))
+
+
+def optimizers_to_watch(training: PostLocalSGDOptimizer) -> Sequence[Any]:
+    """The optimizers that the program has passed; none outside of the group."""
+    if training._core is not None and training._core.comm is NON_MEMBER:
+        return []
+    if isinstance(training.optim, Correcting):
+        return [getattr(training.optim, "_optim", training.optim)]
+    return optimizers_in(training.optim)

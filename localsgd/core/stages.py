@@ -20,11 +20,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 from weakref import proxy
 
 from localsgd.core.attributes import cached_without_lock
 from localsgd.data.dependents import COUNTED_STEPS
+
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
 
 # The order of all stages, from the inside out. It is also the order of their collectives, in which
 # a worker that is out of data must follow the others.
@@ -133,7 +136,7 @@ class Stages:
         return calls
 
 
-def _plain_calls(training: Any) -> Calls:
+def _plain_calls(training: PostLocalSGDOptimizer) -> Calls:
     optim = training.optim
     averager = training.averager
     core = training._core
@@ -150,11 +153,12 @@ def _plain_calls(training: Any) -> Calls:
         discard_gradients(optim)
 
     def count() -> object:
+        had_round = averager.average_parameters(lazy_params or params(), *along)
         COUNTED_STEPS.total += 1
-        return averager.average_parameters(lazy_params or params(), *along)
+        return had_round
 
     def sit_out() -> object:
-        core.counting.sit_out()
+        averager.counting.sit_out()
         return averager.average_parameters(params(), *along)
 
     return Calls(

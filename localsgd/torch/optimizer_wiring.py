@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
@@ -10,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from localsgd.core.companions import Companion
 from localsgd.core.optimizer_wiring import COMMON_STAGES, Rate, State
 from localsgd.core.options.several_optimizers import optimizers_in
+from localsgd.core.stages import Stage
 from localsgd.lr import begin_rate
 from localsgd.torch.gradients import GradientStage
 from localsgd.torch.model import ModuleBuffers, check_optimizer, check_workers
@@ -26,6 +27,9 @@ from localsgd.torch.options.several_optimizers import as_one
 from localsgd.torch.options.tracking import NOTES, Tracking
 from localsgd.torch.options.uneven import uneven
 from localsgd.torch.selecting import params_in
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 __all__ = [
     "NOTES",
@@ -53,11 +57,11 @@ def checked_optimizer(optim: Any) -> Any:
     return inner
 
 
-def attach_stages(training: Any) -> None:
+def attach_stages(training: PostLocalSGDOptimizer) -> None:
     """For a new or an unpickled wrapper; not collective."""
     tracking = training._tracking = Tracking(training.optim, training.averager)
     tracking.start.accept_parameters()
-    stages = {
+    stages: dict[str, Stage] = {
         **COMMON_STAGES,
         "inner_hooks": hide_adjustments,
         "first_steps": FirstSteps(),
@@ -73,7 +77,10 @@ def attach_stages(training: Any) -> None:
 
 
 def attach_options(
-    training: Any, model: Module | None, state: State, buffers: ModuleBuffers | None
+    training: PostLocalSGDOptimizer,
+    model: Module | None,
+    state: State,
+    buffers: ModuleBuffers | None,
 ) -> None:
     """Checks and applies the arguments of a new wrapper. Collective if it has options."""
     optim = training.optim
@@ -105,7 +112,9 @@ def attach_options(
     if core is not None and core.rule.has_joined:
         # A worker that joins gets the state and the step of the others before its first step.
         training._stages.calls.begin()
-    training._stages.attached["first_steps"].watch_inner_steps(training)
+    first_steps = FirstSteps()
+    first_steps.watch_inner_steps(training)
+    training._stages.attach("first_steps", first_steps)
 
 
 def reset_states(optim: Any) -> None:

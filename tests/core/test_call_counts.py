@@ -145,6 +145,14 @@ def test_a_step_of_the_wrapper_without_a_round_makes_at_most_25_calls(make):
     assert_few_calls(count_calls, 25)
 
 
+def test_a_step_with_an_own_optimizer_and_no_options_makes_at_most_8_calls():
+    def count_calls(comm, arrays):
+        training = PostLocalSGDOptimizer(Still(arrays), PeriodicModelAverager(16))
+        return calls_of_a_later_step(training.step)
+
+    assert_few_calls(count_calls, 8)
+
+
 def test_a_sampler_that_is_made_during_training_weighs_the_next_round():
     def work(comm):
         w = np.zeros(1)

@@ -7,13 +7,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from localsgd.arrays import Arena
-from localsgd.averagers import StreamingAverager
 from localsgd.checks import agreed_among, words_of
 from localsgd.comm.communicator import Array, Communicator
 from localsgd.core.averager import ModelAverager
 from localsgd.core.deciding import is_fixed
 from localsgd.core.listeners import Kind, Listener, Round
-from localsgd.core.schedules import Schedule
+from localsgd.core.schedules import Schedule, Streaming
 from localsgd.store import Owner
 
 
@@ -33,15 +32,18 @@ class Spread(Listener):
             TypeError, ValueError: for another schedule, fragments, or asynchronous training.
         """
 
+        is_streaming = isinstance(averager.schedule, Streaming)
+        has_fragments = is_streaming and averager.rule.arrays.are_of_fragments
+
         def prepare() -> Schedule | None:
             if schedule is not None and not is_fixed(schedule):
                 raise TypeError(f"spread must be a schedule such as every(10), got {schedule!r}")
-            if schedule is not None and isinstance(averager, StreamingAverager):
-                raise ValueError(f"spread must be None with fragments, got {schedule!r}")
             if schedule is not None and not averager.rule.is_collective:
                 raise ValueError(
                     f"spread must be None with asynchronous training, got {schedule!r}"
                 )
+            if schedule is not None and has_fragments:
+                raise ValueError(f"spread must be None with fragments, got {schedule!r}")
             return schedule
 
         self._schedule = agreed_among(averager.comm, "spread", prepare, lambda it: [words_of(it)])

@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from copy import deepcopy
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays.trees import leaves
 from localsgd.comm import NON_MEMBER
 from localsgd.core.averager import ModelAverager
 from localsgd.core.deciding import is_fixed
-from localsgd.core.options.group_arrays import GroupArrays
+from localsgd.core.group_arrays import GroupArrays
 from localsgd.core.options.warmup import is_warming_up
 from localsgd.core.plain_arrays import LazyArrays
 from localsgd.core.protocols import Stateful
 from localsgd.core.refusals.unchanged_arrays import UnchangedArrays
 from localsgd.core.stages import Calls
+
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
 
 # The wrapper's entries in a state dict, and where an optimizer's entries of these names go.
 _RENAMED = {key: f"optimizer.{key}" for key in ("step", "averager", "buffers")}
@@ -44,7 +47,7 @@ class OwnOptimizer:
         """Whether the averager never needs to begin again, not even after a load."""
         return core is None or (core.rule.takes_plain_arrays and not core.rule.keeps_arrays)
 
-    def begin_with_arrays(self, training: Any, calls: Calls) -> Calls:
+    def begin_with_arrays(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         """The stage that lets the averager begin, with the arrays in their agreed order."""
         optim = training.optim
         core = training._core
@@ -61,7 +64,7 @@ class OwnOptimizer:
 
         return replace(calls, begin=begin)
 
-    def watch_arrays(self, training: Any, calls: Calls) -> Calls:
+    def watch_arrays(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         """The stage with which a flush refuses an optimizer that changes none of its arrays."""
         optim = training.optim
         core = training._core

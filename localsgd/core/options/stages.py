@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from localsgd.checks import checked_count
 from localsgd.comm import Workers
@@ -17,10 +17,13 @@ from localsgd.core.protocols import Correcting, InnerOptimizer, trained_by
 from localsgd.core.stages import Calls, followed, preceded
 from localsgd.lr import apply_rate
 
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
+
 Closure = Callable[[], Any]
 
 
-def adjust_hyperparameters(training: Any, calls: Calls) -> Calls:
+def adjust_hyperparameters(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """The inner optimizer steps with the tuner's hyperparameters; a closure sees the program's."""
     optim = training.optim
     core = training._core
@@ -38,7 +41,7 @@ def adjust_hyperparameters(training: Any, calls: Calls) -> Calls:
     return replace(calls, step=step)
 
 
-def begin_with_arenas(training: Any, calls: Calls) -> Calls:
+def begin_with_arenas(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """The averager begins, or continues, with the arenas that the optimizer has now."""
     optim = training.optim
     core = training._core
@@ -56,7 +59,7 @@ def begin_with_arenas(training: Any, calls: Calls) -> Calls:
     return replace(calls, begin=begin)
 
 
-def follow_new_parameters(training: Any, calls: Calls) -> Calls:
+def follow_new_parameters(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """A flush includes parameters that were added since the last step."""
     core = training._core
     # In asynchronous training, following changed parameters is a separate flush.
@@ -71,7 +74,7 @@ def follow_new_parameters(training: Any, calls: Calls) -> Calls:
     return replace(calls, flush=flush)
 
 
-def reset_if_left_out(training: Any, calls: Calls) -> Calls:
+def reset_if_left_out(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """Resets the optimizer of a worker that a round has left out, unless it got the mean state."""
     core = training._core
     if core is None or (core.rule.is_collective and core.rule.guard.not_finite != "leave out"):
@@ -91,7 +94,7 @@ def reset_if_left_out(training: Any, calls: Calls) -> Calls:
     )
 
 
-def count_corrections(training: Any, calls: Calls) -> Calls:
+def count_corrections(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """An optimizer such as SCAFFOLD's learns of each step that is counted."""
     optim = training.optim
     if not isinstance(optim, Correcting):
@@ -99,7 +102,7 @@ def count_corrections(training: Any, calls: Calls) -> Calls:
     return replace(calls, count=preceded(partial(optim.count, training._core), calls.count))
 
 
-def complete_gradients(training: Any, calls: Calls) -> Calls:
+def complete_gradients(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """Calls the closure before gradients are divided by ``micro_batches``, or averaged.
 
     Invalid hyperparameters are refused before that, too, so that the gradients are unchanged.
@@ -125,7 +128,7 @@ def complete_gradients(training: Any, calls: Calls) -> Calls:
     return replace(calls, step=step, skip=skip)
 
 
-def skip_together(training: Any, calls: Calls) -> Calls:
+def skip_together(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """A worker of several ranks skips a step if one of them does."""
     averager = training.averager
     comm = getattr(averager, "comm", None)
@@ -144,7 +147,7 @@ def skip_together(training: Any, calls: Calls) -> Calls:
     return replace(calls, step=step, skip=preceded(partial(any_skips, True), calls.skip))
 
 
-def set_rate(training: Any, calls: Calls) -> Calls:
+def set_rate(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """Sets the learning rate of each step by ``rate``."""
     optim = training.optim
     averager = training.averager

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from itertools import chain, repeat
-from typing import Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from localsgd.comm import NON_MEMBER, MismatchError, RankFailure
 from localsgd.comm.communicator import Communicator
@@ -30,6 +30,9 @@ from localsgd.comm.errors import name_ranks
 from localsgd.core.averager import ModelAverager
 from localsgd.core.options.warmup import is_warming_up
 from localsgd.core.stages import Calls, preceded
+
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
 
 _LEAVING = "leaving uneven()"
 
@@ -64,7 +67,7 @@ class Wanted:
 
 
 @contextmanager
-def uneven(training: Any) -> Iterator[None]:
+def uneven(training: PostLocalSGDOptimizer) -> Iterator[None]:
     """The block of ``PostLocalSGDOptimizer.uneven``."""
     core = training._core_for("uneven()")
     stages = training._stages
@@ -109,7 +112,7 @@ class UnevenEnds:
         self._is_step_announced = False
         averager.rule.allow_uneven(True)
 
-    def __call__(self, training: Any, calls: Calls) -> Calls:
+    def __call__(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         stage = training.gradients
 
         def before_step() -> None:
@@ -154,7 +157,7 @@ class UnevenEnds:
                 of_round = group is not None and averager.counting.has_samples(group)
                 self._exchange(astuple(Wanted(kind, step, of_gradient, of_round)))
 
-    def take_part_in_rest(self, training: Any) -> None:
+    def take_part_in_rest(self, training: PostLocalSGDOptimizer) -> None:
         """Takes part in what others do until all are done, and then in a last round."""
         self._has_data = False
         averager = self._averager
@@ -172,7 +175,7 @@ class UnevenEnds:
             self._take_part(training, wanted.kind)
         stages.calls.flush()
 
-    def _take_part(self, training: Any, kind: Kind) -> None:
+    def _take_part(self, training: PostLocalSGDOptimizer, kind: Kind) -> None:
         """Joins an operation of the workers with data, without contributing."""
         calls = training._stages.calls
         if kind == "mean":

@@ -5,17 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from localsgd.comm import NON_MEMBER
 from localsgd.core.averager import ModelAverager
-from localsgd.core.options.gradient_stage import average_gradients, warmup_of
+from localsgd.core.options.gradient_stage import GradientStage, average_gradients, warmup_of
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.plan import is_builtin
 from localsgd.core.protocols import trained_by
 from localsgd.core.refusals.replicas import require_equal_start
 from localsgd.core.stages import Calls, discard_gradients
 from localsgd.optim import Optimizer
+
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
 
 
 def is_warming_up(core: ModelAverager) -> bool:
@@ -26,10 +29,10 @@ def is_warming_up(core: ModelAverager) -> bool:
     return core.rule.is_collective and core.comm is not NON_MEMBER and core.comm.size > 1
 
 
-def average_in_step(training: Any, calls: Calls) -> Calls:
+def average_in_step(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """Averages as ``gradients`` says; without it, only in the warm-up."""
     if training.gradients is not None:
-        return _with_gradient_stage(training, calls)
+        return _with_gradient_stage(training, calls, training.gradients)
     if training._core is None:
         return calls
     # Other optimizers may not use ``arena.grad``.
@@ -42,9 +45,10 @@ def average_in_step(training: Any, calls: Calls) -> Calls:
     return _during_warmup(training._core, calls, _with_mean_parameters(training, calls))
 
 
-def _with_gradient_stage(training: Any, calls: Calls) -> Calls:
+def _with_gradient_stage(
+    training: PostLocalSGDOptimizer, calls: Calls, stage: GradientStage
+) -> Calls:
     optim = training.optim
-    stage = training.gradients
     core = training._core_for("gradients")
 
     def step(*, skip: bool = False) -> None:
@@ -78,10 +82,10 @@ def _during_warmup(core: ModelAverager, calls: Calls, in_warmup: Calls) -> Calls
     return replace(calls, step=step, skip=skip)
 
 
-def _with_mean_gradients(training: Any, calls: Calls) -> Calls:
+def _with_mean_gradients(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """Steps with the mean of the gradients; the first round still gets all samples."""
     optim = training.optim
-    core = training._core
+    core = training._core_for("warm-up")
 
     def step(*, skip: bool = False) -> None:
         samples = core.counting.samples_of_step
@@ -97,9 +101,9 @@ def _with_mean_gradients(training: Any, calls: Calls) -> Calls:
     return replace(calls, step=step, skip=partial(step, skip=True))
 
 
-def _with_mean_parameters(training: Any, calls: Calls) -> Calls:
+def _with_mean_parameters(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """Sets the parameters to their mean after each step, without a round."""
-    core = training._core
+    core = training._core_for("warm-up")
     params, _ = training._params_for_averager()
 
     def step(*args: Any, **kwargs: Any) -> Any:

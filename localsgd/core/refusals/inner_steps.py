@@ -8,21 +8,21 @@ be copied, pickled or saved with its state.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial, wraps
 from inspect import getattr_static, isfunction
 from operator import getitem
 from threading import RLock
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import finalize, ref
 
 from localsgd.checks import is_called_by
-from localsgd.comm import NON_MEMBER
-from localsgd.core.options.several_optimizers import optimizers_in
-from localsgd.core.protocols import Correcting
 from localsgd.optim.optimizer import STEP_COUNTERS, Optimizer
+
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
 
 # A program may take a step or two to create the optimizer's state, or to compile it.
 _ALLOWED_STEPS = 2
@@ -55,7 +55,7 @@ class InnerSteps:
         undo: what ``stop`` calls.
     """
 
-    def __init__(self, training: Any) -> None:
+    def __init__(self, training: PostLocalSGDOptimizer) -> None:
         self._training = ref(training)
         self._counts = Counter[int]()
         self._first_progress: tuple[int, int] | None = None
@@ -92,20 +92,11 @@ class InnerSteps:
         return SimpleNamespace, (), {"is_watching": False}
 
 
-def optimizers_to_watch(training: Any) -> list[Any]:
-    """The optimizers that the program has passed; none outside of the group."""
-    if training._core is not None and training._core.comm is NON_MEMBER:
-        return []
-    if isinstance(training.optim, Correcting):
-        return [getattr(training.optim, "_optim", training.optim)]
-    return list(optimizers_in(training.optim))
-
-
-def watch_inner_steps(training: Any) -> None:
+def watch_inner_steps(training: PostLocalSGDOptimizer, optimizers: Sequence[Any]) -> None:
     """Watches optimizers without hooks, until the training steps, closes or is deleted."""
     watch = InnerSteps(training)
     training._on_close.append(finalize(training, watch.stop))
-    for index, optim in enumerate(optimizers_to_watch(training)):
+    for index, optim in enumerate(optimizers):
         count = partial(watch.count, index)
         if "step" in getattr(optim, "__dict__", ()):
             _replace_in_object(optim, count, watch.undo)

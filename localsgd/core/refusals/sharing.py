@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from localsgd.checks import Uses, check_turns, later_uses
 from localsgd.core.averager import ModelAverager
 from localsgd.core.stages import Calls, preceded
+
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
 
 
 class SharingCheck:
@@ -16,11 +19,11 @@ class SharingCheck:
     def __init__(self, averager: object) -> None:
         self._takes_means = not isinstance(averager, ModelAverager) or averager.rule.begun
 
-    def __call__(self, training: Any, calls: Calls) -> Calls:
+    def __call__(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         optim = training.optim
         core = training._core
-        has_arenas = training._own_optimizer is None
-        needs_each_step = has_arenas or not training._own_optimizer.begins_once(core)
+        own = training._own_optimizer
+        needs_each_step = own is None or not own.begins_once(core)
         # The ``Uses.version`` and the model with which the check has last passed.
         checked: tuple[object, object] | None = None
         # The ``Uses.version`` during which ``prepare`` has nothing to do.
@@ -29,7 +32,7 @@ class SharingCheck:
         def prepare() -> None:
             nonlocal checked, prepared_for
             version = Uses.version
-            model = tuple(optim.arenas) if has_arenas else id(optim)
+            model = tuple(optim.arenas) if own is None else id(optim)
             if checked != (version, model) and self._check(optim, core, model):
                 checked = version, model
                 prepared_for = None if needs_each_step else version

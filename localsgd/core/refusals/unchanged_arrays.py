@@ -13,7 +13,7 @@ import numpy as np
 
 from localsgd.checks import digest_of
 from localsgd.comm.communicator import Communicator
-from localsgd.core.options.group_arrays import entries_of
+from localsgd.core.group_arrays import entries_of
 from localsgd.core.plain_arrays import arrays_in
 
 # An optimizer that works usually ends the watch in its first step.

@@ -6,17 +6,24 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from localsgd.core.stages import Calls
 
+if TYPE_CHECKING:
+    from localsgd.core.optimizer import PostLocalSGDOptimizer
+
 
 def repeat_after_losses(
-    training: Any, calls: Calls, within: Callable[[], AbstractContextManager[object]] = nullcontext
+    training: PostLocalSGDOptimizer,
+    calls: Calls,
+    within: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> Calls:
     """Repeats each collective in which a worker is lost; ``within`` is a block around it."""
     survival = training.survival
     core = training._core_for("survival")
+    if survival is None:
+        return calls
 
     def hold(work: Callable[[], Any]) -> Any:
         with within():
@@ -30,10 +37,12 @@ def repeat_after_losses(
     return replace(calls, hold=hold, count=count, flush=flush, mean=partial(hold, calls.mean))
 
 
-def welcome_workers(training: Any, calls: Calls) -> Calls:
+def welcome_workers(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """Lets waiting workers join after each round of all workers."""
     survival = training.survival
     core = training._core_for("survival")
+    if survival is None:
+        return calls
 
     def count() -> object:
         is_of_all = core.rule.next_group() is core.comm

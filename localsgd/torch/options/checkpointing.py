@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
 from localsgd.checks import caller_level, is_called_by
 from localsgd.comm.support.patches import Feature
 from localsgd.core.stages import Calls, uncounted
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 _STEP = "averager_step"
 _CHECKPOINT = "torch.distributed.checkpoint.state_dict"
@@ -64,19 +68,19 @@ def without_mark(state_dict: Mapping[str, Any]) -> dict[str, Any]:
     return {**state_dict, "param_groups": plain, **given}
 
 
-def ignore_making_state(training: Any, calls: Calls) -> Calls:
+def ignore_making_state(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """The stage by which a step that only creates state is left to the inner optimizer."""
     optim = training.optim
 
     def inner_step(closure: Callable[[], Any] | None = None) -> Any:
         return calls.inner_step() if closure is None else calls.inner_step(closure)
 
-    return uncounted(calls, lambda *args, **kwargs: makes_state(optim.param_groups), inner_step)
+    return uncounted(calls, partial(makes_state, optim), inner_step)
 
 
-def makes_state(param_groups: Sequence[Mapping[str, Any]]) -> bool:
-    """Whether the current step only serves to create the optimizer's state."""
-    for group in param_groups:
+def makes_state(optim: Any, /, *args: object, **kwargs: object) -> bool:
+    """Whether the current step, with any arguments, only serves to create the optimizer's state."""
+    for group in optim.param_groups:
         rate = group.get("lr", 1)
         # Reading a rate on a device would make every step wait for it.
         if getattr(rate, "is_cpu", True) and rate != 0:

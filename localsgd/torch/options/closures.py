@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.optim import Optimizer
 
 from localsgd.checks import checked_count
 from localsgd.core.stages import Calls
 from localsgd.torch.selecting import params_in
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 Closure = Callable[[], Any]
 
@@ -27,7 +30,7 @@ def with_gradients(step: Callable[..., Any], action: Callable[[Any], Any]) -> Ca
     return acting_step
 
 
-def begin_after_closure(training: Any, calls: Calls) -> Calls:
+def begin_after_closure(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """The averager follows the closure, which may initialize, freeze or unfreeze parameters."""
     optim = training.optim
     core = training._core
@@ -60,7 +63,7 @@ def begin_after_closure(training: Any, calls: Calls) -> Calls:
     return replace(calls, step=step, skip=skip)
 
 
-def follow_backward_passes(training: Any, calls: Calls) -> Calls:
+def follow_backward_passes(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """Tells a ``GradientStage`` of each step; a worker that skips one gets the others' mean."""
     optim = training.optim
     stage = training.gradients

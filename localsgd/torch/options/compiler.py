@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim import Optimizer
 
 from localsgd.core.stages import Calls, Stages
 from localsgd.torch.device import is_capturing
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 # torch does not type it.
 _untraced: Callable[[Callable[..., Any]], Callable[..., Any]] = torch.compiler.disable
@@ -22,7 +25,7 @@ class UntracedStages(Stages):
     build = _untraced(Stages.build)
 
 
-def run_eagerly(training: Any, calls: Calls) -> Calls:
+def run_eagerly(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """The outermost stage; a compiled step would trace what the workers tell each other."""
     optim = training.optim
 

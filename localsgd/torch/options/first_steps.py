@@ -5,14 +5,18 @@ from __future__ import annotations
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from localsgd.core.refusals.inner_steps import InnerSteps, optimizers_to_watch
+from localsgd.core.optimizer_wiring import optimizers_to_watch
+from localsgd.core.refusals.inner_steps import InnerSteps
 from localsgd.core.stages import Calls
 from localsgd.torch.model import check_no_masters
 from localsgd.torch.options.checkpointing import makes_state
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 
 class FirstSteps:
@@ -22,7 +26,7 @@ class FirstSteps:
         # A hook cannot remove itself, since torch is iterating over the hooks.
         self._hooks: ExitStack | None = None
 
-    def watch_inner_steps(self, training: Any) -> None:
+    def watch_inner_steps(self, training: PostLocalSGDOptimizer) -> None:
         """Counts the inner optimizer's own steps, until the wrapper steps or closes."""
         watch = InnerSteps(training)
         self._hooks = ExitStack()
@@ -32,7 +36,7 @@ class FirstSteps:
                 handle = optim.register_step_pre_hook(partial(_count_inner_step, watch, index))
                 self._hooks.callback(handle.remove)
 
-    def __call__(self, training: Any, calls: Calls) -> Calls:
+    def __call__(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         optim = training.optim
 
         def step(*args: Any) -> Any:
@@ -52,5 +56,5 @@ class FirstSteps:
 # type: torch does not type it
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _count_inner_step(watch: InnerSteps, index: int, optim: Any, *args: object) -> None:
-    if watch.is_watching and not makes_state(optim.param_groups):
+    if watch.is_watching and not makes_state(optim):
         watch.count(index)

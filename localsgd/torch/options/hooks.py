@@ -6,13 +6,16 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from torch.optim import Optimizer
 
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.stages import Calls
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 
 def call_step_hooks(wrapper: ref[Optimizer], training: object, calls: Calls) -> Calls:
@@ -50,7 +53,7 @@ def call_step_hooks(wrapper: ref[Optimizer], training: object, calls: Calls) -> 
     return replace(calls, step=step, count=count)
 
 
-def hide_adjustments(training: Any, calls: Calls) -> Calls:
+def hide_adjustments(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """The inner optimizer's hooks see the program's hyperparameters, and not the tuner's."""
     optimizers = optimizers_in(training.optim)
     core = training._core

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from inspect import signature
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -19,8 +19,11 @@ from localsgd.comm import Workers
 from localsgd.core.averager import ModelAverager
 from localsgd.core.stages import Calls
 
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
-def follow_scaler(training: Any, calls: Calls) -> Calls:
+
+def follow_scaler(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     """A scaler sets ``found_inf`` and ``grad_scale`` on the wrapper while it calls ``step``."""
     optim = training.optim
     core = training._core

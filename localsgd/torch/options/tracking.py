@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from localsgd.checks import later_uses
@@ -23,6 +23,9 @@ from localsgd.torch.options.loaded_weights import LoadedWeights
 from localsgd.torch.options.other_buffers import OtherBuffers
 from localsgd.torch.options.replicas import Replicas
 from localsgd.torch.options.start import Start
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 # What a training adds to its averager's state, whose keys torch.distributed.checkpoint may change.
 _HOOK_PASSES = "hook passes"
@@ -48,7 +51,7 @@ class Tracking:
         self._warmup = HookWarmup(averager, self.wrappers)
         self._other_buffers = OtherBuffers(optim, self.wrappers)
 
-    def connect(self, training: Any) -> None:
+    def connect(self, training: PostLocalSGDOptimizer) -> None:
         """Lets the training's averager use its optimizer and its start."""
         core = training._core
         if core is None:
@@ -77,7 +80,7 @@ class Tracking:
             self.loads.reset(are_replaced=notes.get(_REPLACED, False))
             self.loads.is_resuming = True
 
-    def track_steps(self, training: Any, calls: Calls) -> Calls:
+    def track_steps(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         """The stage that notes local steps, and whose flush averages the remaining buffers."""
         core = training._core
         along = training.along
@@ -101,13 +104,14 @@ class Tracking:
 
         return replace(calls, step=step, flush=flush)
 
-    def begin_with_tensors(self, training: Any, calls: Calls) -> Calls:
+    def begin_with_tensors(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         """The stage that lets the averager begin, or continue with other parameters."""
         optim = training.optim
         core = training._core
         stage = training.gradients
         if core is None:
             return calls
+        adapter = adapter_of(core)
 
         def begin_together() -> None:
             self._check_gradients(core, has_stage=stage is not None)
@@ -121,7 +125,7 @@ class Tracking:
         def begin() -> None:
             if self.loads is not None:
                 self.loads.settle()
-            if adapter_of(core).has_begun_with(optim.param_groups):
+            if adapter.has_begun_with(optim.param_groups):
                 return
             if core.rule.keeps_arrays and any(later_uses(core, self, True)):
                 raise ValueError(

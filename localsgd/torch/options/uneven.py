@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING
 
 from localsgd.comm import NON_MEMBER
 from localsgd.core.options import uneven as core_uneven
 from localsgd.torch.hook import waits_in_passes
 
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
+
 
 @contextmanager
-def uneven(training: Any) -> Iterator[None]:
+def uneven(training: PostLocalSGDOptimizer) -> Iterator[None]:
     """The block of ``PostLocalSGDOptimizer.uneven``."""
     _refuse_hook(training)
     stage = training.gradients
@@ -26,7 +29,8 @@ def uneven(training: Any) -> Iterator[None]:
                 "for all backward passes of a step except the last"
             )
         announced_step = training.steps + 1
-        if (ends := training._stages.attached.get("uneven")) is not None:
+        ends = training._stages.attached.get("uneven")
+        if isinstance(ends, core_uneven.UnevenEnds):
             ends.announce_step(by_gradient=True)
 
     with core_uneven.uneven(training):
@@ -39,7 +43,7 @@ def uneven(training: Any) -> Iterator[None]:
                 stage.on_begin = None
 
 
-def _refuse_hook(training: Any) -> None:
+def _refuse_hook(training: PostLocalSGDOptimizer) -> None:
     """Raises ValueError if DDP's hook would wait for workers without data. Collective."""
     core = training._core_for("uneven()")
     is_refused_anyway = "uneven" in training._stages.attached or training.survival is not None

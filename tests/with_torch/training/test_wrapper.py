@@ -305,3 +305,7 @@ def test_workers_that_are_threads_continue_with_an_unpickled_optimizer() -> None
         return w.tolist()
 
     assert run_threads(2, work, True) == run_threads(2, work, False)
+
+
+def test_all_wrappers_have_one_step():
+    assert ours.AutoSGD.step is localsgd.PostLocalSGDOptimizer.step
