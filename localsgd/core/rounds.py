@@ -105,10 +105,12 @@ class Rounds:
         watch: applies the guard.
         gradient_traffic: the bytes of the averages of gradients, which are no rounds.
         checkpoint_traffic: the time in the collectives of checkpoints between steps.
+        saving_s: how long training has paused for checkpoints.
     """
 
     gradient_traffic = Traffic()
     checkpoint_traffic = Traffic()
+    saving_s = 0.0
     _traffic: tuple[Any, ...] = fields_of(Traffic())
 
     def __init__(self, counting: Counting, watch: Watch) -> None:

@@ -309,7 +309,7 @@ def test_a_signal_ends_a_job_whose_store_has_stopped_answering(monkeypatch, capl
     batches = training.batches(100, 1)
     next(batches)
     is_away.set()
-    training.averager._notice.name = "SIGTERM"
+    training.averager.rule._notice.name = "SIGTERM"
     training.step()
     with pytest.raises(Preempted), training:
         next(batches)

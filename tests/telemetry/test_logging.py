@@ -14,7 +14,7 @@ import pytest
 
 from localsgd import Arena, LocalSGD, Telemetry, optim, solo
 from localsgd.operations.telemetry import read_runs
-from localsgd.operations.telemetry.summary import losses_of, steps_of
+from localsgd.operations.telemetry.summary import steps_of, values_of
 
 
 @contextmanager
@@ -72,7 +72,7 @@ def test_a_job_that_resumes_replaces_the_losses_from_its_first_step_on(tmp_path:
                 training.step()
                 telemetry.log(loss=loss)
     (run,) = read_runs(str(tmp_path))
-    found = [(point.step, point.loss) for point in losses_of(run)]
+    found = [(point.step, point.value) for point in values_of(run, "loss")]
     assert found == [(1, 1.0), (2, 1.0), (3, 1.0), (4, 2.0), (5, 2.0)]
     assert steps_of(run) == 5
 

@@ -23,10 +23,10 @@ from localsgd.operations.telemetry.summary import (
     effective_period,
     hidden_share,
     levels_of,
-    losses_of,
     seconds_of,
     spread_of,
     stragglers,
+    values_of,
     waited_share,
 )
 
@@ -95,8 +95,8 @@ def test_a_summary_by_hand(tmp_path: Path) -> None:
     (level,) = levels_of(run)
     assert (level.workers, level.rounds, level.sent, level.host_bytes) == (2, 3, 100, 50)
     assert level.waited_s == 4.5 / 6
-    points = losses_of(run)
-    assert [(p.step, p.loss, p.nbytes, p.seconds) for p in points] == [
+    points = values_of(run, "loss")
+    assert [(p.step, p.value, p.nbytes, p.seconds) for p in points] == [
         (4, 3.0, 16, 4.5),
         (12, 1.0, 8, 15.0),
     ]
@@ -122,7 +122,7 @@ def test_a_report_compares_runs_and_needs_nothing_else(tmp_path: Path) -> None:
     assert paths[0].parent == tmp_path / "out"
     assert [path.name for path in paths] == [
         "report.html",
-        *(f"report-{name}.png" for name in ("loss", "rounds", "spread", "stragglers")),
+        *(f"report-{name}.png" for name in ("loss", "time", "rounds", "spread", "stragglers")),
     ]
     for path in paths[1:]:
         assert path.read_bytes().startswith(b"\x89PNG")
@@ -236,7 +236,7 @@ def test_a_run_that_was_killed_and_resumed(tmp_path: Path) -> None:
     assert (late[0].times, late[0].seconds, late[1].times) == (2, 3.0, 0)
     assert seconds_of(run) == 10.0 + 7.0
     assert waited_share(run) == 3.0 / (2 * 17.0)
-    points = losses_of(run)
+    points = values_of(run, "loss")
     assert [(p.step, p.seconds) for p in points] == [(4, 4.0), (12, 17.0)]
     assert points[1].nbytes == (200 + 100 + 8) + (100 + 50 + 8)
     steps = [e for e in timeline([run])["traceEvents"] if e.get("cat") == "steps"]
@@ -269,7 +269,7 @@ def test_of_many_steps_as_many_are_kept_as_pictures_show(tmp_path: Path) -> None
         tracemalloc.start()
         try:
             (run,) = read_runs(tmp_path / name, 500)
-            assert len(run.steps) <= 2 * 1_001 and losses_of(run)[-1].step == steps
+            assert len(run.steps) <= 2 * 1_001 and values_of(run, "loss")[-1].step == steps
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
@@ -307,7 +307,7 @@ def test_runs_are_in_the_order_of_their_numbers(tmp_path: Path) -> None:
     assert found == ["1", "2", "10", "a2", "a10", "b"]
 
 
-def test_a_bar_shows_losses_of_numpy(tmp_path: Path) -> None:
+def test_a_bar_shows_values_of_numpy(tmp_path: Path) -> None:
     bar = Bar(disable=True)
     progress = Progress(tmp_path, bar, 5)
     progress.show(5, 1, 2_000_000, np.float32(0.25))

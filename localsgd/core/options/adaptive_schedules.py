@@ -9,6 +9,7 @@ from typing import Any
 
 from localsgd.checks import checked_count, checked_number, name_of
 from localsgd.core.deciding import DecidingSchedule, Report
+from localsgd.core.deciding import _now as _now  # Pickles of 0.10.0 name it beside these classes.
 
 
 class AdaComm(DecidingSchedule):

@@ -360,10 +360,14 @@ class Checkpoints:
             MismatchError: on every rank, if the steps differ, or another rank could not copy its
                 state.
         """
+        begin_s = self._comm.computed()
         if self._asynchronous is not None:
             self._asynchronous.save(step)
         elif self._comm.called is None:
             self._write(step)
+        paused_s = self._comm.computed() - begin_s
+        for averager in averagers_on(self._comm):
+            averager.rule.rounds.saving_s += paused_s
 
     def _write(
         self, step: int, *, own_steps: bool = False, states: Mapping[str, Any] | None = None

@@ -23,6 +23,9 @@ from localsgd.operations.checkpoint.overwritten import recording_load
 from localsgd.operations.checkpoint.savable import Averaged, Part, replacing, with_means
 from localsgd.operations.checkpoint.trees import KeyPath, arrays_in
 
+# The note of a part that is a model, which ``localsgd export`` looks for.
+MODEL = "model"
+
 
 def with_notes(
     parts: Mapping[str, Part], states: Mapping[str, Any], averaged: Collection[KeyPath]
@@ -35,7 +38,13 @@ def with_notes(
     tied = {path for group in overlapping(entries) for path in group}
     result = dict(states)
     for name, part in parts.items():
-        notes = {}
+        notes: dict[str, Any] = {}
+        if (
+            part.weight_names is not None
+            and name in states
+            and not name.endswith(parameters_key(""))
+        ):
+            notes[MODEL] = True
         if part.values is not None and not part.is_fixed and arrays[name]:
             notes["tied"] = [path[1:] for path in arrays[name] if path in tied]
         has_no_rule = name in states and (part.is_mixed or part.resized is None)

@@ -16,6 +16,9 @@ is ``null``. By their ``kind``, lines have these fields:
   ``copies``, and in steps its ``age`` and ``since`` the last.
 - ``end``: totals, as in ``comm.traffic``.
 
+Lines of steps, rounds and the end also have the seconds so far in averages of gradients and in
+saves, ``gradients_s`` and ``saving_s``, unless these are 0.
+
 A resumed job appends to the same files. One job at a time can write to a folder. If the disk is
 full, training continues without telemetry.
 """

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import astuple
 from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -15,18 +16,21 @@ import numpy as np
 
 from localsgd.operations.telemetry.reading import Run
 from localsgd.operations.telemetry.summary import (
+    Point,
     effective_period,
     hidden_share,
     levels_of,
-    losses_of,
+    logged_names,
     merges_of,
     seconds_of,
     share_below,
     spread_of,
     steps_of,
     stragglers,
+    values_of,
     waited_share,
 )
+from localsgd.operations.telemetry.time_split import time_split
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -34,6 +38,16 @@ if TYPE_CHECKING:
 COLORS = ("#2a6fb0", "#d9731a", "#3b8a4f", "#8a5fb0", "#c0392b", "#1d9a8f", "#66788a", "#b8860b")
 _WAIT, _MOVE = "#d9a05b", "#2a6fb0"
 _WIDTH = 9.0
+# The fields of a ``TimeSplit``, and their colors.
+_TASKS = {
+    "computing": "#3b8a4f",
+    "averaging gradients": "#8a5fb0",
+    "rounds": _MOVE,
+    "saving": _WAIT,
+    "the rest": "#b8c0c8",
+}
+# More would make a picture too large for browsers.
+_MOST_NAMES = 60
 # The cells of a table's row, by the column's heading.
 Cells: TypeAlias = Mapping[str, str]
 
@@ -99,7 +113,7 @@ def page(runs: Sequence[Run], pictures: Mapping[str, bytes]) -> str:
 
 
 def _totals(run: Run) -> Cells:
-    losses, seconds, period = losses_of(run), seconds_of(run), effective_period(run)
+    losses, seconds, period = values_of(run, "loss"), seconds_of(run), effective_period(run)
     return {
         "run": run.name,
         "workers": str(run.size),
@@ -112,8 +126,27 @@ def _totals(run: Run) -> Cells:
         "MB in hosts": _millions(run.host_bytes),
         "% of time waited": f"{100 * waited_share(run):.1f}" if seconds else "",
         "% hidden": f"{100 * hidden_share(run):.0f}",
-        "last loss": f"{losses[-1].loss:.4g}" if losses else "",
+        "last loss": f"{losses[-1].value:.4g}" if losses else "",
     }
+
+
+def _logged(run: Run) -> Iterable[Cells]:
+    for name in logged_names(run):
+        points = values_of(run, name)
+        lowest = min(points, key=lambda point: point.value)
+        highest = max(points, key=lambda point: point.value)
+        yield {
+            "run": run.name,
+            "name": name,
+            "last": f"{points[-1].value:.4g}",
+            "lowest": f"{lowest.value:.4g} at step {lowest.step:,}",
+            "highest": f"{highest.value:.4g} at step {highest.step:,}",
+        }
+
+
+def _times(run: Run) -> Iterable[Cells]:
+    seconds = zip(_TASKS, astuple(time_split(run)), strict=True)
+    yield {"run": run.name, **{f"s {task}": f"{value:.3g}" for task, value in seconds}}
 
 
 def _levels(run: Run) -> Iterable[Cells]:
@@ -165,10 +198,16 @@ def _merges(run: Run) -> Iterable[Cells]:
 # For each picture: the heading, an explanation, and the rows of the table below it.
 _SECTIONS: Mapping[str, tuple[str, str, Callable[[Run], Iterable[Cells]]]] = {
     "loss": (
-        "Loss",
-        "Against steps, bytes that all ranks have moved (between hosts and in their memory), and "
-        "seconds. The thick line is a running mean.",
-        lambda run: (),
+        "Logged values",
+        "Means over the ranks, against steps, bytes that all ranks have moved (between hosts and "
+        "in their memory), and seconds. The thick line is a running mean.",
+        _logged,
+    ),
+    "time": (
+        "Where the time goes",
+        "Means over the ranks. Computing is the number of steps times the median step. The rest is "
+        "what took longer, such as validation and the start.",
+        _times,
     ),
     "rounds": (
         "What rounds cost, by level",
@@ -217,7 +256,8 @@ def _table(rows: Iterable[Cells]) -> str:
 def figures(runs: Sequence[Run]) -> Mapping[str, Figure]:
     """The pictures for which the runs have data, by name."""
     found = {
-        "loss": _draw_losses(runs),
+        "loss": _draw_logged(runs),
+        "time": _draw_times(runs),
         "rounds": _draw_rounds(runs),
         "spread": _draw_spreads(runs),
         "stragglers": _draw_stragglers(runs),
@@ -226,33 +266,56 @@ def figures(runs: Sequence[Run]) -> Mapping[str, Figure]:
     return {name: figure for name, figure in found.items() if figure is not None}
 
 
-def _draw_losses(runs: Sequence[Run]) -> Figure | None:
-    points = {run.name: losses_of(run) for run in runs}
-    if not any(points.values()):
+def _draw_logged(runs: Sequence[Run]) -> Figure | None:
+    """A row for each name."""
+    names = list(dict.fromkeys(name for run in runs for name in logged_names(run)))[:_MOST_NAMES]
+    if not names:
         return None
-    figure, axes = _axes(1, 3, 3.2)
-    nbytes = [point.nbytes for found in points.values() for point in found]
-    size, unit = _unit(max(nbytes))
-    # If there are many points, a running mean is drawn over the pale original.
-    for axis, words in zip(axes, ("steps", f"{unit} moved, all ranks", "seconds"), strict=True):
-        axis.set_xlabel(words)
-    for color, found in zip(_colors(runs), points.values(), strict=True):
-        if not found:
-            continue
-        losses = np.array([point.loss for point in found])
-        ways = (
-            [point.step for point in found],
-            [point.nbytes / size for point in found],
-            [point.seconds for point in found],
-        )
-        for axis, values in zip(axes, ways, strict=True):
-            axis.plot(values, losses, color=color, linewidth=0.7, alpha=0.3)
-            axis.plot(values, _smooth(losses), color=color, linewidth=1.6)
-    axes[0].set_ylabel("loss, mean of ranks")
-    for axis in axes[1:]:
-        axis.sharey(axes[0])
-        axis.tick_params(labelleft=False)
+    figure, axes = _axes(len(names), 3, 0.6 + 2.6 * len(names))
+    size, unit = _unit(max(run.sent + run.host_bytes for run in runs))
+    labels = ("steps", f"{unit} moved, all ranks", "seconds")
+    for index, name in enumerate(names):
+        row = axes[3 * index : 3 * index + 3]
+        for color, run in zip(_colors(runs), runs, strict=True):
+            _draw_points(row, values_of(run, name), color, size)
+        row[0].set_ylabel(_plain(name))
+        for axis, label in zip(row, labels, strict=True):
+            axis.set_xlabel(label)
+        for axis in row[1:]:
+            axis.sharey(row[0])
+            axis.tick_params(labelleft=False)
     _legend(figure, runs)
+    return figure
+
+
+def _draw_points(axes: Sequence[Any], points: Sequence[Point], color: Any, size: float) -> None:
+    if not points:
+        return
+    values = np.array([point.value for point in points])
+    ways = (
+        [point.step for point in points],
+        [point.nbytes / size for point in points],
+        [point.seconds for point in points],
+    )
+    marker = "." if len(points) < 50 else ""
+    # If there are many points, a running mean is drawn over the pale original.
+    for axis, places in zip(axes, ways, strict=True):
+        axis.plot(places, values, color=color, linewidth=0.7, alpha=0.3)
+        axis.plot(places, _smooth(values), color=color, linewidth=1.6, marker=marker)
+
+
+def _draw_times(runs: Sequence[Run]) -> Figure | None:
+    seconds = np.array([astuple(time_split(run)) for run in runs])
+    if not seconds.any():
+        return None
+    figure, (axis,) = _axes(1, 1, 1.3 + 0.42 * len(runs))
+    places = np.arange(len(runs))[::-1]
+    starts = np.cumsum(seconds, axis=1) - seconds
+    for index, (task, color) in enumerate(_TASKS.items()):
+        axis.barh(places, seconds[:, index], 0.6, left=starts[:, index], color=color, label=task)
+    axis.set_yticks(places, [_plain(run.name) for run in runs])
+    axis.set_xlabel("seconds of a rank")
+    figure.legend(loc="outside upper center", ncols=len(_TASKS), frameon=False)
     return figure
 
 

@@ -29,7 +29,7 @@ from localsgd.operations.telemetry.recorder import Recorder, warn_unrecorded
 
 _QUESTIONS = 8
 # What ``log`` writes itself; a program may replace ``step``.
-OWN_FIELDS = {"kind", "at_s", "sent", "host_bytes", "waited_s"}
+OWN_FIELDS = {"kind", "at_s", "sent", "host_bytes", "waited_s", "gradients_s", "saving_s"}
 
 
 class Training(Protocol):
@@ -104,6 +104,7 @@ class Telemetry(Listener):
         may_write = self._comm.joining or self._hold(place, ranks)
         self._elsewhere -= self._comm.traffic
         self._mark = clock()
+        self._before_s = self._other_seconds()
         first = {
             "kind": "run",
             "rank": rank,
@@ -142,6 +143,18 @@ class Telemetry(Listener):
         if self._recorder is not None:
             self._recorder.write(line)
 
+    def _other_seconds(self) -> dict[str, float]:
+        rounds = self.averager.rule.rounds
+        return {"gradients_s": rounds.gradient_traffic.seconds, "saving_s": rounds.saving_s}
+
+    def _totals(self) -> dict[str, float]:
+        """The time for gradients and checkpoints since this object was made, unless it is 0."""
+        return {
+            name: round(seconds - self._before_s[name], 6)
+            for name, seconds in self._other_seconds().items()
+            if seconds != self._before_s[name]
+        }
+
     def log(self, **values: Any) -> None:
         """Records the last step with some numbers, such as ``loss=0.7``. Not collective.
 
@@ -165,6 +178,7 @@ class Telemetry(Listener):
                 "sent": moved.sent,
                 "host_bytes": host_bytes,
                 "waited_s": round(moved.waited_s, 6),
+                **self._totals(),
                 **values,
             }
         )
@@ -204,6 +218,7 @@ class Telemetry(Listener):
                 "control": traffic.control,
                 "host_read": traffic.host_read,
                 "host_written": traffic.host_written,
+                **self._totals(),
                 **self._measured,
             }
         )
@@ -223,7 +238,7 @@ class Telemetry(Listener):
             self._is_open = False
             self.averager.listeners.remove(self)
             end = {"kind": "end", "step": self.averager.step, "at_s": self._clock()}
-            self._write({**end, **vars(self._comm.traffic + self._elsewhere)})
+            self._write({**end, **self._totals(), **vars(self._comm.traffic + self._elsewhere)})
         if self._recorder is not None:
             self._recorder.close()
             self._recorder = None
