@@ -6,7 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
+from operator import is_
 from typing import TYPE_CHECKING, Any, TypeAlias
+
+import numpy as np
 
 from localsgd.arrays import Arena, Subset
 from localsgd.checks import as_plain, checked_flag, checked_number
@@ -20,6 +23,40 @@ EXTRAS = ("initial_lr", "scheduled_lr", "name")
 
 Group: TypeAlias = dict[str, Any]
 ParamsLike: TypeAlias = "Arena | Subset | Sequence[Arena | Subset] | Sequence[Mapping[str, Any]]"
+
+
+class Snapshot:
+    """Notices that groups were edited, by identity: 1 equals True, but is no valid flag."""
+
+    def __init__(self, groups: Sequence[Group]) -> None:
+        self._entries = _entries_of(groups)
+        self._is_constant = all(
+            _is_constant(value)
+            for group in groups
+            for key, value in group.items()
+            if key != "params"
+        )
+
+    def matches(self, groups: Sequence[Group]) -> bool:
+        """Whether all hyperparameters are known to be unchanged."""
+        entries = _entries_of(groups)
+        is_comparable = self._is_constant and len(entries) == len(self._entries)
+        return is_comparable and all(map(is_, entries, self._entries))
+
+
+def _entries_of(groups: Sequence[Group]) -> list[object]:
+    entries: list[object] = []
+    for group in groups:
+        entries += group
+        entries += group.values()
+    return entries
+
+
+def _is_constant(value: object) -> bool:
+    """False if it can change in place, as a list of betas can."""
+    if isinstance(value, tuple):
+        return all(map(_is_constant, value))
+    return value is None or isinstance(value, (float, int, str, np.number, np.bool_))
 
 
 def as_groups(params: object) -> list[Mapping[str, Any]]:

@@ -349,6 +349,32 @@ def test_repr_shows_every_groups_hyperparameters() -> None:
     assert "group 1: lr=0.5, momentum=0.0" in repr(optim.SGD(groups, lr=0.1))
 
 
+def test_hyperparameters_are_checked_again_only_after_a_change() -> None:
+    checks = []
+
+    class Counted(optim.Adam):
+        def checked(self, group: Any) -> dict[str, Any]:
+            checks.append(group["lr"])
+            return super().checked(group)
+
+    adam = Counted(model(), lr=0.5)
+    group = adam.param_groups[0]
+    checks.clear()
+    for rate in (0.5, 0.25):
+        group["lr"] = rate
+        adam.step()
+        adam.step()
+    assert checks == [0.5, 0.25]
+    group["amsgrad"] = 0
+    with pytest.raises(TypeError, match="amsgrad must be True or False"):
+        adam.step()
+    group.update(amsgrad=False, betas=[0.9, 0.99])
+    adam.step()
+    group["betas"][0] = 2.0
+    with pytest.raises(ValueError, match=r"betas\[0\] must be less than 1"):
+        adam.step()
+
+
 def test_a_new_algorithm_is_a_rule_for_one_block() -> None:
     class SignDescent(optim.Optimizer):
         state_keys = ()
