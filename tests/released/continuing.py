@@ -15,11 +15,14 @@ from support.marked import long
 from support.watchdog import WAIT_S
 
 RELEASED = Path(__file__).parent
-# Trainings that load, and whose later parameters differ since a wrong result was corrected: by
-# release and name, with the reason.
+# Trainings that load, and whose later parameters differ on purpose: by release and name, with the
+# reason.
 CORRECTED: dict[tuple[str, str], str] = {
     (release, "DiLoCo in bfloat16"): "the mean was rounded before the outer step"
     for release in ("4fa9198", "b2ff26f", "d0c7cda")
+} | {
+    (release, "directional, compressed"): "RandomK drew other places"
+    for release in ("4fa9198", "b2ff26f", "d0c7cda", "f6762daa")
 }
 
 

@@ -15,6 +15,11 @@ CORRECTED = dict.fromkeys(
     ["numpy, periodic", "numpy, hierarchical"],
     "In numpy, `PostLocalSGDOptimizer` without `gradients=` averaged nothing in the warm-up",
 )
+# Those that differ for another reason, with the beginning of their upgrade note.
+CHANGED = dict.fromkeys(
+    ["numpy, directional, compressed", "torch, directional, compressed"],
+    "repeat or resume a run with `codecs.RandomK`",
+)
 
 pytestmark = pytest.mark.limit_s(900)
 
@@ -37,9 +42,10 @@ def released(release):
 def test_a_training_keeps_its_bits(released, kernels, tmp_path):
     today = digests_of(ROOT, tmp_path, kernels=kernels)
     changed = {name for name, digest in released.items() if today[name] != digest}
-    assert changed == {name for name in released if name.startswith(tuple(CORRECTED))}
+    assert changed == {name for name in released if name.startswith((*CORRECTED, *CHANGED))}
 
 
 def test_each_correction_has_its_line_in_the_changelog():
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     assert [line for line in CORRECTED.values() if f"- {line}" not in changelog] == []
+    assert [note for note in CHANGED.values() if f"| {note}" not in changelog] == []

@@ -257,6 +257,14 @@ def test_random_k_sends_a_choice_that_the_message_names() -> None:
     assert same_bits(read, other)
 
 
+def test_random_k_draws_all_places_equally_often_if_its_stretches_differ_in_length() -> None:
+    """Two of five values, from stretches of three and two; the standard deviation is 0.008."""
+    codec, values = RandomK(0.4), np.ones(5, np.float32)
+    found = np.array([sent(keyed(codec, key), values) for key in range(4000)])
+    assert (found.sum(axis=1) == 2).all()
+    assert np.abs(found.mean(axis=0) - 0.4).max() < 0.035
+
+
 def test_an_unbiased_random_k_is_right_on_average() -> None:
     """Each number comes with probability 1/4 as 4 times itself: variance 3 x² / n."""
     values, draws = normal(40), 1000
