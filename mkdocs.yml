@@ -77,6 +77,7 @@ nav:
       - Training tools: tools.md
       - Resume and restart: resuming.md
   - In your code:
+      - Post-local SGD of torch: post-local.md
       - PyTorch: pytorch.md
       - Trainers: frameworks.md
       - numpy and JAX: numpy.md

@@ -1,66 +1,83 @@
-"""torch's post-local SGD with DDP and its hook; only the import and the last flush differ.
+"""torch's post-local SGD under mpirun, with BatchNorm, validation, the best model and resuming.
 
-    torchrun --nproc-per-node 4 examples/post_local_ddp.py
+    mpirun -n 4 python examples/post_local_ddp.py
 
-In the warm-up, DDP averages gradients among all workers, and afterwards within each pair of them.
-From then on, all workers average their parameters every few steps. It runs on the CPU.
+In the warm-up, DDP averages gradients among all workers. Afterwards the workers of each host
+average their parameters every 2 steps, and all workers every 8. Stop it, and start it again: it
+continues from the folder ``checkpoints``. It runs on the CPU.
 """
+
+import math
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 from localsgd.torch import (
-    PeriodicModelAverager,
+    Checkpoints,
+    HierarchicalModelAverager,
     PostLocalSGDOptimizer,
     PostLocalSGDState,
+    ShardSampler,
+    every,
     post_localSGD_hook,
 )
 
-EPOCHS = 3
+EPOCHS = 4
 WARMUP_STEPS = 20
-PERIOD = 4
 
-dist.init_process_group("gloo")
+dist.init_process_group("gloo", init_method="localsgd://")  # takes the ranks from the launcher
 rank = dist.get_rank()
-workers = dist.get_world_size()
 
 # Put your data here. It is the same on all workers; the sampler divides it.
 torch.manual_seed(0)
 inputs = torch.randn(5120, 16)
 labels = inputs[:, :4].argmax(dim=1)
 dataset = TensorDataset(inputs[1024:], labels[1024:])
-sampler = DistributedSampler(dataset)
-loader = DataLoader(dataset, batch_size=32, sampler=sampler)
+sampler = ShardSampler(len(dataset), batch_size=32)  # per worker; it resumes within an epoch
+loader = DataLoader(dataset, batch_sampler=sampler)
 
-# If your model has buffers, pass forward_sync_buffers=False (before torch 2.13,
-# broadcast_buffers=False). Otherwise DDP sends those of rank 0 to all workers in every step.
-model = DistributedDataParallel(nn.Sequential(nn.Linear(16, 64), nn.Tanh(), nn.Linear(64, 4)))
-
-# On a cluster, a subgroup is usually one host. Here it is a pair, or else a single worker.
-subgroup, _ = dist.new_subgroups(2 if workers > 2 and workers % 2 == 0 else 1)
-state = PostLocalSGDState(process_group=None, subgroup=subgroup, start_localSGD_iter=WARMUP_STEPS)
+net = nn.Sequential(nn.Linear(16, 64, bias=False), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 4))
+# Otherwise DDP sends the buffers in every step. Before torch 2.13, it is broadcast_buffers=False.
+model = DistributedDataParallel(net, forward_sync_buffers=False)
+state = PostLocalSGDState(None, None, WARMUP_STEPS, post_local_gradient_allreduce=False)
 model.register_comm_hook(state, post_localSGD_hook)
 
-averager = PeriodicModelAverager(period=PERIOD, warmup_steps=WARMUP_STEPS)
 inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+averager = HierarchicalModelAverager({2: "host", 8: "world"}, warmup_steps=WARMUP_STEPS)
 optimizer = PostLocalSGDOptimizer(inner, averager)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(inner, EPOCHS)
 
-for epoch in range(EPOCHS):
-    sampler.set_epoch(epoch)
-    for x, y in loader:
-        optimizer.zero_grad()
-        nn.functional.cross_entropy(model(x), y).backward()
-        optimizer.step()
-    if rank == 0:
+best = {"loss": math.inf}
+parts = {
+    "model": net,
+    "optimizer": optimizer,
+    "scheduler": scheduler,
+    "sampler": sampler,
+    "best": best,
+}
+with Checkpoints("checkpoints", parts, when=every(50)) as saves:
+    saves.load()  # does nothing in the first run
+    for epoch in range(sampler.epoch, EPOCHS):
+        model.train()
+        for x, y in loader:
+            optimizer.zero_grad()
+            cross_entropy(model(x), y).backward()
+            optimizer.step()
+            saves.after(averager.step)
+        scheduler.step()
+
+        optimizer.flush()  # now all workers have the same parameters and statistics
+        model.eval()
         with torch.no_grad():
-            correct = model.module(inputs[:1024]).argmax(dim=1) == labels[:1024]
-        print(f"epoch {epoch + 1}: accuracy {correct.float().mean():.1%}")
-
-# Workers differ between rounds. torch's optimizer lacks this last average.
-optimizer.flush()
-if rank == 0:
-    torch.save(model.module.state_dict(), "model.pt")
+            loss = cross_entropy(net(inputs[:1024]), labels[:1024]).item()
+        if rank == 0:
+            print(f"epoch {epoch + 1}: validation loss {loss:.4f}")
+        if loss < best["loss"]:
+            best["loss"] = loss
+            if rank == 0:
+                torch.save(net.state_dict(), "best.pt")
 dist.destroy_process_group()

@@ -127,7 +127,7 @@ def test_a_report_compares_runs_and_needs_nothing_else(tmp_path: Path) -> None:
     for path in paths[1:]:
         assert path.read_bytes().startswith(b"\x89PNG")
     text = paths[0].read_text("utf-8")
-    assert text.count('src="data:image/png;base64,') == 4
+    assert text.count('src="data:image/png;base64,') == 5
     assert "<td>a</td>" in text and "<td>b&lt;i&gt;</td>" in text and "<i>" not in text
     # Those that averaged alike are named together.
     assert text.count("every&lt;8&gt;") == 1

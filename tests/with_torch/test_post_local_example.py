@@ -1,34 +1,77 @@
-"""The example of post-local SGD trains as it does with torch's own classes."""
+"""The example of post-local SGD trains as it does with torch's own classes, and resumes."""
 
 import re
+import shutil
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
+from localsgd.cli.folders import export_model
 from support.forked import run_job
 from support.pages import ROOT
 
+pytestmark = pytest.mark.long
+
+EXAMPLE = (ROOT / "examples/post_local_ddp.py").read_text()
+SAVE_LAST = 'torch.save(net.state_dict(), f"last-{rank}.pt")\n'
 IMPORTS_OF_TORCH = """
+from collections import OrderedDict
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import *
-from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.algorithms.model_averaging.hierarchical_model_averager import *
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.distributed.optim import PostLocalSGDOptimizer
+from localsgd.torch import Checkpoints, ShardSampler, every
 """
 
 
-@pytest.mark.long
-def test_it_ends_with_the_model_of_torchs_classes(tmp_path):
-    ours = (ROOT / "examples/post_local_ddp.py").read_text()
-    reference = re.sub(r"from localsgd.torch import \(.*?\)", IMPORTS_OF_TORCH, ours, flags=re.S)
-    reference = reference.replace(
-        "optimizer.flush()", "average_parameters(model.parameters(), None)"
-    )
-    assert "import localsgd" not in reference and "from localsgd" not in reference
-    models = []
-    for program in (ours, reference):
-        (tmp_path / "train.py").write_text(program)
-        output = run_job([str(tmp_path / "train.py")], "2+2", cwd=tmp_path)
-        assert float(re.search(r"epoch 3: accuracy (.*)%", output)[1]) > 90
-        models.append(torch.load(tmp_path / "model.pt"))
-    # The means are summed in another order.
-    torch.testing.assert_close(*models, rtol=0, atol=1e-5)
+def run(folder, program):
+    """The validation losses, and the last model of each rank."""
+    folder.mkdir(exist_ok=True)
+    (folder / "train.py").write_text(program + SAVE_LAST)
+    output = run_job([str(folder / "train.py")], "2+2", cwd=folder)
+    losses = [float(loss) for loss in re.findall(r"validation loss (\S+)", output)]
+    return losses, [torch.load(folder / f"last-{rank}.pt") for rank in range(4)]
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("example")
+    return folder, *run(folder, EXAMPLE)
+
+
+def test_all_ranks_end_with_one_model_and_the_best_is_saved(trained):
+    folder, losses, models = trained
+    assert len(losses) == 4 and losses[-1] == min(losses) < 0.2
+    for model in [*models[1:], torch.load(folder / "best.pt")]:
+        torch.testing.assert_close(model, models[0], rtol=0, atol=0)
+
+
+def test_it_ends_with_the_parameters_of_torchs_classes(trained, tmp_path):
+    program = re.sub(r"from localsgd.torch import \(.*?\)", IMPORTS_OF_TORCH, EXAMPLE, flags=re.S)
+    program = program.replace("optimizer.flush()", "average_parameters(model.parameters(), None)")
+    program = program.replace('{2: "host", 8: "world"}', "OrderedDict({2: 2, 8: 4})")
+    _, (expected, *_) = run(tmp_path, program)
+    names = [name for name in expected if name.endswith(("weight", "bias"))]
+    for name in names:
+        # The means are summed in another order.
+        torch.testing.assert_close(trained[2][0][name], expected[name], rtol=0, atol=1e-4)
+    assert len(names) == 5
+
+
+def test_it_resumes_within_an_epoch_bit_for_bit(trained, tmp_path):
+    folder, losses, models = trained
+    shutil.copytree(folder / "checkpoints/step-000000050", tmp_path / "checkpoints/step-000000050")
+    later_losses, resumed = run(tmp_path, EXAMPLE)
+    assert later_losses == losses[1:]
+    torch.testing.assert_close(resumed[0], models[0], rtol=0, atol=0)
+
+
+def test_plain_torch_loads_the_exported_checkpoint(trained, tmp_path):
+    folder, _, (model, *_) = trained
+    export_model(folder / "checkpoints", tmp_path / "model.safetensors")
+    exported = load_file(tmp_path / "model.safetensors")
+    assert {name: (it.shape, it.dtype) for name, it in exported.items()} == {
+        name: (it.shape, it.dtype) for name, it in model.items()
+    }
+    assert exported["1.num_batches_tracked"] == 100
