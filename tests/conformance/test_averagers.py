@@ -45,7 +45,7 @@ def test_every_averager_keeps_its_promises(workers: Workers, name: str) -> None:
             later.load_state_dict(state)
             for arena, flat in zip(params, flats, strict=True):
                 arena.flat[...] = flat
-            if not later.begun:
+            if not later.rule.begun:
                 later.begin(params)
             train(kind, later, params, range(stop + 1, 8))
             for one, other in zip(params, whole, strict=True):
