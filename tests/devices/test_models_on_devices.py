@@ -21,6 +21,7 @@ import localsgd
 import localsgd.torch as ours
 from localsgd import NotFiniteError, Quorum, every
 from localsgd.arrays import FlatArrays
+from localsgd.core.rule import Rule
 from localsgd.torch.device import host_access, transfers
 from localsgd.torch.model import arranged
 from support.accelerator import (
@@ -253,18 +254,19 @@ def test_a_round_that_raises_leaves_what_it_leaves_on_the_cpu():
     assert_as_on_cpu(2, body)
 
 
-def test_an_averager_that_knows_nothing_of_devices_reads_and_writes_the_parameters():
+def test_a_rule_that_knows_nothing_of_devices_reads_and_writes_the_parameters():
     """It clips them in every step, also in those without a round."""
 
-    class Clipping(localsgd.ModelAverager):
-        def average_parameters(self, params, along=()):
+    class Clipping(Rule):
+        def after_step(self, params, step, along):
             for arena in params:
                 arena["0.0"] = arena["0.0"].clip(max=2.5)
-            return super().average_parameters(params, along)
+            return super().after_step(params, step, along)
 
     def body(comm, device):
         param = Parameter(torch.zeros(1, device=device))
-        optimizer = ours.PostLocalSGDOptimizer(SGD([param], lr=1.0), Clipping(every(100), comm))
+        averager = localsgd.ModelAverager(every(100), comm, rule=Clipping)
+        optimizer = ours.PostLocalSGDOptimizer(SGD([param], lr=1.0), averager)
         found = []
         for _ in range(4):
             param.grad = -torch.ones_like(param)
