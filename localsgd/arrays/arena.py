@@ -27,7 +27,7 @@ from localsgd.checks import (
     make_equal,
     workers_of,
 )
-from localsgd.comm.communicator import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator, address_of
 from localsgd.comm.dtypes import not_finite
 from localsgd.comm.errors import MismatchError
 from localsgd.comm.groups.conversion import CommLike
@@ -135,6 +135,11 @@ class FlatArrays(NamedViews):
     @flat.setter
     def flat(self, values: ArrayLike) -> None:
         NamedViews({"flat": self.flat})["flat"] = values
+
+    @property
+    def address(self) -> int:
+        """That of the buffer; unlike ``flat``, it fetches no values from a device."""
+        return address_of(self._flat)
 
     @property
     def layout(self) -> Layout:

@@ -69,7 +69,7 @@ class Parameters:
                 f"a copy of an averager must first get a copy of its parameters, got {list(arenas)}"
             )
         pairs = zip(self.arenas, arenas, strict=False)
-        return same and all(address_of(old.flat) == address_of(new.flat) for old, new in pairs)
+        return same and all(old.address == new.address for old, new in pairs)
 
     def origins(self, arenas: Sequence[Arena], *, by_name: bool) -> dict[Parameter, Parameter]:
         """The parameters of these arenas that existed before, with their former places."""

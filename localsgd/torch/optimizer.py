@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from inspect import signature
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from torch.nn import Module
@@ -29,7 +29,10 @@ from localsgd.core.optimizer_wiring import Rate, State
 from localsgd.core.protocols import Averager, load_together
 from localsgd.torch import optimizer_wiring as wiring
 from localsgd.torch.adapter import adapter_of
-from localsgd.torch.optimizer_wiring import GradientStage, ModuleBuffers, Tracking
+from localsgd.torch.optimizer_wiring import ModuleBuffers, Tracking
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer_wiring import GradientStage
 
 # A stage calls the hooks. torch would wrap the step for this, which costs 10 µs per step, and would
 # call global hooks twice, since the inner optimizer calls them, too.

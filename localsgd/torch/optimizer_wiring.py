@@ -12,7 +12,6 @@ from localsgd.core.optimizer_wiring import COMMON_STAGES, Rate, State
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.stages import Stage
 from localsgd.lr import begin_rate
-from localsgd.torch.gradients import GradientStage
 from localsgd.torch.model import ModuleBuffers, check_optimizer, check_workers
 from localsgd.torch.model.adoption import adopt_with, check_model
 from localsgd.torch.options.checkpointing import ignore_making_state, with_mark, without_mark
@@ -29,6 +28,7 @@ from localsgd.torch.options.uneven import uneven
 from localsgd.torch.selecting import params_in
 
 if TYPE_CHECKING:
+    from localsgd.torch.gradients.stage import GradientStage
     from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 __all__ = [

@@ -82,7 +82,7 @@ class TensorProgram(Program):
         return self.training.param_groups
 
     def has_followed(self):
-        return self.training.averager.has_begun_with(self.averaged())
+        return self.training.averager.adapter.has_begun_with(self.averaged())
 
     def prepare_load(self, frozen):
         self.model.zero_grad()

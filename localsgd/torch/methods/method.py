@@ -25,7 +25,7 @@ from localsgd.methods.method import Recipe, add_observers, round_options
 from localsgd.outer import SlowMo
 from localsgd.torch.adapter import adapter_of
 from localsgd.torch.distributed import ProcessGroup, communicator, either
-from localsgd.torch.gradients import GradientStage, can_average_gradients, close_stage_of
+from localsgd.torch.gradients.stage import GradientStage, can_average_gradients, close_stage_of
 from localsgd.torch.model import ModuleBuffers, adopt_whole, workers_training
 from localsgd.torch.model.adoption import check_model
 from localsgd.torch.operations.survival import Survival

@@ -57,7 +57,13 @@ _PLACES: dict[int, tuple[ref[Tensor], Place]] = {}
 _LOCK = threading.Lock()
 
 
-def last_place(tensor: Tensor) -> Place | None:
+class Places:
+    """``version`` becomes another object whenever any tensor gets a place."""
+
+    version = object()
+
+
+def _last_place(tensor: Tensor) -> Place | None:
     """The place that a tensor got last, which may no longer fit it."""
     handle = handle_of(tensor)
     found = _PLACES.get(id(handle))
@@ -66,7 +72,7 @@ def last_place(tensor: Tensor) -> Place | None:
 
 def place_of(tensor: Tensor) -> Place | None:
     """The place of a tensor, unless its form has changed."""
-    if (place := last_place(tensor)) is None:
+    if (place := _last_place(tensor)) is None:
         return None
     memory = memory_of(tensor)
     if not place.form.fits(memory):
@@ -87,6 +93,7 @@ def remember(tensor: Tensor, place: Place) -> None:
 
     with _LOCK:
         _PLACES[key] = (ref(handle, forget), place)
+        Places.version = object()
 
 
 def with_tensors(saved: Any) -> Any:

@@ -32,7 +32,7 @@ from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model.allocation import keep_freed_memory, return_freed_memory
 from localsgd.torch.model.layouts import (
     ParameterSlot,
-    last_place,
+    Places,
     place_of,
     remember,
 )
@@ -82,7 +82,7 @@ class Placed:
         self.lines, self.positions = _lines(tensors), _positions(tensors)
         self._sharded = [tensor for tensor, _ in self._pairs if is_sharded(tensor)]
         self._identities = [id(tensor) for tensor, _ in self._pairs]
-        self._checked: list[tuple[object, ...]] | None = None
+        self._checked: list[object] | None = None
 
     def holds(self, tensors: Sequence[Tensor]) -> bool:
         """Whether these are the same tensors in the same order, with the same places as before."""
@@ -103,11 +103,9 @@ class Placed:
         """Remembers the memory of the tensors, which ``placed`` has just checked."""
         self._checked = None if self._sharded else self._memory()
 
-    def _memory(self) -> list[tuple[object, ...]]:
-        return [
-            (it.data_ptr(), it.stride(), it.dtype, it.shape, last_place(it) is place)
-            for it, place in self._pairs
-        ]
+    def _memory(self) -> list[object]:
+        tensors = ((t.data_ptr(), t.stride(), t.dtype, t.shape) for t, _ in self._pairs)
+        return [Places.version, *tensors]
 
     def check_forms(self) -> None:
         """Raises ValueError if a tensor was converted and no longer fits the averager's arrays."""

@@ -9,7 +9,7 @@ So rounds average that buffer. All private names of torch that this needs are in
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Mapping, Set
 from secrets import token_hex
 from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
@@ -124,8 +124,12 @@ def find_managed(tensors: Iterable[Tensor]) -> None:
     """
     new = {id(tensor): tensor for tensor in tensors if is_sharded(tensor)}
     new = {key: tensor for key, tensor in new.items() if handle_of(tensor) not in _MANAGED}
-    if not new:
-        return
+    if new:
+        _record_managed(new)
+
+
+def _record_managed(new: Mapping[int, Tensor]) -> None:
+    """Gets sharded tensors by their ids."""
     require_version("torch", SHARDING_TORCH, "a sharded model")
     module: Any = sys.modules.get(_GROUPS)
     if hasattr(sys.modules.get("torch.distributed.fsdp"), "fully_shard"):

@@ -21,10 +21,15 @@ from localsgd.methods import auto
 from localsgd.methods.auto import AutoOptions, automatic, check_options, has_levels
 from localsgd.store import Value, weakly
 from localsgd.torch.adapter import adapter_of
-from localsgd.torch.gradients import GradientStage, Mirror, can_average_gradients
 from localsgd.torch.gradients.device_codec import prepare_kernels
+from localsgd.torch.gradients.mirror import Mirror
 from localsgd.torch.gradients.scales import Scales
-from localsgd.torch.gradients.stage import After, has_finite_gradients
+from localsgd.torch.gradients.stage import (
+    After,
+    GradientStage,
+    can_average_gradients,
+    has_finite_gradients,
+)
 from localsgd.torch.methods.method import Method
 from localsgd.torch.model import ModuleBuffers, adopt
 from localsgd.torch.options.closures import with_gradients
