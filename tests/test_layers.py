@@ -2,6 +2,7 @@
 
 import ast
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -13,10 +14,16 @@ ROOT = Path(__file__).parents[1]
 ROWS = [
     "comm",
     "checks arrays store on_demand moved",
-    "core optim outer lr data averagers gossip tuning",
+    "optim outer lr data",
+    "core",
+    "core.options",
+    "averagers gossip tuning",
     "operations simulate sites",
     "methods cli jax",
+    "torch.distributed torch.device",
     "torch",
+    "torch.model torch.gradients torch.options",
+    "torch.methods torch.tuning torch.operations",
     "frameworks",
     "wrap",
 ]
@@ -64,9 +71,18 @@ def test_a_folder_imports_no_later_row():
     wrong = [
         f"{module} imports {other}"
         for module, other in imports()
-        if ROW[folder_of(other)] > ROW[folder_of(module)] and not module.endswith(".wiring")
+        if ROW[folder_of(other)] > ROW[folder_of(module)] and not module.endswith("wiring")
     ]
     assert sorted(wrong) == []
+
+
+def test_the_folders_of_a_row_have_no_cycle():
+    used = {folder: set() for folder in ROW}
+    for module, other in imports():
+        folder, other_folder = folder_of(module), folder_of(other)
+        if folder != other_folder and ROW[folder] == ROW[other_folder]:
+            used[folder].add(other_folder)
+    assert len(list(TopologicalSorter(used).static_order())) == len(ROW)
 
 
 def test_only_one_file_of_comm_imports_mpi():
