@@ -18,7 +18,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as of
 from torch.futures import Future
 
 from localsgd.checks import agreed, caller_level, checked_count, checked_flag
-from localsgd.comm import Communicator
+from localsgd.comm import Communicator, Traffic
 from localsgd.torch.device import mean_of_bucket, to_host, upload
 from localsgd.torch.device.forms import Form
 from localsgd.torch.distributed import ProcessGroup, communicator, has_this_rank, of_host
@@ -169,6 +169,11 @@ class PostLocalSGDState(of_torch.PostLocalSGDState):
             self._find_trainings()
         return (self.is_warming_up() and everybody.size > 1) or (near is not None and near.size > 1)
 
+    def _count_traffic(self, traffic: Traffic) -> None:
+        for warmup, is_own in [*(self._warmups or {}).items()]:
+            if is_own:
+                warmup.count_traffic(traffic)
+
     def _find_trainings(self) -> None:
         if self._warmups is None:
             self._warmups = WeakKeyDictionary()
@@ -242,12 +247,14 @@ def post_localSGD_hook(  # noqa: N802  torch's name
     array = Form.of(buffer).array(buffer)
 
     def reduce(comm: Communicator) -> None:
+        before = comm.traffic
         try:
             comm.allreduce(array, "mean", label="gradients")
         except Exception as error:
             # type: torch annotates the error as if it were the result
             future.set_exception(error)  # type: ignore[arg-type]
         else:
+            state._count_traffic(comm.traffic - before)
             future.set_result(buffer)
 
     if len(group.topology.hosts) == 1:

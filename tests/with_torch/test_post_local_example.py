@@ -15,6 +15,7 @@ pytestmark = pytest.mark.long
 
 EXAMPLE = (ROOT / "examples/post_local_ddp.py").read_text()
 SAVE_LAST = 'torch.save(net.state_dict(), f"last-{rank}.pt")\n'
+PRINT_GRADIENTS = "print('averages', averager.rule.rounds.gradient_traffic.calls)\n"
 IMPORTS_OF_TORCH = """
 from collections import OrderedDict
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import *
@@ -65,6 +66,13 @@ def test_it_resumes_within_an_epoch_bit_for_bit(trained, tmp_path):
     later_losses, resumed = run(tmp_path, EXAMPLE)
     assert later_losses == losses[1:]
     torch.testing.assert_close(resumed[0], models[0], rtol=0, atol=0)
+
+
+def test_the_hooks_averages_count_for_the_training(tmp_path):
+    (tmp_path / "train.py").write_text(EXAMPLE + PRINT_GRADIENTS)
+    output = run_job([str(tmp_path / "train.py")], "1+1", cwd=tmp_path)
+    # DDP has one bucket, which the hook averages in each step of the warm-up.
+    assert "averages 20" in output
 
 
 def test_plain_torch_loads_the_exported_checkpoint(trained, tmp_path):

@@ -146,7 +146,7 @@ def _logged(run: Run) -> Iterable[Cells]:
 
 def _times(run: Run) -> Iterable[Cells]:
     seconds = zip(_TASKS, astuple(time_split(run)), strict=True)
-    yield {"run": run.name, **{f"s {task}": f"{value:.3g}" for task, value in seconds}}
+    yield {"run": run.name, **{f"{task} (s)": f"{value:.3g}" for task, value in seconds}}
 
 
 def _levels(run: Run) -> Iterable[Cells]:
@@ -206,7 +206,8 @@ _SECTIONS: Mapping[str, tuple[str, str, Callable[[Run], Iterable[Cells]]]] = {
     "time": (
         "Where the time goes",
         "Means over the ranks. Computing is the number of steps times the median step. The rest is "
-        "what took longer, such as validation and the start.",
+        "what took longer, such as validation and the start. Averages that run beside the backward "
+        "pass count in full, and those of DDP's own reducer or on devices count as computing.",
         _times,
     ),
     "rounds": (

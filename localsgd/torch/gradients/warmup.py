@@ -8,6 +8,8 @@ from weakref import WeakSet
 
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState
 
+from localsgd.comm import Traffic
+from localsgd.core.averager import ModelAverager
 from localsgd.torch.gradients.wrappers import OwnWrappers
 
 _ALL: WeakSet[HookWarmup] = WeakSet()
@@ -52,6 +54,11 @@ class HookWarmup:
         """Call it after the averager was loaded."""
         self._loaded = self._averager.step, counts
         self.states()
+
+    def count_traffic(self, traffic: Traffic) -> None:
+        """Adds an average of the hook to the training's metrics and telemetry."""
+        if isinstance(self._averager, ModelAverager):
+            self._averager.rule.rounds.gradient_traffic += traffic
 
     def lasts(self, most_steps: int) -> bool:
         """Whether the next step is in the averager's warm-up, and among the first ones."""
