@@ -25,7 +25,7 @@ class Round:
         kind: whether it was due or a flush.
         step: the local step after which it ended.
         group: the workers that took part.
-        traffic: the bytes that this worker sent and received in it.
+        traffic: the bytes that this worker has moved in it, between hosts and within its own.
         equal: whether all these workers have equal parameters after it.
     """
 

@@ -148,8 +148,9 @@ class Mean(Rule):
         """Begins again if loading a state has undone ``begin``, and otherwise raises ValueError."""
         if self.trained.known is None or not self.arrays.are_loaded:
             raise ValueError(
-                "with outer=, compress= or merge=, the averager needs the initial parameters: "
-                "call averager.begin(params) before the first local step"
+                f"with outer=, compress=, merge= or a rule that keeps arrays, {self.name} needs the "
+                "initial parameters: call averager.begin(params) before the first local step, also "
+                "after a load"
             )
         self.begin(params)
 

@@ -68,7 +68,8 @@ class Rule:
     Attributes:
         supports: the options that the method works with.
         is_collective: whether all workers have a round after the same step.
-        begins_itself: whether the first step calls ``begin``, if the program has not.
+        begins_itself: whether the first step calls ``begin``, if the program has not. The rule then
+            starts from the parameters after that step.
         takes_plain_arrays: whether the parameters need no arena.
         has_joined: whether this worker was started separately and has joined the others.
         counting: the step, the schedule and the samples.
