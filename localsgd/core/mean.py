@@ -148,9 +148,9 @@ class Mean(Rule):
         """Begins again if loading a state has undone ``begin``, and otherwise raises ValueError."""
         if self.trained.known is None or not self.arrays.are_loaded:
             raise ValueError(
-                f"with outer=, compress=, merge= or a rule that keeps arrays, {self.name} needs the "
-                "initial parameters: call averager.begin(params) before the first local step, also "
-                "after a load"
+                f"with outer=, compress=, merge= or a rule that keeps arrays, {self.name} needs "
+                "the initial parameters: call averager.begin(params) before the first local step, "
+                "also after a load"
             )
         self.begin(params)
 
