@@ -103,7 +103,7 @@ class Reference:
 
     def regroup(self):
         self.mark_idle()
-        self.averager.rule.regroup()
+        self.averager.regroup()
 
     def restart(self):
         params = self.averager.params
