@@ -84,16 +84,23 @@ def script(
         worker: ``worker(options)``, on every rank; what it returns on rank 0 comes back.
         rounds: turns of every way, unless ``--rounds`` gives another number.
     """
-    words = sys.argv[1:]
-    if words[:1] == [_WORKER]:
-        answer = worker(json.loads(words[1]))
-        if answer is not None:
-            print(json.dumps(answer), flush=True)
+    if work_if_started(worker):
         return
+    words = sys.argv[1:]
     report = measure(int(words[1]) if words[:1] == ["--rounds"] else rounds)
     print(report.markdown())
     if "LOCALSGD_BENCH_JSON" in os.environ:
         Path(os.environ["LOCALSGD_BENCH_JSON"]).write_text(json.dumps(report.as_json()))
+
+
+def work_if_started(worker: Callable[[Mapping[str, Any]], Any]) -> bool:
+    """Runs the worker if ``run_…`` has started this process; returns whether it has."""
+    if sys.argv[1:2] != [_WORKER]:
+        return False
+    answer = worker(json.loads(sys.argv[2]))
+    if answer is not None:
+        print(json.dumps(answer), flush=True)
+    return True
 
 
 def _command(python: Path, module: str, options: Mapping[str, Any]) -> list[str]:

@@ -18,7 +18,12 @@ Times: TypeAlias = dict[str, list[float]]
 
 
 def in_turn_on_all_ranks(
-    ways: Mapping[str, Callable[[], object]], rounds: int, *, calls: int = 1, warm_ups: int = 2
+    ways: Mapping[str, Callable[[], object]],
+    rounds: int,
+    *,
+    calls: int = 1,
+    warm_ups: int = 2,
+    clock: Callable[[], float] = time.perf_counter,
 ) -> Times:
     """Seconds per call of every way in every round; equal on all ranks of an MPI job.
 
@@ -27,7 +32,7 @@ def in_turn_on_all_ranks(
     from mpi4py import MPI
 
     world = MPI.COMM_WORLD
-    mine = _timed(ways, rounds, calls, warm_ups, meet=world.Barrier)
+    mine = _timed(ways, rounds, calls, warm_ups, meet=world.Barrier, clock=clock)
     slowest = {}
     for name, seconds in mine.items():
         values = np.array(seconds)
@@ -42,6 +47,7 @@ def _timed(
     calls: int,
     warm_ups: int,
     meet: Callable[[], object],
+    clock: Callable[[], float],
 ) -> Times:
     names = list(ways)
     times: Times = {name: [] for name in names}
@@ -50,10 +56,10 @@ def _timed(
         for name in names[first:] + names[:first]:
             way = ways[name]
             meet()
-            begin = time.perf_counter()
+            begin = clock()
             for _ in range(calls):
                 way()
-            seconds = (time.perf_counter() - begin) / calls
+            seconds = (clock() - begin) / calls
             if turn >= 0:
                 times[name].append(seconds)
     return times

@@ -1,0 +1,1 @@
+"""Times the documented features, each beside what a user would write instead."""
