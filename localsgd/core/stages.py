@@ -43,6 +43,7 @@ INNER_STAGES = (
 )
 OUTER_STAGES = (
     "begin",  # core/options/{stages,own_optimizer}.py, torch/options/tracking.py
+    "other_parameters",  # torch/options/other_parameters.py
     "new_parameters",  # core/options/stages.py
     "left_out",  # core/options/stages.py
     "joining",  # operations/fault_tolerance/stages.py

@@ -212,8 +212,10 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         """
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)
-        complete = not self._has_outer_state()
-        state = wiring.with_mark(super().state_dict(), self.averager.step, complete=complete)
+        state = super().state_dict()
+        if wiring.is_checkpointing():
+            complete = not self._has_outer_state()
+            state = wiring.with_mark(state, self.averager.step, complete=complete)
         if self._core is not None:
             state["averager"].update(self._tracking.notes())
         for post_hook in self._optimizer_state_dict_post_hooks.values():

@@ -14,7 +14,12 @@ from localsgd.core.stages import Stage
 from localsgd.lr import begin_rate
 from localsgd.torch.model import ModuleBuffers, check_optimizer, check_workers
 from localsgd.torch.model.adoption import adopt_with, check_model
-from localsgd.torch.options.checkpointing import ignore_making_state, with_mark, without_mark
+from localsgd.torch.options.checkpointing import (
+    ignore_making_state,
+    is_checkpointing,
+    with_mark,
+    without_mark,
+)
 from localsgd.torch.options.closures import begin_after_closure, follow_backward_passes
 from localsgd.torch.options.compiler import UntracedStages, run_eagerly
 from localsgd.torch.options.distributed_states import without_incomplete_averager
@@ -42,6 +47,7 @@ __all__ = [
     "call_step_hooks",
     "checked_optimizer",
     "follow_scaler",
+    "is_checkpointing",
     "reset_states",
     "uneven",
     "with_mark",
@@ -86,35 +92,50 @@ def attach_options(
     optim = training.optim
     core = training._core
     if training.rate is not None:
-        if not isinstance(training.rate, Rate):
-            raise TypeError(
-                f"rate must be one of localsgd.lr, as cosine(900), got {training.rate!r}"
-            )
-        begin_rate(optim.param_groups)
+        _begin_rate(training.rate, optim)
     if core is not None:
         check_workers(params_in(optim.param_groups).values(), core.comm)
     if model is not None:
-        check_model(model, params_in(optim.param_groups).values())
-        model = model.module if isinstance(model, DistributedDataParallel) else model
-        adopted = adopt_with(model, training._core_for("model").comm, "keep")
-        buffers = adopted.buffers if buffers is None else buffers
+        model, own_buffers = _adopt(training, model)
+        buffers = own_buffers if buffers is None else buffers
     training._tracking.start.watch(model, is_equal=False)
     training._tracking.watches_loads = not training._has_safeguards
     training._tracking.connect(training)
     if state != "local" or buffers is not None or is_schedule_free(optim):
-        core = training._core_for("state and buffers")
-        *others, last = optimizers_in(optim)
-        along: list[Companion] = []
-        for other in others:
-            along += companions(other, core, state, None)
-        training.along = along + companions(last, core, state, buffers)
-        core.rule.check_companions(training.along)
+        _attach_companions(training, state, buffers)
     if core is not None and core.rule.has_joined:
         # A worker that joins gets the state and the step of the others before its first step.
         training._stages.calls.begin()
     first_steps = FirstSteps()
     first_steps.watch_inner_steps(training)
     training._stages.attach("first_steps", first_steps)
+
+
+def _begin_rate(rate: object, optim: Any) -> None:
+    if not isinstance(rate, Rate):
+        raise TypeError(f"rate must be one of localsgd.lr, as cosine(900), got {rate!r}")
+    begin_rate(optim.param_groups)
+
+
+def _adopt(training: PostLocalSGDOptimizer, model: Module) -> tuple[Module, ModuleBuffers | None]:
+    """The model without DDP, and its buffers. Collective."""
+    check_model(model, params_in(training.optim.param_groups).values())
+    if isinstance(model, DistributedDataParallel):
+        model = model.module
+    return model, adopt_with(model, training._core_for("model").comm, "keep").buffers
+
+
+def _attach_companions(
+    training: PostLocalSGDOptimizer, state: State, buffers: ModuleBuffers | None
+) -> None:
+    """Lets rounds average the optimizers' state and the buffers, too."""
+    core = training._core_for("state and buffers")
+    *others, last = optimizers_in(training.optim)
+    along: list[Companion] = []
+    for other in others:
+        along += companions(other, core, state, None)
+    training.along = along + companions(last, core, state, buffers)
+    core.rule.check_companions(training.along)
 
 
 def reset_states(optim: Any) -> None:

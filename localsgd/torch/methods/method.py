@@ -96,7 +96,7 @@ class Method(method.Method, PostLocalSGDOptimizer):
             _check_steps_by_formula(made)
             adapter_of(made).placement.outer_on_device = True
         PostLocalSGDOptimizer.__init__(self, inner, made, state=state, buffers=buffers, rate=rate)
-        self._tracking.replicas.is_method = True
+        self._tracking.is_method = True
         self._tracking.start.watch(model, is_equal=True)
         if gradients is not None:
             self.gradients = GradientStage(gradients, made)

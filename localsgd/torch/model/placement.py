@@ -273,7 +273,6 @@ class Placement:
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *, may_fit: bool = True) -> None:
         """``may_fit``: whether a state without an arrangement may have the current one."""
-        rule = self.rule
         state = with_arrays(state_dict)
         wanted = self._arrangement_in(state)
         if wanted is None:
@@ -281,8 +280,13 @@ class Placement:
         else:
             fits = are_same(wanted, self.arrangement or ())
         if fits:
-            rule.load_state_dict(state)
-            return
+            self.rule.load_state_dict(state)
+        else:
+            self._load_rearranged(state, wanted)
+
+    def _load_rearranged(self, state: Mapping[str, Any], wanted: Arrangement | None) -> None:
+        """Loads the state of other parameters, with which the next ``begin`` starts."""
+        rule = self.rule
         before = rule.state_dict()
         arrangement = self.arrangement
         self.reset()

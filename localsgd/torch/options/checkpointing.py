@@ -34,9 +34,10 @@ _CALLERS = Feature(
 
 
 def with_mark(state_dict: dict[str, Any], step: int, *, complete: bool) -> dict[str, Any]:
-    """Adds the averager's step to the first group, if torch.distributed.checkpoint is the caller.
+    """Adds the averager's step to the first group.
 
-    In other state dicts, a plain optimizer that loads it would keep an outdated step.
+    Call it only if ``is_checkpointing()``: a plain optimizer that loads such a state dict would
+    keep an outdated step.
 
     Args:
         complete: whether the step is the averager's only state.
@@ -44,8 +45,6 @@ def with_mark(state_dict: dict[str, Any], step: int, *, complete: bool) -> dict[
     Warns:
         UserWarning: if it is not, since the rest is not saved.
     """
-    if not _is_checkpointing():
-        return state_dict
     if not complete:
         warnings.warn(
             "torch.distributed.checkpoint saves only the averager's step, not its anchor and outer "
@@ -85,10 +84,11 @@ def makes_state(optim: Any, /, *args: object, **kwargs: object) -> bool:
         # Reading a rate on a device would make every step wait for it.
         if getattr(rate, "is_cpu", True) and rate != 0:
             return False
-    return _is_checkpointing()
+    return is_checkpointing()
 
 
-def _is_checkpointing() -> bool:
+def is_checkpointing() -> bool:
+    """Whether torch.distributed.checkpoint is the caller."""
     if _CHECKPOINT in sys.modules:
         _CALLERS.use()
     return is_called_by(_CHECKPOINT)

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 from torch.optim import Optimizer
 
 from localsgd.checks import checked_count
-from localsgd.core.stages import Calls
+from localsgd.core.stages import Calls, preceded
 from localsgd.torch.selecting import params_in
 
 if TYPE_CHECKING:
+    from localsgd.torch.gradients.stage import GradientStage
     from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 Closure = Callable[[], Any]
@@ -36,23 +37,12 @@ def begin_after_closure(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     core = training._core
 
     def step(closure: Closure | None = None, *, micro_batches: int = 1) -> Any:
-        if closure is None:
-            calls.begin()
-            if micro_batches != 1:
-                _divide_gradients(optim, micro_batches)
-            return calls.step()
-
-        def followed_closure() -> Any:
-            loss = closure()
-            calls.begin()
-            if micro_batches != 1:
-                _divide_gradients(optim, micro_batches)
-            return loss
-
-        if core is not None and not core.rule.begun:
-            # Optimizers such as SAM move the parameters before they call the closure.
-            calls.begin()
-        return calls.step(followed_closure)
+        if closure is not None:
+            return _step_with_closure(training, calls, closure, micro_batches)
+        calls.begin()
+        if micro_batches != 1:
+            _divide_gradients(optim, micro_batches)
+        return calls.step()
 
     def skip() -> None:
         """Keeps the gradients, which may be the mean of the others' by now."""
@@ -63,20 +53,42 @@ def begin_after_closure(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
     return replace(calls, step=step, skip=skip)
 
 
+def _step_with_closure(
+    training: PostLocalSGDOptimizer, calls: Calls, closure: Closure, micro_batches: int
+) -> Any:
+    def followed_closure() -> Any:
+        loss = closure()
+        calls.begin()
+        if micro_batches != 1:
+            _divide_gradients(training.optim, micro_batches)
+        return loss
+
+    core = training._core
+    if core is not None and not core.rule.begun:
+        # Optimizers such as SAM move the parameters before they call the closure.
+        calls.begin()
+    return calls.step(followed_closure)
+
+
 def follow_backward_passes(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
-    """Tells a ``GradientStage`` of each step; a worker that skips one gets the others' mean."""
+    """A skipped step discards its gradients, and a ``GradientStage`` learns of each step."""
+    if training.gradients is not None:
+        return _with_gradient_stage(training, calls, training.gradients)
+    return replace(calls, skip=preceded(lambda: training.optim.zero_grad(), calls.skip))
+
+
+def _with_gradient_stage(
+    training: PostLocalSGDOptimizer, calls: Calls, stage: GradientStage
+) -> Calls:
     optim = training.optim
-    stage = training.gradients
 
     def skip() -> None:
+        """A worker that skips a step gets the others' mean."""
         optim.zero_grad()
-        has_mean = stage is not None and stage.average(skip=True)
+        has_mean = stage.average(skip=True)
         calls.skip()
         if has_mean:
             calls.inner_step()
-
-    if stage is None:
-        return replace(calls, skip=skip)
 
     def note_step(loss: Any) -> Any:
         stage.is_scaled = stage.is_scaled or "found_inf" in vars(training)

@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
-from weakref import ref
+from weakref import WeakSet, ref
+
+from torch import Tensor
 
 from localsgd.checks import later_uses
 from localsgd.comm import NON_MEMBER
 from localsgd.core.averager import ModelAverager
+from localsgd.core.companions import Companion
 from localsgd.core.options.gradient_stage import warmup_of
-from localsgd.core.stages import Calls, followed
+from localsgd.core.stages import Calls
 from localsgd.data.feed import own_feed
 from localsgd.torch.adapter import adapter_of
 from localsgd.torch.device import wait_for_devices
 from localsgd.torch.gradients.scales import begin_with_equal_scales
 from localsgd.torch.gradients.warmup import HookWarmup
 from localsgd.torch.gradients.wrappers import OwnWrappers
+from localsgd.torch.model import adopted_models
 from localsgd.torch.options.loaded_weights import LoadedWeights
 from localsgd.torch.options.other_buffers import OtherBuffers
-from localsgd.torch.options.replicas import Replicas
+from localsgd.torch.options.other_parameters import OtherParameters
+from localsgd.torch.options.replicas import check_gradients, require_warmup
 from localsgd.torch.options.start import Start
 
 if TYPE_CHECKING:
@@ -32,24 +37,28 @@ _HOOK_PASSES = "hook passes"
 _REPLACED = "weights were replaced"
 NOTES = _HOOK_PASSES, _REPLACED
 
+_ALL: WeakSet[Tracking] = WeakSet()
+
 
 class Tracking:
     """Knows where one training's parameters come from, and which DDP wrappers have them.
 
     Attributes:
+        is_method: whether it is one of our methods, which refuse what torch's class lets pass.
         watches_loads: False if safeguards notice all large writes to the weights.
         loads: None if rounds keep nothing that a load would outdate.
     """
 
     def __init__(self, optim: Any, averager: Any) -> None:
         self._optim = optim
-        self.replicas = Replicas(optim)
+        self.is_method = False
         self.start = Start(optim)
         self.wrappers = OwnWrappers(optim)
         self.watches_loads = True
         self.loads: LoadedWeights | None = None
         self._warmup = HookWarmup(averager, self.wrappers)
         self._other_buffers = OtherBuffers(optim, self.wrappers)
+        _ALL.add(self)
 
     def connect(self, training: PostLocalSGDOptimizer) -> None:
         """Lets the training's averager use its optimizer and its start."""
@@ -82,8 +91,6 @@ class Tracking:
 
     def track_steps(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         """The stage that notes local steps, and whose flush averages the remaining buffers."""
-        core = training._core
-        along = training.along
         drift = self.start.drift
 
         def step(*args: Any) -> Any:
@@ -91,18 +98,21 @@ class Tracking:
             self.wrappers.are_final = True
             return calls.step(*args)
 
-        def flush() -> object:
-            if core is None or core.comm is NON_MEMBER or not core.rule.is_collective:
-                return calls.flush()
-            weight = core.counting.weight(0)
-            had_round = calls.flush()
-            if core.comm.size > 1:
-                with core.rule.policy.communicating():
-                    self._other_buffers.average(core, along, weight)
-            drift.is_present = False
-            return had_round
-
+        flush = partial(self._flush, training._core, training.along, calls)
         return replace(calls, step=step, flush=flush)
+
+    def _flush(
+        self, core: ModelAverager | None, along: Sequence[Companion], calls: Calls
+    ) -> object:
+        if core is None or core.comm is NON_MEMBER or not core.rule.is_collective:
+            return calls.flush()
+        weight = core.counting.weight(0)
+        had_round = calls.flush()
+        if core.comm.size > 1:
+            with core.rule.policy.communicating():
+                self._other_buffers.average(core, along, weight)
+        self.start.drift.is_present = False
+        return had_round
 
     def begin_with_tensors(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         """The stage that lets the averager begin, or continue with other parameters."""
@@ -114,7 +124,7 @@ class Tracking:
         adapter = adapter_of(core)
 
         def begin_together() -> None:
-            self._check_gradients(core, has_stage=stage is not None)
+            self._check_start(training, core)
             calls.begin()
             core.begin(optim.param_groups)
             group = None if stage is None else stage.group
@@ -135,26 +145,35 @@ class Tracking:
             own_feed().synchronize = partial(_wait_for_devices, ref(self))
             calls.hold(begin_together)
 
-        check = self.replicas.check_others
-        return replace(
-            calls,
-            begin=begin,
-            count=followed(calls.count, check),
-            sit_out=followed(calls.sit_out, check),
-            flush=followed(calls.flush, check),
-        )
+        return replace(calls, begin=begin)
 
-    def _check_gradients(self, core: ModelAverager, *, has_stage: bool) -> None:
-        """Whether gradients are averaged in the warm-up, and only then. Collective."""
-        if core.comm is NON_MEMBER:
+    def _check_start(self, training: PostLocalSGDOptimizer, core: ModelAverager) -> None:
+        """Whether the workers average what the program intends; rank 0 warns. Collective."""
+        comm = core.comm
+        if comm is NON_MEMBER:
             return
+        params = _parameters_of(self._optim)
+        has_stage = training.gradients is not None
         warmup = warmup_of(core)
-        needs_ddp = not has_stage and core.step < warmup
-        if needs_ddp:
-            self.replicas.require_warmup(core.comm)
-        self.replicas.check_gradients(
-            core.comm, warmup=warmup if needs_ddp else 0, replaces_ddp=has_stage
-        )
+        if has_stage or core.step >= warmup:
+            warmup = 0
+        if warmup and self.is_method:
+            require_warmup(params, comm)
+        if comm.rank == 0 and comm.size > 1:
+            check_gradients(params, comm.size, warmup=warmup, replaces_ddp=has_stage)
+            if models := adopted_models(params):
+                others = OtherParameters(models, params, core.step, _averaged_parameters)
+                training._stages.attach("other_parameters", others)
+
+
+def _parameters_of(optim: Any) -> set[Tensor]:
+    return {param for group in optim.param_groups for param in group["params"]}
+
+
+def _averaged_parameters() -> set[Tensor]:
+    # Workers that are threads may create their trainings meanwhile.
+    trackings = filter(None, (entry() for entry in _ALL.data.copy()))  # type: ignore[attr-defined]
+    return set().union(*(_parameters_of(tracking._optim) for tracking in trackings))
 
 
 def _wait_for_devices(tracking: ref[Tracking]) -> None:

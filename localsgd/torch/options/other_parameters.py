@@ -1,0 +1,69 @@
+"""The stage that warns if a model's parameters change although no training averages them."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterable, Set
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+from torch.nn import Module
+
+from localsgd.checks import caller_level
+from localsgd.core.stages import Calls, followed
+
+if TYPE_CHECKING:
+    from localsgd.torch.optimizer import PostLocalSGDOptimizer
+
+
+class OtherParameters:
+    """Watches the parameters that a training lacks until its first round, and then detaches itself.
+
+    Another optimizer may step after this one, so a round at the first step does not count.
+    """
+
+    def __init__(
+        self,
+        models: Iterable[Module],
+        own: Set[Tensor],
+        step: int,
+        averaged: Callable[[], Set[Tensor]],
+    ) -> None:
+        """``step``: the steps so far. ``averaged``: returns the parameters of all trainings."""
+        self._first_step = step + 1
+        self._averaged = averaged
+        self._versions = [
+            (name, param, param._version)
+            for model in models
+            for name, param in model.named_parameters()
+            if param.requires_grad and param not in own
+        ]
+
+    def __call__(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
+        check = partial(self._check, training)
+        return replace(
+            calls,
+            count=followed(calls.count, check),
+            sit_out=followed(calls.sit_out, check),
+            flush=followed(calls.flush, check),
+        )
+
+    def _check(self, training: PostLocalSGDOptimizer, had_round: object) -> None:
+        if not had_round or training.averager.step <= self._first_step:
+            return
+        training._stages.detach("other_parameters")
+        averaged = self._averaged()
+        names = [
+            name
+            for name, param, version in self._versions
+            if param._version != version and param not in averaged
+        ]
+        if names:
+            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            warnings.warn(
+                f"parameter {names[0]!r}{more} changed during training, but no round averages it, "
+                "so workers drift apart: pass all optimizers, as in DiLoCo([muon, adamw], ...)",
+                stacklevel=caller_level(),
+            )
