@@ -107,6 +107,8 @@ nav:
       - checkpoint: reference/localsgd.operations.checkpoint.md
       - codecs: reference/localsgd.comm.codecs.md
       - comm: reference/localsgd.comm.md
+      - core.listeners: reference/localsgd.core.listeners.md
+      - core.mean: reference/localsgd.core.mean.md
       - frameworks: reference/localsgd.frameworks.md
       - frameworks.accelerate: reference/localsgd.frameworks.accelerate.md
       - frameworks.lightning: reference/localsgd.frameworks.lightning.md
@@ -118,6 +120,7 @@ nav:
       - outer: reference/localsgd.outer.md
       - simulate: reference/localsgd.simulate.md
       - sites: reference/localsgd.sites.md
+      - store: reference/localsgd.store.md
       - telemetry: reference/localsgd.operations.telemetry.md
       - torch: reference/localsgd.torch.md
       - tuning: reference/localsgd.tuning.md

@@ -84,7 +84,7 @@ def tcp_advice(round_trip_s: float, bandwidth_bit_s: float, *, peers: int = 1) -
     # BBR keeps its rate over a pause.
     starts_slowly = restarts != ["0"] and control != ["bbr"] and round_trip_s >= _SLOW_START_S
     if buffer_bytes < _BUFFER_BYTES and in_transit >= _FULL * buffer_bytes:
-        cause = f"TCP's buffers of {buffer_bytes / 2**20:.3g} MiB limit the rate"
+        cause = f"TCP's buffers of {buffer_bytes / 2**20:.3g} MiB limit the bandwidth"
     elif starts_slowly and in_transit >= _SLOW_START_BYTES:
         cause = "TCP starts slowly after each pause between rounds"
     else:

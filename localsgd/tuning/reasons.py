@@ -35,7 +35,7 @@ def explanation(
         bare_s = table.get(chosen, [*table.values()][-1]).bare_s
     choice = (
         f"a step takes {seconds_in_words(bare_s)}, and would wait {seconds_in_words(wait_s)} for "
-        f"exact gradients, so from step {step + 1} on workers use {chosen.in_words}. "
+        f"uncompressed gradients, so from step {step + 1} on workers use {chosen.in_words}. "
         f"To repeat this run:\n  {line}"
     )
     if {*table, chosen} == {EXACT}:

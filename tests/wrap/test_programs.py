@@ -112,7 +112,7 @@ def test_rank_0_says_what_was_replaced_and_what_that_did(jobs):
     start, end = first.splitlines()
     assert start == (
         "localsgd: AutoSGD has replaced the DDP of Sequential, with 676 trained parameters, for 2 "
-        "workers on 2 hosts. While gradients are exact, torch's DDP still averages them"
+        "workers on 2 hosts. Until gradients are compressed, DDP still averages them"
     )
     assert re.fullmatch(
         r"localsgd: AutoSGD took 64 steps, in the end with synchronous steps. This host sent 17\d "
