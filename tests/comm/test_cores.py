@@ -42,7 +42,9 @@ def test_the_quota_is_the_least_of_all_control_groups(tmp_path, monkeypatch, ent
 
 def test_the_launcher_is_found_through_a_script_that_is_bound_as_its_rank():
     own = os.sched_getaffinity(0)
-    code = "from localsgd.comm import cores; print(cores._cores_of(0), cores._cores_of_launcher())"
+    code = (
+        f"import {cores.__name__} as cores; print(cores._cores_of(0), cores._cores_of_launcher())"
+    )
     script = ["taskset", "-c", str(min(own)), "sh", "-c", f'"$0" -c "{code}"; true', sys.executable]
     ended = run_program(script, env={**os.environ, "LOCAL_WORLD_SIZE": "2"})
     assert ended.stdout == f"1 {len(own)}\n"
