@@ -1,10 +1,10 @@
-"""Are the kernels as fast as the numba loops that they replace?
+"""How much faster are the kernels than numpy?
 
     python -m benchmarks.kernels [PATTERN]
 
-A process with each version runs every case, in alternating pairs on one core. The ratios are
-medians of CPU time, for 2^17 values in the cache and 2^23 in memory, after numba has compiled.
-Both versions get arrays with the same alignment.
+A process with the kernels and one without run every case, in alternating pairs on one core. The
+ratios are medians of CPU time, for 2^23 values in memory, and except for rounds also for 2^17 in
+the cache.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
 from collections import defaultdict
 from pathlib import Path
 
@@ -25,16 +24,14 @@ from benchmarks.kernels.cases import CASES
 from benchmarks.readme import publish, show
 from benchmarks.report import Goal, Report
 
-_LAST_WITH_NUMBA = "f481296f"
-
 
 class Side:
-    """A process that times the cases with the localsgd in a folder."""
+    """A process that times the cases with or without the kernels."""
 
-    def __init__(self, source: Path, **variables: str) -> None:
+    def __init__(self, **variables: str) -> None:
         self.process = subprocess.Popen(
             [sys.executable, Path(__file__).with_name("cases.py")],
-            env={**os.environ, **variables, "PYTHONPATH": str(source), "LOCALSGD_THREADS": "1"},
+            env={**os.environ, **variables, "PYTHONPATH": str(ROOT), "LOCALSGD_THREADS": "1"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -54,9 +51,7 @@ def compare(ours: Side, theirs: Side, case: str, pairs: int) -> tuple[float, flo
 
 
 def report_of(results: dict[str, tuple[float, float]]) -> Report:
-    report = Report(
-        "kernels", "How long do the kernels take, relative to the numba kernels of 0.9.0?"
-    )
+    report = Report("kernels", "How long do the kernels take, relative to numpy?")
     report.notes = [" ".join(str(__doc__).split("\n\n")[2].split())]
     report.columns = ["kernel", "cases", "ns per value", "median ratio", "highest ratio"]
     rows = defaultdict(list)
@@ -67,28 +62,24 @@ def report_of(results: dict[str, tuple[float, float]]) -> Report:
         cells = f"{times.min():.2f} to {times.max():.2f}", f"{np.median(ratios):.2f}"
         report.rows.append([row, str(len(pairs)), *cells, f"{ratios.max():.2f}"])
     worst = max(results, key=lambda case: results[case][1])
-    report.goals.append(Goal("kernels", worst, results[worst][1], 1.1, False, "times numba's"))
+    report.goals.append(Goal("kernels", worst, results[worst][1], 1.0, False, "times numpy's"))
     return report
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("pattern", nargs="?", help="only print the cases that match")
-    parser.add_argument("--pairs", type=int, default=9)
+    parser.add_argument("--pairs", type=int, default=3)
     options = parser.parse_args()
     cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, [max(cores)])
     results = {}
-    with tempfile.TemporaryDirectory() as folder:
-        command = ["git", "archive", _LAST_WITH_NUMBA, "localsgd", "comm"]
-        archive = subprocess.check_output(command, cwd=ROOT)
-        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-        ours = Side(ROOT)
-        theirs = Side(Path(folder), LOCALSGD_COMPILE="first", LOCALSGD_CACHE=f"{ROOT}/out/loops")
-        with ours.process, theirs.process:
-            for case in filter(re.compile(options.pattern or "").search, CASES):
-                results[case] = time_ns, ratio = compare(ours, theirs, case, options.pairs)
-                print(f"{case}: {time_ns:.2f} ns, {ratio:.2f} of numba's", flush=True)
+    ours = Side()
+    theirs = Side(LOCALSGD_KERNELS="0")
+    with ours.process, theirs.process:
+        for case in filter(re.compile(options.pattern or "").search, CASES):
+            results[case] = time_ns, ratio = compare(ours, theirs, case, options.pairs)
+            print(f"{case}: {time_ns:.2f} ns, {ratio:.2f} of numpy's", flush=True)
     os.sched_setaffinity(0, cores)
     (show if options.pattern else publish)([report_of(results)])
 

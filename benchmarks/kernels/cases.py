@@ -1,6 +1,6 @@
 """One side of the comparison: reads the name of a case from each line, and prints its CPU time.
 
-It runs with either version of localsgd on its path.
+It runs with the kernels, or with ``LOCALSGD_KERNELS=0``.
 """
 
 from __future__ import annotations
@@ -8,19 +8,18 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator
+from copy import deepcopy
 from functools import cache, partial
-from importlib import import_module
-from importlib.util import find_spec
 from mmap import PAGESIZE
 from typing import Any
 
 import numpy as np
 
-from localsgd import Arena, codecs, optim, outer, run_threads, solo
+from localsgd import Arena, ModelAverager, codecs, every, optim, outer, run_threads, solo
 from localsgd.comm.codecs import Codec
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.codecs.sparse import largest
-from localsgd.comm.communicator import Array, Communicator, ScalarRule
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.reduction.fused import add
 from localsgd.outer.ramped import Ramped
 from localsgd.tuning.trial_rounds import trial_round
@@ -69,40 +68,39 @@ def timer(work: Callable[[], object], count: int, reset: Callable[[], object] = 
     return seconds
 
 
+def round_time(
+    comm: Communicator, reset: Callable[[], object], work: Callable[[], object]
+) -> float:
+    """The CPU time of one of the threads in a second round, since the first has the page faults."""
+    for _ in range(2):
+        reset()
+        comm.barrier()
+        begin = time.process_time()
+        work()
+        comm.barrier()
+        seconds = time.process_time() - begin
+        comm.barrier()
+    return seconds / comm.size
+
+
 def mean(ranks: int, dtype: Any, step: outer.OuterOptimizer | None, count: int) -> Timer:
-    parts = [normal(count, dtype, rank) for rank in range(ranks)]
-    weights = [1.0] * ranks
-    rule = None
-    if step is not None:
-        step.begin_round()
-        formula = step.scalar_step()
-        assert formula is not None
-        rule = ScalarRule(formula[0], [normal(count, dtype) for _ in (0, *step.kept)], formula[1])
+    values = normal(count + ranks, dtype)
 
-    def reset() -> None:
-        # A momentum that decays for ever would become subnormal.
-        for array in rule.kept[1:] if rule else ():
-            array[...] = parts[0]
+    def work(comm: Communicator) -> float:
+        params = Arena({"x": np.zeros(count, dtype)}, comm, grad=False)
+        averager = ModelAverager(every(1), comm, outer=deepcopy(step))
+        averager.begin(params)
+        reset = partial(np.copyto, params.flat, values[comm.rank :][:count])
+        return round_time(comm, reset, partial(averager.average_parameters, params))
 
-    everything = slice(0, count)
-    if find_spec("localsgd.comm.native") is None:
-        loops = import_module("localsgd.comm.reduction.mean_loop")
-        loop = loops.compiled_mean(np.dtype(dtype), weights, rule, finite=True)
-        return timer(partial(loop, everything, parts), count, reset)
-    kernels = import_module("localsgd.comm.native").kernels
-    given = import_module("localsgd.comm.reduction.kernel_arguments").step_of(rule, everything)
-    work = partial(kernels.mean, (parts, weights, ranks), given, (parts, True, False))
-    return timer(work, count, reset)
+    return lambda: run_threads(ranks, work)[0]
 
 
 def inner_step(kind: Any, options: dict[str, Any], dtype: Any, count: int) -> Timer:
-    optimizer = kind(Arena({"x": np.zeros(1, dtype)}, solo()), lr=0.01, **options)
-    group = optimizer.checked_groups()[0]
-    state = {key: aligned(np.ones(count, dtype)) for key in optimizer.kept(group)}
-    params, grad = normal(count, dtype), normal(count, dtype, 1)
-    block = optim.Block(params, aligned(grad), np.empty(0), state, frozenset(), 5)
-    reset = partial(np.copyto, block.grad, grad)
-    return timer(partial(optimizer.update_long, group, block), count, reset)
+    params = Arena({"x": normal(count, dtype)}, solo())
+    optimizer = kind(params, lr=0.01, **options)
+    reset = partial(np.copyto, params.grad["x"], normal(count, dtype, 1))
+    return timer(optimizer.step, count, reset)
 
 
 def coding(codec: Codec, *, decodes: bool, count: int) -> Timer:
@@ -142,16 +140,13 @@ def compressed_round(codec: Codec, dtype: str, hosts: str, is_direct: bool, coun
         placed, update = trial_round(
             comm, count, buffer.dtype, codec, Ramped(0.5, 1), is_direct=is_direct
         )
-        # The first round has the page faults.
-        for shift in (0, 4):
-            buffer[:] = values[shift + comm.rank :][:count]
-            comm.barrier()
-            begin = time.process_time()
-            comm.allreduce(buffer, "mean", codec=placed, update=update, finite=True)
-            comm.barrier()
-            seconds = time.process_time() - begin
-            comm.barrier()
-        return seconds / size
+        shifts = iter((0, 4))
+
+        def reset() -> None:
+            buffer[:] = values[next(shifts) + comm.rank :][:count]
+
+        average = partial(comm.allreduce, buffer, "mean", codec=placed, update=update, finite=True)
+        return round_time(comm, reset, average)
 
     return lambda: run_threads(size, work, hosts=hosts)[0]
 
@@ -159,10 +154,10 @@ def compressed_round(codec: Codec, dtype: str, hosts: str, is_direct: bool, coun
 def kinds() -> Iterator[tuple[str, str, Callable[..., Timer]]]:
     """The row of the table, the name, and the case for any ``count``."""
     for dtype in ("float32", "float64"):
-        for ranks in (2, 3, 4, 8):
-            yield "mean", f"{ranks} ranks, {dtype}", partial(mean, ranks, dtype, None)
+        for ranks in (2, 4):
+            yield "round on one host", f"{ranks} ranks, {dtype}", partial(mean, ranks, dtype, None)
         for name, step in OUTER.items():
-            yield "mean with an outer step", f"{name}, {dtype}", partial(mean, 2, dtype, step)
+            yield "round with an outer step", f"{name}, {dtype}", partial(mean, 2, dtype, step)
         yield "SGD", f"plain, {dtype}", partial(inner_step, optim.SGD, {}, dtype)
         options = {"momentum": 0.9, "weight_decay": 0.01}
         yield "SGD", f"momentum, {dtype}", partial(inner_step, optim.SGD, options, dtype)
