@@ -67,6 +67,7 @@ class ModelAverager:
         adapter: passes the program's parameters to the rule.
     """
 
+    comm: Communicator
     _has_default_comm = False
 
     def __init__(

@@ -36,8 +36,10 @@ def print_with_arguments(path, value, words):
     print(path)
     function = value.__init__ if inspect.isclass(value) else value
     if inspect.isfunction(function):
-        for argument in words.intersection(inspect.signature(function).parameters):
-            print(f"{path}({argument}=)")
+        for name, parameter in inspect.signature(function).parameters.items():
+            # A program cannot write the name of *args.
+            if name in words and parameter.kind is not parameter.VAR_POSITIONAL:
+                print(f"{path}({name}=)")
 
 
 def main():

@@ -19,7 +19,12 @@ REMOVED_NAMES = {
     "localsgd.torch.ModelAverager.comm": "read `comm` in a subclass",
 }
 # Members of the averagers that only count as shown because the pages use these words otherwise.
-AVERAGER_MEMBER = re.compile(r"(Averager|Gossip)\.(engine|guard|participation|uneven)$")
+AVERAGER_MEMBER = re.compile(
+    r"(Averager|Gossip)\.(engine|guard|participation|uneven)$"
+    r"|torch\.(Periodic|Hierarchical)ModelAverager\."
+    r"(arenas|attach|averager|leave|mean|progress|resume)\b"
+    r"|DecoupledAverager\.(arenas|_begin)\b|PushSumAverager\._moved\b"
+)
 MEMBERS_LINE = "use or override a member of an averager"
 MOVED_MODULES = {
     "localsgd.checkpoint": "localsgd.operations.checkpoint",
