@@ -19,6 +19,12 @@ RUNS = [
     for flags, stored in json.loads(path.read_text()).items()
 ]
 
+# The changelog names these.
+REWORDED = {
+    "While gradients are exact, torch's DDP": "Until gradients are compressed, DDP",
+    "exact gradients": "uncompressed gradients",
+}
+
 
 @pytest.mark.long
 @pytest.mark.parametrize(("flags", "stored"), RUNS)
@@ -27,6 +33,8 @@ def test_wrap_logs_and_trains_as_it_did(flags, stored):
     found = run(flags)
     for line in stored["lines"]:
         wanted = without_measurements(line, flags)
+        for old, new in REWORDED.items():
+            wanted = wanted.replace(old, new)
         assert wanted in without_measurements("\n".join(found["lines"]), flags)
     if "weights" in stored:
         # Another processor may round differently.
