@@ -19,7 +19,7 @@ def test_the_callback_equals_averaging_by_hand(tmp_path, backend):
         "KERAS_HOME": str(tmp_path),
         "PYTHONPATH": str(ROOT / "examples"),
     }
-    program = Path(__file__).with_name("keras_on_ranks.py")
+    program = Path(__file__).with_name("keras_program.py")
     command = [sys.executable, "-m", "localsgd.cli", "run", "-n", "2", program, tmp_path]
     ended = run_program([*map(str, command)], env=variables, cwd=tmp_path)
     assert ended.returncode == 0 and ended.stdout.count("all agree") == 2, ended.stderr
