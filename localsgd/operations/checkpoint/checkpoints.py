@@ -32,6 +32,7 @@ from localsgd.operations.checkpoint.asynchronous import AsynchronousSaver, avera
 from localsgd.operations.checkpoint.disks import disks_of, why_unwritable
 from localsgd.operations.checkpoint.files import Manifest, as_json, in_words, parameters_key
 from localsgd.operations.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
+from localsgd.operations.checkpoint.left_out import restarting_left_out
 from localsgd.operations.checkpoint.model import TrainedArrays
 from localsgd.operations.checkpoint.newest import Found, newest
 from localsgd.operations.checkpoint.overwritten import require_not_overwritten
@@ -217,6 +218,9 @@ class Checkpoints:
         with another layout of hosts, or if the disk of a host is gone; ``docs/checkpoints.md``
         describes what happens then.
 
+        If it replaces the weights of a training or an averager that it leaves out, outer momentum
+        starts again. An averager of plain arrays then needs another ``begin``.
+
         Nothing is written, so this also works while another job saves to the folder.
 
         Args:
@@ -267,7 +271,9 @@ class Checkpoints:
             takes_mean = found.saved is not None and not found.saved.same_size
             if takes_mean:
                 require_all_workers(self._groups, self._comm, "Checkpoints")
-            averaged = self._take_over(found, names, in_place=in_place)
+            last_averaged = self._trained.last_averaged
+            with restarting_left_out(self._given, self._contents, names, last_averaged):
+                averaged = self._take_over(found, names, in_place=in_place)
             self._reached = found.manifest.step
             # The mean of what may be several models begins a new run, so ``keep`` spares them.
             if not (takes_mean and self._has_split_arenas):
