@@ -143,6 +143,8 @@ class Placement:
         current = self.current = placed(select, comm, before, in_round=in_round)
         if current is not before and self.make_equal is not None:
             self.make_equal(self.rule)
+        elif current is not before and before is not None and self.takes_the_mean:
+            self._average_frozen(before, current, params, in_round=in_round)
         if before is None:
             may_link(comm)  # now, so that no round has this collective
             warn_of_other_rates(comm, params)
@@ -151,6 +153,28 @@ class Placement:
             self._in_place = self.takes_the_mean and current.can_average_in_place(comm)
         self._configure(current)
         return current
+
+    def _average_frozen(
+        self, before: Placed, current: Placed, params: Params, *, in_round: bool
+    ) -> None:
+        """Takes the last mean of the parameters that the program has frozen. Collective.
+
+        Only an averager without a wrapper needs this, since its rule learns of no change before a
+        flush.
+        """
+        if not in_round and self._known is before:
+            return
+        untrained = set(map(id, tensors_in(params))) - {id(tensor) for tensor, _ in current}
+        frozen = {
+            str(number): tensor
+            for number, (tensor, place) in enumerate(before)
+            if id(tensor) in untrained and place_of(tensor) is place
+        }
+        if frozen:
+            leaving = Placed(frozen)
+            with host_access():
+                self.rule.rounds.average_now(leaving.arenas)
+            leaving.reshard()
 
     def _configure(self, tensors: Placed) -> None:
         for arena in tensors.arenas:

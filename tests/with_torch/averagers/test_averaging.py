@@ -263,3 +263,26 @@ def test_plain_tensors_are_averaged_where_they_lie() -> None:
         return bucket.tolist()
 
     assert run_threads(2, body) == [[0.5, 0.5, 0.5, 0.5, rank, 0.5] for rank in range(2)]
+
+
+@pytest.mark.parametrize("flushes_first", [False, True])
+@pytest.mark.parametrize("steps", [3, 6])
+def test_a_layer_that_is_frozen_between_rounds_gets_its_last_mean(steps, flushes_first):
+    """Rounds follow steps 1 and 5; the next round or the flush takes that mean."""
+
+    def work(comm):
+        params = [parameter(0.0, grad=False), parameter(0.0, grad=False)]
+        averager = ours.PeriodicModelAverager(4, comm=comm)
+        if flushes_first:
+            averager.flush(params)
+        for step in range(steps):
+            params[0].requires_grad_(step < 2)
+            for param in params:
+                if param.requires_grad:
+                    param.data += comm.rank
+            averager.average_parameters(params)
+        if steps < 5:
+            averager.flush(params)
+        return params[0].item()
+
+    assert run_threads(2, work) == [1.0, 1.0]
