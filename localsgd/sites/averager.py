@@ -169,7 +169,7 @@ class InRun(Rule):
     data: Data | None = None
     site: Site | None = None
     number: int | None = None
-    has_ended = _has_looped = _has_epochs = _is_leaving = _got_signal = False
+    has_ended = _has_looped = _has_epochs = _has_finished_loop = _is_leaving = _got_signal = False
     _is_between_epochs = False
     _thread: threading.Thread | None = None
     _notice: Notice | None = None
@@ -292,6 +292,11 @@ class InRun(Rule):
             Preempted: after ``SIGTERM`` or ``SIGUSR1`` on any rank, once the site has left.
         """
         assert self.data is not None
+        if self._has_finished_loop and self.data.total == self.data.samples:
+            raise ValueError(
+                "the run has one epoch, and this job's loop over batches() has finished it: in a "
+                "loop over epochs, pass their number as epochs=, and the current one as epoch="
+            )
         is_main = threading.current_thread() is threading.main_thread()
         if not self._is_between_epochs:
             self._notice = Notice() if is_main else None
@@ -328,6 +333,7 @@ class InRun(Rule):
                     notice.ends = True
                 raise Preempted(self.step)
             self._is_between_epochs = not self.has_ended
+            self._has_finished_loop = self.has_ended
         finally:
             # A signal during an evaluation between two epochs takes effect in the second.
             if notice is not None and not self._is_between_epochs:

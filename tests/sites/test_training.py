@@ -373,12 +373,20 @@ def test_metrics_count_the_bytes_of_the_store_and_the_optimizer_state_can_be_sav
     assert resumed.steps == 40 and (other["w"] == params["w"]).all()
 
 
+def test_a_second_loop_over_a_run_of_one_epoch_is_refused(tmp_path):
+    training, _ = tally(tmp_path, 4)
+    for _ in training.batches(4, 2):
+        training.step()
+    with pytest.raises(ValueError, match="pass their number as epochs="):
+        next(training.batches(4, 2))
+
+
 def test_a_second_loop_over_a_finished_run_names_epochs(tmp_path, messages):
     training, _ = tally(tmp_path, 4)
     for _ in range(2):
-        for _ in training.batches(4, 2):
+        for _ in training.batches(4, 2, epochs=2):
             training.step()
-    assert training.steps == 2 and "the current one as epoch=" in messages[-1]
+    assert training.steps == 4 and "the current one as epoch=" in messages[-1]
 
 
 def samples_by_epoch(comm, store, epochs=3, stop_after=None):
