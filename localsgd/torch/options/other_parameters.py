@@ -53,6 +53,9 @@ class OtherParameters:
     def _check(self, training: PostLocalSGDOptimizer, had_round: object) -> None:
         if not had_round or training.averager.step <= self._first_step:
             return
+        # A stage averages the gradients of the whole model.
+        if training.gradients is not None and training.averager.rule.policy.averages_gradients:
+            return
         training._stages.detach("other_parameters")
         averaged = self._averaged()
         names = [
