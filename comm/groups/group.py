@@ -88,7 +88,10 @@ class Group(Messages):
         return self
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a communicator is tied to running processes and cannot be pickled")
+        raise TypeError(
+            "a communicator is tied to running processes and cannot be pickled: save the "
+            "state_dict() of an optimizer or averager that has one"
+        )
 
     def _meet(self, transport: Transport, topology: Topology, world_ranks: Sequence[int]) -> None:
         self._scratch, self._host_read, self._host_written = Scratch(), 0, 0
