@@ -31,8 +31,8 @@ import numpy as np
 from rich.progress import Progress
 
 import localsgd
-from localsgd.cli.launcher import SEGMENTS
 from localsgd.cli.processes import ranks_among
+from localsgd.comm.transports import SEGMENTS
 
 VICTIMS = ("a rank", "mpirun", "the launcher")
 SHARED = Path("/dev/shm")

@@ -14,6 +14,7 @@ from ..waiting import Background, Patience
 from .settings import set_defaults, spread_messages
 from .start_watch import watched_start
 from .tcp import Connections
+from .without_tcp import tcp_only_if_needed
 
 set_defaults()
 
@@ -55,7 +56,10 @@ try:
     if _is_later:
         signal.alarm(_START_S)
     _waits = not _is_later and "mpi4py.MPI" not in sys.modules
-    with watched_start(Patience.of_job().fail_after_s(0.0)) if _waits else nullcontext():
+    with (
+        watched_start(Patience.of_job().fail_after_s(0.0)) if _waits else nullcontext(),
+        nullcontext() if FAULT_TOLERANT or Program.uses_mpi else tcp_only_if_needed(),
+    ):
         from mpi4py import MPI as MPI
 
     if _is_later:

@@ -40,7 +40,10 @@ OPEN_MPI = {
 # The networks that Open MPI uses between hosts; those that it does not use; and the default of the
 # latter.
 NETWORKS, NOT_NETWORKS = "OMPI_MCA_btl_tcp_if_include", "OMPI_MCA_btl_tcp_if_exclude"
-_NEVER_NETWORKS = "127.0.0.1/8,sppp"
+LOOPBACK = "127.0.0.1/8"
+_NEVER_NETWORKS = f"{LOOPBACK},sppp"
+# The folder for memory that ranks of a host share, which Open MPI calls segments.
+SEGMENTS = "OMPI_MCA_btl_sm_backing_directory"
 # The file with hosts that mpirun uses if the command names none.
 DEFAULT_HOSTS = "PRTE_MCA_prte_default_hostfile"
 # For each program that knows an installation's folder: the configuration files there, the user's

@@ -69,8 +69,25 @@ if __name__ == "__main__":
         assert pool.submit(abs, -3).result() == 3
     report(MPI.COMM_WORLD.Barrier)
 """
+LATE_POOL = """
+import localsgd
+from report import report
+if __name__ == "__main__":
+    comm = localsgd.world()
+    from mpi4py.futures import MPIPoolExecutor
+    with MPIPoolExecutor(1) as pool:
+        assert pool.submit(abs, -3).result() == 3
+    report(comm.barrier)
+"""
+NO_SOCKET = """
+import os, subprocess, localsgd
+from report import report
+report(localsgd.world().barrier)
+assert f"pid={os.getpid()}," not in subprocess.check_output(["ss", "-ltnpH"], text=True)
+"""
 PROGRAMS = {"report": REPORT, "train": TRAIN, "ddp": DDP, "own": OWN_GROUP}
-PROGRAMS.update(spawned=SPAWNED, pool=POOL)
+PROGRAMS.update(spawned=SPAWNED, pool=POOL, late_pool=LATE_POOL, no_socket=NO_SOCKET)
+FULL_MEMORY = "unshare -m sh -c 'mount -t tmpfs -o size=1M tmpfs /dev/shm; TMPDIR=$PWD {}'"
 
 
 def exposed(folder: Path, command: str, library: str = "openmpi") -> str:
@@ -114,6 +131,9 @@ def test_a_job_listens_where_the_table_says(tmp_path: Path, command: str) -> Non
         ("localsgd run -n 2 python train.py", "openmpi", "the launcher"),
         ("localsgd run -n 2 own.py", "openmpi", "the launcher"),
         ("localsgd run -n 1 pool.py", "openmpi", "the launcher"),
+        ("localsgd run -n 1 late_pool.py", "openmpi", "the launcher"),
+        ("localsgd run -n 2 no_socket.py", "openmpi", "the launcher"),
+        (FULL_MEMORY.format("localsgd run -n 2 train.py"), "openmpi", "the launcher"),
         ("localsgd wrap python spawned.py", "openmpi", "nothing"),
         ("GLOO_SOCKET_IFNAME=eth0 localsgd wrap python spawned.py", "openmpi", "the ranks"),
         (

@@ -1,8 +1,9 @@
 """Keeps other machines from connecting to Open MPI in a job on one host.
 
 Open MPI listens on all interfaces, whichever it uses, and ``MPI_Comm_spawn`` fails without its TCP
-transport. So the sockets that it opens during the import of ``mpi4py.MPI`` are bound to the
-loopback device afterward. Like ``sitecustomize.py``, this runs with Python 3.6, too.
+transport. So if a job keeps that (``comm/transports/without_tcp.py``), the sockets that it opens
+during the import of ``mpi4py.MPI`` are bound to the loopback device afterward. Like
+``sitecustomize.py``, this runs with Python 3.6, too.
 """
 
 import os
