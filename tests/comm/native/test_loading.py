@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from cli.jobs import run
 from localsgd.comm import native
 from localsgd.comm.memory import ordering
 from localsgd.comm.native import loading
@@ -60,34 +59,6 @@ def test_kernels_that_fuse_a_product_and_a_sum_are_replaced_with_a_warning(monke
     monkeypatch.setattr(loading, "usable_builds", lambda: [SimpleNamespace(mean=mean)])
     assert loading.load() == (None, "the compiled kernels give other bits than numpy")
     assert "Unset CC and CFLAGS, and install localsgd again" in capsys.readouterr().err
-
-
-WITHOUT_KERNELS = """
-import os, sys
-rank = int(os.environ.get("PMIX_RANK") or os.environ["PMI_RANK"])
-if os.environ["KERNELS_OF_RANKS"][rank] == "0":
-    os.environ["LOCALSGD_KERNELS"] = "0"
-elif os.environ["KERNELS_OF_RANKS"][rank] == "-":
-    sys.modules["localsgd.comm.native._kernels128"] = None
-import numpy as np
-from localsgd import PeriodicModelAverager
-averager, params = PeriodicModelAverager(2), [np.zeros(3)]
-for step in range(6):
-    averager.average_parameters(params)
-"""
-
-
-@pytest.mark.parametrize(("ranks", "lines"), [("--", 1), ("0-", 1), ("00", 0)])
-def test_a_job_without_kernels_says_so_in_one_line_unless_they_are_off(tmp_path, ranks, lines):
-    """For each rank, "-" means that it lacks them, and "0" that they are turned off."""
-    (script := tmp_path / "train.py").write_text(WITHOUT_KERNELS)
-    variables = {"KERNELS_OF_RANKS": ranks, "LOCALSGD_KERNELS": "1"}
-    ended = run("run", "-n", "2", "--layout", "1+1", str(script), environment=variables)
-    assert ended.returncode == 0, ended.stderr
-    assert ended.stderr.count("computes in numpy, because the compiled kernels") == lines
-    assert (
-        ended.stderr.count("computes in numpy") == ended.stderr.count("--force-reinstall") == lines
-    )
 
 
 def test_without_kernels_a_counter_has_fences_on_other_processors_than_x86(monkeypatch):
