@@ -20,6 +20,9 @@ T = TypeVar("T")
 # Far more than any job has; a mistyped number is refused before it fills the memory.
 MOST_RANKS = 1_000_000
 
+# From this number of hosts on, reductions take their values in pairs (``reduction/pairs.py``).
+PAIRED_HOSTS = 8
+
 HostsLike: TypeAlias = "str | Sequence[int] | Sequence[Sequence[int]]"
 
 
@@ -81,6 +84,10 @@ class Topology:
     def most_neighbours(self) -> int:
         """The number of ranks on the largest host."""
         return max(len(ranks) for ranks in self.hosts)
+
+    @cached_property
+    def is_paired(self) -> bool:
+        return len(self.hosts) >= PAIRED_HOSTS
 
     @cached_property
     def host_of(self) -> Mapping[int, int]:

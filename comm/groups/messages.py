@@ -146,8 +146,8 @@ class Messages(Members):
             raise TypeError(f"the value must be JSON, got {value!r}: {error}") from None
         self._board.show_text(text, self._handshake.sequence + 1)
         exchange = self._handshake.exchange
-        self._handshake.enter(call, lambda: exchange.outbox_of(self._texts_of_host()))
-        offers = [self._texts_of_host()] if self._one_host else exchange.offers()
+        self._handshake.enter(call, lambda: exchange.describe(self._texts_of_host()))
+        offers = [self._texts_of_host()] if self._one_host else exchange.descriptions()
         most = most_offered(self.topology)
         hosts = [offer[:most].tobytes().partition(b"\0")[0] for offer in offers]
         if not all(hosts):

@@ -1,20 +1,24 @@
 """How a collective begins and ends, and how its arguments are compared between the ranks."""
 
 from .board import PAGE_BYTES, SMALL_BYTES, Board, Progress, is_alive, kill, page_bytes, state_of
-from .exchange import Outbox, Sent, most_offered, small_bytes
-from .handshake import Collective, Comparison, Handshake, Header, digest
+from .exchange import Cargo, DirectExchange, Outbox, Sent, most_offered, small_bytes
+from .handshake import Collective, Comparison, Handshake, Header, digest, weights_in
+from .pairs import PairExchange, node_starts
 from .peer_monitor import ConditionTimer, PeerMonitor, process_words
 
 __all__ = [
     "PAGE_BYTES",
     "SMALL_BYTES",
     "Board",
+    "Cargo",
     "Collective",
     "Comparison",
     "ConditionTimer",
+    "DirectExchange",
     "Handshake",
     "Header",
     "Outbox",
+    "PairExchange",
     "PeerMonitor",
     "Progress",
     "Sent",
@@ -22,8 +26,10 @@ __all__ = [
     "is_alive",
     "kill",
     "most_offered",
+    "node_starts",
     "page_bytes",
     "process_words",
     "small_bytes",
     "state_of",
+    "weights_in",
 ]

@@ -2,13 +2,14 @@
 
 Each rank gets the headers of another host in one message from one rank there: rank l of a host
 receives from rank l mod L of each host with L ranks. These messages do not depend on the call, so
-ranks that make different calls still find that out.
+ranks that make different calls still find that out. Many hosts use ``pairs.py`` instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TypeAlias
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Sequence
+from typing import Protocol, TypeAlias
 
 import numpy as np
 
@@ -78,19 +79,36 @@ class Outbox:
         table_bytes: int,
         lengths: Sequence[int],
         is_payload: bool,
+        only_to: Container[int] | None = None,
     ) -> None:
+        """Readers that are not in ``only_to`` get only the headers."""
         messages = [np.empty(table_bytes + length, np.uint8) for length in lengths]
         self.data = [message[table_bytes:] for message in messages]
         self.tables = [message.data[:table_bytes] for message in messages]
         if len(messages) == 1:
             messages *= len(readers)
+        if only_to is not None:
+            messages = [
+                message if reader in only_to else message[:table_bytes]
+                for message, reader in zip(messages, readers, strict=True)
+            ]
         self.requests = mail.prepare(receives, list(zip(messages, readers, strict=True)), CONTROL)
         total = sum(message.size for message in messages)
         self.control_bytes = table_bytes * len(readers) if is_payload else total
         self.payload_bytes = total - self.control_bytes
 
 
-class Exchange:
+class Cargo(Protocol):
+    """Data that travels with the headers in several stages, as long as they show the same call."""
+
+    def outbox(self, index: int) -> Outbox:
+        """The messages of a stage, with their data."""
+
+    def take(self, index: int, table: bytes) -> None:
+        """Reads the inbox of a stage; ``table`` has the headers that are known after it."""
+
+
+class Exchange(ABC):
     """One rank's messages to and from other hosts.
 
     Attributes:
@@ -99,70 +117,41 @@ class Exchange:
         sent_early: what this rank sent in the last collective before it had all headers.
     """
 
-    def __init__(self, mail: Mail, topology: Topology, rank: int) -> None:
+    readers: list[int]
+    room: int
+
+    def __init__(self, mail: Mail) -> None:
         self._mail = mail
-        self._home = topology.host_of[rank]
-        mine = topology.hosts[self._home]
-        me = mine.index(rank)
-        away = [ranks for ranks in topology.hosts if ranks is not mine]
-        self.readers = [reader for ranks in away for reader in ranks[me :: len(mine)]]
-        self.room = room_bytes(topology, mail)
         self.sent_early: list[tuple[int, int]] = []
-        self._table_bytes = HEADER_BYTES * len(mine)
-        self._receives: list[Post] = []
-        # The headers of each host, in the last messages.
-        self._tables: list[memoryview | bytes] = []
-        for ranks in away:
-            table_bytes = HEADER_BYTES * len(ranks)
-            # Data that describes the ranks' values may be as long as their headers.
-            inbox = np.empty(table_bytes + max(self.room, table_bytes), np.uint8)
-            self._receives.append((inbox, ranks[me % len(ranks)]))
-            self._tables.append(inbox.data[:table_bytes])
-        self._tables.insert(self._home, b"")
-        self._without_data: Outbox | None = None
-        self._last_outbox: Outbox | None = None
 
-    def outbox(self, lengths: Sequence[int], *, is_payload: bool = True) -> Outbox:
-        """For so many bytes to each reader; with one length, all get the same data."""
-        return Outbox(
-            self._mail, self._receives, self.readers, self._table_bytes, lengths, is_payload
-        )
+    @abstractmethod
+    def describe(self, description: Array) -> Outbox | Cargo:
+        """An offer of an array that all hosts get, and that is not data of the caller."""
 
-    def outbox_of(self, description: Array) -> Outbox:
-        """For an array that all readers get, and that is not data of the caller."""
-        outbox = self.outbox([description.nbytes], is_payload=False)
-        outbox.data[0][...] = description.view(np.uint8)
-        return outbox
+    @abstractmethod
+    def descriptions(self) -> list[Array]:
+        """For each host, bytes that begin with its array, after all have offered one."""
 
-    def inbox(self, host: int) -> Array:
-        """The bytes in which the data of another host arrives, until the next collective."""
-        message, _ = self._receives[host - (host > self._home)]
-        return message[len(self._tables[host]) :]
-
-    def offers(self) -> list[Array]:
-        """For each host, bytes that begin with its data, if each has sent the same to all."""
-        hosts = range(len(self._tables))
-        assert self._last_outbox is not None
-        own = self._last_outbox.data[0]
-        return [own if host == self._home else self.inbox(host) for host in hosts]
-
+    @abstractmethod
     def free_requests(self) -> None:
         """MPI cannot free a communicator that still has requests."""
-        self._without_data = self._last_outbox = None
 
+    @abstractmethod
     def trade(
-        self, table: bytes, outbox: Outbox | None, send_early: Callable[[], Sent] | None
+        self, table: bytes, offer: Outbox | Cargo | None, send_early: Callable[[], Sent] | None
     ) -> bytes:
         """Sends this host's headers, and returns those of all hosts, in their order.
 
         Args:
-            outbox: has the data to send with them; the caller counts the data that arrives.
+            offer: has the data to send with them; the caller counts the data that arrives.
             send_early: as in ``Handshake.enter``.
         """
+
+    def _transfer(
+        self, outbox: Outbox, table: bytes, send_early: Callable[[], Sent] | None
+    ) -> None:
+        """Sends the messages with these headers, and waits for those of the other hosts."""
         mail = self._mail
-        if outbox is None:
-            outbox = self._without_data = self._without_data or self.outbox([0])
-        self._last_outbox = outbox
         for place in outbox.tables:
             place[:] = table
         requests = outbox.requests
@@ -177,5 +166,77 @@ class Exchange:
                     break
         # Another host may be many steps behind.
         mail.until(requests.done, requests.missing, backs_off=True)
+
+
+class DirectExchange(Exchange):
+    """Has one message for each other host."""
+
+    def __init__(self, mail: Mail, topology: Topology, rank: int) -> None:
+        super().__init__(mail)
+        self._home = topology.host_of[rank]
+        mine = topology.hosts[self._home]
+        me = mine.index(rank)
+        away = [ranks for ranks in topology.hosts if ranks is not mine]
+        self.readers = [reader for ranks in away for reader in ranks[me :: len(mine)]]
+        self.room = room_bytes(topology, mail)
+        self._table_bytes = HEADER_BYTES * len(mine)
+        self._receives: list[Post] = []
+        # The headers of each host, in the last messages.
+        self._tables: list[memoryview | bytes] = []
+        for ranks in away:
+            table_bytes = HEADER_BYTES * len(ranks)
+            # Data that describes the ranks' values may be as long as their headers.
+            inbox = np.empty(table_bytes + max(self.room, table_bytes), np.uint8)
+            self._receives.append((inbox, ranks[me % len(ranks)]))
+            self._tables.append(inbox.data[:table_bytes])
+        self._tables.insert(self._home, b"")
+        self._without_data: Outbox | None = None
+        self._last_outbox: Outbox | None = None
+
+    def outbox(
+        self,
+        lengths: Sequence[int],
+        *,
+        is_payload: bool = True,
+        only_to: Container[int] | None = None,
+    ) -> Outbox:
+        """For so many bytes to each reader; with one length, all get the same data."""
+        return Outbox(
+            self._mail,
+            self._receives,
+            self.readers,
+            self._table_bytes,
+            lengths,
+            is_payload,
+            only_to,
+        )
+
+    def describe(self, description: Array) -> Outbox:
+        outbox = self.outbox([description.nbytes], is_payload=False)
+        outbox.data[0][...] = description.view(np.uint8)
+        return outbox
+
+    def inbox(self, host: int) -> Array:
+        """The bytes in which the data of another host arrives, until the next collective."""
+        message, _ = self._receives[host - (host > self._home)]
+        return message[len(self._tables[host]) :]
+
+    def descriptions(self) -> list[Array]:
+        hosts = range(len(self._tables))
+        assert self._last_outbox is not None
+        own = self._last_outbox.data[0]
+        return [own if host == self._home else self.inbox(host) for host in hosts]
+
+    def free_requests(self) -> None:
+        self._without_data = self._last_outbox = None
+
+    def trade(
+        self, table: bytes, offer: Outbox | Cargo | None, send_early: Callable[[], Sent] | None
+    ) -> bytes:
+        if offer is None:
+            offer = self._without_data = self._without_data or self.outbox([0])
+        assert isinstance(offer, Outbox)
+        self._last_outbox = offer
+        self._transfer(offer, table, send_early)
         self._tables[self._home] = table
         return b"".join(self._tables)

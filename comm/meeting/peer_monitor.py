@@ -180,6 +180,8 @@ class PeerMonitor(Monitor):
     Attributes:
         messages: those to and from other hosts.
         traded: the number of the last collective that all hosts have entered.
+        waits_in_pairs: whether the hosts exchange their headers as in ``pairs.py``. Those of a
+            fault-tolerant job do not, since each must see for itself which ranks are lost.
     """
 
     def __init__(
@@ -200,6 +202,7 @@ class PeerMonitor(Monitor):
             on_its_way_s: how long to wait for messages of a rank that has left.
         """
         self.rank, self.traded = transport.rank, 0
+        self.waits_in_pairs = topology.is_paired and not transport.fault_tolerant
         self._board, self._progress, self.messages = board, progress, HostMessages(transport)
         self._transport, self._number, self._clock = transport, number, clock
         self._world_ranks = transport.names
@@ -324,6 +327,9 @@ class PeerMonitor(Monitor):
         # Other ranks of their hosts may know what those do that do not answer.
         hosts = {self._host_of[rank] for rank in away}
         dests = [rank for host in hosts for rank in self._hosts[host]]
+        if self.waits_in_pairs:
+            # A peer may be waiting for any other host.
+            dests = self._elsewhere
         groups = [*self._progress.groups.items()] if is_only_caller() else []
         self._asked_in = self._board.sequence
         self.messages.ask(self._asked_in, dests, {number: each.sequence for number, each in groups})

@@ -17,6 +17,7 @@ from ..communicator import Array
 from ..dtypes import work_dtype
 from .kernel_arguments import KERNEL_DTYPES, rule_of_shard, step_of
 from .one_host import BLOCK, Job, Scratch, finite_runs, write
+from .pairs import Pair
 
 
 class Arithmetic:
@@ -43,6 +44,28 @@ class Arithmetic:
         # Overflow and NaN in the user's data are no reason for a warning.
         with np.errstate(all="ignore"):
             self._scratch.combine(self._job.op, terms, weights, out)
+
+    def reduce_hosts(
+        self,
+        terms: Sequence[Array],
+        weights: Sequence[float],
+        pairs: Sequence[Pair],
+        start: int,
+        out: Array,
+    ) -> None:
+        """``reduce`` for the sums of the hosts, in these pairs if there are any."""
+        if not pairs:
+            self.reduce(terms, weights, start, out)
+            return
+        values = list(terms)
+        room = self._scratch.stack(
+            max(pair.depth for pair in pairs) + 1, out.size, work_dtype(self._dtype)
+        )
+        for left, right, pair_weights, depth in pairs[:-1]:
+            self.combine((values[left], values[right]), pair_weights, room[depth])
+            values[left] = room[depth]
+        left, right, pair_weights, _ = pairs[-1]
+        self.reduce((values[left], values[right]), pair_weights, start, out)
 
     def reduce(
         self, terms: Sequence[Array], weights: Sequence[float], start: int, out: Array

@@ -19,6 +19,7 @@ from ..waiting import MEAN, RESULT
 from .arithmetic import Arithmetic
 from .network import NetworkLayout, Pattern
 from .one_host import Job, division, scaled_weights
+from .pairs import Pair, pairs_of, weights_on_host
 from .pipeline import UNDER_WAY_BYTES, Pipeline, Steps, gives_the_same
 from .plan import Host, Route, fetch, stage
 from .windows import Window, plan_windows
@@ -50,6 +51,7 @@ class Weighing(NamedTuple):
         sources, weights: the places of this host's ranks, and their weights.
         senders: the other hosts, each with the dtype of its sums.
         position: of this host's weight in ``host_weights``.
+        pairs: the order in which the hosts' sums are reduced; empty for all at once.
     """
 
     sources: list[int]
@@ -57,6 +59,7 @@ class Weighing(NamedTuple):
     senders: list[tuple[int, np.dtype[Any]]]
     host_weights: list[float]
     position: int
+    pairs: Sequence[Pair]
 
 
 class LongPlan:
@@ -154,8 +157,9 @@ class LongPlan:
     def weigh(self, weights: Sequence[float]) -> Weighing:
         if self._last_weighing is not None and self._last_weighing[0] == weights:
             return self._last_weighing[1]
-        hosts = self.host.topology.hosts
-        here = [weights[rank] for rank in hosts[self.home]]
+        topology = self.host.topology
+        hosts = topology.hosts
+        here = weights_on_host(topology, [weights[rank] for rank in hosts[self.home]])
         totals = [sum([weights[rank] for rank in ranks]) for ranks in hosts]
         others = [host for host, total in enumerate(totals) if total > 0 and host != self.home]
         weighing = Weighing(
@@ -164,6 +168,7 @@ class LongPlan:
             senders=[(host, self.sum_dtypes[host]) for host in others],
             host_weights=[total for total in totals if total > 0],
             position=sum(host < self.home for host in others),
+            pairs=pairs_of(topology, weights),
         )
         self._last_weighing = weights, weighing
         return weighing
@@ -316,7 +321,7 @@ class ExactPass:
     def _combine(self, index: int) -> None:
         owned = self._plan.chunks[index].owned
         transit = self._in_transit[index]
-        _, _, _, host_weights, position = self.weighing
+        _, _, _, host_weights, position, _ = self.weighing
         if self.weighing.sources and self._job.op is not None:
             own_sums = transit.own_sums if self._swaps else self._sum_host(owned, transit)
             for terms, total in zip(transit.sums, own_sums, strict=True):
@@ -339,8 +344,8 @@ class ExactPass:
         if self._job.op is None:
             result[...] = targets[plan.place]
         else:
-            weights = self.weighing.host_weights
-            self._arithmetic.reduce(transit.sums[number], weights, part.start, result)
+            *_, weights, _, pairs = self.weighing
+            self._arithmetic.reduce_hosts(transit.sums[number], weights, pairs, part.start, result)
         if not self._job.spread:
             targets[plan.place][...] = result
             return

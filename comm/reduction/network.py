@@ -1,12 +1,14 @@
 """``NetworkLayout``: how an uncompressed reduction travels between hosts.
 
-A host first reduces the values of its ranks. Its sums then take one of three patterns:
+A host first reduces the values of its ranks. Its sums then take one of four patterns:
 
     WHOLE   Each rank gets the whole sum of every host, and reduces them all. That takes one
             latency and no second barrier, but many bytes, so it is for small buffers.
     SWAP    Two hosts exchange their sums, and each rank reduces the parts that it holds. That takes
             one latency, and no more bytes than the last pattern.
     OWNERS  Each part goes to its owner, which reduces and updates it and sends the result back.
+    LEADERS One rank of each host reduces the whole buffer with those of the other hosts. It is for
+            small buffers on many or on uneven hosts (``leader_plan.py``).
 
 If all that a rank sends to a host fits the message with the headers, the route is SMALL
 (``short_plan.py``). Otherwise chunks follow each other (``long_plan.py``), from buffers that are
@@ -20,6 +22,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ..dtypes import work_dtype
+from ..meeting import PairExchange
 from .arithmetic import wide_dtype
 from .one_host import Job, division
 from .pipeline import STAGING_BYTES, UNDER_WAY_BYTES
@@ -36,12 +40,15 @@ _FEWEST_CHUNKS = 4
 # Without MPI, processor time matters more than latency from this length: a buffer is not swapped,
 # and its chunks are this long.
 _LONG_BYTES = 16 << 20
+# The most that a leader sends directly to all others together.
+_LEADER_BYTES = 128 << 10
 
 
 class Pattern(IntEnum):
     WHOLE = auto()
     SWAP = auto()
     OWNERS = auto()
+    LEADERS = auto()
 
 
 class NetworkLayout(NamedTuple):
@@ -50,6 +57,7 @@ class NetworkLayout(NamedTuple):
     Attributes:
         sizes: the lengths of the buffer's arrays.
         wide: the dtype of the sums of a host with several ranks.
+        carried: the dtype of the values of several hosts, in a reduction in pairs.
         chunk_length: the most elements that a chunk has of an atom; 0 on the route SMALL.
         block_length: the elements that each rank stages at a time.
     """
@@ -59,6 +67,7 @@ class NetworkLayout(NamedTuple):
     sizes: tuple[int, ...]
     dtype: np.dtype[Any]
     wide: np.dtype[Any]
+    carried: np.dtype[Any]
     chunk_length: int
     block_length: int
 
@@ -83,11 +92,19 @@ def network_layout(
     topology = host.topology
     count = sum(sizes)
     wide = wide_dtype(job, dtype)
+    # A broadcast must copy any bits.
+    carried = dtype if 0.0 in job.weights else work_dtype(dtype)
+    dtypes = dtype, wide, carried
     pattern = _pattern_of(host, job, count * dtype.itemsize)
     is_alone = topology.most_neighbours == 1
     most_staged = (block_limit or STAGING_BYTES) // dtype.itemsize
+    # With an update, a leader's block has the mean as well.
+    of_leader = count if job.update is None else count + count * wide.itemsize // dtype.itemsize
+    is_staged = is_alone or of_leader <= most_staged
+    if pattern is not Pattern.WHOLE and is_staged and _suits_leaders(host, job, count, dtype):
+        return NetworkLayout(Route.SMALL, Pattern.LEADERS, sizes, *dtypes, 0, of_leader)
     if pattern is Pattern.WHOLE or (_fits_headers(host, job, pattern, count, dtype, most_staged)):
-        return NetworkLayout(Route.SMALL, pattern, sizes, dtype, wide, 0, 0 if is_alone else count)
+        return NetworkLayout(Route.SMALL, pattern, sizes, *dtypes, 0, 0 if is_alone else count)
     atoms, _, longest, _ = division(count, topology, host.rank)
     length = _chunk_length(host, job, pattern, count, dtype)
     space = max(1, min(longest, most_staged // max(1, len(atoms))))
@@ -95,17 +112,36 @@ def network_layout(
     if is_alone or not is_shared:
         length = min(length, space)
     if is_shared or (is_alone and len(sizes) == 1):
-        return NetworkLayout(Route.SHARED, pattern, sizes, dtype, wide, length, 0)
-    return NetworkLayout(Route.STAGED, pattern, sizes, dtype, wide, length, space * len(atoms))
+        return NetworkLayout(Route.SHARED, pattern, sizes, *dtypes, length, 0)
+    return NetworkLayout(Route.STAGED, pattern, sizes, *dtypes, length, space * len(atoms))
 
 
 def _pattern_of(host: Host, job: Job, nbytes: int) -> Pattern:
-    if job.op is None or job.update is not None or not job.spread:
+    if job.op is None or job.update is not None or not job.spread or _is_in_pairs(host):
         return Pattern.OWNERS
     if nbytes <= host.small_bytes and job.weight is None and 0.0 not in job.weights:
         return Pattern.WHOLE
     is_long = nbytes >= _LONG_BYTES and not host.mail.delays_long_messages
     return Pattern.SWAP if len(host.topology.hosts) == 2 and not is_long else Pattern.OWNERS
+
+
+def _is_in_pairs(host: Host) -> bool:
+    return isinstance(host.handshake.exchange, PairExchange)
+
+
+def _suits_leaders(host: Host, job: Job, count: int, dtype: np.dtype[Any]) -> bool:
+    topology = host.topology
+    room = host.handshake.exchange.room
+    if job.op is None or not job.spread:
+        return False
+    if _is_in_pairs(host):
+        return count * work_dtype(dtype).itemsize <= room
+    hosts = len(topology.hosts)
+    is_even = topology.size == hosts * topology.most_neighbours
+    # The bits of a host's sum may depend on the weights of other hosts.
+    if is_even or topology.is_paired or job.weight is not None or 0.0 in job.weights:
+        return False
+    return count * wide_dtype(job, dtype).itemsize <= min(room, _LEADER_BYTES // (hosts - 1))
 
 
 def _fits_headers(
@@ -115,6 +151,8 @@ def _fits_headers(
     topology = host.topology
     ranks = topology.most_neighbours
     hosts = len(topology.hosts)
+    if _is_in_pairs(host):
+        return False
     # Only between equal hosts do a rank's sums go to the ranks that read its headers.
     if topology.size != hosts * ranks or job.op is None or not job.spread or 0.0 in job.weights:
         return False

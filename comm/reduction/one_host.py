@@ -6,7 +6,7 @@ It is computed in rank order, in float32 (float64 for float64), and rounded to t
 after the update if there is one. If all inputs are equal, every difference is +0.0, so the result
 has the bits of the input, including signed zeros; a sum that is divided afterwards would change
 14 % of float32 elements with three ranks. The same function averages the ranks of a host, and then
-the hosts.
+the hosts; many hosts are taken in pairs (``pairs.py``).
 
 Values of opposite sign near the dtype's maximum overflow, and equal infinities become NaN. If
 results must be finite, each rank keeps its own values where they are not, so NaN and infinity stay
@@ -129,6 +129,14 @@ class Scratch:
         self._blocks = cache(lambda dtype: tuple(rows.view(dtype)))
         self.messages: list[Array] = []
         self.chunks: list[Array] = []
+        self._stack = np.empty(0, np.uint8)
+
+    def stack(self, depth: int, count: int, dtype: np.dtype[Any]) -> list[Array]:
+        """Memory for ``depth`` partial results, of shape ``(count,)``; reused in each call."""
+        nbytes = depth * count * dtype.itemsize
+        if self._stack.size < nbytes:
+            self._stack = np.empty(nbytes, np.uint8)
+        return list(self._stack[:nbytes].view(dtype).reshape(depth, count))
 
     def result(self, count: int, dtype: np.dtype[Any]) -> Array:
         """Memory for a result, shape ``(count,)``; the same in every call."""

@@ -9,8 +9,9 @@ import numpy as np
 
 from ..communicator import Array
 from ..meeting import SMALL_BYTES, Header
+from .leader_plan import LeaderPlan
 from .long_plan import LongPlan
-from .network import NetworkLayout, network_layout
+from .network import NetworkLayout, Pattern, network_layout
 from .one_host import BLOCK, Job
 from .plan import Host, Layout, ReductionPlan, Route
 from .short_plan import ShortPlan
@@ -22,7 +23,7 @@ _WINDOW_BYTES_WITH_UPDATE = 4 << 20
 _MOST_PLANS = 32
 
 AnyLayout: TypeAlias = Layout | NetworkLayout
-Plan: TypeAlias = ReductionPlan | ShortPlan | LongPlan
+Plan: TypeAlias = ReductionPlan | ShortPlan | LeaderPlan | LongPlan
 
 
 class Planner:
@@ -85,6 +86,8 @@ class Planner:
         blocks = host.board.slots if nbytes <= self._slot_bytes else [self._staging.blocks] * 2
         if isinstance(layout, Layout):
             plan = ReductionPlan(host, layout, blocks)
+        elif layout.pattern is Pattern.LEADERS:
+            plan = LeaderPlan(host, layout, blocks)
         else:
             plan = (ShortPlan if layout.route is Route.SMALL else LongPlan)(host, layout, blocks)
         self.plans[layout] = plan

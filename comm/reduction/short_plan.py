@@ -17,12 +17,13 @@ import numpy as np
 
 from ..communicator import Array
 from ..dtypes import as_bytes
-from ..meeting import Header, Outbox
+from ..meeting import DirectExchange, Header, Outbox
 from ..transport import Requests
 from ..waiting import RESULT
 from .arithmetic import Arithmetic, gather
 from .network import NetworkLayout, Pattern
 from .one_host import Job, scaled_weights
+from .pairs import pairs_of
 from .plan import Host
 
 
@@ -54,12 +55,15 @@ class ShortPlan:
         count = sum(layout.sizes)
         self._host = host
         self._layout = layout
+        assert isinstance(host.handshake.exchange, DirectExchange)
+        self._exchange = host.handshake.exchange
         self.route = layout.route
         self.weights: Sequence[float] = ()
         self._home = topology.host_of[host.rank]
         self._me = host.board.ranks.index(host.rank)
         self._shard = topology.shard(count, host.rank)
         self._host_sizes = [float(len(ranks)) for ranks in topology.hosts]
+        self._pairs = pairs_of(topology, [1.0] * topology.size)
         is_whole = layout.pattern is Pattern.WHOLE
         # The parts of the buffer for which this rank has the sums of its host.
         self._parts = [slice(0, count)] if is_whole else topology.held(count, host.rank)
@@ -83,7 +87,7 @@ class ShortPlan:
 
     def _make_outbox(self) -> tuple[Outbox, list[Array]]:
         """The messages with this host's sums, and the sum of each part."""
-        exchange = self._host.handshake.exchange
+        exchange = self._exchange
         dtype = self._sum_dtype
         if self._layout.pattern is not Pattern.OWNERS:
             outbox = exchange.outbox([sum(self._lengths) * dtype.itemsize])
@@ -102,7 +106,7 @@ class ShortPlan:
 
     def _terms(self) -> dict[int, Sequence[Array]]:
         """The sums of all hosts, for each part that this rank reduces."""
-        exchange = self._host.handshake.exchange
+        exchange = self._exchange
         hosts = range(len(self._host_sizes))
         if self._layout.pattern is Pattern.OWNERS:
             own = self._sums[self._home]
@@ -136,7 +140,7 @@ class ShortPlan:
         if layout.pattern is Pattern.OWNERS:
             messages = [as_bytes(result[part]) for part in self._parts]
             own = messages.pop(self._home)
-            owners = self._host.handshake.exchange.readers
+            owners = self._exchange.readers
             receives = [post for post in zip(messages, owners, strict=True) if post[0].size]
             sends = [(own, owner) for owner in owners if own.size]
             results = self._host.mail.prepare(receives, sends, RESULT)
@@ -161,7 +165,7 @@ class ShortPlan:
                 self._reduce_weighted(arithmetic, slot)
             else:
                 for start, terms, result in slot.reductions:
-                    arithmetic.reduce(terms, self._host_sizes, start, result)
+                    arithmetic.reduce_hosts(terms, self._host_sizes, self._pairs, start, result)
             if (results := slot.results) is not None:
                 results.start()
                 mail.sent += self._result_bytes_sent
@@ -192,8 +196,9 @@ class ShortPlan:
     def _reduce_weighted(self, arithmetic: Arithmetic, slot: Slot) -> None:
         hosts = [host for host, weight in enumerate(self.weights) if weight > 0]
         weights = [self.weights[host] for host in hosts]
+        pairs = pairs_of(self._host.topology, self.weights)
         for start, terms, result in slot.reductions:
-            arithmetic.reduce([terms[host] for host in hosts], weights, start, result)
+            arithmetic.reduce_hosts([terms[host] for host in hosts], weights, pairs, start, result)
 
     def _share_result(self, slot: Slot) -> None:
         """Copies the parts that this rank holds to the blocks of the others, and gets theirs."""

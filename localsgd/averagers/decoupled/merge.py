@@ -209,7 +209,7 @@ def weights_of(copies: Sequence[Copy]) -> list[float]:
 
 
 def mean_of_hosts(parts: Sequence[Array], weights: Sequence[float], hosts: Sequence[int]) -> Array:
-    """The mean of the hosts' means, with the same bits as in a round; shape ``(n,)``."""
+    """The mean of the hosts' means, with the bits of a round on few hosts; shape ``(n,)``."""
     means, sums, weights = list[Array](), list[float](), scaled_weights(weights)
     for host in sorted(set(hosts)):
         here = [index for index, other in enumerate(hosts) if other == host and weights[index] > 0]

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from localsgd.comm.communicator import Communicator
-from localsgd.comm.reduction import scaled_weights
+from localsgd.comm.reduction import pairs_of, scaled_weights, weights_on_host
 from localsgd.comm.topology import Topology, atoms
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.transfers import Pair
@@ -128,8 +128,7 @@ class Link:
         topology, like, flags = self.topology, buffer.like, []
         home, shard = topology.host_of[self.rank], topology.shard(buffer.count, self.rank)
         wide = like.dtype if step is None else torch.promote_types(like.dtype, torch.float32)
-        totals = [sum(weights[rank] for rank in host) for host in topology.hosts]
-        of_neighbors = [weights[rank] for rank in topology.hosts[home]]
+        of_neighbors = weights_on_host(topology, [weights[rank] for rank in topology.hosts[home]])
         parts, pieces = (
             atoms(buffer.count, topology),
             -(-buffer.count * like.itemsize // PIECE_BYTES),
@@ -147,7 +146,7 @@ class Link:
             found = send(to_holders, {n: buffer.copy(it) for n, it in enumerate(spans)}, like.dtype)
             means = {n: _mean_of_counted(it, of_neighbors) for n, it in found.items()}
             found = send(to_owners, means, wide)
-            means = {n: _mean_of_counted(it, totals) for n, it in found.items()}
+            means = {n: _mean_of_hosts(it, weights, topology) for n, it in found.items()}
             for n, mean in means.items():
                 part = slice(spans[n].start - shard.start, spans[n].stop - shard.start)
                 means[n] = mean if step is None else step(part, mean)
@@ -212,7 +211,10 @@ class Link:
         received = torch.empty_like(rows)
         # As bytes, since a backend may not know every dtype.
         method_of(self.group, "all_to_all_single")(_bytes(received), _bytes(rows), [], []).wait()
-        mean = _mean_of_counted(received.unbind(), weights)
+        if len(self.topology.hosts) == 1:
+            mean = _mean_of_counted(received.unbind(), weights)
+        else:
+            mean = _mean_of_hosts(received.unbind(), weights, self.topology)
         if step is not None:
             own = mean[: part.stop - part.start]
             own.copy_(step(part, own))
@@ -261,6 +263,18 @@ def _copy_all(pairs: Iterable[Pair]) -> None:
 
 def _bytes(tensor: Tensor) -> Tensor:
     return tensor.view(-1).view(torch.uint8)
+
+
+def _mean_of_hosts(means: Sequence[Tensor], weights: Sequence[float], topology: Topology) -> Tensor:
+    """The mean of the hosts' means, for the weights of all ranks."""
+    totals = [sum(weights[rank] for rank in host) for host in topology.hosts]
+    pairs = pairs_of(topology, weights)
+    if not pairs:
+        return _mean_of_counted(means, totals)
+    values = [mean for mean, total in zip(means, totals, strict=True) if total > 0]
+    for left, right, pair_weights, _ in pairs:
+        values[left] = _shifted_mean([values[left], values[right]], pair_weights)
+    return values[0]
 
 
 def _mean_of_counted(parts: Sequence[Tensor], weights: Sequence[float]) -> Tensor:

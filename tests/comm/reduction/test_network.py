@@ -28,6 +28,13 @@ CASES = [
     ("1+1", 300_001, "chain", Route.STAGED, Pattern.SWAP),
     ("1+1+1", 300_001, "flat", Route.SHARED, Pattern.OWNERS),
     ("3+1+2", 300_001, "chain", Route.STAGED, Pattern.OWNERS),
+    ("3+1+2", 5001, "chain", Route.SMALL, Pattern.LEADERS),
+    ("+".join("1" * 8), 1001, "flat", Route.SMALL, Pattern.LEADERS),
+    ("+".join("1" * 11), 9, "chain", Route.SMALL, Pattern.LEADERS),
+    ("2+1+3+1+1+2+1+1+1+2", 5001, "chain", Route.SMALL, Pattern.LEADERS),
+    ("0,9/1/2,10/3/4/5/6/7/8", 1001, "shared", Route.SMALL, Pattern.LEADERS),
+    ("+".join("1" * 9), 40_001, "flat", Route.SHARED, Pattern.OWNERS),
+    ("2+1+3+1+1+2+1+1+1+2", 40_001, "chain", Route.STAGED, Pattern.OWNERS),
 ]
 EACH_CASE = pytest.mark.parametrize(
     "case", CASES, ids=lambda case: f"{case[0]}-{case[3].name}-{case[4].name}".lower()
@@ -83,8 +90,8 @@ def test_a_mean_takes_the_route_for_its_size_and_has_the_same_bits_each_time(cas
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float64"])
 def test_the_values_of_ranks_without_a_weight_are_not_read(case, dtype):
     def work(comm, values, reduce):
-        for weights in ([3.0, 5.0] * 3, [0.0, 2.0, 0.5] * 2, [1.0] + [0.0] * 5, [2.0] * 6):
-            weights = weights[: comm.size]
+        for weights in ([3.0, 5.0], [0.0, 2.0, 0.5], [1.0] + [0.0] * 5, [2.0], [3.0] * 6 + [0.7]):
+            weights = (weights * comm.size)[: comm.size]
             own = values[comm.rank] if weights[comm.rank] else np.nan
             mean = reduce(own, weight=weights[comm.rank], finite=True)
             unit = [float(weight > 0) for weight in weights]

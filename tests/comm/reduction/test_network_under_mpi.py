@@ -8,6 +8,8 @@ import pytest
 from support.watchdog import run_program
 
 JOB = Path(__file__).with_name("network_job.py")
+# In the last, most ranks wait for a peer that waits itself.
+LAYOUTS = ["1+1", "1+1+1", "1+1+1+1+1+2+1+1+1"]
 
 
 def printed(folder, name, layout, options=()):
@@ -44,9 +46,9 @@ def test_dropped_plans_and_closed_groups_free_their_requests(tmp_path):
 
 
 @pytest.mark.faults
-@pytest.mark.parametrize("layout", ["1+1", "1+1+1"])
+@pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_rank_that_leaves_or_is_killed_is_named_in_each_kind_of_round(tmp_path, layout):
-    others = layout.count("+")
+    others = sum(map(int, layout.split("+"))) - 1
     left = printed(tmp_path, "left", layout)
     assert left == ["rank 1 has closed the group or ended"] * 3 * others
     killed = printed(tmp_path, "killed", layout, options=["--fault-tolerant"])
@@ -54,6 +56,7 @@ def test_a_rank_that_leaves_or_is_killed_is_named_in_each_kind_of_round(tmp_path
 
 
 @pytest.mark.faults
-@pytest.mark.parametrize("layout", ["1+1", "1+1+1"])
+@pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_late_rank_is_named_and_no_parameter_changes(tmp_path, layout):
-    assert printed(tmp_path, "late", layout) == ["late [1]"] * 3 * layout.count("+")
+    others = sum(map(int, layout.split("+"))) - 1
+    assert printed(tmp_path, "late", layout) == ["late [1]"] * 3 * others
