@@ -6,6 +6,7 @@ hosts in a ``PassBetweenHosts``.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -49,6 +50,7 @@ from ..reduction import (
 from ..reduction.kernel_arguments import KERNEL_DTYPES
 from ..reduction.one_host import weighted
 from ..topology import Topology
+from ..traffic import fields_of
 from ..waiting import Beside
 from .messages import Messages
 from .nonmember import NON_MEMBER
@@ -157,7 +159,7 @@ class Group(Messages):
 
     @property
     def traffic(self) -> Traffic:
-        return self._earlier + self._moved()
+        return Traffic(*map(operator.add, fields_of(self._earlier), self.counters()))
 
     def _moved(self) -> Traffic:
         return Traffic(*self.counters())

@@ -210,7 +210,8 @@ class Region:
 
         This rank's own array is ``buffer`` itself.
         """
-        place = slice(self.offset_of(buffer), self.offset_of(buffer) + buffer.nbytes)
+        start = self.offset_of(buffer)
+        place = slice(start, start + buffer.nbytes)
         return [
             self.others[rank][place].view(buffer.dtype) if rank in self.others else buffer
             for rank in ranks

@@ -99,6 +99,11 @@ class GradientStage:
         given = [f"{name}={limit}" for name, limit in limits.items() if limit is not None]
         return f"{type(self).__name__}({', '.join([repr(self.after), *given])})"
 
+    @property
+    def clips(self) -> bool:
+        """Whether it limits a norm."""
+        return self._max_own_norm is not None or self._max_norm is not None
+
     def regroup(self) -> None:
         """Creates the group of this host again after the workers changed. Collective."""
         if self.after == "host":
@@ -144,10 +149,9 @@ class GradientStage:
         group = self.group_due(averager)
         if trained is None:
             trained = [Subset(arena, arena.names) for arena in arenas]
-        clips = self._max_own_norm is not None or self._max_norm is not None
         covered = [
             subset.arena.grad.flat[part]
-            for subset in (trained if clips else ())
+            for subset in (trained if self.clips else ())
             for part in stretches_of(subset)
         ]
         samples = averager.counting.samples_of_step

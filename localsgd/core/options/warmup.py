@@ -52,7 +52,7 @@ def _with_gradient_stage(
     core = training._core_for("gradients")
 
     def step(*, skip: bool = False) -> None:
-        trained = trained_by(optim)
+        trained = trained_by(optim) if stage.clips else ()
         core.rule.policy.before_gradients(calls.hold)
         calls.begin()
         _require_equal_start(core, optim, calls)

@@ -68,7 +68,7 @@ def upload(pairs: Iterable[Pair]) -> None:
     """
     for device, own in _by_device(pairs).items():
         if device.type == "cpu":
-            targets = [tensor.detach() for tensor, _ in own]
+            targets = [tensor.detach() if tensor.requires_grad else tensor for tensor, _ in own]
             torch._foreach_copy_(targets, [host for _, host in own])
             continue
         with ExitStack() as stack:
