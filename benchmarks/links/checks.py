@@ -60,7 +60,7 @@ def purity(task: Task, results: Results) -> Report:
     ratio = min(task.ratios)
     candidates = [
         Side(sides.ONE_MACHINE, lr, task.batch // 2),
-        Side(sides.WRAP, lr),
+        Side(sides.LOCAL_STEPS, lr),
         # The auto-tuner may not try quantized gradients, whose hook does the most work.
         Side(sides.WRAP, lr, bits=4),
         *(tuning.baseline(method)[ratio] for method in sides.TUNED),
@@ -100,7 +100,7 @@ def main() -> None:
     )
     parser.add_argument(
         "--method",
-        choices=(sides.POST_LOCAL, sides.WRAP),
+        choices=(sides.POST_LOCAL, *sides.OURS),
         default=sides.POST_LOCAL,
         help="the method to repeat; post-local SGD has one final average",
     )

@@ -26,11 +26,11 @@ def overhead(results: Results) -> Report:
         "Post-local SGD has one final average, the least that two hosts can communicate."
     )
     report = Report("links_overhead", question, command="make bench-overhead")
-    report.columns = ["task, ratio", sides.POST_LOCAL, "`wrap`"]
+    report.columns = ["task, ratio", sides.POST_LOCAL, f"`{sides.LOCAL_STEPS}`"]
     for (task, ratio), wanted in _GOALS.items():
         lr = Tuning(task, results).whole_batch.lr
         averaged = _measure(task, Side(sides.POST_LOCAL, lr, period=task.steps), ratio, results)
-        wrapped = _measure(task, Side(sides.WRAP, lr), ratio, results)
+        wrapped = _measure(task, Side(sides.LOCAL_STEPS, lr), ratio, results)
         passes = median(run.passes for run in wrapped) / task.steps
         where = f"{task.name}, {ratio}"
         report.rows.append([where, _cell(task, averaged), _cell(task, wrapped)])

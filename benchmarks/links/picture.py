@@ -14,7 +14,8 @@ from benchmarks.links.race import Outcomes
 from benchmarks.links.task import Task
 
 _COLORS = {
-    sides.WRAP: "#d1341f",
+    sides.LOCAL_STEPS: "#d1341f",
+    sides.WRAP: "#f08c6a",
     sides.TORCHFT: "#8a5fb0",
     sides.POST_LOCAL: "#b8860b",
     sides.POWER_SGD: "#2e8b57",
@@ -39,8 +40,8 @@ def draw(races: Mapping[Task, Outcomes], path: Path) -> None:
 def _draw_task(axes: Axes, task: Task, table: Outcomes) -> None:
     ratios = task.ratios
     for index, (method, color) in enumerate(_COLORS.items()):
-        is_ours = method == sides.WRAP
-        label = "localsgd wrap" if is_ours else method
+        is_ours = method in sides.OURS
+        label = f"localsgd {method}" if is_ours else method
         width = 3 if is_ours else 1.5
         cells = [[outcome.speedup for outcome in table[ratio, method]] for ratio in ratios]
         # Side by side, so that no bar hides another.

@@ -92,8 +92,10 @@ class Results:
         result = FOLDER / f"runs/{name}.json"
         result.unlink(missing_ok=True)
         command = ["env", f"GLIBC_TUNABLES={_MALLOC}"]
-        if first.side.method == sides.WRAP:
-            command += WRAP if first.side.bits else [*WRAP, "--local-steps"]
+        if first.side.method in sides.OURS:
+            command += WRAP
+        if first.side.method == sides.LOCAL_STEPS:
+            command.append("--local-steps")
         if first.side.bits:
             command += ["--settings", f"{{0: dict(bits={first.side.bits})}}"]
         command += [sys.executable, "-m", "benchmarks.links.train", str(result)]

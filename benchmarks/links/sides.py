@@ -10,6 +10,8 @@ POWER_SGD = "PowerSGD"
 POST_LOCAL = "post-local SGD"
 TORCHFT = "torchft's DiLoCo"
 WRAP = "wrap"
+LOCAL_STEPS = "wrap --local-steps"
+OURS = (LOCAL_STEPS, WRAP)
 TUNED = (TORCHFT, POST_LOCAL, POWER_SGD)
 BASELINES = (*TUNED, DDP)
 

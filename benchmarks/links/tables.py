@@ -15,6 +15,7 @@ from benchmarks.report import Goal, Report
 
 _COMMAND = "make bench-links"
 _OVER_ONE_MACHINE = {SCRATCH: 1.6, FINE_TUNING: 1.5}
+_DEFAULT_OVER_ONE_MACHINE = {4: 1.5, 16: 1.1, 64: 0.5}
 _OVER_BASELINES = {SCRATCH: {4: 1.15, 16: 1.15, 64: 1.3}, FINE_TUNING: {4: 1.0, 16: 1.0, 64: 1.15}}
 
 
@@ -25,7 +26,7 @@ def speedups(races: Mapping[Task, Outcomes], results: Results) -> Report:
     report.columns = ["task, ratio", *(f"{task.name}, {ratio}" for task, ratio in links)]
     rates = {(each.task, each.ratio): run.rate_mbit for each, run in results.stored.items()}
     report.rows.append(["Mbit/s", *(f"{rates[task.name, ratio]:.3g}" for task, ratio in links)])
-    for method in (sides.WRAP, *sides.BASELINES):
+    for method in (*sides.OURS, *sides.BASELINES):
         report.rows.append([method, *(_cell(races[task][ratio, method]) for task, ratio in links)])
     for task, ratio in links:
         if task in _OVER_ONE_MACHINE:
@@ -64,7 +65,7 @@ def sizes(races: Mapping[Task, Outcomes], results: Results) -> Report:
 def variants(races: Mapping[Task, Outcomes]) -> Report:
     question = "What `wrap` chose and the best variant of each baseline, with its passes per step."
     report = Report("links_variants", question, command=_COMMAND)
-    methods = (sides.WRAP, *sides.TUNED)
+    methods = (*sides.OURS, *sides.TUNED)
     report.columns = ["task, ratio", *methods]
     for task, table in races.items():
         for ratio in task.ratios:
@@ -77,12 +78,16 @@ def variants(races: Mapping[Task, Outcomes]) -> Report:
 
 
 def _goals(task: Task, ratio: int, table: Outcomes) -> list[Goal]:
-    ours = _mean(table[ratio, sides.WRAP])
+    ours = _mean(table[ratio, sides.LOCAL_STEPS])
+    default = _mean(table[ratio, sides.WRAP])
     best = max(_mean(table[ratio, method]) for method in sides.BASELINES)
     where = f"{task.name}, {ratio}"
     return [
         Goal("over one machine", where, ours, _OVER_ONE_MACHINE[task], True, "times"),
         Goal("over baselines", where, ours / best, _OVER_BASELINES[task][ratio], True, "times"),
+        Goal(
+            "without local steps", where, default, _DEFAULT_OVER_ONE_MACHINE[ratio], True, "times"
+        ),
     ]
 
 

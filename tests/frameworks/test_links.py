@@ -194,7 +194,7 @@ def test_a_busy_loop_must_not_fall_into_the_passes(pass_s, is_kept):
 def test_the_overhead_of_wrap_is_counted_in_passes_against_one_final_average(monkeypatch):
     def measure(self, trainings):
         (training,) = trainings
-        if training.side.method == sides.WRAP:
+        if training.side.method == sides.LOCAL_STEPS:
             return [Run(seconds=1.25 * training.steps, pass_s=[1])]
         assert training.side.period == training.steps
         return [Run(seconds=2 * training.steps, pass_s=[2])]
