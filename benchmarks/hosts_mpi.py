@@ -22,9 +22,14 @@ MODELS = {
     "1,024,000": [1_024_000],
     "1,024,000 in 40 arrays": [25_600] * 40,
 }
-# The number of hosts, and of ranks on each.
-LAYOUTS = ((2, 1), (4, 1), (8, 1), (16, 1), (4, 4))
+LAYOUTS = {
+    **{f"{hosts}x1": [1] * hosts for hosts in (2, 4, 8, 16, 32, 64)},
+    "4x4": [4] * 4,
+    "3+2+1": [3, 2, 1],
+}
 RATES_GBIT = (None, 10.0)
+# With more ranks the cores are the limit, so these get only the link without one, and fewer rounds.
+_MOST_RANKS = 16
 
 
 def _times(lengths: list[int], rounds: int) -> tuple[float, float]:
@@ -53,12 +58,15 @@ def worker(options: Mapping[str, Any]) -> list[tuple[float, float]] | None:
 def measure(rounds: int) -> Report:
     report = Report("hosts_mpi", f"{__doc__} Cells have MPI's time, and in parentheses the ratio.")
     report.columns = ["MPI", "link", "hosts x ranks", *MODELS]
-    for library, rate, (hosts, ranks) in product(pythons(), RATES_GBIT, LAYOUTS):
-        options = {"rounds": rounds}
-        times = run_on_hosts("benchmarks.hosts_mpi", [ranks] * hosts, rate, options, library)
+    for library, rate, (name, ranks) in product(pythons(), RATES_GBIT, LAYOUTS.items()):
+        is_crowded = sum(ranks) > _MOST_RANKS
+        if is_crowded and rate is not None:
+            continue
+        options = {"rounds": -(-rounds // 2) if is_crowded else rounds}
+        times = run_on_hosts("benchmarks.hosts_mpi", ranks, rate, options, library)
         link = "no limit" if rate is None else f"{rate:g} Gbit/s"
         cells = [f"{shown(by_hand)} ({ours / by_hand:.2f})" for by_hand, ours in times]
-        report.rows.append([library, link, f"{hosts}x{ranks}", *cells])
+        report.rows.append([library, link, name, *cells])
     report.notes = [
         "An averager gets plain arrays of float64, and the hosts use TCP. For several arrays, MPI "
         "takes the faster of one call per array and one packed buffer.",

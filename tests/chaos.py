@@ -1,6 +1,7 @@
 """Does training go on? Faults of all kinds, at random moments, in real processes.
 
     python tests/chaos.py [--faults 100] [--seed 0] [--from 0] [--averager streaming] [--restarts]
+                          [--layout 2+1+1+1+1+1+1+1+1]
 
 A job trains while its workers meet what a seeded plan has for them (``chaos_job.py``), or is killed
 as a whole and started again from checkpoints of which the newest was damaged, or loses a host of
@@ -34,10 +35,11 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from chaos_decoupled import struck
 from chaos_hosts import severed
 from chaos_job import AVERAGERS, ENDS, ENDS_OF_A_THREAD
+from chaos_restarts import LAYOUTS as RESTARTED_LAYOUTS
 from chaos_restarts import host_returns, unattended
 from chaos_run import IS_OPEN_MPI, STEPS, Outcome, Run, size_of
 
-LAYOUTS = ("4", "2+2", "3+1", "1+1+1+1", "3", "2+1")
+LAYOUTS = ["4", "2+2", "3+1", "1+1+1+1", "3", "2+1"]
 # Is not drawn: jobs of a seed stay what they are.
 DECOUPLED = "decoupled"
 _IS_ROOT = os.geteuid() == 0
@@ -189,7 +191,10 @@ def main(words: Sequence[str]) -> int:
         "--averager", choices=(*AVERAGERS, DECOUPLED), help="of all jobs; drawn unless given"
     )
     parser.add_argument("--restarts", action="store_true", help="draw only jobs with --restarts")
+    parser.add_argument("--layout", help="the ranks of each host in all jobs; drawn unless given")
     asked = parser.parse_args(words)
+    if asked.layout:
+        LAYOUTS[:] = RESTARTED_LAYOUTS[:] = [asked.layout] * 2
     averagers = tuple(AVERAGERS) if asked.averager is None else (asked.averager,)
     faults: Counter[str] = Counter()
     violations, recoveries = 0, list[tuple[float, str]]()

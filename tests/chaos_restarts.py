@@ -21,7 +21,7 @@ from chaos_run import IS_OPEN_MPI, Outcome, Run, size_of
 from soak import Soaked
 
 JOB = Path(__file__).with_name("chaos_restarts_job.py")
-LAYOUTS = ("3", "2+1", "1+1", "2+2")
+LAYOUTS = ["3", "2+1", "1+1", "2+2"]
 _KINDS = (KILL, NAN, VANISHED, *([FULL] if os.geteuid() == 0 else []))
 # The steps after the checkpoints of steps 4, 8 and 12.
 _SPANS = ((5, 6, 7, 8), (9, 10, 11, 12), (13, 14))

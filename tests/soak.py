@@ -1,6 +1,6 @@
 """Does anything stay behind? Averages of 8 crowded ranks, and jobs killed at a random moment.
 
-    python tests/soak.py [--averages 200] [--kills 50] [--seed 0]
+    python tests/soak.py [--averages 200] [--kills 50] [--seed 0] [--layout 2+1+1+1+1+1+1+1]
 
 A job's processes carry a mark in their environment, so that all of them are found, wherever they
 went. Left behind is whatever of it is still there a while after the job: a process, a file in its
@@ -232,19 +232,25 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument("--averages", type=int, default=200)
     parser.add_argument("--kills", type=int, default=50)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--layout", help="the ranks of each simulated host, in all jobs")
     asked = parser.parse_args(words)
+    crowded, killed_ranks = 8, 4
+    if asked.layout:
+        os.environ["LOCALSGD_HOSTS"] = asked.layout
+        crowded = killed_ranks = sum(map(int, asked.layout.split("+")))
     rng, bad, begin = random.Random(asked.seed), 0, time.monotonic()
     kinds: Counter[str] = Counter()
     with Progress() as progress:
         bar = progress.add_task("averages", total=(asked.averages > 0) + asked.kills)
         if asked.averages:
-            left = averages_leave(8, asked.averages)
-            progress.console.print(f"{asked.averages} averages of 8 ranks left {left or 'nothing'}")
+            left = averages_leave(crowded, asked.averages)
+            what = f"{asked.averages} averages of {crowded} ranks"
+            progress.console.print(f"{what} left {left or 'nothing'}")
             progress.advance(bar)
             bad += bool(left)
         for number, kind in enumerate(itertools.islice(itertools.cycle(VICTIMS), asked.kills), 1):
             progress.update(bar, description=f"killing {kind}")
-            left = kill_leaves(kind, 4, rng)
+            left = kill_leaves(kind, killed_ranks, rng)
             if left:
                 progress.console.print(f"kill {number}, {kind}, left {left}")
             progress.advance(bar)

@@ -3,7 +3,7 @@
 from .board import PAGE_BYTES, SMALL_BYTES, Board, Progress, is_alive, kill, page_bytes, state_of
 from .exchange import Cargo, DirectExchange, Outbox, Sent, most_offered, small_bytes
 from .handshake import Collective, Comparison, Handshake, Header, digest, weights_in
-from .pairs import PairExchange, node_starts
+from .pairs import PairExchange, count_stages, node_starts, paired_bytes
 from .peer_monitor import ConditionTimer, PeerMonitor, process_words
 
 __all__ = [
@@ -22,12 +22,14 @@ __all__ = [
     "PeerMonitor",
     "Progress",
     "Sent",
+    "count_stages",
     "digest",
     "is_alive",
     "kill",
     "most_offered",
     "node_starts",
     "page_bytes",
+    "paired_bytes",
     "process_words",
     "small_bytes",
     "state_of",

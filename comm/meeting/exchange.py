@@ -148,9 +148,16 @@ class Exchange(ABC):
         """
 
     def _transfer(
-        self, outbox: Outbox, table: bytes, send_early: Callable[[], Sent] | None
+        self,
+        outbox: Outbox,
+        table: bytes,
+        send_early: Callable[[], Sent] | None,
+        is_last: bool = True,
     ) -> None:
-        """Sends the messages with these headers, and waits for those of the other hosts."""
+        """Sends the messages with these headers, and waits for those of the other hosts.
+
+        Unless they are the last, it sends early only once: later headers would queue behind more.
+        """
         mail = self._mail
         for place in outbox.tables:
             place[:] = table
@@ -162,7 +169,7 @@ class Exchange(ABC):
         if send_early and not mail.is_done_soon(requests.done):
             while messages := send_early():
                 self.sent_early += messages
-                if requests.done():
+                if not is_last or requests.done():
                     break
         # Another host may be many steps behind.
         mail.until(requests.done, requests.missing, backs_off=True)

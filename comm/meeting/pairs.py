@@ -63,6 +63,17 @@ def node_starts(hosts: int) -> list[int]:
     return [node * hosts // nodes for node in range(nodes + 1)]
 
 
+def count_stages(hosts: int) -> int:
+    """How many messages follow each other until all hosts have all headers."""
+    levels = hosts.bit_length() - 1
+    return levels if hosts == 1 << levels else levels + 2
+
+
+def paired_bytes(hosts: int) -> int:
+    """The largest buffer that travels with the headers."""
+    return min(max(_ROOM_BYTES_PER_HOST * hosts, _LEAST_ROOM_BYTES), _MOST_ROOM_BYTES)
+
+
 def stages_of(host: int, hosts: int) -> list[Stage]:
     starts = node_starts(hosts)
     node = bisect_right(starts, host) - 1
@@ -99,7 +110,8 @@ class PairExchange(Exchange):
         mine = topology.hosts[home]
         me = mine.index(rank)
         self.stages = stages_of(home, hosts)
-        self.room = min(max(_ROOM_BYTES_PER_HOST * hosts, _LEAST_ROOM_BYTES), _MOST_ROOM_BYTES)
+        self.room = paired_bytes(hosts)
+        self._last = max(index for index, stage in enumerate(self.stages) if stage.received)
         peers = [topology.hosts[stage.peer] for stage in self.stages]
         self._sources = [ranks[me % len(ranks)] for ranks in peers]
         self._readers = [ranks[me :: len(mine)] for ranks in peers]
@@ -154,7 +166,7 @@ class PairExchange(Exchange):
         call = table[:EQUAL_BYTES]
         for index, stage in enumerate(self.stages):
             outbox = self._without_data[index] if offer is None else offer.outbox(index)
-            self._transfer(outbox, table if stage.sent else b"", send_early)
+            self._transfer(outbox, table if stage.sent else b"", send_early, index == self._last)
             if not stage.received:
                 continue
             theirs = bytes(self._tables[index])

@@ -20,8 +20,10 @@ from numpy.typing import DTypeLike
 
 from localsgd.checks import checked_count, checked_number, make_fields_plain
 from localsgd.comm import Codec
+from localsgd.comm.dtypes import work_dtype
+from localsgd.comm.meeting import count_stages, paired_bytes
 from localsgd.comm.reduction.network import chunk_count
-from localsgd.comm.topology import MOST_RANKS
+from localsgd.comm.topology import MOST_RANKS, PAIRED_HOSTS
 from localsgd.simulate.amounts import bits_a_second, seconds
 
 _LEVEL = re.compile(r"(?:([A-Za-z][\w-]*)\s*=\s*)?([^,]+?)\s*(?:,\s*([^,]+?))?")
@@ -213,6 +215,8 @@ class Cluster:
         compressed chunk is ignored. Two hosts send each other all sums of a plain mean instead of
         results, which takes l + 2 t.
 
+        From 8 hosts on, the headers take several latencies, and a small model travels with them.
+
         Args:
             updates: whether an outer optimizer changes the mean.
             direct: whether every host sends all its values to all others, in one trip.
@@ -227,9 +231,17 @@ class Cluster:
         # Workers share the link of their host.
         sums_s = 8 * self.workers * sent / 2 / self.between.bandwidth_bit_s
         latency_s = self.between.latency_s
+        stages = latencies_of(self.hosts)
+        nbytes = parameters * work_dtype(np.dtype(dtype)).itemsize
+        if stages > 1 and codec is None and nbytes <= paired_bytes(self.hosts):
+            sent = stages * nbytes + updates * parameters * itemsize
+            seconds = (1 + updates) * stages * latency_s + 8 * sent / self.between.bandwidth_bit_s
+            return Round(within.host_bytes, sent, within.seconds + seconds)
         swaps = direct or (self.hosts == 2 and codec is None and not updates)
         chunk_s = sums_s / chunk_count(message, self.hosts) if codec is None else 0.0
         seconds = latency_s + sums_s + (sums_s if swaps else max(sums_s, latency_s + chunk_s))
+        # One chunk leaves in each further stage.
+        seconds += (stages - 1) * max(0.0, latency_s - chunk_s)
         return Round(within.host_bytes, sent, within.seconds + seconds)
 
     def host_round(self, parameters: int, dtype: DTypeLike) -> Round:
@@ -239,6 +251,11 @@ class Cluster:
         itemsize = np.dtype(dtype).itemsize
         moved = 2 * (self.workers - 1) * -(-parameters // self.workers) * itemsize
         return Round(moved, 0, self.host.allreduce_s(8 * parameters * itemsize, self.workers))
+
+
+def latencies_of(hosts: int) -> int:
+    """How many the smallest collective takes."""
+    return count_stages(hosts) if hosts >= PAIRED_HOSTS else 1
 
 
 def counts_of(hosts: str) -> tuple[int, int]:

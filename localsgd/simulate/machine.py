@@ -24,7 +24,7 @@ from localsgd.comm.memory import available_bytes
 from localsgd.comm.reduction.network import chunk_count
 from localsgd.simulate.amounts import bits_a_second
 from localsgd.simulate.amounts import seconds as read_seconds
-from localsgd.simulate.cluster import Cluster, Link, counts_of
+from localsgd.simulate.cluster import Cluster, Link, counts_of, latencies_of
 from localsgd.simulate.models import positive
 
 _SMALLEST_BYTES = 4_096
@@ -55,7 +55,7 @@ class Level:
     def link(self) -> Link:
         """The bandwidth and latency that fit the measured times.
 
-        Between hosts, the smallest all-reduce takes one latency, and the others as long as
+        Between hosts, the smallest all-reduce takes only latencies, and the others as long as
         ``Cluster.round_of`` says. Within a host, they are fitted by least squares of relative
         errors to
 
@@ -69,7 +69,7 @@ class Level:
         bits = 16 * np.array(self.payload_bytes, np.float64) * (1 - 1 / self.ends)
         seconds = np.array(self.seconds)
         if self.name == "between":
-            latency_s = float(seconds[0])
+            latency_s = float(seconds[0]) / latencies_of(self.ends)
             later_s = float(seconds[-1]) - latency_s
             half_s = later_s / 2
             if self.ends > 2:

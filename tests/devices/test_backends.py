@@ -111,6 +111,19 @@ def test_training_has_the_bits_of_the_cpu(name, size, hosts):
     assert_as_on_cpu(size, work, hosts)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("hosts", ["+".join("1" * 9), "2+1+1+1+1+1+1+1"])
+def test_many_hosts_have_the_bits_of_the_cpu(hosts):
+    def work(comm, device):
+        model, optimizer = TRAININGS["DiLoCo"][0](network(device, torch.bfloat16))
+        for step in range(6):
+            optimizer.record_samples(3 + (comm.rank > 5))
+            train(model, optimizer, comm.rank, [step])
+        return [values(model)]
+
+    assert_as_on_cpu(9, work, hosts)
+
+
 def cost(model, optimizer, comm):
     """The bytes to the host and back, and the waits, in the eighth step."""
     train(model, optimizer, comm.rank, range(7))

@@ -8,7 +8,7 @@ import pytest
 from localsgd import MismatchError, ModelAverager, codecs, every, outer, run_threads
 from localsgd.comm import NotFiniteError
 from localsgd.comm.transports import ThreadTransport
-from localsgd.simulate import simulate
+from localsgd.simulate import Cluster, Link, simulate
 from support.oracle import same_bits, some_values, two_level_mean
 
 pytestmark = pytest.mark.main
@@ -156,13 +156,17 @@ def test_any_rank_that_makes_another_call_is_named_before_anything_changes():
     run_threads(sum(UNEVEN), work, hosts=UNEVEN)
 
 
-def test_a_simulated_round_takes_one_latency_per_stage():
+@pytest.mark.parametrize(("hosts", "latencies"), [(16, 4), (11, 5)])
+def test_a_small_round_takes_one_latency_per_stage_as_the_planner_says(hosts, latencies):
     def work(comm):
         values = np.zeros(10)
-        comm.allreduce(values, "mean")
         begin = comm.now()
         comm.allreduce(values, "mean")
-        assert comm.now() - begin == pytest.approx(4 * 0.01, rel=0.01)
+        return begin, comm.now()
 
     network = "host=50GB/s,1us; wan=10Gbit/s,10ms"
-    simulate(work, workers=16, hosts="16x1", network=network, step_time_s=0)
+    run = simulate(work, workers=hosts, hosts=f"{hosts}x1", network=network, step_time_s=0)
+    begins, ends = zip(*run.results, strict=True)
+    assert max(ends) - max(begins) <= 1.01 * latencies * 0.01
+    planned = Cluster(hosts, 1, None, Link("wan", 10e9, 0.01)).round_of(10, np.float64)
+    assert planned.seconds == pytest.approx(latencies * 0.01, rel=0.01)
