@@ -240,8 +240,9 @@ class Cluster:
         swaps = direct or (self.hosts == 2 and codec is None and not updates)
         chunk_s = sums_s / chunk_count(message, self.hosts) if codec is None else 0.0
         seconds = latency_s + sums_s + (sums_s if swaps else max(sums_s, latency_s + chunk_s))
-        # One chunk leaves in each further stage.
-        seconds += (stages - 1) * max(0.0, latency_s - chunk_s)
+        if not swaps:
+            # No result leaves before all headers have arrived.
+            seconds = max(seconds, (stages + 1) * latency_s + sums_s)
         return Round(within.host_bytes, sent, within.seconds + seconds)
 
     def host_round(self, parameters: int, dtype: DTypeLike) -> Round:

@@ -75,6 +75,7 @@ class Level:
             if self.ends > 2:
                 chunks = chunk_count(self.payload_bytes[-1] // self.ends, self.ends)
                 half_s = min(half_s, (later_s - latency_s) / (1 + 1 / chunks))
+                half_s = min(half_s, later_s - float(seconds[0]))
             if half_s > 0:
                 return Link(self.name, float(bits[-1]) / 2 / half_s, latency_s)
         columns = np.stack([1 / seconds, bits / seconds], axis=1)

@@ -19,9 +19,9 @@ def level(name: str, ends: int, bandwidth_bit_s: float, latency_s: float) -> Lev
     seconds = [link.allreduce_s(8 * size, ends) for size in BYTES]
     if name == "between":
         hosts = Cluster(ends, 1, None, link)
-        # The smallest travels with the headers.
+        # The smallest travels with the headers, on 8 hosts in three stages.
         rounds = [hosts.round_of(size // 4, np.float32).seconds for size in BYTES[1:]]
-        seconds = [latency_s, *rounds]
+        seconds = [latency_s * (3 if ends == 8 else 1), *rounds]
     return Level(name, ends, BYTES, tuple(seconds))
 
 
