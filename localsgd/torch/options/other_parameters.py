@@ -19,9 +19,10 @@ if TYPE_CHECKING:
 
 
 class OtherParameters:
-    """Watches the parameters that a training lacks until its first round, and then detaches itself.
+    """Watches the parameters that a training lacks, also frozen ones, until it has warned.
 
-    Another optimizer may step after this one, so a round at the first step does not count.
+    Another optimizer may step after this one, so a round at the first step does not count. After
+    the first round, a parameter must change in two periods in a row, which a load does not.
     """
 
     def __init__(
@@ -34,12 +35,18 @@ class OtherParameters:
         """``step``: the steps so far. ``averaged``: returns the parameters of all trainings."""
         self._first_step = step + 1
         self._averaged = averaged
-        self._versions = [
-            (name, param, param._version)
+        self._params = {
+            name: param
             for model in models
             for name, param in model.named_parameters()
-            if param.requires_grad and param not in own
-        ]
+            if param not in own
+        }
+        self._versions = self._trainable_versions()
+        # The names that would count if they change in this period.
+        self._suspects = set(self._params)
+
+    def _trainable_versions(self) -> dict[str, int]:
+        return {name: param._version for name, param in self._params.items() if param.requires_grad}
 
     def __call__(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
         check = partial(self._check, training)
@@ -56,13 +63,17 @@ class OtherParameters:
         # A stage averages the gradients of the whole model.
         if training.gradients is not None and training.averager.rule.policy.averages_gradients:
             return
-        training._stages.detach("other_parameters")
-        averaged = self._averaged()
-        names = [
-            name
-            for name, param, version in self._versions
-            if param._version != version and param not in averaged
-        ]
+        before = self._versions
+        self._versions = now = self._trainable_versions()
+        changed = [name for name in now if before.get(name, now[name]) != now[name]]
+        names = [name for name in changed if name in self._suspects]
+        self._suspects = set(changed)
+        averaged = self._averaged() if names else ()
+        for name in [name for name in names if self._params[name] in averaged]:
+            names.remove(name)
+            del self._params[name]
+        if names or not self._params:
+            training._stages.detach("other_parameters")
         if names:
             more = f" and {len(names) - 1} more" if len(names) > 1 else ""
             warnings.warn(
