@@ -1,7 +1,7 @@
 """How a collective begins and ends, and how its arguments are compared between the ranks."""
 
 from .board import PAGE_BYTES, SMALL_BYTES, Board, Progress, is_alive, kill, page_bytes, state_of
-from .exchange import Cargo, DirectExchange, Outbox, Sent, most_offered, small_bytes
+from .exchange import Cargo, DirectExchange, Outbox, Sent, most_offered, room_bytes, small_bytes
 from .handshake import Collective, Comparison, Handshake, Header, digest, weights_in
 from .pairs import PairExchange, count_stages, node_starts, paired_bytes
 from .peer_monitor import ConditionTimer, PeerMonitor, process_words
@@ -31,6 +31,7 @@ __all__ = [
     "page_bytes",
     "paired_bytes",
     "process_words",
+    "room_bytes",
     "small_bytes",
     "state_of",
     "weights_in",

@@ -13,7 +13,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import NamedTuple
 
 import numpy as np
 
@@ -30,31 +29,28 @@ _MOST_ROOM_BYTES = 128 << 10
 _LENGTH_BYTES = 8
 
 
-class Stage(NamedTuple):
+class Stage:
     """A host's messages with a peer, which are about the hosts ``sent`` and ``received``.
 
     An empty range stands for no message.
+
+    Attributes:
+        comes_second: whether this host's values follow those that it receives.
+        has_the_whole: whether what it receives includes its own values.
     """
 
-    peer: int
-    sent: range
-    received: range
+    def __init__(self, peer: int, sent: range, received: range) -> None:
+        self.peer = peer
+        self.sent = sent
+        self.received = received
+        self.comes_second = received.start < sent.start
+        self.has_the_whole = bool(sent) and sent.start in received
 
     def joined(self, own: bytes, theirs: bytes) -> bytes:
         """What a host knows after this stage, in the order of the hosts."""
         if self.has_the_whole:
             return theirs
         return theirs + own if self.comes_second else own + theirs
-
-    @property
-    def comes_second(self) -> bool:
-        """Whether this host's values follow those that it receives."""
-        return self.received.start < self.sent.start
-
-    @property
-    def has_the_whole(self) -> bool:
-        """Whether what it receives includes its own values."""
-        return bool(self.sent) and self.sent.start in self.received
 
 
 def node_starts(hosts: int) -> list[int]:

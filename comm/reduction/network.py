@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..dtypes import work_dtype
-from ..meeting import PairExchange
+from ..meeting import PairExchange, room_bytes
 from .arithmetic import wide_dtype
 from .one_host import Job, division
 from .pipeline import STAGING_BYTES, UNDER_WAY_BYTES
@@ -103,7 +103,9 @@ def network_layout(
     is_staged = is_alone or of_leader <= most_staged
     if pattern is not Pattern.WHOLE and is_staged and _suits_leaders(host, job, count, dtype):
         return NetworkLayout(Route.SMALL, Pattern.LEADERS, sizes, *dtypes, 0, of_leader)
-    if pattern is Pattern.WHOLE or (_fits_headers(host, job, pattern, count, dtype, most_staged)):
+    if pattern is Pattern.WHOLE or (
+        _fits_one_message(host, job, pattern, count, dtype, most_staged)
+    ):
         return NetworkLayout(Route.SMALL, pattern, sizes, *dtypes, 0, 0 if is_alone else count)
     atoms, _, longest, _ = division(count, topology, host.rank)
     length = _chunk_length(host, job, pattern, count, dtype)
@@ -144,15 +146,13 @@ def _suits_leaders(host: Host, job: Job, count: int, dtype: np.dtype[Any]) -> bo
     return count * wide_dtype(job, dtype).itemsize <= min(room, _LEADER_BYTES // (hosts - 1))
 
 
-def _fits_headers(
+def _fits_one_message(
     host: Host, job: Job, pattern: Pattern, count: int, dtype: np.dtype[Any], most_staged: int
 ) -> bool:
-    """Whether each rank can send its sums with the headers."""
+    """Whether each rank's sums for a host fit one message, as they must to go with the headers."""
     topology = host.topology
     ranks = topology.most_neighbours
     hosts = len(topology.hosts)
-    if _is_in_pairs(host):
-        return False
     # Only between equal hosts do a rank's sums go to the ranks that read its headers.
     if topology.size != hosts * ranks or job.op is None or not job.spread or 0.0 in job.weights:
         return False
@@ -161,7 +161,7 @@ def _fits_headers(
         return False
     length = -(-count // topology.size) * (hosts if pattern is Pattern.SWAP else 1)
     sums = dtype if ranks == 1 else wide_dtype(job, dtype)
-    return length * sums.itemsize <= host.handshake.exchange.room
+    return length * sums.itemsize <= room_bytes(topology, host.mail)
 
 
 def _chunk_length(host: Host, job: Job, pattern: Pattern, count: int, dtype: np.dtype[Any]) -> int:

@@ -1,9 +1,9 @@
-"""``ShortPlan``: an uncompressed reduction between hosts whose sums travel with the headers.
+"""``ShortPlan``: an uncompressed reduction between hosts whose sums fit one message.
 
 A rank sends one message to each other host, and with the pattern OWNERS (``network.py``) a second
 one with its result. Most of the time would go to Python, so the plan has its own memory for all
 messages, and keeps the views of it. The buffer is read before the ranks compare their calls, and
-written once the whole result is there.
+written once the whole result is there. If the headers travel in pairs, the sums follow them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ..communicator import Array
 from ..dtypes import as_bytes
 from ..meeting import DirectExchange, Header, Outbox
 from ..transport import Requests
-from ..waiting import RESULT
+from ..waiting import MEAN, RESULT
 from .arithmetic import Arithmetic, gather
 from .network import NetworkLayout, Pattern
 from .one_host import Job, scaled_weights
@@ -55,8 +55,6 @@ class ShortPlan:
         count = sum(layout.sizes)
         self._host = host
         self._layout = layout
-        assert isinstance(host.handshake.exchange, DirectExchange)
-        self._exchange = host.handshake.exchange
         self.route = layout.route
         self.weights: Sequence[float] = ()
         self._home = topology.host_of[host.rank]
@@ -72,7 +70,22 @@ class ShortPlan:
         self.written_bytes = 0 if is_whole else self.read_bytes
         self._shares_result = not is_whole and topology.most_neighbours > 1
         self._sum_dtype = layout.wide if topology.most_neighbours > 1 else layout.dtype
-        self._outbox, self._sums = self._make_outbox()
+        exchange = host.handshake.exchange
+        self._outbox: Outbox | None = None
+        self._sum_requests: Requests | None = None
+        # With the pattern OWNERS, hosts are equal, and a rank's peers have its place.
+        self._peers = [
+            ranks[self._me % len(ranks)] for ranks in topology.hosts if host.rank not in ranks
+        ]
+        if isinstance(exchange, DirectExchange):
+            self._outbox, self._sums = self._make_outbox(exchange)
+            self._inboxes = [
+                exchange.inbox(other) for other in range(len(topology.hosts)) if other != self._home
+            ]
+        else:
+            self._sums = [np.empty(length, self._sum_dtype) for length in self._lengths]
+            self._inboxes = [np.empty(self._sums[self._home].nbytes, np.uint8) for _ in self._peers]
+            self._sum_requests = self._prepare(self._inboxes, self._of_others(self._sums), MEAN)
         result = np.empty(0 if self._shares_result else count, layout.dtype)
         self._slots = [self._make_slot(of_ranks, result) for of_ranks in blocks]
         others = len(topology.hosts) - 1
@@ -85,9 +98,18 @@ class ShortPlan:
         self._job: Job | None = None
         self._arithmetic: Arithmetic
 
-    def _make_outbox(self) -> tuple[Outbox, list[Array]]:
+    def _of_others(self, parts: Sequence[Array]) -> list[Array]:
+        """The bytes of all parts but that of this host."""
+        return [as_bytes(part) for owner, part in enumerate(parts) if owner != self._home]
+
+    def _prepare(self, incoming: Sequence[Array], outgoing: Sequence[Array], tag: int) -> Requests:
+        """One message from and to each peer, unless it is empty."""
+        receives = [post for post in zip(incoming, self._peers, strict=True) if post[0].size]
+        sends = [post for post in zip(outgoing, self._peers, strict=True) if post[0].size]
+        return self._host.mail.prepare(receives, sends, tag)
+
+    def _make_outbox(self, exchange: DirectExchange) -> tuple[Outbox, list[Array]]:
         """The messages with this host's sums, and the sum of each part."""
-        exchange = self._exchange
         dtype = self._sum_dtype
         if self._layout.pattern is not Pattern.OWNERS:
             outbox = exchange.outbox([sum(self._lengths) * dtype.itemsize])
@@ -106,19 +128,13 @@ class ShortPlan:
 
     def _terms(self) -> dict[int, Sequence[Array]]:
         """The sums of all hosts, for each part that this rank reduces."""
-        exchange = self._exchange
-        hosts = range(len(self._host_sizes))
         if self._layout.pattern is Pattern.OWNERS:
             own = self._sums[self._home]
-            sums = [
-                own if host == self._home else exchange.inbox(host)[: own.nbytes].view(own.dtype)
-                for host in hosts
-            ]
+            sums = [inbox[: own.nbytes].view(own.dtype) for inbox in self._inboxes]
+            sums.insert(self._home, own)
             return {self._home: sums}
-        of_hosts = [
-            self._sums if host == self._home else self._split(exchange.inbox(host))
-            for host in hosts
-        ]
+        of_hosts = [self._split(inbox) for inbox in self._inboxes]
+        of_hosts.insert(self._home, self._sums)
         return dict(enumerate(zip(*of_hosts, strict=True)))
 
     def _make_slot(self, blocks: Sequence[Array], result: Array) -> Slot:
@@ -138,12 +154,9 @@ class ShortPlan:
         ]
         results = None
         if layout.pattern is Pattern.OWNERS:
-            messages = [as_bytes(result[part]) for part in self._parts]
-            own = messages.pop(self._home)
-            owners = self._exchange.readers
-            receives = [post for post in zip(messages, owners, strict=True) if post[0].size]
-            sends = [(own, owner) for owner in owners if own.size]
-            results = self._host.mail.prepare(receives, sends, RESULT)
+            parts = [result[part] for part in self._parts]
+            own = [as_bytes(parts[self._home])] * len(self._peers)
+            results = self._prepare(self._of_others(parts), own, RESULT)
         return Slot(inputs, blocks, result, reductions, results)
 
     def run(self, call: Header, job: Job, arrays: Sequence[Array]) -> bool:
@@ -153,13 +166,21 @@ class ShortPlan:
         arithmetic = self._arithmetic if job is self._job else self._arithmetic_of(job)
         slot = self._slots[(handshake.sequence + 1) % 2]
         gather(arrays, slot.inputs)
-        offer = None if call.weight == 0 else partial(self._sum_host, arithmetic, slot.blocks)
+        offers = self._outbox is not None and call.weight != 0
+        offer = partial(self._offer, arithmetic, slot.blocks) if offers else None
         weights = handshake.enter(call, offer)
         self.weights = scaled_weights(weights) if weights else job.weights
-        # Hosts without a weight send no sums.
-        senders = self._others - weights.count(0) + (call.weight == 0)
-        mail.received += senders * self._sum_bytes
         try:
+            if (sums := self._sum_requests) is None:
+                # Hosts without a weight send no sums.
+                senders = self._others - weights.count(0) + (call.weight == 0)
+                mail.received += senders * self._sum_bytes
+            else:
+                self._sum_host(arithmetic, slot.blocks)
+                sums.start()
+                mail.sent += sum(self._lengths) * self._sum_dtype.itemsize - self._sum_bytes
+                mail.received += self._others * self._sum_bytes
+                mail.until(sums.done, sums.missing)
             if weights:
                 # Every rank is alone on its host.
                 self._reduce_weighted(arithmetic, slot)
@@ -186,12 +207,16 @@ class ShortPlan:
             self._arithmetic = arithmetic
         return arithmetic
 
-    def _sum_host(self, arithmetic: Arithmetic, blocks: Sequence[Array]) -> Outbox:
+    def _offer(self, arithmetic: Arithmetic, blocks: Sequence[Array]) -> Outbox:
+        assert self._outbox is not None
+        self._sum_host(arithmetic, blocks)
+        return self._outbox
+
+    def _sum_host(self, arithmetic: Arithmetic, blocks: Sequence[Array]) -> None:
         if blocks:
             weights = [1.0] * len(blocks)
             for part, out in zip(self._parts, self._sums, strict=True):
                 arithmetic.combine([block[part] for block in blocks], weights, out)
-        return self._outbox
 
     def _reduce_weighted(self, arithmetic: Arithmetic, slot: Slot) -> None:
         hosts = [host for host, weight in enumerate(self.weights) if weight > 0]

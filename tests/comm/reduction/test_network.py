@@ -33,7 +33,9 @@ CASES = [
     ("+".join("1" * 11), 9, "chain", Route.SMALL, Pattern.LEADERS),
     ("2+1+3+1+1+2+1+1+1+2", 5001, "chain", Route.SMALL, Pattern.LEADERS),
     ("0,9/1/2,10/3/4/5/6/7/8", 1001, "shared", Route.SMALL, Pattern.LEADERS),
-    ("+".join("1" * 9), 40_001, "flat", Route.SHARED, Pattern.OWNERS),
+    ("+".join("1" * 9), 40_001, "flat", Route.SMALL, Pattern.OWNERS),
+    ("+".join("2" * 8), 40_001, "chain", Route.SMALL, Pattern.OWNERS),
+    ("+".join("1" * 9), 300_001, "flat", Route.SHARED, Pattern.OWNERS),
     ("2+1+3+1+1+2+1+1+1+2", 40_001, "chain", Route.STAGED, Pattern.OWNERS),
 ]
 EACH_CASE = pytest.mark.parametrize(
