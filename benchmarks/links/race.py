@@ -41,12 +41,14 @@ def race(task: Task, results: Results) -> None:
     winners = {method: tuning.baseline(method) for method in sides.TUNED}
     single = tuning.one_machine()
     ddp = Side(sides.DDP, tuning.whole_batch.lr)
-    ours = [Side(method, ddp.lr) for method in sides.OURS]
 
     results.relative_pass(task, single.batch)
     for seed in SEEDS:
         results.runs([schedule(task, single, seed, length) for length in _LENGTHS])
         results.runs([schedule(task, ddp, seed)])
+        # Without local steps, runs mostly wait for the link, and take as long as all others.
+        methods = sides.OURS if seed == SEEDS[0] else [sides.LOCAL_STEPS]
+        ours = [Side(method, ddp.lr) for method in methods]
         for ratio in task.ratios:
             for side in (*ours, *(winners[method][ratio] for method in sides.TUNED)):
                 results.runs([Training(task.name, side, task.steps, seed, ratio)])

@@ -20,7 +20,10 @@ _OVER_BASELINES = {SCRATCH: {4: 1.15, 16: 1.15, 64: 1.3}, FINE_TUNING: {4: 1.0, 
 
 
 def speedups(races: Mapping[Task, Outcomes], results: Results) -> Report:
-    question = "The mean and the range of three seeds; `~` marks an extrapolated time."
+    question = (
+        "The mean and the range of three seeds, or one seed for `wrap` with its default; `~` marks "
+        "an extrapolated time."
+    )
     report = Report("links", question, command=_COMMAND)
     links = [(task, ratio) for task in races for ratio in task.ratios]
     report.columns = ["task, ratio", *(f"{task.name}, {ratio}" for task, ratio in links)]
@@ -97,8 +100,9 @@ def _mean(of_seeds: Sequence[Outcome]) -> float:
 
 def _cell(of_seeds: Sequence[Outcome]) -> str:
     mark = "~" if any(outcome.is_estimate for outcome in of_seeds) else ""
-    least, *_, most = sorted(outcome.speedup for outcome in of_seeds)
-    return f"{mark}{_mean(of_seeds):.2f} [{least:.2f} - {most:.2f}]"
+    speedups = [outcome.speedup for outcome in of_seeds]
+    spread = f" [{min(speedups):.2f} - {max(speedups):.2f}]" if len(speedups) > 1 else ""
+    return f"{mark}{_mean(of_seeds):.2f}{spread}"
 
 
 def _variants(of_seeds: Sequence[Outcome]) -> str:
