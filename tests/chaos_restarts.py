@@ -54,7 +54,9 @@ def draw_fault(rng, kind, layout):
 def on_one_machine(layout, averager, faults, has_separate_disks, options=()):
     stays = any(fault["restarts"] is None for fault in faults.values())
     with _run(layout, averager, has_separate_disks, is_small=FULL in _kinds_of(faults)) as run:
-        problems = _train(run, faults, "--restarts", "2" if stays else "4", *options)
+        # On a busy machine, no save may complete between the faults that pass.
+        restarts = max(2, sum(fault["restarts"] or 0 for fault in faults.values())) if stays else 4
+        problems = _train(run, faults, "--restarts", str(restarts), *options)
         return _outcome(run, faults, *problems)
 
 
@@ -65,7 +67,14 @@ def host_returns(rng, averager):
     step = rng.choice(_SPANS[0] + _SPANS[1])
     faults = {step: {"kind": HOST, "rank": 0, "restarts": 1, "kills": False}}
     with _run(layout, averager, rng.random() < 0.5) as run, Hosts(sizes) as hosts:
-        options = ["--restarts", "4", "--min-hosts", "2", "--host-deadline-s", _HOST_DEADLINE_S]
+        options = [
+            "--restarts",
+            4,
+            "--min-hosts",
+            len(sizes),
+            "--host-deadline-s",
+            _HOST_DEADLINE_S,
+        ]
         job = start_on(hosts, sizes, run, [*map(str, options), *run.job(faults)])
         try:
             run.until(lambda: (run.folder / f"struck-{step}").exists() or _has_ended(job))
@@ -73,7 +82,7 @@ def host_returns(rng, averager):
             # Otherwise its ranks are still there when the link is back.
             if rng.random() < 0.5:
                 hosts.kill(1)
-            run.until(lambda: "only h0 can be used" in run.said() or _has_ended(job))
+            run.until(lambda: " can be used" in run.said() or _has_ended(job))
             hosts.reconnect(1)
             run.until(lambda: _has_ended(job))
             code = job.launcher.poll()
