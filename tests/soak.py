@@ -193,6 +193,8 @@ def kill_leaves(kind: str, ranks: int, rng: random.Random) -> list[str]:
             wanted = ranks if kind == "a rank" else 1
             _until(lambda: len(job.victims(kind)) >= wanted, LIMIT_S)
             time.sleep(delay_s)
+            # The first mpirun only tells its version.
+            _until(lambda: bool(job.victims(kind)), LIMIT_S)
             victim = rng.choice(sorted(job.victims(kind)))
             os.kill(victim, signal.SIGKILL)
             return job.left()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import signal
 import socket
@@ -79,3 +80,15 @@ def test_killed_rank_ends_the_job_and_leaves_no_file(tmp_path: Path) -> None:
         assert job.launcher.wait(JOB_S) != 0
         assert job.all_end()
         assert job.files_left() == []
+
+
+def test_only_new_segments_that_no_process_maps_are_removed(tmp_path, monkeypatch):
+    monkeypatch.setattr("localsgd.cli.processes.SHARED", tmp_path)
+    (tmp_path / "mpich_shm_earlier").touch()
+    leftovers = Leftovers({})
+    for name in ("mpich_shm_1", "ucx_shm_posix_2", "ucx_shm_posix_used", "other"):
+        (tmp_path / name).write_bytes(b"x")
+    with (tmp_path / "ucx_shm_posix_used").open("r+b") as file, mmap.mmap(file.fileno(), 1):
+        leftovers.remove_unseen()
+    left = {path.name for path in tmp_path.iterdir()}
+    assert left == {"mpich_shm_earlier", "ucx_shm_posix_used", "other"}
