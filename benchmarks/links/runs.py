@@ -87,7 +87,7 @@ class Results:
         if is_timed:
             self._require_same_processor(first.task)
         prepare()
-        link = self._link(TASKS[first.task], first.ratio) if first.ratio else None
+        link = self._link(first) if first.ratio else None
         name = re.sub(r"\W+", "-", " ".join(map(str, [first.side.method, *first])))
         result = FOLDER / f"runs/{name}.json"
         result.unlink(missing_ok=True)
@@ -145,9 +145,19 @@ class Results:
         ]
         return fmean(run.over_bare[0] for run in self.runs(trainings))
 
-    def _link(self, task: Task, ratio: int) -> Link:
+    def _current_step_s(self, task: Task) -> float:
+        """As ``bare_s``, but now, and with both cores busy."""
+        side = Side(sides.ONE_MACHINE, task.first_lr, task.batch // 2)
+        trainings = [Training(task.name, side, sides.TIMED_STEPS, seed) for seed in sides.SEEDS[:2]]
+        return fmean(run.step_s for run in self.measure(trainings))
+
+    def _link(self, training: Training) -> Link:
+        task = TASKS[training.task]
         model_bytes = 4 * sum(shape.numel() for shape in shapes(task))
-        bytes_per_s = model_bytes / (ratio * self.bare_s(task))
+        # Without local steps, a run mostly waits, which would count less on a slowed machine.
+        waits = training.side.method == sides.WRAP
+        step_s = self._current_step_s(task) if waits else self.bare_s(task)
+        bytes_per_s = model_bytes / (training.ratio * step_s)
         # A larger burst would carry a compressed message at once after each pause.
         burst_bytes = max(4096, round(bytes_per_s / 1000))
         return Link(round(8e-6 * bytes_per_s, 1), burst_bytes=burst_bytes)

@@ -27,7 +27,11 @@ def speedups(races: Mapping[Task, Outcomes], results: Results) -> Report:
     report = Report("links", question, command=_COMMAND)
     links = [(task, ratio) for task in races for ratio in task.ratios]
     report.columns = ["task, ratio", *(f"{task.name}, {ratio}" for task, ratio in links)]
-    rates = {(each.task, each.ratio): run.rate_mbit for each, run in results.stored.items()}
+    rates = {
+        (each.task, each.ratio): run.rate_mbit
+        for each, run in results.stored.items()
+        if each.side.method == sides.LOCAL_STEPS
+    }
     report.rows.append(["Mbit/s", *(f"{rates[task.name, ratio]:.3g}" for task, ratio in links)])
     for method in (*sides.OURS, *sides.BASELINES):
         report.rows.append([method, *(_cell(races[task][ratio, method]) for task, ratio in links)])
