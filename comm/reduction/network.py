@@ -40,8 +40,8 @@ _FEWEST_CHUNKS = 4
 # Without MPI, processor time matters more than latency from this length: a buffer is not swapped,
 # and its chunks are this long.
 _LONG_BYTES = 16 << 20
-# The most that a leader sends directly to all others together.
-_LEADER_BYTES = 128 << 10
+# The most that a leader sends directly to all others; more takes too long on a slow link.
+_LEADER_BYTES = 64 << 10
 
 
 class Pattern(IntEnum):
