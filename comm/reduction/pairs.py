@@ -1,9 +1,9 @@
 """The order in which the values of many hosts are reduced: along the tree of ``meeting/pairs.py``.
 
 Each node is the shifted mean of its two children, in float32 or float64, and only the root is
-rounded to the buffer's dtype. A node knows only the weights of its own ranks, so it scales these by
-themselves; so does a host. Every route and backend keeps this order, also if one rank gets all
-values.
+rounded to the buffer's dtype. Weights are scaled separately for each node and each host, since the
+other ranks' weights have not arrived yet. All routes and backends use this order, even if one rank
+receives all values.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Pair(NamedTuple):
 
     Attributes:
         left, right: their positions among the values of the hosts that have a weight.
-        depth: the number of earlier results that are still needed, besides these two.
+        depth: the index of the result on the stack of partial results.
     """
 
     left: int
