@@ -258,8 +258,7 @@ class HostWatch:
         # TCP tries ever more rarely, so after an outage a new connection answers first.
         for host in self._hosts:
             may_repeat = host.answered and len(host.shells) <= _QUESTIONS
-            idle_s = _AFTER_DENIAL_S if host.is_denied else pause_s
-            self._look_at([host], ["true"], idle_s, pause_s if may_repeat else math.inf)
+            self._look_at([host], ["true"], pause_s, pause_s if may_repeat else math.inf)
         if time.monotonic() - self._begin_s > self._deadline_s and not self._told:
             self._told = True
             if never := [host.name for host in self._hosts if not host.answered]:
@@ -341,7 +340,12 @@ class HostWatch:
         """
         answered = [host for host in hosts if host.has_answered()]
         for host in hosts:
-            wait_s = longest_s if host.is_busy else pause_s
+            if host.is_denied:
+                wait_s = _AFTER_DENIAL_S
+            elif host.is_busy:
+                wait_s = longest_s
+            else:
+                wait_s = pause_s
             if host not in answered and time.monotonic() - host.asked_s > wait_s:
                 host.ask(command)
         return answered

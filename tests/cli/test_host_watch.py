@@ -21,11 +21,16 @@ head -n 1 | sh
 
 
 @pytest.mark.parametrize(
-    ("problem", "expected"),
-    [("Permission denied (publickey).", []), ("No route to host", [HOST])],
+    ("problem", "pause_s", "expected"),
+    [
+        ("Permission denied (publickey).", 0.02, []),
+        # A busy launcher sees a denial only when the next question is due.
+        ("Permission denied (publickey).", DEADLINE_S / 2, []),
+        ("No route to host", 0.02, [HOST]),
+    ],
 )
 def test_a_host_that_denies_a_login_is_not_lost(
-    tmp_path: Path, problem: str, expected: list[str]
+    tmp_path: Path, problem: str, pause_s: float, expected: list[str]
 ) -> None:
     ssh = tmp_path / "agent"
     ssh.write_text(SSH.format(problem=problem))
@@ -35,6 +40,6 @@ def test_a_host_that_denies_a_login_is_not_lost(
     end_s = time.monotonic() + 4 * DEADLINE_S
     while time.monotonic() < end_s:
         lost = watch.look()
-        time.sleep(0.02)
+        time.sleep(pause_s)
     watch.forget([HOST])
     assert lost == expected
