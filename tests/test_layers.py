@@ -23,7 +23,7 @@ ROWS = [
     "torch.distributed torch.device",
     "torch",
     "torch.model torch.gradients torch.options",
-    "torch.methods torch.tuning torch.operations",
+    "torch.methods torch.tuning torch.inspection torch.operations",
     "frameworks",
     "wrap",
 ]

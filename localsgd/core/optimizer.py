@@ -397,7 +397,8 @@ class PostLocalSGDOptimizer:
             UserWarning: if there is no step counter; it is then 0, and the warm-up runs again.
 
         Raises:
-            TypeError, ValueError: if it does not fit; then nothing has changed on any rank.
+            TypeError, ValueError: if it does not fit, or has no step for ``rate``; then nothing has
+                changed on any rank.
             MismatchError: on every rank, if steps differ or another rank's does not fit.
         """
         own = self._own_optimizer
@@ -406,7 +407,8 @@ class PostLocalSGDOptimizer:
             parts["buffers"] = self.buffers
         comm = NON_MEMBER if self._core is None else self._core.comm
         state = from_npz(state_dict, keeps_arrays=True)
-        load_together(comm, state, self.averager, parts, self._stages.calls.hold)
+        hold = self._stages.calls.hold
+        load_together(comm, state, self.averager, parts, hold, has_rate=self.rate is not None)
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy builds its own calls, since these refer to the parts of the original."""

@@ -136,6 +136,8 @@ def load_together(
     averager: Averager,
     parts: Mapping[str, Stateful],
     hold: Callable[[Callable[[], object]], object] = lambda work: work(),
+    *,
+    has_rate: bool,
 ) -> None:
     """Loads every part's entry, and the averager with its step. Collective.
 
@@ -148,6 +150,7 @@ def load_together(
         parts: the other objects to load, by the key of their entry; the key "" stands for the whole
             state dict.
         hold: runs a collective, again if a worker is lost in it.
+        has_rate: whether the step sets the learning rate, so that it must not be missing.
 
     Warns:
         UserWarning: if there is no step, which is then set to 0.
@@ -161,6 +164,11 @@ def load_together(
     def prepare() -> int:
         if not isinstance(state_dict, Mapping):
             raise TypeError(f"state_dict must be a mapping, got {state_dict!r}")
+        if has_rate and "step" not in state_dict:
+            raise ValueError(
+                "rate= needs the step, got a state dict without one, as that of a plain optimizer: "
+                'load {**state_dict, "step": n} to continue after n steps, or with 0 to begin again'
+            )
         step = checked_count("step", state_dict.get("step", 0), at_least=0)
         entries = dict(parts)
         if isinstance(averager, Stateful) and "averager" in state_dict:

@@ -43,6 +43,7 @@ INNER_STAGES = (
 )
 OUTER_STAGES = (
     "begin",  # core/options/{stages,own_optimizer}.py, torch/options/tracking.py
+    "kept_rounds",  # torch/methods/kept_rounds.py
     "other_parameters",  # torch/options/other_parameters.py
     "new_parameters",  # core/options/stages.py
     "left_out",  # core/options/stages.py

@@ -244,7 +244,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
 
         Raises:
             Exception: any error of the inner optimizer, or TypeError or ValueError if the step or
-                the averager's state does not fit; nothing has changed.
+                the averager's state does not fit, or ``rate`` has no step; nothing has changed.
         """
         state = dict(state_dict)
         for hook in self._optimizer_load_state_dict_pre_hooks.values():
@@ -252,7 +252,8 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
             state = state if changed is None else changed
         # Each rank by itself, as torch's optimizers; rounds find ranks that loaded other steps.
         parts: Any = {"": self.optim}
-        load_together(NON_MEMBER, wiring.without_mark(state), self.averager, parts)
+        unmarked = wiring.without_mark(state)
+        load_together(NON_MEMBER, unmarked, self.averager, parts, has_rate=self.rate is not None)
         has_notes = self._core is not None
         self._tracking.after_loading(state.get("averager", {}) if has_notes else {})
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():

@@ -126,6 +126,15 @@ def test_a_state_dict_without_a_step_counter_warns_at_the_callers_line_and_start
     assert "step" not in saved
 
 
+def test_a_state_dict_without_a_step_counter_is_refused_with_a_rate():
+    training, arena, averager = build()
+    training.rate = lr.cosine(40)
+    train(training, arena, 1, 3)
+    with pytest.raises(ValueError, match="rate= needs the step"):
+        training.load_state_dict(training.optim.state_dict())
+    assert averager.step == 3
+
+
 def test_samples_from_before_a_load_without_an_averagers_state_weigh_no_more() -> None:
     """The 98 samples that rank 1 saw more are gone: the mean of 0 and -2 is plain."""
 

@@ -53,7 +53,7 @@ def mean_operations(wrap, skipped, counted):
 
 
 if sys.argv[3:]:
-    import_module("localsgd.torch.tuning.sampling").is_readable = lambda tensor: False
+    import_module("localsgd.torch.inspection.sampling").is_readable = lambda tensor: False
 dist.init_process_group("gloo")
 plain = mean_operations(lambda model: model, 1, 1)
 wrapped = mean_operations(nn.parallel.DistributedDataParallel, *map(int, sys.argv[1:3]))

@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from localsgd.torch.tuning.sampling import Sampler
+from localsgd.torch.inspection.sampling import Sampler
 
 pytestmark = pytest.mark.main
 

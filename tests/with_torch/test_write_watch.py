@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from localsgd.torch.tuning import sampling
+from localsgd.torch.inspection import sampling
 from localsgd.tuning import writes
 
 WRITES = {

@@ -17,7 +17,6 @@ from localsgd.core.guard import RAISING, Guard
 from localsgd.core.mean import Mean
 from localsgd.core.options.anchored import AnchoredMean
 from localsgd.core.options.optimizer_state import State
-from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.schedules import Schedule
 from localsgd.lr import Rate
 from localsgd.methods import method
@@ -26,6 +25,7 @@ from localsgd.outer import SlowMo
 from localsgd.torch.adapter import adapter_of
 from localsgd.torch.distributed import ProcessGroup, communicator, either
 from localsgd.torch.gradients.stage import GradientStage, can_average_gradients, close_stage_of
+from localsgd.torch.methods.kept_rounds import refuse_undone_rounds
 from localsgd.torch.model import ModuleBuffers, adopt_whole, workers_training
 from localsgd.torch.model.adoption import check_model
 from localsgd.torch.operations.survival import Survival
@@ -89,13 +89,13 @@ class Method(method.Method, PostLocalSGDOptimizer):
         steps = {"synchronous_steps": synchronous_steps, "warmup_steps": warmup_steps}
         with agreed_at_once(comm):
             made = recipe(comm, steps, rounds)
-        has_rounds = made.period != 1 and not isinstance(made, AutoAverager)
-        if has_rounds and state != "reset" and comm is not NON_MEMBER and comm.size > 1:
-            _check_keeps_rounds(inner)
         if checked_flag("outer_on_device", outer_on_device):
             _check_steps_by_formula(made)
             adapter_of(made).placement.outer_on_device = True
         PostLocalSGDOptimizer.__init__(self, inner, made, state=state, buffers=buffers, rate=rate)
+        has_rounds = made.period != 1 and not isinstance(made, AutoAverager)
+        if has_rounds and state != "reset" and comm is not NON_MEMBER and comm.size > 1:
+            refuse_undone_rounds(self)
         self._tracking.is_method = True
         self._tracking.start.watch(model, is_equal=True)
         if gradients is not None:
@@ -113,17 +113,6 @@ def _check_steps_by_formula(averager: ModelAverager) -> None:
             "outer_on_device needs blocking rounds whose outer optimizer is outer.SGD without "
             f"restarts or outer.SlowMo, as in DiLoCo and SlowMo, got {averager!r}"
         )
-
-
-def _check_keeps_rounds(inner: Any) -> None:
-    """Raises TypeError for an optimizer that is known to compute the weights from its state."""
-    for optim in optimizers_in(inner):
-        is_madgrad = any(kind.__name__.endswith("MADGRAD") for kind in type(optim).__mro__)
-        if is_madgrad and any(group.get("momentum") for group in optim.param_groups):
-            raise TypeError(
-                f"optim must keep the result of a round, got {type(optim).__name__} with momentum, "
-                'which pulls the weights back to its own copy: pass state="reset", or use AutoSGD'
-            )
 
 
 def _check_model(model: Module, params: Collection[Tensor]) -> None:

@@ -15,15 +15,15 @@ from torch.optim import Optimizer
 
 from localsgd.comm import Communicator, same_part
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.model import local_of
-from localsgd.torch.tuning.copies import copy_differing
-from localsgd.torch.tuning.optimizer_tensors import (
+from localsgd.torch.inspection.optimizer_tensors import (
     Entry,
     entries_in,
     params_in_order,
     shared_params,
     state_of,
 )
+from localsgd.torch.model import local_of
+from localsgd.torch.tuning.copies import copy_differing
 
 _LABEL = "the optimizer's state"
 

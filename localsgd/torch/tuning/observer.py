@@ -11,10 +11,8 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from localsgd.torch.device import to_device
-from localsgd.torch.model import local_of
-from localsgd.torch.tuning.round_check import RoundCheck, Step
-from localsgd.torch.tuning.sampling import Sampler, layout_of, watch_writes
+from localsgd.torch.inspection.round_check import RoundCheck, Step
+from localsgd.torch.inspection.sampling import Sampler, sample_gradients, watch_writes
 from localsgd.tuning.averager import AutoAverager
 
 # Once rounds have held for a cycle of so many periods, only the first of each cycle are checked.
@@ -117,7 +115,7 @@ class Observer:
         self.check.record_step(step)
         is_judged = self._previous is not None and (self._had_round or self._copied_count > 0)
         if self._previous is not None and is_judged:
-            gradient = self._gradient()
+            gradient = sample_gradients(self._sampler, self.params.values())
             if self._copied_count:
                 self.check.judge_later(self._previous, step, gradient)
             if self._had_round:
@@ -165,25 +163,3 @@ class Observer:
             self._rounds_at_period = averager.rounds
             self._periods += 1
         return is_complete
-
-    def _gradient(self) -> Tensor:
-        """A sample of the gradients, with zeros for those that are missing or sparse."""
-        params = [local_of(param) for param in self.params.values()]
-        grads = [_usable_gradient(param) for param in self.params.values()]
-        are_there = [grad is not None for grad in grads]
-        if not any(are_there):
-            return torch.zeros_like(self.sample)
-        pairs = zip(grads, params, strict=True)
-        sample = self._sampler([param if grad is None else grad for grad, param in pairs])
-        if all(are_there):
-            return sample
-        (rows,) = to_device([torch.tensor(are_there, device="cpu")], [sample.device])
-        return sample * rows[:, None]
-
-
-def _usable_gradient(param: Tensor) -> Tensor | None:
-    if param.grad is None:
-        return None
-    grad = local_of(param.grad)
-    layout = layout_of(grad)
-    return grad if layout and layout == layout_of(local_of(param).data) else None

@@ -27,6 +27,7 @@ from localsgd.store import weakly
 from localsgd.torch.device import all_finite, hand_back
 from localsgd.torch.device.protection import Protection
 from localsgd.torch.distributed import outside_modes
+from localsgd.torch.inspection.optimizer_tensors import keeps_copy, params_in_order
 from localsgd.torch.model import is_sharded, local_of
 from localsgd.torch.options.optimizer_state import is_schedule_free
 from localsgd.torch.tuning.causes import Cause, Causes
@@ -34,7 +35,6 @@ from localsgd.torch.tuning.collectives import Closure, CollectiveWatch, Step, is
 from localsgd.torch.tuning.deferral import Deferral
 from localsgd.torch.tuning.first_worker import copy_first_worker
 from localsgd.torch.tuning.observer import Observer
-from localsgd.torch.tuning.optimizer_tensors import keeps_copy, params_in_order
 from localsgd.torch.tuning.untouched import Pruned, Resting
 from localsgd.tuning.averager import AutoAverager
 from localsgd.tuning.restarts import Restarts

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from localsgd import MismatchError, run_threads
-from localsgd.torch import AutoSGD, DiLoCo, LocalSGD
+from localsgd import MismatchError, lr, run_threads
+from localsgd.torch import AutoSGD, DiLoCo, LocalSGD, OverlappedSGD, StreamingDiLoCo
 
 
 def zero_model():
@@ -82,6 +82,83 @@ def test_it_is_accepted_where_it_cannot_undo_any(size, method, momentum, options
         method(MADGRAD(model.parameters(), momentum=momentum), model=model, comm=comm, **options)
 
     run_threads(size, work)
+
+
+class WithCopy(torch.optim.Optimizer):
+    """SGD that keeps its first weights, and may compute the later ones from them."""
+
+    def __init__(self, params, rate, *, uses_copy):
+        super().__init__(params, {"lr": rate})
+        self.uses_copy = uses_copy
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        (group,) = self.param_groups
+        for param in group["params"]:
+            state = self.state[param]
+            if not state:
+                state.update(first=param.clone(), total=torch.zeros_like(param))
+            state["total"] += param.grad
+            if self.uses_copy:
+                param.copy_(state["first"] - group["lr"] * state["total"])
+            else:
+                param -= group["lr"] * param.grad
+
+
+def train_with_copy(comm, method, rate, steps, *, uses_copy, **options):
+    """Each worker approaches its own noisy target."""
+    start = torch.randn(2, 100, generator=torch.Generator().manual_seed(0))
+    generator = torch.Generator().manual_seed(1 + comm.rank)
+    params = [nn.Parameter(row.clone()) for row in start]
+    targets = start + 0.2 * torch.randn(2, 100, generator=generator)
+    optimizer = method(WithCopy(params, rate, uses_copy=uses_copy), 4, comm=comm, **options)
+    for _ in range(steps):
+        for param, target in zip(params, targets, strict=True):
+            param.grad = param.detach() - target + 0.02 * torch.randn(100, generator=generator)
+        optimizer.step()
+    optimizer.flush()
+    return torch.stack(params)
+
+
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [(LocalSGD, {}), (DiLoCo, {}), (OverlappedSGD, {}), (StreamingDiLoCo, {"fragments": 2})],
+)
+def test_an_unknown_optimizer_that_undoes_rounds_is_refused(method, options):
+    def work(comm):
+        with pytest.raises(TypeError, match="got WithCopy, which pulls the weights back"):
+            train_with_copy(comm, method, 0.05, 30, uses_copy=True, **options)
+
+    run_threads(2, work)
+
+
+@pytest.mark.parametrize(
+    ("rate", "options"),
+    [
+        (0.05, {"uses_copy": False}),
+        # Each step returns to the worker's own target, but by its gradient.
+        (1.0, {"uses_copy": False}),
+        (0.05, {"uses_copy": True, "state": "reset"}),
+    ],
+)
+def test_a_copy_of_the_weights_is_accepted_if_rounds_hold(rate, options):
+    first, second = run_threads(
+        2, lambda comm: train_with_copy(comm, LocalSGD, rate, 60, **options)
+    )
+    assert torch.equal(first, second)
+
+
+def test_a_rate_is_not_begun_again_by_the_state_of_a_plain_optimizer():
+    def work(comm):
+        inner = torch.optim.SGD(zero_model().parameters(), 1.0)
+        optimizer = LocalSGD(inner, 4, rate=lr.cosine(40), comm=comm)
+        with pytest.raises(ValueError, match="rate= needs the step"):
+            optimizer.load_state_dict(inner.state_dict())
+        optimizer.load_state_dict({**inner.state_dict(), "step": 20})
+        optimizer.step()
+        return inner.param_groups[0]["lr"]
+
+    assert run_threads(1, work) == [pytest.approx(0.5)]
 
 
 class Params4bit(nn.Parameter):

@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 
 from localsgd.torch.device import to_host
 from localsgd.torch.distributed import outside_modes
+from localsgd.torch.inspection.sampling import Sampler, layout_of
 from localsgd.torch.model import local_of
-from localsgd.torch.tuning.sampling import Sampler, layout_of
 from localsgd.tuning.sampling import SAMPLES
 
 # Enough for the state of an optimizer within another one.
@@ -41,10 +41,10 @@ def keeps_copy(optimizer: Optimizer) -> bool:
     with_state = [
         it for it in params_in_order(optimizer) if state_of(optimizer).get(it) is not None
     ]
-    params = _comparable([*map(local_of, with_state or params_in_order(optimizer))])
+    params = comparable([*map(local_of, with_state or params_in_order(optimizer))])
     layouts = {layout_of(param) for param in params}
     values = (entry.value for entry in entries_in(optimizer, params_in_order(optimizer)))
-    kept = _comparable([value for value in values if isinstance(value, Tensor)])
+    kept = comparable([value for value in values if isinstance(value, Tensor)])
     kept = [tensor for tensor in kept if layout_of(tensor) in layouts]
     if not kept:
         return False
@@ -57,7 +57,7 @@ def keeps_copy(optimizer: Optimizer) -> bool:
     return bool(has_copy.any() and 2 * has_copy.sum() >= (~is_constant).sum())
 
 
-def _comparable(tensors: Sequence[Tensor]) -> list[Tensor]:
+def comparable(tensors: Sequence[Tensor]) -> list[Tensor]:
     """With fewer values, a correlation may be chance."""
     plain = (it for it in tensors if layout_of(it) and it.is_floating_point())
     return [tensor for tensor in plain if tensor.numel() >= SAMPLES // 2]

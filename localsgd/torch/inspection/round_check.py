@@ -34,7 +34,7 @@ import torch
 from torch import Tensor
 
 from localsgd.torch.device import to_device, to_host
-from localsgd.torch.tuning.sampling import Sampler
+from localsgd.torch.inspection.sampling import Sampler
 from localsgd.tuning.sampling import SAMPLES
 
 # A parameter is named after this many rounds in a row, so the next one is the fourth.

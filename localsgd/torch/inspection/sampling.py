@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from types import ModuleType
 
 import torch
@@ -11,6 +11,7 @@ from torch.nn import Parameter
 
 from localsgd.comm.communicator import Array
 from localsgd.torch.device.transfers import to_device, to_host
+from localsgd.torch.model import local_of
 from localsgd.tuning.sampling import SAMPLES, Values, stride_in
 from localsgd.tuning.writes import WriteWatch
 
@@ -62,6 +63,26 @@ def layout_of(tensor: Tensor) -> object:
     if tensor.layout is not torch.strided or type(tensor) not in (Tensor, Parameter):
         return None
     return tensor.numel() if tensor.is_contiguous() else (tensor.shape, tensor.stride())
+
+
+def sample_gradients(sampler: Sampler, params: Collection[Tensor]) -> Tensor:
+    """A sample of the gradients, with zeros for those that are missing or sparse."""
+    grads = [_usable_gradient(param) for param in params]
+    are_there = [grad is not None for grad in grads]
+    pairs = zip(grads, params, strict=True)
+    sample = sampler([local_of(param) if grad is None else grad for grad, param in pairs])
+    if all(are_there):
+        return sample
+    (rows,) = to_device([torch.tensor(are_there, device="cpu")], [sample.device])
+    return torch.where(rows[:, None], sample, 0)
+
+
+def _usable_gradient(param: Tensor) -> Tensor | None:
+    if param.grad is None:
+        return None
+    grad = local_of(param.grad)
+    layout = layout_of(grad)
+    return grad if layout and layout == layout_of(local_of(param).data) else None
 
 
 def is_readable(tensor: Tensor) -> bool:
