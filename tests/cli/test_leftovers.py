@@ -92,3 +92,14 @@ def test_only_new_segments_that_no_process_maps_are_removed(tmp_path, monkeypatc
         leftovers.remove_unseen()
     left = {path.name for path in tmp_path.iterdir()}
     assert left == {"mpich_shm_earlier", "ucx_shm_posix_used", "other"}
+
+
+def test_a_segment_that_another_job_has_open_and_not_yet_mapped_is_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr("localsgd.cli.processes.SHARED", tmp_path)
+    leftovers = Leftovers({})
+    segment = tmp_path / "mpich_shm_other"
+    with segment.open("wb"):
+        leftovers.remove_unseen()
+        assert segment.exists()
+    leftovers.remove_unseen()
+    assert not segment.exists()
