@@ -38,7 +38,7 @@ def worker(options: Mapping[str, Any]) -> list[float] | None:
         time.sleep(max(0.0, start - time.monotonic()))
         averager.average_parameters(arena)
         seconds.append(time.monotonic() - start)
-    slowest: list[float] = np.max(comm.collect(seconds[WARM_UPS:]), axis=0).tolist()
+    slowest = [max(times) for times in zip(*comm.collect(seconds[WARM_UPS:]), strict=True)]
     return slowest if comm.rank == 0 else None
 
 

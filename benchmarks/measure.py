@@ -10,11 +10,10 @@ import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 
-Times: TypeAlias = dict[str, list[float]]
+type Times = dict[str, list[float]]
 
 
 def in_turn_on_all_ranks(

@@ -69,7 +69,7 @@ class Training:
         self._images = (images / 16).astype(model.dtype)
         self._targets = np.eye(10, dtype=model.dtype)[self._labels]
         rng = np.random.default_rng(0)
-        self._initial = []
+        self._initial: list[Array] = []
         for inputs, outputs in pairwise(model.widths):
             self._initial.append(rng.normal(0, inputs**-0.5, (inputs, outputs)).astype(model.dtype))
             self._initial.append(np.zeros(outputs, model.dtype))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 
 from numpy.typing import DTypeLike
 
@@ -45,10 +45,10 @@ __all__ = [
     "as_bytes",
 ]
 
-Update: TypeAlias = Callable[[slice, Array], None]
+type Update = Callable[[slice, Array], None]
 # A repeated call: gets the CPU seconds that its last call took, and returns the seconds until the
 # next one, or None to stop.
-Turn: TypeAlias = "Callable[[float], float | None]"
+type Turn = Callable[[float], float | None]
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import operator
-from typing import Any, Literal, SupportsIndex, TypeAlias, get_args
+from typing import Any, Literal, SupportsIndex, get_args
 
 import ml_dtypes
 import numpy as np
@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from .transport import Array
 
-Op: TypeAlias = Literal["mean", "sum", "max", "min"]
+type Op = Literal["mean", "sum", "max", "min"]
 
 FLOATS = tuple(np.dtype(t) for t in (np.float16, ml_dtypes.bfloat16, np.float32, np.float64))
 INTEGERS = tuple(
@@ -26,7 +26,7 @@ _KNOWN = frozenset(DTYPES)
 _EXPONENTS = {FLOATS[0]: 0x7C00, FLOATS[1]: 0x7F80}
 # Elements of a block, which fits the cache.
 _BLOCK = 1 << 16
-OPS: tuple[Op, ...] = get_args(Op)
+OPS: tuple[Op, ...] = get_args(Op.__value__)
 
 
 def work_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:

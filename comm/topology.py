@@ -11,11 +11,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import accumulate, pairwise
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 from .dtypes import require_integer
-
-T = TypeVar("T")
 
 # Far more than any job has; a mistyped number is refused before it fills the memory.
 MOST_RANKS = 1_000_000
@@ -23,7 +21,7 @@ MOST_RANKS = 1_000_000
 # From this number of hosts on, reductions take their values in pairs (``reduction/pairs.py``).
 PAIRED_HOSTS = 8
 
-HostsLike: TypeAlias = "str | Sequence[int] | Sequence[Sequence[int]]"
+type HostsLike = str | Sequence[int] | Sequence[Sequence[int]]
 
 
 @dataclass(frozen=True)
@@ -114,7 +112,7 @@ class Topology:
         parts = (piece(slice(0, count), host, len(self.hosts)) for host in range(len(self.hosts)))
         return [piece(part, ranks.index(rank), len(ranks)) for part in parts]
 
-    def by_rank(self, of_hosts: Iterable[Sequence[T]]) -> list[T]:
+    def by_rank[T](self, of_hosts: Iterable[Sequence[T]]) -> list[T]:
         """The values of all ranks, in rank order, from those of each host's ranks."""
         found: dict[int, T] = {}
         for ranks, values in zip(self.hosts, of_hosts, strict=True):

@@ -6,16 +6,16 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from numpy.typing import NDArray
 
 from .errors import RankFailure
 
-Array: TypeAlias = NDArray[Any]
-Json: TypeAlias = Any
+type Array = NDArray[Any]
+type Json = Any
 # The bytes of a message, and the rank at its other end.
-Post: TypeAlias = tuple[Array, int]
+type Post = tuple[Array, int]
 # The length of a record that a rank announces.
 RECORD_BYTES = 1024
 

@@ -22,7 +22,7 @@ import argparse
 import sysconfig
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from comparison import Measure, Outcomes, compare, draw, launch, periods, show
@@ -41,12 +41,12 @@ from localsgd import (
     solo,
 )
 
-Array: TypeAlias = NDArray[Any]
-Bytes: TypeAlias = NDArray[np.uint8]
-Params: TypeAlias = "Mapping[str, Array]"
+type Array = NDArray[Any]
+type Bytes = NDArray[np.uint8]
+type Params = Mapping[str, Array]
 
 LIBRARY = Path(sysconfig.get_path("stdlib"))
-# Modules of every Python since 3.10.
+# Modules of the standard library.
 LEARNT = """
     _pydecimal _pyio argparse ast base64 bdb calendar cmd codecs compileall configparser contextlib
     copy csv dataclasses difflib dis doctest enum filecmp fractions ftplib functools gettext hashlib
@@ -69,7 +69,7 @@ EVALUATIONS = 16
 
 
 def source_of(name: str, folder: Path) -> str:
-    """A module's source. Some become packages, as ``string`` does in Python 3.14."""
+    """A module's source. Some are packages, such as ``string``."""
     package = folder / name / "__init__.py"
     return (package if package.exists() else folder / f"{name}.py").read_text("utf-8")
 

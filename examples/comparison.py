@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 from rich import box
@@ -32,7 +31,7 @@ from localsgd import (
 
 # train(averager, seed, advance) trains one model and returns its measure at regular intervals; it
 # calls advance() after each. Collective.
-Train: TypeAlias = Callable[[ModelAverager, int, Callable[[], None]], "list[float]"]
+type Train = Callable[[ModelAverager, int, Callable[[], None]], "list[float]"]
 
 
 @dataclass
@@ -54,7 +53,7 @@ class Outcome:
     seconds: float
 
 
-Outcomes: TypeAlias = "dict[str, list[Outcome]]"
+type Outcomes = dict[str, list[Outcome]]
 
 
 @dataclass(frozen=True)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from testbed.enter import AGENT, TEMPORARY
 
 INTERFACE = "eth0"
 
-Library: TypeAlias = Literal["openmpi", "mpich"]
+type Library = Literal["openmpi", "mpich"]
 
 _SETTINGS: dict[Library, dict[str, str]] = {
     "openmpi": {

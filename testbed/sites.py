@@ -8,15 +8,13 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 from localsgd import Arena, SharedDiLoCo, optim, solo
 from localsgd.comm.communicator import Array
 from localsgd.sites import Client, Log, SiteAverager, Store
-
-T = TypeVar("T")
 
 
 class Memory:
@@ -56,7 +54,7 @@ class Watched:
     def __str__(self) -> str:
         return str(self._store)
 
-    def _made(self, request: str, key: str, call: Callable[[], T]) -> T:
+    def _made[T](self, request: str, key: str, call: Callable[[], T]) -> T:
         self.requests[request] += 1
         found: T = self._around(request, key, call)
         return found
@@ -188,7 +186,7 @@ def run_together(puppets: Sequence[Puppet], clock: Clock, until: Callable[[], bo
                 turns[index] = clock.now + puppet.turn()
 
 
-def off_main(work: Callable[[], T]) -> T:
+def off_main[T](work: Callable[[], T]) -> T:
     """Runs ``work`` in another thread, where loops install no signal handlers."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(work).result()

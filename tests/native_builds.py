@@ -9,6 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from pathlib import Path
 
@@ -81,37 +82,22 @@ def zig():
 
 
 def aarch64():
-    """Debian's Python for that processor, emulated."""
+    """conda-forge's Python for that processor, emulated."""
     require_programs(
         {"qemu-aarch64": "qemu-user", "aarch64-linux-gnu-gcc": "crossbuild-essential-arm64"}
     )
-    system = TOOLS / "aarch64"
+    version = sysconfig.get_python_version()
+    system = TOOLS / f"aarch64-{version}"
     if not system.exists():
-        unpack_for_arm(system, "python3", "libpython3-dev", "libstdc++6")
-    python = ["qemu-aarch64", "-L", system, system / "usr/bin/python3"]
-    version = (system / "usr/bin/python3").resolve().name.removeprefix("python")
+        create = ["micromamba", "create", "--quiet", "--yes", "--no-pyc", "--prefix", system]
+        create += ["--channel", "conda-forge", "--platform", "linux-aarch64"]
+        subprocess.run([*create, f"python={version}"], check=True)
+    python = ["qemu-aarch64", "-L", "/usr/aarch64-linux-gnu", system / "bin/python3"]
     wheels = ["--only-binary=:all:", f"--python-version={version}"]
     wheels += [f"--platform=manylinux{tag}_aarch64" for tag in ("2014", "_2_28")]
     wheels += ["numpy", "ml_dtypes", "safetensors", "pytest", "hypothesis", "setuptools"]
-    build = {"CC": "aarch64-linux-gnu-gcc", "CFLAGS": f"-idirafter {system}/usr/include"}
-    check(build, python=python, path=[pip_install(TOOLS / "aarch64-wheels", *wheels)])
-
-
-def unpack_for_arm(system, *packages):
-    """Unpacks Debian's packages and all that they need, without a change to this machine."""
-    with tempfile.TemporaryDirectory() as folder:
-        for name in ("lists", "archives"):
-            Path(folder, name, "partial").mkdir(parents=True)
-        Path(folder, "status").touch()
-        apt = ["apt-get", "--quiet=2", "-oAPT::Architecture=arm64", "-oAPT::Architectures=arm64"]
-        apt += [f"-oDir::State={folder}", f"-oDir::State::status={folder}/status"]
-        apt += [f"-oDir::Cache={folder}", "-oAPT::Sandbox::User=root"]
-        subprocess.run([*apt, "update"], check=True)
-        download = ["install", "--yes", "--download-only", "--no-install-recommends"]
-        subprocess.run([*apt, *download, *packages], check=True)
-        system.mkdir(parents=True)
-        for archive in Path(folder, "archives").glob("*.deb"):
-            subprocess.run(["dpkg-deb", "--extract", archive, system], check=True)
+    installed = pip_install(system / "wheels", *wheels)
+    check({"CC": "aarch64-linux-gnu-gcc"}, python=python, path=[installed])
 
 
 BUILDS = {build.__name__: build for build in (sanitizers, fast_math, clang, zig, aarch64)}

@@ -98,16 +98,19 @@ def plan(chosen):
     tests.append(make("test-released", torch, required=True))
     tests.append(make("test-native BUILDS=sanitizers", plain, required=True))
     # After the other part that uses apt.
-    tests.append(make("test-native BUILDS='fast_math clang zig aarch64'", plain, tunnels))
+    compilers = make("test-native BUILDS='fast_math clang zig'", plain, tunnels)
+    tests.append(compilers)
     tests += of_files(["tests/conformance"], PYTEST, (plain,))
-    versions = "test-versions QUICK=--quick VERSIONS='3.10 3.13'"
+    versions = "test-versions QUICK=--quick VERSIONS='3.13 3.15'"
     tests += [make(it, plain) for it in ("test-4", "test-6", versions)]
     # That of the oldest torch, which would need ROCm's linker for AMD.
-    tests.append(make("test-kernels TRITON=3.2.0 ALSO='-k \"not gfx\"'", torch))
+    tests.append(make("test-kernels TRITON=3.5.0 ALSO='-k \"not gfx\"'", torch))
     if shutil.which("micromamba"):
         tests.append(make("test-bucket", plain))
+        # After the other parts that use apt.
+        tests.append(make("test-native BUILDS=aarch64", plain, tunnels, compilers))
     else:
-        print("micromamba is not installed, so make test-bucket does not run.")
+        print("micromamba is not installed, so the bucket and aarch64 are not tested.")
     internet = map(str, Path("tests/internet").glob("test_*.py"))
     tests += of_files(internet, f"{WITH_TORCH} -m ''", (*both, tunnels))
     return [*preparing, *chosen(tests)]

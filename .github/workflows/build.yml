@@ -17,7 +17,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: pip install build && python -m build --sdist
       - run: make docs
       - uses: actions/upload-artifact@v4
@@ -41,7 +41,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: pip install cibuildwheel && cibuildwheel --archs native --output-dir dist
       - uses: actions/upload-artifact@v4
         with:

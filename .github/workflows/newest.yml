@@ -16,7 +16,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - name: Unpin torch and the trainers
         run: sed -i 's/==/>=/' tests/requirements-torch.txt tests/requirements-frameworks.txt
       - run: make .venv-frameworks/deepspeed/ready

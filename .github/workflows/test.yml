@@ -16,9 +16,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {target: test, python: "3.10"}
+          - {target: test, python: "3.13"}
           - {target: test, python: "3.15"}
-          - {target: lint, python: "3.11"}
+          - {target: lint, python: "3.14"}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from benchmarks.links import sides
 from benchmarks.links.curve import Curve, schedule
@@ -32,7 +32,7 @@ class Outcome(NamedTuple):
 
 
 # By ratio and method.
-Outcomes: TypeAlias = dict[tuple[int, str], list[Outcome]]
+type Outcomes = dict[tuple[int, str], list[Outcome]]
 
 
 def race(task: Task, results: Results) -> None:

@@ -52,7 +52,7 @@ class Model(nn.Module):
         time.sleep(self._step_s / 3)
         pause_s = 2 / 3 * self._step_s * _LAYERS_PER_PAUSE / _LAYERS
         for number, pair in enumerate(zip(self.weights, self._gradients, strict=True), 1):
-            x = Layer.apply(x, *pair, 0 if number % _LAYERS_PER_PAUSE else pause_s)  # type: ignore[no-untyped-call]
+            x = Layer.apply(x, *pair, 0 if number % _LAYERS_PER_PAUSE else pause_s)
         return x
 
 

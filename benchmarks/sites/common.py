@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from functools import cache, partial
 from multiprocessing.process import BaseProcess
-from typing import Any, TypeVar
+from typing import Any
 
 import chars
 
@@ -17,7 +17,6 @@ from localsgd import Arena, Communicator, codecs, lr, optim
 from localsgd.comm.communicator import Array
 from testbed.sites import off_main
 
-T = TypeVar("T")
 SITES, PERIOD, BATCH, SAMPLES = 4, 32, 32, 65_536
 OUTER: dict[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.5}
 CODEC = codecs.E3M0()
@@ -56,14 +55,14 @@ def rate(length: int) -> lr.Rate:
     return lr.linear(length, 1.0, 0.0)
 
 
-def in_parallel(work: Callable[[Any], T], items: Iterable[Any]) -> list[T]:
+def in_parallel[T](work: Callable[[Any], T], items: Iterable[Any]) -> list[T]:
     """As ``map``, on up to four cores, for work on a simulated clock."""
     cores, context = min(4, os.cpu_count() or 1), multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(cores, context) as pool:
         return [*pool.map(partial(_quietly, work), items)]
 
 
-def _quietly(work: Callable[[Any], T], item: Any) -> T:
+def _quietly[T](work: Callable[[Any], T], item: Any) -> T:
     logging.getLogger("localsgd").setLevel(logging.ERROR)
     return off_main(partial(work, item))
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import chars
 
@@ -20,7 +20,6 @@ from localsgd.comm.communicator import Array
 from localsgd.sites import Folder, Store
 from testbed.sites import Clock, Memory, Puppet, count, off_main, run_together, tally
 
-T = TypeVar("T")
 SEEDS = range(4)
 
 
@@ -76,7 +75,7 @@ def _processor_seconds(folder: str) -> tuple[float, float]:
         _idle(Folder(folder), clock, 25_000_000, 2, compress=codecs.Int8()) for _ in range(SITES)
     ]
 
-    def timed(name: str, call: Callable[[], T]) -> T:
+    def timed[T](name: str, call: Callable[[], T]) -> T:
         begin, found = time.thread_time(), call()
         seconds[name] += time.thread_time() - begin  # type: ignore[assignment]
         return found

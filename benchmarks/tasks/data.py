@@ -5,11 +5,11 @@ from __future__ import annotations
 import sysconfig
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
-Array: TypeAlias = Any
+type Array = Any
 _ALPHABET = b"\n abcdefghijklmnopqrstuvwxyz0_.,:()[]=\"'#*-/;>{"
 # The last symbol stands for all other characters.
 SYMBOLS = len(_ALPHABET) + 1
@@ -76,7 +76,8 @@ def _split(rows: Array) -> tuple[Array, Array]:
 def teacher() -> tuple[Array, Array]:
     """Rows of 16 inputs and 8 noisy outputs of a random tanh network."""
     random = np.random.default_rng(0)
-    y = x = random.standard_normal((200_000, 16))
+    x = random.standard_normal((200_000, 16))
+    y: Array = x
     for _ in range(2):
         y = np.tanh(y @ random.normal(0, 0.28, (16, 16)))
     y = y @ random.standard_normal((16, 8))

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise
-from typing import TypeAlias
 
 import jax
 import jax.numpy as jnp
@@ -16,8 +15,8 @@ import numpy as np
 from benchmarks.tasks import data
 from benchmarks.tasks.data import SYMBOLS, Array
 
-Params: TypeAlias = dict[str, Array]
-Random: TypeAlias = np.random.Generator
+type Params = dict[str, Array]
+type Random = np.random.Generator
 
 
 @dataclass(frozen=True, eq=False)

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from hashlib import blake2b
-from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeGuard, cast, runtime_checkable
+from typing import Any, Literal, NamedTuple, Protocol, TypeGuard, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
 
-Array: TypeAlias = NDArray[Any]
-Message: TypeAlias = NDArray[np.uint8]
+type Array = NDArray[Any]
+type Message = NDArray[np.uint8]
 
 # What a message contains: a host's values for the owner of a part, or the result from the owner.
-Way: TypeAlias = Literal["values", "result"]
+type Way = Literal["values", "result"]
 
 
 @runtime_checkable

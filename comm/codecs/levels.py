@@ -30,7 +30,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -54,7 +53,6 @@ MANTISSA = 0x7F_FFFF
 NOISE_UNIT = 2.0**-32
 HASH_FACTORS = (0x7FEB_352D, 0x2C1B_3C6D, 0x297A_2D39)
 _ONE = np.float32(1)
-_row_sums = partial(np.sum, axis=1, dtype=np.float64, keepdims=True)
 
 
 @dataclass(frozen=True)
@@ -199,6 +197,11 @@ def _seed_of(matrix: Array) -> int:
 def _sizes_of(columns: Array) -> Array:
     sizes: Array = ((columns.astype(np.int32) << COLUMN_SHIFT) + COLUMN_BIAS) * (columns > 0)
     return sizes.view(np.float32)
+
+
+def _row_sums(values: Array) -> Array:
+    sums: Array = np.sum(values, axis=1, dtype=np.float64, keepdims=True)
+    return sums
 
 
 def _rounded(sizes: Array) -> Array:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Protocol, TypeAlias, cast
+from typing import Protocol, cast
 
 from ..communicator import Communicator
 from .connect import Replacement
@@ -17,7 +17,7 @@ class MpiComm(Protocol):
     def Is_intra(self) -> bool: ...  # noqa: N802
 
 
-CommLike: TypeAlias = Communicator | MpiComm
+type CommLike = Communicator | MpiComm
 
 
 class MpiInThreadsError(ValueError):

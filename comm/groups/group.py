@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -56,7 +56,6 @@ from .messages import Messages
 from .nonmember import NON_MEMBER
 from .relay import Relay
 
-T = TypeVar("T")
 _NO_BLOCK = nullcontext()
 
 
@@ -485,7 +484,7 @@ class Group(Messages):
             replace(self._setting, patience=patience),
         )
 
-    def _split(self, color: int | None, make: Callable[..., T]) -> T | None:
+    def _split[T](self, color: int | None, make: Callable[..., T]) -> T | None:
         """Calls ``make`` with the arguments of a ``Group`` of the ranks with this color."""
         with self._collective:
             if isinstance(color, bool | np.bool_):

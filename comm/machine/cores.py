@@ -16,13 +16,10 @@ from contextvars import copy_context
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar
 
 from ..communicator import Array
 from ..waiting.waiter import is_in_background
 from .control_groups import ENTRIES, MOUNTED, groups_of
-
-T = TypeVar("T")
 
 # Less work than this takes about as long as waking a thread.
 LEAST_VALUES = 1 << 17
@@ -44,7 +41,7 @@ def share_cores(ranks: int) -> None:
     _Host.ranks = max(_Host.ranks, ranks)
 
 
-def in_threads(work: Callable[[slice], T], count: int, *, least: int = LEAST_VALUES) -> list[T]:
+def in_threads[T](work: Callable[[slice], T], count: int, *, least: int = LEAST_VALUES) -> list[T]:
     """Calls ``work`` for consecutive parts of ``range(count)``, side by side; returns the results.
 
     ``work`` must release the interpreter lock. A part has at least ``least`` items, or all.
@@ -127,7 +124,7 @@ def _number(variable: str) -> int:
     return max(1, int(text)) if text.isdecimal() else 1
 
 
-def _start(work: Callable[[slice], T], part: slice) -> Future[T]:
+def _start[T](work: Callable[[slice], T], part: slice) -> Future[T]:
     try:
         # The context has numpy's settings for errors.
         return _pool(os.getpid()).submit(copy_context().run, work, part)

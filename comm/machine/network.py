@@ -123,7 +123,7 @@ def find_network(
         if len({host.machine for host in hosts}) == 1 or not all(map(_usable, hosts)):
             return Network()
         # A plan has an address for each host.
-        first, *others = zip(*collect(_own_addresses(hosts, index)))  # noqa: B905 (older Pythons)
+        first, *others = zip(*collect(_own_addresses(hosts, index)))
         others = [plan for plan in dict.fromkeys(others) if all(plan) and plan != first]
         (faults,) = _try(collect, hosts, index, [first])
         working = [first]

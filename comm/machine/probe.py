@@ -98,7 +98,7 @@ def fault_of(route: Route, limit_s: float) -> Fault | None:
         with _connected(route, end_s) as line, suppress(socket.timeout):
             _fetch(line, _LARGE_BYTES, end_s)
             return None
-    except socket.timeout:  # noqa: UP041 (the other host's Python may be older)
+    except socket.timeout:
         return Fault("dropped", f"no answer within {limit_s:g} s")
     except (EOFError, ConnectionResetError):
         return Fault("other host", "something else answers there")

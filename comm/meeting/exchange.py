@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Sequence
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import numpy as np
 
@@ -30,7 +30,7 @@ _ROOM_BYTES = 256 << 10
 _INBOX_BYTES = 1 << 20
 
 # The destination and the number of bytes of each message that was sent.
-Sent: TypeAlias = Sequence[tuple[int, int]]
+type Sent = Sequence[tuple[int, int]]
 
 
 def most_offered(topology: Topology) -> int:

@@ -11,7 +11,7 @@ import os
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 from weakref import ReferenceType, finalize, ref
 
 import numpy as np
@@ -36,7 +36,7 @@ ONE_CONTAINER = (
 )
 
 # Gives every rank's JSON value to all ranks.
-Collect: TypeAlias = Callable[[Json], list[Json]]
+type Collect = Callable[[Json], list[Json]]
 
 
 class Place(NamedTuple):

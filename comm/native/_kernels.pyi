@@ -6,23 +6,23 @@ interpreter lock. The header files explain the groups of arguments.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from numpy.typing import NDArray
 
-Array: TypeAlias = NDArray[Any]
+type Array = NDArray[Any]
 # arrays, weights, total
-Terms: TypeAlias = tuple[Sequence[Array | None], Sequence[float], float]
+type Terms = tuple[Sequence[Array | None], Sequence[float], float]
 # arrays, must_be_finite, is_relative
-Targets: TypeAlias = tuple[Sequence[Array], bool, bool]
+type Targets = tuple[Sequence[Array], bool, bool]
 # formula, anchor, state, numbers
-OuterStep: TypeAlias = tuple[int, Array, Array | None, Sequence[float]]
+type OuterStep = tuple[int, Array, Array | None, Sequence[float]]
 # format, block
-Scaled: TypeAlias = tuple[int, int]
+type Scaled = tuple[int, int]
 # codec, tiles, length, base, rounds_decoded
-Batch: TypeAlias = tuple[Scaled, Array, int, Array | None, bool]
+type Batch = tuple[Scaled, Array, int, Array | None, bool]
 # structure, array type, dtype, the string "dtype", order in memory
-Template: TypeAlias = tuple[object, type, object, str, Array]
+type Template = tuple[object, type, object, str, Array]
 
 class Kernels(Protocol):
     SOURCE_DIGEST: str

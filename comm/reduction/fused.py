@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -26,7 +26,6 @@ from .transfers import Batch, offsets_of
 if TYPE_CHECKING:
     from ..native import _kernels
 
-T = TypeVar("T")
 
 # A tile has the whole blocks among so many values. Threads divide the tiles, and numpy encodes a
 # tile again if the kernel is not certain of its scales.
@@ -218,7 +217,7 @@ class Fused:
         base, unsent = codec.changes(batch.part)
         return base, unsent.get(way)
 
-    def _in_threads(
+    def _in_threads[T](
         self, work: Callable[[_kernels.Batch], T], batch: Batch, way: Way, base: Array | None
     ) -> list[T]:
         """Divides the tiles of a batch among threads."""

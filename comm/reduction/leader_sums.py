@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import numpy as np
 
@@ -16,7 +16,7 @@ from .pairs import pair_weights
 from .plan import Host
 
 # Messages, each with the hosts whose shards it has, and the host at its other end.
-Shards: TypeAlias = Sequence[tuple[range, int]]
+type Shards = Sequence[tuple[range, int]]
 
 
 class Sums(Protocol):

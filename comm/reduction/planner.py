@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -22,8 +22,8 @@ _WINDOW_BYTES = 2 << 20
 _WINDOW_BYTES_WITH_UPDATE = 4 << 20
 _MOST_PLANS = 32
 
-AnyLayout: TypeAlias = Layout | NetworkLayout
-Plan: TypeAlias = ReductionPlan | ShortPlan | LeaderPlan | LongPlan
+type AnyLayout = Layout | NetworkLayout
+type Plan = ReductionPlan | ShortPlan | LeaderPlan | LongPlan
 
 
 class Planner:

@@ -17,12 +17,11 @@ from functools import cache, partial, reduce, wraps
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from types import CodeType
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from .log import log
 
 Function = Callable[..., Any]
-Replacement = TypeVar("Replacement", bound=Function)
 # Names by their owner.
 Names = Mapping[str, Sequence[str]]
 
@@ -97,7 +96,9 @@ class Feature:
         self._has_warned = False
         FEATURES[self.name] = self
 
-    def patch(self, owner: str, *names: str) -> Callable[[Replacement], Replacement]:
+    def patch[Replacement: Function](
+        self, owner: str, *names: str
+    ) -> Callable[[Replacement], Replacement]:
         """Declares a function that gets ``install``'s context, the original, and its arguments."""
 
         def declare(replacement: Replacement) -> Replacement:

@@ -10,12 +10,9 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
-from typing import TypeVar
 
 from ..communicator import Turn
 from .waiter import AWAITED
-
-T = TypeVar("T")
 
 # The work of all groups of this process that has not ended.
 _RUNNING: set[Future[None]] = set()
@@ -52,7 +49,7 @@ class Work:
 class InCaller(Executor):
     """Runs work at once, in the thread of the caller."""
 
-    def submit(self, work: Callable[..., T], /, *args: object, **options: object) -> Future[T]:
+    def submit[T](self, work: Callable[..., T], /, *args: object, **options: object) -> Future[T]:
         done: Future[T] = Future()
         try:
             done.set_result(copy_context().run(work, *args, **options))

@@ -11,9 +11,9 @@ from __future__ import annotations
 import math
 import os
 from dataclasses import dataclass, replace
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 
-OnLate: TypeAlias = Literal["fail", "wait"]
+type OnLate = Literal["fail", "wait"]
 
 # Before the first checkpoint, compilation or validation, nothing is known about their duration.
 DEADLINE_S, _SAY_S = 600.0, 30.0
@@ -43,8 +43,10 @@ class Patience:
     def __post_init__(self) -> None:
         if self.deadline_s is not None and not self.deadline_s > 0:
             raise ValueError(f"deadline_s must be above 0 seconds, got {self.deadline_s}")
-        if self.on_late not in get_args(OnLate):
-            raise ValueError(f"on_late must be one of {get_args(OnLate)}, got {self.on_late!r}")
+        if self.on_late not in get_args(OnLate.__value__):
+            raise ValueError(
+                f"on_late must be one of {get_args(OnLate.__value__)}, got {self.on_late!r}"
+            )
 
     @classmethod
     def of(cls, deadline_s: float | None, on_late: OnLate | None) -> Patience:
@@ -127,7 +129,7 @@ def _seconds(name: str) -> float | None:
 
 
 def _named(text: str) -> OnLate:
-    for known in get_args(OnLate):
+    for known in get_args(OnLate.__value__):
         if text == known:
             return known  # type: ignore[no-any-return]  # get_args has no types
-    raise ValueError(f"LOCALSGD_ON_LATE must be one of {get_args(OnLate)}, got {text!r}")
+    raise ValueError(f"LOCALSGD_ON_LATE must be one of {get_args(OnLate.__value__)}, got {text!r}")

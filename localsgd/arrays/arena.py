@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import groupby
-from typing import Any, Literal, NoReturn, TypeAlias
+from typing import Any, Literal, NoReturn
 from weakref import ref
 
 import numpy as np
@@ -34,7 +34,7 @@ from localsgd.comm.groups.conversion import CommLike
 from localsgd.comm.machine.cores import elementwise
 from localsgd.comm.reduction.fused import add
 
-Arenas: TypeAlias = "Arena | Sequence[Arena]"
+type Arenas = Arena | Sequence[Arena]
 
 
 class NamedViews(Mapping[str, Array]):

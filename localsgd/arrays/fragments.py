@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import prod
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from localsgd.arrays.arena import Arenas, as_arenas
 from localsgd.checks import as_plain, checked_count
 
-Plan: TypeAlias = "Sequence[Sequence[str]]"
+type Plan = Sequence[Sequence[str]]
 
 
 class Shaped(Protocol):
@@ -25,7 +25,7 @@ class Shaped(Protocol):
 
 
 # A model's parameters: arenas, or arrays by name, such as ``dict(model.named_parameters())``.
-Model: TypeAlias = "Arenas | Mapping[str, Shaped]"
+type Model = Arenas | Mapping[str, Shaped]
 
 
 def balanced(params: Model, count: int, *, apart: Iterable[str] = ()) -> list[list[str]]:

@@ -24,7 +24,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -34,7 +34,7 @@ from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.dtypes import FLOATS, not_finite, work_dtype
 from localsgd.comm.errors import name_ranks
 
-PartsOf: TypeAlias = Callable[[int], Sequence[slice]]
+type PartsOf = Callable[[int], Sequence[slice]]
 
 
 @runtime_checkable

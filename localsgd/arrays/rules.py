@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Any, Literal, get_args
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -20,8 +20,8 @@ from localsgd.checks import name_of
 from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import FLOATS, INTEGERS, work_dtype
 
-PlainRule: TypeAlias = Literal["mean", "max", "min", "first", "equal", "keep"]
-PLAIN: tuple[PlainRule, ...] = get_args(PlainRule)
+type PlainRule = Literal["mean", "max", "min", "first", "equal", "keep"]
+PLAIN: tuple[PlainRule, ...] = get_args(PlainRule.__value__)
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Derived:
         return f"Derived({name_of(self.compute)})"
 
 
-Rule: TypeAlias = "PlainRule | Variance | WeightedMean | Derived"
+type Rule = PlainRule | Variance | WeightedMean | Derived
 
 
 def default_rule(array: NDArray[Any]) -> Rule:

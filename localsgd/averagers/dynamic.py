@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Unpack
 
 import numpy as np
 
@@ -24,9 +24,6 @@ from localsgd.core.rule import Setup
 from localsgd.core.schedules import Schedule
 from localsgd.core.wiring import Options
 from localsgd.store import Keep
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class DynamicAverager(ModelAverager):

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeAlias
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.checks import agreed_among, checked_number
@@ -28,7 +27,7 @@ from localsgd.outer import SGD
 from localsgd.store import Value
 
 # For every arena, how far its parameters are ahead of the point where the force acts; new arrays.
-Ahead: TypeAlias = Callable[[Sequence[Arena]], Sequence[Array]]
+type Ahead = Callable[[Sequence[Arena]], Sequence[Array]]
 
 
 class ElasticAverager(ModelAverager):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Unpack
 
 from localsgd.arrays import Arena, Arenas
 from localsgd.checks import checked_count
@@ -28,9 +28,6 @@ from localsgd.core.supports import Supports
 from localsgd.core.wiring import Options, agreed_schedule
 from localsgd.outer import SlowMo
 from localsgd.store import Value, count
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class ProportionalAverager(ModelAverager):

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import chain, zip_longest
-from typing import TypeVar
 
 import numpy as np
 
@@ -20,7 +19,6 @@ from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Array, Communicator, as_bytes
 from localsgd.comm.errors import MismatchError, RankFailure, name_ranks
 
-T = TypeVar("T")
 _PIECE_BYTES = 1 << 20
 
 
@@ -70,7 +68,7 @@ def after_agreement(work: Callable[[], None]) -> None:
         claims.afterwards.append(work)
 
 
-def agreed(
+def agreed[T](
     comm: Communicator,
     what: str,
     prepare: Callable[[], T],
@@ -105,7 +103,7 @@ def agreed(
     return value
 
 
-def agreed_beside(
+def agreed_beside[T](
     comm: Communicator,
     what: str,
     prepare: Callable[[], T],
@@ -171,7 +169,7 @@ def _compare(
     return _are_equal(comm, [report["beside"] for report in reports], by_part=True)
 
 
-def agreed_among(
+def agreed_among[T](
     comm: Communicator,
     what: str,
     prepare: Callable[[], T],

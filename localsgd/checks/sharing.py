@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
-
-T = TypeVar("T")
 
 # The trainings that use an arena or an averager, in the order of their first steps.
 _USERS: WeakKeyDictionary[object, WeakKeyDictionary[object, Any]] = WeakKeyDictionary()
@@ -44,7 +42,7 @@ def check_turns(
                 )
 
 
-def later_uses(used: object, training: object, use: T) -> Iterator[T]:
+def later_uses[T](used: object, training: object, use: T) -> Iterator[T]:
     """Registers how a training uses something; returns the uses by trainings that began later."""
     known = _USERS.setdefault(used, WeakKeyDictionary())
     if training not in known or known[training] != use:

@@ -1,29 +1,12 @@
-"""Attributes of a wrapper that are cached, or that its inner optimizer has."""
+"""Attributes of a wrapper that its inner optimizer has."""
 
 from __future__ import annotations
 
-from functools import cached_property
 from inspect import isfunction
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 # By these, the library tells an inner optimizer from a training.
 _OF_ANY_OPTIMIZER = ("arenas", "frozen")
-
-
-class cached_without_lock(cached_property[T]):  # noqa: N801
-    """For a value whose computation may be collective.
-
-    Up to Python 3.11, ``cached_property`` has one lock for all objects, so a worker that is a
-    thread would keep the others from entering the collective.
-    """
-
-    if not TYPE_CHECKING:
-
-        def __get__(self, instance: object, owner: type | None = None) -> Any:
-            if instance is None:
-                return self
-            return vars(instance).setdefault(self.attrname, self.func(instance))
 
 
 def is_forwarded(training: Any, name: str) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import as_plain, checked_count, workers_of
@@ -24,8 +24,6 @@ from localsgd.outer import OuterOptimizer
 
 if TYPE_CHECKING:
     from localsgd.core.wiring import Merge, Participation
-
-T = TypeVar("T")
 
 
 class Adapter(Protocol):
@@ -366,7 +364,7 @@ class ModelAverager:
         return self.rule.resized_state(saved)
 
 
-class OfRule(Generic[T]):
+class OfRule[T]:
     """An attribute of an averager that stands for its rule's attribute of the same name."""
 
     def __set_name__(self, owner: type, name: str) -> None:

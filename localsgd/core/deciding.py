@@ -10,14 +10,14 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from localsgd.checks import checked_count, checked_number
 from localsgd.comm.transports import current_group
 from localsgd.core.schedules import Schedule
 
 # Numbers that can be sent as JSON.
-Report: TypeAlias = "list[float]"
+type Report = list[float]
 
 
 class DecidingSchedule(ABC):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from localsgd.arrays import Arena
 from localsgd.checks import (
@@ -31,7 +31,7 @@ from localsgd.store import Flat
 if TYPE_CHECKING:
     from localsgd.core.rounds import Due
 
-NotFinitePolicy: TypeAlias = Literal["raise", "leave out"]
+type NotFinitePolicy = Literal["raise", "leave out"]
 _POLICIES = ("raise", "leave out")
 
 

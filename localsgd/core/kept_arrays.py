@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import groupby
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from localsgd.arrays import Arena
 from localsgd.comm.changes import Change
@@ -15,7 +15,7 @@ from localsgd.store import Entries, Flat, Group, Keep, Kept, Parameter, Paramete
 
 # What a state is for: a checkpoint; undoing a round, without unfinished work in the background; or
 # a worker that joins.
-Use: TypeAlias = Literal["saved", "running", "joining"]
+type Use = Literal["saved", "running", "joining"]
 
 
 class Counts:

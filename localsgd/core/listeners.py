@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakValueDictionary
 
 from localsgd.arrays import Arena
@@ -14,7 +14,7 @@ from localsgd.comm.communicator import Communicator, Traffic
 if TYPE_CHECKING:
     from localsgd.core.averager import ModelAverager
 
-Kind: TypeAlias = Literal["round", "flush"]
+type Kind = Literal["round", "flush"]
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from inspect import signature
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from localsgd.arrays import Buffers
 from localsgd.arrays.resizing import SavedStates
@@ -35,9 +35,6 @@ from localsgd.core.protocols import (
     resized,
 )
 from localsgd.core.stages import Stages, closed
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 # The attributes that stages read, which can be replaced at any time.
 _PARTS = frozenset({"optim", "averager", "gradients", "rate", "survival", "along"})

@@ -12,7 +12,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import Literal, Unpack
 
 from localsgd.checks import caller_level, checked_count
 from localsgd.comm import NON_MEMBER
@@ -24,10 +24,7 @@ from localsgd.core.schedules import InLevels, post_local
 from localsgd.core.supports import Supports
 from localsgd.core.wiring import Options, agreed_schedule
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-GroupSize: TypeAlias = "int | Literal['host', 'world']"
+type GroupSize = int | Literal["host", "world"]
 
 
 class PeriodicModelAverager(ModelAverager):

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 from localsgd.comm import Codec
 from localsgd.comm.codecs.levels import Levels
 from localsgd.core.counting import Counting
 
 # Runs a collective and returns its result; again if a worker is lost in it.
-Hold: TypeAlias = Callable[[Callable[[], Any]], Any]
+type Hold = Callable[[Callable[[], Any]], Any]
 
 
 class StepPolicy:

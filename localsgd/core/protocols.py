@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from localsgd.arrays import Arena, Subset
 from localsgd.arrays.resizing import Resizing, SavedStates
@@ -14,8 +14,6 @@ from localsgd.checks import agreed_beside, caller_level, checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Communicator
 from localsgd.core.rule import Rule
-
-T = TypeVar("T")
 
 
 @runtime_checkable
@@ -95,7 +93,7 @@ class Correcting(Protocol):
 class Holder(Protocol):
     """Repeats rounds in which a worker was lost (``localsgd.operations.fault_tolerance``)."""
 
-    def hold(self, work: Callable[[], T]) -> T:
+    def hold[T](self, work: Callable[[], T]) -> T:
         """Returns what ``work`` returns. If a worker is lost meanwhile, restores the state and
         repeats it.
         """

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -38,7 +38,7 @@ from localsgd.core.supports import Supports
 from localsgd.outer import OuterOptimizer
 
 # Arenas, or what else the rule or an adapter accepts: plain arrays or tensors.
-Params: TypeAlias = Any
+type Params = Any
 
 
 @dataclass(frozen=True)

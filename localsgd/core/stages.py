@@ -20,10 +20,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, TypeAlias
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 from weakref import proxy
 
-from localsgd.core.attributes import cached_without_lock
 from localsgd.data.dependents import COUNTED_STEPS
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class Calls:
 
 
 # It gets a weak proxy of the wrapper, so that a wrapper is freed with its last reference.
-Stage: TypeAlias = Callable[[Any, Calls], Calls]
+type Stage = Callable[[Any, Calls], Calls]
 
 
 class Stages:
@@ -104,7 +104,7 @@ class Stages:
         self._training = proxy(training)
         self.attached = stages
 
-    @cached_without_lock
+    @cached_property
     def calls(self) -> Calls:
         return self.build()
 

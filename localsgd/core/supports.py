@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
-from typing import Literal, TypeAlias
+from typing import Literal
 
-Feature: TypeAlias = Literal[
+type Feature = Literal[
     "companions", "samples", "uneven", "leaving_out", "verify", "new_schedule", "survival"
 ]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeAlias, TypedDict, TypeVar
+from typing import TYPE_CHECKING, TypedDict
 
 from localsgd.checks import agreed_among, agreed_at_once, compare_program, words_of
 from localsgd.comm import Codec
@@ -21,8 +21,7 @@ if TYPE_CHECKING:
     from localsgd.core.options.merges import Merge as Merge
     from localsgd.core.options.participation import Participation as Participation
 
-S = TypeVar("S", bound=Schedule)
-MakeRule: TypeAlias = Callable[[Setup], Rule]
+type MakeRule = Callable[[Setup], Rule]
 
 
 class Options(TypedDict, total=False):
@@ -35,7 +34,7 @@ class Options(TypedDict, total=False):
     merge: Merge | None
 
 
-def agreed_schedule(comm: Communicator, prepare: Callable[[], S]) -> S:
+def agreed_schedule[S: Schedule](comm: Communicator, prepare: Callable[[], S]) -> S:
     """Makes a schedule with ``prepare``, and checks that it is valid and equal on all workers."""
     return agreed_among(comm, "schedules", prepare, _lines)
 

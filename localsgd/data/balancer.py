@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from statistics import fmean
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakMethod
 
 from localsgd.checks import checked_count, checked_flag
@@ -21,7 +21,7 @@ from localsgd.data.feed import own_feed
 from localsgd.data.shares import divide
 
 # An epoch, and a position in it.
-Place: TypeAlias = tuple[int, int]
+type Place = tuple[int, int]
 
 # Reviews are frequent at first; later they are at least this many batches and seconds apart.
 _FIRST_REVIEW, _BATCHES_APART, _SECONDS_APART = 2, 16, 2.0

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import sys
 from types import ModuleType
-from typing import TypeVar
 
 from localsgd.frameworks import lightning_hooks
 from localsgd.frameworks.fabric import attach_fabric
 from localsgd.frameworks.statistics import Gather
 from localsgd.frameworks.trainings import Averaging
 
-T = TypeVar("T")
 
-
-def attach(
+def attach[T](
     trainer: T,
     averaging: Averaging,
     *,

@@ -13,7 +13,7 @@ import traceback
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import permutations
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Any, Literal, get_args
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,7 +21,7 @@ from torch import Tensor
 
 from localsgd.comm.support.patches import Feature
 
-Gather: TypeAlias = Literal["auto", "all", "own"]
+type Gather = Literal["auto", "all", "own"]
 
 # It counts the tokens by which the loss is divided, which in a local step are the worker's own.
 COUNTING = ("transformers.trainer", "_get_num_items_in_batch")
@@ -56,8 +56,8 @@ class Statistics:
     """
 
     def __init__(self, gather: Gather) -> None:
-        if gather not in get_args(Gather):
-            raise ValueError(f"gather must be one of {get_args(Gather)}, got {gather!r}")
+        if gather not in get_args(Gather.__value__):
+            raise ValueError(f"gather must be one of {get_args(Gather.__value__)}, got {gather!r}")
         self.gather, self.is_own = gather, False
         self._sums: defaultdict[int, list[float]] = defaultdict(list)
 

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Literal, TypeAlias, cast
+from typing import Any, Literal, cast
 from weakref import WeakKeyDictionary
 
 from localsgd.comm import Communicator, RankFailure
@@ -23,7 +23,7 @@ from localsgd.comm.support.log import log
 from localsgd.comm.transport import RECORD_BYTES, Transport
 
 # Who writes a checkpoint: all ranks together, this one alone, or another one alone.
-Saver: TypeAlias = Literal["all", "this", "other"]
+type Saver = Literal["all", "this", "other"]
 
 _POLL_S = 0.2
 # gloo hands over one record at a time, so polls are frequent for a while after each.

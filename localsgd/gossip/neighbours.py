@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from hashlib import blake2b
-from typing import TypeAlias
 
 import numpy as np
 
@@ -26,7 +25,7 @@ from localsgd.gossip.graphs import Matrix
 WINDOW, _BYTES_BETWEEN_HOSTS = 1 << 18, 32 << 20
 
 # The values of a window from every neighbor and this rank, in the order of ranks.
-Parts: TypeAlias = Mapping[int, Array]
+type Parts = Mapping[int, Array]
 
 
 class Neighbours:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypedDict, cast
+from typing import Any, TypedDict, Unpack, cast
 
 from localsgd.arrays import Plan
 from localsgd.averagers.decoupled import DecoupledAverager, Merging, Quorum
@@ -17,9 +17,6 @@ from localsgd.methods.method import (
     nesterov,
     with_outer,
 )
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 _OF_TRAINING = ("buffers", "comm", "rate", "process_group", "model")
 

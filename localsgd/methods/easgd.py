@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, Unpack
 
 import numpy as np
 
@@ -36,11 +36,8 @@ from localsgd.methods.method import (
 )
 from localsgd.optim import SGD
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 # Name, group and momentum buffer of every parameter of an optimizer that has one, as in its arena.
-Momenta: TypeAlias = Callable[[Any], Iterable[tuple[str, Mapping[str, Any], Array]]]
+type Momenta = Callable[[Any], Iterable[tuple[str, Mapping[str, Any], Array]]]
 
 
 def _look_ahead(momenta: Momenta, optim: Any, arenas: Sequence[Arena]) -> list[Array]:

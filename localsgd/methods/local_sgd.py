@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Unpack
 
 from localsgd import outer
 from localsgd.averagers import OverlappedAverager
 from localsgd.core.schedules import Schedule
 from localsgd.methods.method import LocalOptimizer, Method, Options, periodic, with_outer
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class LocalSGD(Method):

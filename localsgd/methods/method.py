@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar, TypeAlias, TypedDict
+from typing import Any, ClassVar, TypedDict
 
 from localsgd.arrays import Buffers
 from localsgd.arrays.groups import workers_for
@@ -29,12 +29,12 @@ from localsgd.outer import SGD, HasGroups, OuterOptimizer, using
 
 # An optimizer of localsgd or JAX. The classes of localsgd.torch, which derive from those here, take
 # one of torch.
-LocalOptimizer: TypeAlias = "InnerOptimizer | HasGroups | Sequence[InnerOptimizer | HasGroups]"
-Keywords: TypeAlias = "Mapping[str, Any]"
+type LocalOptimizer = InnerOptimizer | HasGroups | Sequence[InnerOptimizer | HasGroups]
+type Keywords = Mapping[str, Any]
 # Creates the averager of a method; collective. It gets the workers, the options of ``every``, and
 # the options ``compress``, ``error_feedback`` and ``guard`` of ``ModelAverager``, and those of
 # ``Method._round_options`` that were given.
-Recipe: TypeAlias = Callable[[Communicator, Keywords, Keywords], ModelAverager]
+type Recipe = Callable[[Communicator, Keywords, Keywords], ModelAverager]
 
 
 class Options(TypedDict, total=False):

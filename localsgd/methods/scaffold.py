@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
+from typing import Any, ClassVar, NoReturn, Unpack
 
 import numpy as np
 
@@ -26,9 +26,6 @@ from localsgd.methods.method import (
 )
 from localsgd.optim import SGD
 from localsgd.store import current_entry
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 _CONTROL = "control"
 

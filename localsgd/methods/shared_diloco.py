@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
+from typing import Any, Literal, TypedDict, Unpack, cast
 from zlib import crc32
 
 from localsgd.checks import agreed, checked_count, checked_flag, checked_number, refuse_options
@@ -20,9 +20,6 @@ from localsgd.sites import Adapter, Data, Lot, SiteAverager, Where
 from localsgd.sites.averager import InRun
 from localsgd.store import weakly
 from localsgd.tuning.inner_optimizer import kind_of
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 _INT8 = codecs.Int8()
 

@@ -12,7 +12,7 @@ import re
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Literal
 from urllib.parse import quote, unquote
 
 # The variable with the runs of earlier attempts.
@@ -21,7 +21,7 @@ LINE = re.compile(rb"localsgd: (began at|resumed|saved|finished at) step (\d+) i
 # A sweep may have more folders than fit into a variable, so only the last ones are passed on.
 _MOST_RUNS = 16
 
-Event: TypeAlias = Literal["began at", "resumed", "saved", "finished at"]
+type Event = Literal["began at", "resumed", "saved", "finished at"]
 
 
 @dataclass

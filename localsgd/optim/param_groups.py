@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
 from operator import is_
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 # What a group may have besides parameters and hyperparameters.
 EXTRAS = ("initial_lr", "scheduled_lr", "name")
 
-Group: TypeAlias = dict[str, Any]
-ParamsLike: TypeAlias = "Arena | Subset | Sequence[Arena | Subset] | Sequence[Mapping[str, Any]]"
+type Group = dict[str, Any]
+type ParamsLike = Arena | Subset | Sequence[Arena | Subset] | Sequence[Mapping[str, Any]]
 
 
 class Snapshot:

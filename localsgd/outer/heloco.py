@@ -63,7 +63,8 @@ def corrected(delta: Array, buffer: Array) -> Array:
     if cosine >= 0.2:
         return delta
     if cosine < 0:
-        return delta + buffer * (0.5 * cosine * cosine * trust * length / reach)
+        damped: Array = delta + buffer * (0.5 * cosine * cosine * trust * length / reach)
+        return damped
     share = (1 - cosine) * trust
-    turned = delta * ((1 - share) / length) + buffer * (share / reach)
+    turned: Array = delta * ((1 - share) / length) + buffer * (share / reach)
     return turned * (length / float(np.linalg.norm(turned.astype(np.float64))))

@@ -6,7 +6,7 @@ Source: Wang et al., SlowMo (arXiv 1910.00643), Algorithm 1.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -24,7 +24,7 @@ class HasGroups(Protocol):
 
 
 _NONE = (0, 0.0, 0.0, 0.0)
-RateOf: TypeAlias = "HasGroups | Callable[[], float]"
+type RateOf = HasGroups | Callable[[], float]
 
 
 class SlowMo(OuterOptimizer):

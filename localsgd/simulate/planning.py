@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, NamedTuple, TypeAlias, get_args
+from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -32,7 +32,7 @@ from localsgd.tuning.probes import Size, core_s
 from localsgd.tuning.resources import host_bytes
 from localsgd.tuning.setting import CODECS
 
-Model: TypeAlias = Literal["wall-clock", "per-layer"]
+type Model = Literal["wall-clock", "per-layer"]
 
 # With fewer rounds, workers train apart for so long that their average is poor.
 _LEAST_ROUNDS = 10
@@ -165,8 +165,10 @@ def plan(
     Raises:
         TypeError, ValueError: for an unknown model, or a target out of range.
     """
-    if model not in get_args(Model):
-        raise ValueError(f"model must be one of {', '.join(get_args(Model))}, got {model!r}")
+    if model not in get_args(Model.__value__):
+        raise ValueError(
+            f"model must be one of {', '.join(get_args(Model.__value__))}, got {model!r}"
+        )
     checked_number("target", target, at_most=1)
     rows = tuple(
         _row(candidate, job, model, troubles)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeAlias, TypeVar
 
 import numpy as np
 
@@ -22,8 +21,6 @@ from localsgd.simulate.cluster import Link, counts_of, parse_network
 from localsgd.simulate.mailboxes import Mailboxes, Transfers
 from localsgd.simulate.turns import Actor, Stage
 from localsgd.simulate.worker import Held, Worker
-
-Result = TypeVar("Result")
 
 # Each is a thread.
 _MOST_WORKERS = 16_384
@@ -81,12 +78,12 @@ class Faults:
         return float(np.random.default_rng([seed, _LOSSES, rank]).exponential(self.mean_s))
 
 
-SomeStragglers: TypeAlias = Stragglers | Mapping[tuple[int, int], float] | None
-SomeFaults: TypeAlias = Faults | Mapping[int, float] | None
+type SomeStragglers = Stragglers | Mapping[tuple[int, int], float] | None
+type SomeFaults = Faults | Mapping[int, float] | None
 
 
 @dataclass(frozen=True)
-class Simulated(Generic[Result]):
+class Simulated[Result]:
     """The result of a simulation. Times are virtual seconds since all workers had met.
 
     Attributes:
@@ -114,7 +111,7 @@ class Simulated(Generic[Result]):
         return sum(self.computed_s) / total if total else 1.0
 
 
-def simulate(
+def simulate[Result](
     function: Callable[[Communicator], Result],
     *,
     workers: int,

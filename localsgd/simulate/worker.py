@@ -11,15 +11,11 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass
-from typing import ParamSpec, TypeVar
 
 from localsgd.comm import Traffic
 from localsgd.comm.communicator import Repeated, Turn
 from localsgd.simulate.mailboxes import Transfers
 from localsgd.simulate.turns import Actor, Done, Stage
-
-Given = ParamSpec("Given")
-Result = TypeVar("Result")
 
 
 @dataclass
@@ -193,7 +189,7 @@ class _BackgroundThread(Executor):
         self._actor: Actor | None = None
         self._closed = False
 
-    def submit(
+    def submit[**Given, Result](
         self, fn: Callable[Given, Result], /, *args: Given.args, **kwargs: Given.kwargs
     ) -> Future[Result]:
         self._worker.compute()
@@ -231,7 +227,7 @@ class _BackgroundThread(Executor):
         return bool(self._issued) or self._closed
 
 
-class _SimulatedFuture(Future[Result]):
+class _SimulatedFuture[Result](Future[Result]):
     """The result of background work; while a thread waits for it, others continue."""
 
     def __init__(self, worker: Worker) -> None:

@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -56,7 +56,6 @@ from localsgd.sites.waiting import Wait
 from localsgd.tuning.hyperparameters import SHORTEST_PERIOD, Inner
 from localsgd.tuning.moments import SecondMoments
 
-T = TypeVar("T")
 BLOCK, PIECE = 65_536, 64
 
 
@@ -282,7 +281,9 @@ class InRun(Rule):
 
     # The loop
 
-    def batches(self, load: Callable[[Lot], Iterable[T]], until: float = math.inf) -> Iterator[T]:
+    def batches[T](
+        self, load: Callable[[Lot], Iterable[T]], until: float = math.inf
+    ) -> Iterator[T]:
         """Yields what ``load`` makes of this site's batches, until the run ends. Collective.
 
         Args:

@@ -15,16 +15,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TypeAlias, TypeVar
 from zlib import crc32
 
 from localsgd.comm.support.log import log
 from localsgd.sites.stores import Store
 
-T = TypeVar("T")
-Item = TypeVar("Item")
 # A key, a payload and a header.
-Object: TypeAlias = tuple[str, bytes, bytes]
+type Object = tuple[str, bytes, bytes]
 _MOST_JSON_BYTES = 16 << 20
 _FRONT = struct.Struct("<II")
 _RACERS = 4
@@ -36,7 +33,7 @@ class Damaged(ValueError):
     """An object in the store is missing, truncated or invalid."""
 
 
-def _side_by_side(call: Callable[[Item], T], items: Sequence[Item]) -> list[T]:
+def _side_by_side[Item, T](call: Callable[[Item], T], items: Sequence[Item]) -> list[T]:
     """As ``map``, in daemon threads: those of a pool would keep a job from ending on a signal."""
 
     def run(item: Item, future: Future[T]) -> None:
@@ -84,7 +81,7 @@ class Client:
         with self._lock:
             self.sent, self.received = self.sent + sent, self.received + received
 
-    def each(self, call: Callable[[Item], T], items: Iterable[Item]) -> Iterator[T]:
+    def each[Item, T](self, call: Callable[[Item], T], items: Iterable[Item]) -> Iterator[T]:
         """As ``map``, for calls that transfer an object: side by side if they are quick."""
         rest, width = iter(items), 1
         while batch := [*islice(rest, width)]:
@@ -95,14 +92,14 @@ class Client:
             width = self.width if took_s < _QUICK_S * len(batch) else 1
             yield from results
 
-    def _repeated(self, action: str, call: Callable[[], T]) -> T:
+    def _repeated[T](self, action: str, call: Callable[[], T]) -> T:
         self._calls[threading.get_ident()] = action, time.monotonic()
         try:
             return self._until_answered(action, call)
         finally:
             del self._calls[threading.get_ident()]
 
-    def _until_answered(self, action: str, call: Callable[[], T]) -> T:
+    def _until_answered[T](self, action: str, call: Callable[[], T]) -> T:
         waited_s, pause_s = 0.0, 0.05
         while True:
             begin_s = time.monotonic()
@@ -118,7 +115,7 @@ class Client:
             self.sleep(pause_s)
             waited_s, pause_s = waited_s + pause_s, min(2 * pause_s, 15.0)
 
-    def get(self, key: str, parse: Callable[[bytes], T], size: int = 0) -> T | None:
+    def get[T](self, key: str, parse: Callable[[bytes], T], size: int = 0) -> T | None:
         """What ``parse`` makes of an object of JSON and ``size`` bytes; None if it is missing."""
 
         def attempt() -> T | None:

@@ -8,12 +8,11 @@ merged, so none can be lost or used twice.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from localsgd.sites.records import OPTIONAL, Entry, Job, Link, Merge
 
 # Pairs of a first position and the position after the last.
-Ranges: TypeAlias = list[list[int]]
+type Ranges = list[list[int]]
 # A site is lost after it has missed this many rounds in a row, and its ``lost_after_s``.
 MISSES = 3
 # How long the report of a job that has not joined yet counts.

@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import prod
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -17,8 +17,7 @@ from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.machine.cores import LEAST_VALUES, in_threads
 from localsgd.sites.records import Settings, Tensor
 
-T = TypeVar("T")
-Payload: TypeAlias = "bytes | memoryview"
+type Payload = bytes | memoryview
 _SCALED = {it.__name__.lower(): it for it in (codecs.Int8, codecs.E3M0, codecs.TwoBit, codecs.Sign)}
 # Their steps work on single numbers, which all processors round alike.
 _OUTER = {it.__name__: it for it in (outer.SGD, outer.Adam, outer.Adagrad, outer.Yogi)}
@@ -43,7 +42,6 @@ def outer_named(words: str) -> outer.OuterOptimizer:
     try:
         name, arguments = words.removeprefix("outer.").removesuffix(")").split("(")
         pairs = (argument.split("=") for argument in arguments.split(", "))
-        # Not ast.literal_eval, which fails in Python 3.11 if another thread uses it meanwhile.
         numbers = {key: json.loads(text.lower().replace("none", "null")) for key, text in pairs}
         made: outer.OuterOptimizer = _OUTER[name](**numbers)
     except (KeyError, TypeError, ValueError):
@@ -104,7 +102,7 @@ class Pieces:
         """The bytes of a compressed piece."""
         return int(self.blocks[piece][-1].place.stop) + (0 if piece else self.buffer_bytes)
 
-    def each(self, piece: int, work: Callable[[Block], T]) -> list[T]:
+    def each[T](self, piece: int, work: Callable[[Block], T]) -> list[T]:
         """As ``map`` over the blocks of a piece, on idle cores."""
         blocks = self.blocks[piece]
         parts = in_threads(lambda some: [*map(work, blocks[some])], len(blocks), least=self._least)

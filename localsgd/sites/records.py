@@ -22,12 +22,11 @@ import math
 from dataclasses import dataclass, field, fields, is_dataclass
 from functools import cache
 from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, TypeAliasType, get_args, get_origin, get_type_hints
 
 from localsgd.checks import parse_json
 from localsgd.sites.client import Damaged
 
-T = TypeVar("T")
 FORMAT = 3
 # The metadata of a field that older versions did not write.
 OPTIONAL = {"optional": True}
@@ -217,7 +216,7 @@ def _values(record: Any) -> dict[str, Any]:
     return {it.name: value for it, value in pairs if value is not None or not it.metadata}
 
 
-def loaded(kind: type[T], data: bytes, key: str) -> T:
+def loaded[T](kind: type[T], data: bytes, key: str) -> T:
     """The record in an object; raises ``Damaged`` unless every value has its declared type."""
     try:
         value = parse_json(data.decode())
@@ -235,6 +234,8 @@ _hints = cache(get_type_hints)
 
 
 def _checked(kind: Any, value: Any) -> Any:
+    if isinstance(kind, TypeAliasType):
+        return _checked(kind.__value__, value)
     origin, inner = get_origin(kind), get_args(kind)
     if origin is UnionType:
         return None if value is None else _checked(inner[0], value)

@@ -141,7 +141,7 @@ class Run:
             is_arena = index < len(self.arrays)
             data = as_bytes(self.arrays[index][ANCHOR]) if is_arena else self.buffers
             for tensor, array in zip(tensors, unpacked(tensors, data).values(), strict=True):
-                shown = array.transpose(np.argsort(tensor.order)) if tensor.order else array
+                shown = array.transpose(*np.argsort(tensor.order)) if tensor.order else array
                 found.update(dict.fromkeys(tensor.names, np.asarray(shown, order="C")))
         return found
 

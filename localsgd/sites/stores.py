@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 from urllib.parse import unquote
 
 from localsgd.checks.folder_lock import folder_at
 
-Where: TypeAlias = "str | os.PathLike[str] | Store"
+type Where = str | os.PathLike[str] | Store
 _CONNECTION = (
     *("allow_http", "timeout", "connect_timeout", "read_timeout", "user_agent"),
     *("proxy_url", "proxy_ca_certificate", "proxy_excludes", "http1_only", "http2_only"),

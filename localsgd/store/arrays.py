@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import Any, Literal, Protocol
 
 import numpy as np
 
@@ -53,7 +53,7 @@ class Flat(Protocol):
         """The slice of ``flat`` with a parameter."""
 
 
-Start: TypeAlias = "Literal['values', 'zeros'] | Callable[[Any], Array]"
+type Start = Literal["values", "zeros"] | Callable[[Any], Array]
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ An object with state declares its entries: ``Value`` for an attribute, ``Kept`` 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import checked_count
@@ -20,8 +20,8 @@ class Required:
     """Marks an entry that every state must have."""
 
 
-Entry: TypeAlias = "Value | Kept"
-Entries: TypeAlias = "Entry | Mapping[str, Entries] | Sequence[Entries]"
+type Entry = Value | Kept
+type Entries = Entry | Mapping[str, Entries] | Sequence[Entries]
 
 
 class Value:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -24,7 +24,7 @@ from localsgd.store.parameters import Parameter, Places
 # The state of arrays that start from the workers' mean.
 ANEW = "anew"
 # The arrays of every buffer, by name.
-ByName: TypeAlias = "Sequence[Mapping[str, Array]]"
+type ByName = Sequence[Mapping[str, Array]]
 
 
 class Form(NamedTuple):

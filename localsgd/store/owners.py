@@ -9,13 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from copy import deepcopy
 from types import MethodType
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import ref
 
-T = TypeVar("T")
 
-
-class Owner(Generic[T]):
+class Owner[T]:
     """A weak reference; in a deep copy of the owner, it refers to that copy."""
 
     def __init__(self, owner: T) -> None:
@@ -38,6 +36,6 @@ class _WeakMethod:
         return self._function(self._owner(), *args)
 
 
-def weakly(function: Callable[..., T]) -> Callable[..., T]:
+def weakly[T](function: Callable[..., T]) -> Callable[..., T]:
     """The function; if it is a method, without keeping its object alive."""
     return _WeakMethod(function) if isinstance(function, MethodType) else function

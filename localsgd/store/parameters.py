@@ -7,16 +7,16 @@ is also the same if it has the same name, shape and dtype.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from localsgd.arrays import Arena, without
 from localsgd.checks import difference
 from localsgd.comm.communicator import Array, address_of
 
 # The number of an arena, and a name in it.
-Parameter: TypeAlias = tuple[int, str]
+type Parameter = tuple[int, str]
 # The places of parameters, for every buffer.
-Places: TypeAlias = Sequence[Mapping[Parameter, slice]]
+type Places = Sequence[Mapping[Parameter, slice]]
 
 
 class Parameters:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import numpy as np
 
@@ -39,7 +39,7 @@ class RankOf:
         return self.layout.held(count, self.number)
 
 
-PartsOf: TypeAlias = Callable[[Rank, int], Sequence[slice]]
+type PartsOf = Callable[[Rank, int], Sequence[slice]]
 
 
 def _shard(rank: Rank, count: int) -> Sequence[slice]:

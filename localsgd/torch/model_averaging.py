@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 from torch.distributed.algorithms.model_averaging import averagers, hierarchical_model_averager
 
@@ -30,9 +30,6 @@ from localsgd.torch.distributed import ProcessGroup, communicator, either
 from localsgd.torch.distributed.groups import as_torch_world
 from localsgd.torch.distributed.subgroups import torch_subgroup
 from localsgd.torch.selecting import Params
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 @averagers.ModelAverager.register

@@ -6,12 +6,12 @@ Source: torch.distributed.algorithms.model_averaging.utils (PyTorch 2.13).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor
 from torch.nn import Parameter
 
-Params: TypeAlias = "Iterable[Parameter] | Iterable[dict[str, Any]]"
+type Params = Iterable[Parameter] | Iterable[dict[str, Any]]
 
 
 def get_params_to_average(params: Params) -> list[Tensor]:

@@ -11,7 +11,6 @@ import math
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeAlias
 
 from localsgd.tuning import forecast as rule
 from localsgd.tuning.efficiency import efficiency
@@ -20,7 +19,7 @@ from localsgd.tuning.hyperparameters import SHORTEST_PERIOD, keeping_speed
 from localsgd.tuning.setting import Setting
 from localsgd.tuning.timing import Timing
 
-Table: TypeAlias = Mapping[Setting, Timing]
+type Table = Mapping[Setting, Timing]
 
 EXACT = Setting()
 # The running setting stays unless it costs this many times as much as another.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from localsgd.tuning.setting import Setting, lowered
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from localsgd.tuning.forecast import Trainee
 
 # "optax" stands for its Adam and Muon, of which only the rate can be changed.
-Inner: TypeAlias = Literal["adam", "muon", "optax", "sgd", "other"]
+type Inner = Literal["adam", "muon", "optax", "sgd", "other"]
 
 # Shorter periods bear almost no outer momentum, and so do not lower the loss.
 SHORTEST_PERIOD = 8

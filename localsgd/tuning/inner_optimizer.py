@@ -12,14 +12,12 @@ from functools import cache
 from itertools import chain, repeat
 from numbers import Real
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from localsgd.tuning.adam_state import FIRST_MOMENT, SECOND_MOMENT, scale
 from localsgd.tuning.forecast import Trainee
 from localsgd.tuning.hyperparameters import BETA1, USUAL_MOMENTUM, Inner
 from localsgd.tuning.setting import Setting, lowered
-
-T = TypeVar("T")
 
 # PyTorch's default. A longer memory would not follow the gradients as they shrink.
 _MOST_BETA2 = 0.999
@@ -45,7 +43,7 @@ _OPTAX_NEUTRAL = {
 }
 
 
-def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
+def _by_class[T](function: Callable[[type], T]) -> Callable[[type], T]:
     """``cache``, for which mypy does not take classes as hashable."""
     return cache(function)
 

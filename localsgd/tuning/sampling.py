@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from functools import cache
 from types import ModuleType
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -20,7 +20,7 @@ from localsgd.comm.communicator import Array
 SAMPLES = 64
 
 # An array of numpy or a tensor of torch.
-Values: TypeAlias = Any
+type Values = Any
 
 
 @cache
@@ -84,7 +84,8 @@ class NumpyOperations:
         return [array * factor for array, factor in zip(arrays, factors, strict=True)]
 
     def add(self, array: Array, other: Array, factor: float) -> Array:
-        return array + factor * other
+        total: Array = array + factor * other
+        return total
 
     def filled(self, array: Array, mask: Array, value: int) -> Array:
         return np.where(mask, value, array)

@@ -10,14 +10,14 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from operator import sub
-from typing import Any, TypeAlias
+from typing import Any
 
 from localsgd.comm.communicator import Communicator
 from localsgd.tuning.setting import Setting
 from localsgd.tuning.timeline import Activity, Timeline, Totals, timeline_of
 from localsgd.tuning.timing import HISTORY_STEPS, Lap, kept_steps, summary
 
-_Clocks: TypeAlias = Sequence[float]
+type _Clocks = Sequence[float]
 
 
 @dataclass

@@ -16,13 +16,11 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from inspect import unwrap
 from types import FrameType
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 from localsgd.comm.support.patches import Feature, Function
 
 Handler = Callable[[int, FrameType | None], Any]
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
 _NUMBERS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2
 # The first of these that the program leaves alone interrupts the main thread. The held signal
@@ -243,7 +241,9 @@ def _deliver_first(original: Function, /, *arguments: Any, **named: Any) -> Any:
     return original(*arguments, **named)
 
 
-def delivering_on_error(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
+def delivering_on_error[**Arguments, Result](
+    function: Callable[Arguments, Result],
+) -> Callable[Arguments, Result]:
     """Runs the held handlers before an error leaves a function."""
 
     @wraps(function)

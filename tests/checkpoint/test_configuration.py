@@ -16,7 +16,7 @@ import pytest
 from checkpoint.saving import Saving
 
 
-class Color(str, enum.Enum):
+class Color(str, enum.Enum):  # noqa: UP042 (its str() is not its value)
     RED = "red"
 
 

@@ -54,7 +54,7 @@ def test_a_python_without_torch_imports_nothing_more_and_runs_its_own_sitecustom
 @pytest.mark.parametrize(
     ("version", "is_installed", "reason"),
     [
-        ("2.5.1+cu121", True, "it has torch 2.5.1+cu121: install torch 2.6 or later"),
+        ("2.8.0+cu128", True, "it has torch 2.8.0+cu128: install torch 2.9 or later"),
         ("2.13.0", False, "has no localsgd, or an older one: install localsgd with that Python's"),
     ],
 )

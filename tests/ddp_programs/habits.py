@@ -75,8 +75,7 @@ def no_initial_copy():
     net = network()
     for param in net.parameters():
         dist.broadcast(param.data, 0)
-    # torch 2.6 always copies.
-    return plain(net, **({} if torch.__version__ < "2.7" else {"init_sync": False}))
+    return plain(net, init_sync=False)
 
 
 @habit

@@ -255,9 +255,7 @@ def changes_between_passes():
 
 
 def skipped_last_bucket():
-    options = {"find_unused_parameters": True}
-    if torch.__version__ >= "2.8":
-        options["skip_all_reduce_unused_params"] = True
+    options = {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}
     model, optimizer = start(unused_rows=512, **options)
     for _ in range(3):
         model().backward()

@@ -45,16 +45,6 @@ def training_of(model):
     return sys.modules["localsgd.wrap.ddp"].WRAPPERS[id(model)].passes.training
 
 
-def old_torch():
-    """The devices that this rank selects if torch has no ``device_index``."""
-    selected, select = set(), torch.accelerator.set_device_index
-    torch.accelerator.set_device_index = lambda index: (selected.add(index), select(index))[1]
-    vars(torch.accelerator).pop("device_index", None)
-    for _ in steps(7):
-        pass
-    return selected
-
-
 def long_kernels():
     for _ in steps(32, kernel_s=0.1):
         pass

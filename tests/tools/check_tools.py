@@ -14,6 +14,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -25,10 +26,11 @@ from safetensors.numpy import load_file
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-sys.path.append(str(ROOT))
+sys.path += [str(ROOT), str(HERE.parent)]
 
 from testbed import Hosts  # noqa: E402
 from testbed.network import address  # noqa: E402
+from versions import interpreter  # noqa: E402
 
 STEPS, LIMIT_S = 96, 1800
 OPTIONS = [word for word in sys.argv[1:] if word == "--local-steps"]
@@ -128,19 +130,24 @@ class Tool:
     """``command`` gives words and variables for a host.
 
     ``tolerance`` is for synchronous losses, of which tools log four or five digits.
+    ``python`` is the version of the tool's environment.
     """
 
     packages: tuple[str, ...]
     command: Callable
     resumes: bool = False
     tolerance: float = 2e-4
+    python: str = sysconfig.get_python_version()
 
 
 TOOLS = {
-    "llamafactory": Tool(("llamafactory==0.9.5", "bitsandbytes", *TORCH), llamafactory, True),
-    "trl": Tool(("trl==1.20.0", "torch==2.13.0"), trl),
+    # Its datasets 4.0 fails on later Pythons.
+    "llamafactory": Tool(
+        ("llamafactory==0.9.5", "bitsandbytes", *TORCH), llamafactory, True, python="3.13"
+    ),
+    "trl": Tool(("trl==1.21.1", "torch==2.16.0"), trl),
     # Its activations have 8 bits, and the last bit of an adapter can change their rounding.
-    "swift": Tool(("ms-swift==4.6.0", "torch==2.13.0"), swift, tolerance=2**-8),
+    "swift": Tool(("ms-swift==4.6.0", "torch==2.16.0"), swift, tolerance=2**-8),
 }
 SHARDED = "fsdp2", "zero3", "offload"
 PREEMPTED = "trainer", "lightning"
@@ -156,7 +163,9 @@ def install(name):
         return {*subprocess.check_output([*pip[:-1], "freeze"], text=True).splitlines()}
 
     if not (environment / "ready").exists():
-        subprocess.run([sys.executable, "-m", "venv", environment], check=True)
+        python = interpreter(TOOLS[name].python)
+        assert python, f"{name} needs Python {TOOLS[name].python}"
+        subprocess.run([python, "-m", "venv", environment], check=True)
         subprocess.run([*pip, "install", "--no-compile", *TOOLS[name].packages], check=True)
         before = packages()
         subprocess.run([*pip, "install", "--no-compile", "--editable", ROOT], check=True)

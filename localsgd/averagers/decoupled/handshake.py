@@ -20,9 +20,8 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from importlib.metadata import version
 from pathlib import Path
-from typing import TypeAlias
 
-Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+type Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 # A fixed name, the release of localsgd, and a random challenge.
 _GREETING = struct.Struct("<8s32s32s")

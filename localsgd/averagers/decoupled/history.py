@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 from localsgd.averagers.decoupled.merge_log import FORMAT, path_of, workers_in
 from localsgd.checks import read_json_lines
@@ -23,7 +23,7 @@ from localsgd.checks import read_json_lines
 REPLAY, NOTES = "LOCALSGD_REPLAY", "LOCALSGD_REPLAY_NOTES"
 _FIRST = path_of(Path(), "owner", 0).name
 # A line of a worker's file, as ``MergeLog`` has written it.
-Line: TypeAlias = Mapping[str, Any]
+type Line = Mapping[str, Any]
 
 
 @dataclass(frozen=True)

@@ -163,7 +163,7 @@ async def _ask(invitation: Invitation, request: Mapping[str, Any] | None) -> dic
                 raise MismatchError(f"{error}: install the same release") from None
             except HandshakeError as error:
                 reason = str(error)
-            except (OSError, EOFError, asyncio.TimeoutError, FrameError):
+            except (TimeoutError, OSError, EOFError, FrameError):
                 pass
         if not answer:
             raise RankFailure(f"the job cannot be joined: {reason}", [])

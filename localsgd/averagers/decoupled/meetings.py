@@ -8,7 +8,7 @@ before a collective, and again after it to find out whether it has failed on any
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from weakref import proxy
 
 from localsgd.averagers.decoupled.roster import ASKS, CHECKED, FAILED, LOST, PHASE, STOPS
@@ -16,8 +16,6 @@ from localsgd.comm import RankFailure
 
 if TYPE_CHECKING:
     from localsgd.averagers.decoupled.exchange import Exchange
-
-T = TypeVar("T")
 
 
 class Meetings:
@@ -64,7 +62,7 @@ class Meetings:
             self._lost = lost
             self._comm.shrink()
 
-    def together(self, where: str, work: Callable[[], T]) -> T:
+    def together[T](self, where: str, work: Callable[[], T]) -> T:
         """Runs collectives. If a worker is lost meanwhile, all others call ``work`` again.
 
         Raises:

@@ -13,7 +13,7 @@ Source: Decoupled DiLoCo (arXiv 2604.21428).
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
@@ -168,7 +168,9 @@ class Merged:
             self._outer.begin_round()
             # Meanwhile, the training thread may count steps or set another learning rate.
             outer = self._outer.snapshot()
-        widen = np.asarray if outer is None or self._rounds_mean else _widened
+        widen: Callable[[Array], Array] = _widened
+        if outer is None or self._rounds_mean:
+            widen = np.asarray
         self.tokens += sum(copy.tokens for copy in copies)
         for index, arrays in enumerate(self.arrays):
             parts, parameters = [copy.parts[index] for copy in copies], self._parameters[index]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from hashlib import sha256
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import numpy as np
 
@@ -21,9 +21,9 @@ from localsgd.averagers.streaming.fragment import Fragment
 from localsgd.comm.communicator import Array
 from localsgd.core.schedules import Streaming
 
-Taken: TypeAlias = Literal["merged", "late", "left out"]
+type Taken = Literal["merged", "late", "left out"]
 # Copies a merge into arrays, and returns its counters.
-Read: TypeAlias = Callable[[Sequence[Array]], list[int]]
+type Read = Callable[[Sequence[Array]], list[int]]
 
 
 # How many steps before the others a copy should be there, so that it is not late.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Literal, Protocol, TypeAlias
+from typing import Literal, Protocol
 from weakref import ref
 
 from localsgd.averagers.decoupled.participant import Participant
@@ -17,7 +17,7 @@ from localsgd.comm import MismatchError
 from localsgd.comm.errors import name_ranks
 
 # A worker asks for a checkpoint, answers such a request, or the program has made one of the calls.
-Purpose: TypeAlias = Literal[
+type Purpose = Literal[
     "ask", "answer", "flush()", "mean()", "save()", "close()", "a change of parameters"
 ]
 

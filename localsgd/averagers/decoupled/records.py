@@ -10,14 +10,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
 from localsgd.comm.communicator import Array
 from localsgd.comm.memory import free_pages
 
-Shapes: TypeAlias = "Sequence[tuple[int, np.dtype[Any]]]"
+type Shapes = Sequence[tuple[int, np.dtype[Any]]]
 
 _ALIGNED = 64
 

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 
 from localsgd.checks import checked_count, checked_flag, checked_number, make_fields_plain
 from localsgd.core.schedules import Streaming
 
-How: TypeAlias = Literal["directions", "mean"]
+type How = Literal["directions", "mean"]
 
 
 @dataclass(frozen=True)
@@ -39,8 +39,10 @@ class Merging:
             TypeError, ValueError: for an invalid value.
         """
         make_fields_plain(self)
-        if self.how not in get_args(How):
-            raise ValueError(f"merging must be one of {', '.join(get_args(How))}, got {self.how!r}")
+        if self.how not in get_args(How.__value__):
+            raise ValueError(
+                f"merging must be one of {', '.join(get_args(How.__value__))}, got {self.how!r}"
+            )
         if isinstance(self.plain, str) or not all(isinstance(name, str) for name in self.plain):
             raise TypeError(f"plain must be names of parameters, got {self.plain!r}")
         if self.farthest is not None:

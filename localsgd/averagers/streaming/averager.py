@@ -12,7 +12,7 @@ added to the result.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Unpack
 
 from localsgd.arrays import Arenas, Plan, fragments_of
 from localsgd.averagers.streaming.in_turn import InTurn
@@ -26,9 +26,6 @@ from localsgd.core.rule import Setup
 from localsgd.core.schedules import Streaming
 from localsgd.core.wiring import Options
 from localsgd.outer import OuterOptimizer
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class StreamingAverager(ModelAverager):

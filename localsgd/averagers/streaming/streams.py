@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from itertools import chain
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
 from localsgd.averagers.streaming.direct_rounds import DirectRounds
@@ -24,7 +24,7 @@ from localsgd.core.schedules import Streaming
 from localsgd.store import Entries, Group, Parameter, Parameters, Pool
 
 # Where the fragments have their values during a round.
-_Sharing: TypeAlias = Literal["own buffers", "one buffer", "in place"]
+type _Sharing = Literal["own buffers", "one buffer", "in place"]
 
 
 class Streams(AnchoredArrays):

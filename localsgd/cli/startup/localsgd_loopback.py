@@ -11,7 +11,7 @@ import socket
 import sys
 from contextlib import suppress
 from importlib.util import find_spec
-from typing import Any, Set  # noqa: UP035
+from typing import Any, Set
 
 _MPI = "mpi4py.MPI"
 _NETWORKS = "OMPI_MCA_btl_tcp_if_include"
@@ -54,7 +54,7 @@ class _AroundMpi:
         return spec
 
 
-def _listeners() -> Set[int]:  # noqa: UP006
+def _listeners() -> Set[int]:
     """The descriptors on which this process accepts TCP connections at any address."""
     inodes = set()
     for table in ("tcp", "tcp6"):

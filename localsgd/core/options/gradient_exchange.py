@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from localsgd.comm import native
 from localsgd.comm.codecs import Codec
@@ -24,7 +24,7 @@ from localsgd.comm.groups.relay import Piece
 from localsgd.core.options.gradient_persistence import watched
 from localsgd.core.options.gradient_pieces import HostPiece, Layout, layouts_of
 
-MakePiece: TypeAlias = Callable[[Levels, Layout, dict[int, float]], Piece]
+type MakePiece = Callable[[Levels, Layout, dict[int, float]], Piece]
 
 
 def codec_among(comm: Communicator, codec: Codec | Levels | None) -> Codec | Levels | None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from math import prod
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -19,7 +19,7 @@ from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import work_dtype
 
-Shape: TypeAlias = tuple[int, ...]
+type Shape = tuple[int, ...]
 
 # The most values of a tile and of a piece. It bounds temporary memory, and results depend on it.
 PIECE_VALUES = 1 << 22

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from localsgd.core.rounds import Due
 
 # The change for all workers, and new values of this rank's arrays, by name.
-Merged: TypeAlias = "tuple[Array | Callable[[], Array], Mapping[str, Array]]"
+type Merged = tuple[Array | Callable[[], Array], Mapping[str, Array]]
 
 
 class Method(Protocol):
@@ -42,7 +42,7 @@ class Method(Protocol):
 
 
 # A method, or a class of averagers that is called as ``merge(schedule, comm=comm)``.
-Merge: TypeAlias = "Method | Callable[..., Method]"
+type Merge = Method | Callable[..., Method]
 
 
 def checked_merge(merge: Any, comm: Communicator, codec: object, name: str) -> Method | None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -31,9 +31,9 @@ from localsgd.lr import Rate
 from localsgd.optim import Group, Optimizer
 from localsgd.store import weakly
 
-Policy: TypeAlias = "Literal['local', 'mean', 'reset']"
+type Policy = Literal["local", "mean", "reset"]
 # One policy for all of the state, or a schedule for each part that is averaged.
-State: TypeAlias = "Policy | Mapping[str, Schedule]"
+type State = Policy | Mapping[str, Schedule]
 POLICIES: tuple[Policy, ...] = ("local", "mean", "reset")
 
 _KINDS = {"gradients": GradientStage, "buffers": Buffers, "rate": Rate}

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from localsgd.comm import NON_MEMBER, MismatchError, RankFailure
 from localsgd.comm.communicator import Communicator
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 _LEAVING = "leaving uneven()"
 
-Kind: TypeAlias = "Literal['step', 'flush', 'mean']"
+type Kind = Literal["step", "flush", "mean"]
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Self
 
 import numpy as np
 
@@ -49,9 +49,6 @@ from localsgd.operations.checkpoint.soundness import Soundness
 from localsgd.operations.checkpoint.states import averaged_in, load_states, with_notes
 from localsgd.operations.checkpoint.trees import nodes
 from localsgd.store.tree import Arrays, flattened
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 
 class Checkpoints:

@@ -10,10 +10,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import cached_property
-from typing import TypeAlias
 from uuid import uuid4
 
-History: TypeAlias = Mapping[str, int]
+type History = Mapping[str, int]
 
 # A checkpoint of a release without histories is a branch whose name begins like this.
 UNKNOWN = "unknown-"

@@ -7,15 +7,12 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
-from typing import TypeVar
 
 import numpy as np
 
 from localsgd.arrays.layout import byte_range
 from localsgd.comm.communicator import Array
 from localsgd.operations.checkpoint.trees import checksum, children
-
-Key = TypeVar("Key")
 
 
 class Memory:
@@ -51,7 +48,7 @@ def _strided_view(array: Array) -> object:
     return byte_range(array), frozenset(zip(array.shape, array.strides, strict=True))
 
 
-def overlapping(arrays: Mapping[Key, Array]) -> list[list[Key]]:
+def overlapping[Key](arrays: Mapping[Key, Array]) -> list[list[Key]]:
     """The groups of two or more arrays whose ranges of addresses overlap."""
     extents = {key: byte_range(array) for key, array in arrays.items() if array.size}
     groups: list[list[Key]] = []

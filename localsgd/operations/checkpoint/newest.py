@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from localsgd.arrays.resizing import SavedStates
 from localsgd.comm import Topology, Workers
@@ -38,8 +38,6 @@ from localsgd.operations.checkpoint.folder import (
     ranks_in,
 )
 from localsgd.operations.checkpoint.lineage import Disk, Lineage
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -216,7 +214,7 @@ def _disks(paths: Mapping[int, Path], comm: Communicator) -> dict[int, Disk]:
     return {rank: Disk(theirs, is_whole(theirs[0])) for rank, theirs in lineages.items()}
 
 
-def _attempt(comm: Communicator, step: int, work: Callable[[], T]) -> T:
+def _attempt[T](comm: Communicator, step: int, work: Callable[[], T]) -> T:
     """Returns what ``work`` returns, unless it fails on any rank. Collective."""
     found, problem, is_final = list[T](), "", False
     try:

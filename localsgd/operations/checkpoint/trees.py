@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -12,7 +12,7 @@ from localsgd.checks import MOST_LEVELS
 from localsgd.comm.communicator import Array
 
 # The keys and indices that lead to an entry.
-KeyPath: TypeAlias = tuple[Any, ...]
+type KeyPath = tuple[Any, ...]
 
 # Checksums copy so many values at a time.
 _BLOCK = 1 << 14

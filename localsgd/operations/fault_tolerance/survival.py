@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -27,8 +27,6 @@ from localsgd.core.protocols import Stateful
 from localsgd.operations.fault_tolerance.parts import Parts, Regrouping
 from localsgd.operations.fault_tolerance.trained import Trained
 from localsgd.store import flattened, restored
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -127,7 +125,7 @@ class Survival:
     def _of(self, training: Any) -> Trained:
         return Trained(training)
 
-    def hold(self, work: Callable[[], T]) -> T:
+    def hold[T](self, work: Callable[[], T]) -> T:
         """Runs ``work`` and returns its result; if a worker is lost, the others repeat it.
 
         A barrier follows, so that no worker continues before all have finished.
@@ -153,7 +151,7 @@ class Survival:
             self._arrays.start_rounds()
             return found[0]
 
-    def _run(self, work: Callable[[], T]) -> T:
+    def _run[T](self, work: Callable[[], T]) -> T:
         """Runs work as a whole, also if it calls ``hold``; begins with a state that it loads."""
         self._is_holding = True
         try:

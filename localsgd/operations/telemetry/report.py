@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import astuple
 from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -49,7 +49,7 @@ _TASKS = {
 # More would make a picture too large for browsers.
 _MOST_NAMES = 60
 # The cells of a table's row, by the column's heading.
-Cells: TypeAlias = Mapping[str, str]
+type Cells = Mapping[str, str]
 
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #222; max-width: 1000px; margin: 2em auto;

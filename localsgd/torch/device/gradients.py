@@ -12,7 +12,6 @@ from localsgd.comm import Communicator, NoWeight
 from localsgd.torch.device.connections import link_for
 from localsgd.torch.device.mean import Link, agreed_weights
 from localsgd.torch.device.side_stream import aside
-from localsgd.torch.distributed.versions import device_index
 
 
 class LinkedPass:
@@ -52,7 +51,7 @@ class LinkedPass:
         """
         if self._event is None:
             raise NoWeight(f"the weights of the {self._label} must not all be 0")
-        with device_index(self._event.device.index):
+        with torch.accelerator.device_index(self._event.device.index):
             torch.accelerator.current_stream().wait_event(self._event)
             self._event = None
 

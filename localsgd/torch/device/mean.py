@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -34,7 +34,7 @@ from localsgd.torch.distributed.versions import method_of
 PIECE_BYTES = 24 << 20
 
 # Returns the result for a part of this rank's shard from their mean, which is at least float32.
-Step: TypeAlias = "Callable[[slice, Tensor], Tensor]"
+type Step = Callable[[slice, Tensor], Tensor]
 
 
 def agreed_weights(comm: Communicator, weight: float | None, **options: Any) -> Sequence[float]:

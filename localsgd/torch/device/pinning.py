@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from localsgd.comm.communicator import Array, address_of
-from localsgd.torch.distributed.versions import device_index
 
 # The addresses of living buffers that were offered to a driver.
 _OFFERED: set[int] = set()
@@ -38,7 +37,7 @@ def pin(buffer: Array, device: torch.device) -> None:
     _OFFERED.add(address)
     finalize(owner, _OFFERED.discard, address)
     # Otherwise every rank would create a context on the first device.
-    with device_index(device.index):
+    with torch.accelerator.device_index(device.index):
         if int(cudart().cudaHostRegister(address, buffer.nbytes, 0)) == 0:
             finalize(owner, _unpin, cudart(), address, device, os.getpid()).atexit = False
         else:
@@ -50,6 +49,6 @@ def pin(buffer: Array, device: torch.device) -> None:
 def _unpin(runtime: Any, address: int, device: torch.device, process: int) -> None:
     # A forked process, such as a loader's, cannot use the device.
     if os.getpid() == process:
-        with device_index(device.index):
+        with torch.accelerator.device_index(device.index):
             torch.accelerator.synchronize()  # a queued copy may still read the buffer
             runtime.cudaHostUnregister(address)

@@ -22,7 +22,6 @@ from torch import Tensor
 from localsgd.comm.communicator import Array
 from localsgd.torch.device.transfers import Download, Pair, upload
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.distributed.versions import device_index
 
 
 class Outgoing:
@@ -59,7 +58,7 @@ class Incoming:
         """The next values, as many as a flat tensor has, for use on the current stream."""
         if self._event is not None:
             stream = torch.accelerator.current_stream(self._rest.device)
-            with device_index(stream.device_index):
+            with torch.accelerator.device_index(stream.device_index):
                 stream.wait_event(self._event)
                 self._event = None
             self._rest.record_stream(stream)
@@ -94,7 +93,7 @@ def using(stream: torch.Stream) -> Iterator[None]:
 
     ``with stream`` keeps the former one in the stream object, which threads share.
     """
-    with device_index(stream.device_index):
+    with torch.accelerator.device_index(stream.device_index):
         before = torch.accelerator.current_stream()
         torch.accelerator.set_stream(stream)
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -17,10 +17,9 @@ from torch import Tensor
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.pinning import pinned
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.distributed.versions import device_index
 
 # A tensor, and a dense one on the host with its shape and dtype.
-Pair: TypeAlias = "tuple[Tensor, Tensor]"
+type Pair = tuple[Tensor, Tensor]
 
 PIECE_BYTES = 8 << 20
 
@@ -109,7 +108,7 @@ def record_event(device: torch.device, *, enable_timing: bool = False) -> torch.
     creates a context there. The class of the device's own module does not.
     """
     kind = getattr(torch.get_device_module(device), "Event", torch.Event)
-    with device_index(device.index):
+    with torch.accelerator.device_index(device.index):
         event: torch.Event = kind(enable_timing=enable_timing)
         event.record()
     return event
@@ -151,7 +150,7 @@ def _pieces(
     """Divides bytes into pieces: the parts on the device, in a new pinned buffer, on the host."""
     rest, left = [*reversed(pairs)], sum(len(here) for _, here in pairs)
     while left:
-        with device_index(device.index):
+        with torch.accelerator.device_index(device.index):
             room, piece = _staging(min(left, PIECE_BYTES)), []
         left -= len(room)
         while len(room):

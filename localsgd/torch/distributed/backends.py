@@ -23,7 +23,6 @@ from localsgd.comm.machine.network import GLOO_INTERFACE
 from localsgd.comm.support.patches import Feature
 from localsgd.torch.distributed.interfaces import interface_by_store
 from localsgd.torch.distributed.rendezvous import TIMEOUT
-from localsgd.torch.distributed.versions import method_of
 
 # type: the classes of backends depend on the build of torch
 _DIST: Any = dist
@@ -80,7 +79,7 @@ def gloo_beside(process_group: dist.ProcessGroup) -> dist.ProcessGroup:
     """A gloo group with the ranks of another group. Collective."""
     _OWN_GROUPS.use()
     rank, size = process_group.rank(), process_group.size()
-    shared = method_of(process_group, "get_group_store")()
+    shared = process_group.get_group_store()
     store = new_keys(_DIST.PrefixStore("localsgd", shared), rank, size)
     interface = interface_by_store(_DIST.PrefixStore("network", store), rank, size, TIMEOUT)
     if interface == "":

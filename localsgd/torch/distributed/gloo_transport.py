@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 import numpy as np
@@ -49,8 +49,6 @@ _STARTED: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
 _DEVICE_MESSAGES: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()
 _COUNTING = threading.RLock()
 _CPU = torch.device("cpu")
-
-Result = TypeVar("Result")
 
 
 class GlooTransport(Transport):
@@ -187,7 +185,7 @@ class _Work:
         """Gives up a transfer that will not complete."""
         del _TRANSFERS[_alive(self._group)][self]
 
-    def _checked(self, call: Callable[[], Result]) -> Result:
+    def _checked[Result](self, call: Callable[[], Result]) -> Result:
         try:
             return call()
         except RuntimeError as error:

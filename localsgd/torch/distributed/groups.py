@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import atexit
 import os
-from typing import TypeAlias, cast
+from typing import cast
 from weakref import WeakSet
 
 import torch.distributed as dist
@@ -25,7 +25,7 @@ from localsgd.comm.waiting import Patience, end_copy_early, launcher, mark_copy,
 from localsgd.torch.distributed.ending import wait_for_gloo
 from localsgd.torch.distributed.own_backend import OwnGroup
 
-ProcessGroup: TypeAlias = "CommLike | dist.ProcessGroup | int | None"
+type ProcessGroup = CommLike | dist.ProcessGroup | int | None
 
 # A destroyed group stays here until the next one connects, so that rounds and checkpoints in the
 # background can finish after ``destroy_process_group``.

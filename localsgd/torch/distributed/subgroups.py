@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import count
-from typing import Any
+from typing import Any, cast
 from weakref import WeakValueDictionary
 
 import torch.distributed as dist
@@ -34,5 +34,5 @@ def torch_subgroup(
         for ranks in blocks:
             group = dist.new_group([*ranks])
             if comm.rank in ranks:
-                _TORCH_GROUPS[key] = group
+                _TORCH_GROUPS[key] = cast("dist.ProcessGroup", group)
     return _TORCH_GROUPS[key]

@@ -3,25 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from functools import partial
+from collections.abc import Callable
 from importlib.metadata import version
 from typing import Any
 
 import torch
 
-from localsgd.comm.waiting.waiter import AWAITED
-
 # The first version of torch with which sharded models are tested.
 SHARDING_TORCH = "2.13"
 
 _FORMER_METHODS = {"all_to_all_single": "alltoall_base", "all_gather_single": "_allgather_base"}
-_FORMER_FUNCTIONS = {
-    "get_group_store": "_get_process_group_store",
-    "abort": "_abort_backend",
-    "shutdown": "_shutdown_backend",
-}
 
 
 def is_older(found: str, wanted: str) -> bool:
@@ -45,37 +36,10 @@ def current_accelerator() -> torch.device | None:
     return torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
 
 
-def allocated_bytes(device: torch.device) -> int:
-    """The memory of all tensors on a device; ``torch.accelerator`` once could not tell."""
-    module = torch.get_device_module(device)
-    source = module if hasattr(module, "memory_allocated") else torch.accelerator
-    return int(source.memory_allocated(device))
-
-
-def device_index(index: int | None) -> AbstractContextManager[Any]:
-    """A block in which this accelerator is the current one."""
-    return getattr(torch.accelerator, "device_index", _device_index)(index)
-
-
-@contextmanager
-def _device_index(index: int | None) -> Iterator[None]:
-    before = torch.accelerator.current_device_index()
-    torch.accelerator.set_device_index(before if index is None else index)
-    try:
-        yield
-    finally:
-        # A new thread starts with the first GPU, on which selecting it would create a context.
-        if AWAITED.get() is None:
-            torch.accelerator.set_device_index(before)
-
-
 def method_of(group: Any, name: str) -> Callable[..., Any]:
     """A method of a process group, or what did its work before it had this name."""
-    if hasattr(group, name):
-        return getattr(group, name)  # type: ignore[no-any-return]
-    if name in _FORMER_FUNCTIONS:
-        return partial(getattr(torch.distributed.distributed_c10d, _FORMER_FUNCTIONS[name]), group)
-    return getattr(group, _FORMER_METHODS[name])  # type: ignore[no-any-return]
+    found: Callable[..., Any] = getattr(group, name, None) or getattr(group, _FORMER_METHODS[name])
+    return found
 
 
 def listening_store_options() -> dict[str, bool]:

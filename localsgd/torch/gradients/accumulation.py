@@ -26,7 +26,6 @@ from localsgd.torch.device.flat import flat_of
 from localsgd.torch.device.forms import Form
 from localsgd.torch.device.tensors import free_bytes
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.distributed.versions import allocated_bytes
 from localsgd.torch.model import local_of
 
 CHECKSUM_BITS = 31
@@ -135,7 +134,7 @@ class Accumulation:
         free = free_bytes(device)
         if free == torch.inf:
             return True
-        used = allocated_bytes(device)
+        used = torch.accelerator.memory_allocated(device)
         if nbytes <= free:
             self._limits[device] = max(self._limits.get(device, 0), used + free)
         return used + nbytes <= self._limits.get(device, 0)

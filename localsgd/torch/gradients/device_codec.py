@@ -21,7 +21,6 @@ from localsgd.comm.support.log import log
 from localsgd.torch.device import to_device, to_host
 from localsgd.torch.device.forms import array_on
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.distributed.versions import device_index
 from localsgd.torch.gradients import levels
 
 VARIABLE = "LOCALSGD_KERNELS"
@@ -139,7 +138,7 @@ def compare_with_numpy(
 @outside_modes()
 def _checked_kernels(codec: Levels, device: torch.device, dtype: torch.dtype) -> DeviceCodec:
     # Triton launches on the current device, which the program need not have selected.
-    with device_index(device.index):
+    with torch.accelerator.device_index(device.index):
         from localsgd.torch.gradients import kernels
 
         if kernels.are_interpreted() and device.type == "cuda":

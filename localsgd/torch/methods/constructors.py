@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Unpack
 
 from torch import Tensor
 from torch.optim import SGD, Optimizer
@@ -19,9 +19,6 @@ from localsgd.torch.device import to_host
 from localsgd.torch.methods.adopted_buffers import AdoptedBuffers
 from localsgd.torch.methods.method import Method
 from localsgd.torch.model import place_of, with_padding
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class LocalSGD(Method):

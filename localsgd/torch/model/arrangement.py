@@ -11,7 +11,7 @@ It decides the arrangement after the next change, and so the blocks that a codec
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -23,7 +23,7 @@ from localsgd.torch.model.layouts import place_of
 from localsgd.torch.model.places import Placed, give_places, tied_tensors
 
 # The tensors of each arena, by name.
-Arrangement: TypeAlias = "Sequence[Mapping[str, Tensor]]"
+type Arrangement = Sequence[Mapping[str, Tensor]]
 
 
 def saved_arrangement(arrangement: Arrangement, params: Sequence[Tensor]) -> list[Any]:

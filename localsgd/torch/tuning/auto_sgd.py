@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Unpack, cast
 
 import torch
 import torch.distributed as dist
@@ -40,9 +40,6 @@ from localsgd.torch.tuning.guarded_rounds import GuardedRounds
 from localsgd.torch.tuning.safeguards import Safeguards
 from localsgd.torch.tuning.timing import DeviceTasks, time_by_device
 from localsgd.tuning.setting import Setting
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 
 class AutoSGD(auto.AutoSGD, Method):

@@ -12,8 +12,8 @@ These are refused before the first step:
 
 - With any library: hosts with different numbers of ranks; tensor, pipeline or expert parallelism;
   an optimizer that steps during the backward pass; a version that lacks the patched private names.
-- With FSDP2: ``set_reduce_scatter_divide_factor`` before torch 2.8, and torch's context parallelism
-  between hosts. Within a host that is left as it is, and untested.
+- With FSDP2: torch's context parallelism between hosts. Within a host that is left as it is, and
+  untested.
 - With FSDP1: ``NO_SHARD``, or one rank on each host.
 - With DeepSpeed: training without ZeRO, though a frozen model may use stage 0; fp16; stage 1 with
   bf16 and a ``grad_accum_dtype`` of fp32; sequence parallelism, Muon, ZenFlow and

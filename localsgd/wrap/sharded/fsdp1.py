@@ -99,4 +99,4 @@ def _as_tuple(groups: Any) -> tuple[Any, ...]:
 def _alone() -> Any:
     """A group of only this rank. At first collective."""
     with hosts.keeping_timeout():
-        return dist.new_subgroups(1)[0]  # type: ignore[no-untyped-call]
+        return dist.new_subgroups(1)[0]

@@ -109,8 +109,6 @@ def _reduce(shards: Shards, original: Any, *arguments: Any, **named: Any) -> Any
         shards.reduced[id(param)] = partial(_gradient_of, param)
     if given.get("gradient_divide_factor"):
         given["gradient_divide_factor"] /= hosts.workers().size
-    elif given.get("reduce_scatter_reduce_op") is not None:
-        raise hosts.refusal("torch 2.8 for a divide factor of gradients", "upgrade torch")
     return original(**{**given, "all_reduce_group": None})
 
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -159,8 +159,8 @@ def across(device_type: str) -> dist.ProcessGroup:
     # NCCL cannot send shards that are offloaded to the CPU.
     columns = [[*it] for it in zip(*ranks.world().topology.hosts, strict=True)]
     with keeping_timeout():
-        groups: list[dist.ProcessGroup] = [dist.new_group(it, backend="gloo") for it in columns]
-    return groups[workers().part]
+        groups = [dist.new_group(it, backend="gloo") for it in columns]
+    return cast("dist.ProcessGroup", groups[workers().part])
 
 
 def keeping_timeout() -> AbstractContextManager[None]:

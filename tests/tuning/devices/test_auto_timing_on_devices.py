@@ -97,12 +97,6 @@ def test_groups_are_made_after_the_last_mean_and_in_no_timed_step(tmp_path):
 
 
 @simulated
-def test_a_background_round_selects_only_the_device_of_its_rank(tmp_path):
-    job = run(tmp_path, "old_torch", fixed(period=4, bits=2, delay=1))
-    assert job.result("result-1.pt") == {1}
-
-
-@simulated
 def test_a_full_device_takes_local_steps_that_free_its_buckets(tmp_path):
     job = run(tmp_path, "full_device", options(settings={3: BACKGROUND}))
     assert job.result("result-0.pt") < 1

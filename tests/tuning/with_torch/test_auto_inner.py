@@ -25,7 +25,7 @@ def test_it_knows_the_kinds():
 
     assert {kind(it) for it in ("Adam", "AdamW", "NAdam", "RMSprop")} == {"adam"}
     assert kind("SGD") == "sgd"
-    assert not hasattr(optim, "Muon") or kind("Muon") == "muon"  # torch 2.6 has none
+    assert kind("Muon") == "muon"
     assert kind("ASGD") == kind("Rprop") == kind("Adam", betas=(0.5, 0.999)) == "other"
     assert kind("RMSprop", momentum=0.9) == kind("Adafactor") == "other"
 

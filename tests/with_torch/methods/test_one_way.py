@@ -76,8 +76,7 @@ def muon_and_adam(comm, **options):
     model = nn.Linear(2, 2)
     for param in model.parameters():
         nn.init.constant_(param, 0.5)
-    muon = getattr(torch.optim, "Muon", torch.optim.RMSprop)  # torch 2.6 has none
-    optimizers = [muon([model.weight], lr=0.1), AdamW([model.bias], lr=0.1)]
+    optimizers = [torch.optim.Muon([model.weight], lr=0.1), AdamW([model.bias], lr=0.1)]
     if comm is None:
         return model, optimizers
     return model, DiLoCo(optimizers, 2, model=model, comm=comm, **options)

@@ -100,7 +100,6 @@ def test_a_state_dict_of_torchs_goes_on_in_ours(
     np.testing.assert_allclose(arena["w"], parameter.detach().numpy(), rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch has no Muon before 2.9")
 @pytest.mark.parametrize("shape", [(4, 9), (9, 4)])
 @pytest.mark.parametrize(
     "options",
@@ -138,7 +137,6 @@ def test_positions_of_torch_stand_for_parameters_in_the_order_given() -> None:
     assert found == {"q": [1.0, 1.0], "k": [5.0, 5.0]}
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch saves names since 2.6")
 def test_names_of_torch_count_more_than_positions() -> None:
     layer = torch.nn.Linear(1, 1)
     reference = torch.optim.SGD(layer.named_parameters(), lr=0.1, momentum=0.9)

@@ -1,6 +1,5 @@
 """``torch.distributed.checkpoint`` saves one worker's model, and each rank's outer state."""
 
-import inspect
 import os
 import tempfile
 import warnings
@@ -60,8 +59,6 @@ def on_rank(rank, name, way):
     [*product(["DiLoCo", "rounds"], ["shared key", "own key"]), ("DiLoCo", "own folder")],
 )
 def test_each_rank_gets_its_own_outer_state_and_continues_bit_for_bit(name, way):
-    if way == "own folder" and "no_dist" not in inspect.signature(dcp.save).parameters:
-        pytest.skip("in torch 2.6, a rank cannot save by itself")
     for unbroken, resumed, was_warned in run_ranks(2, on_rank, name, way):
         assert resumed == unbroken and not was_warned
 

@@ -56,8 +56,6 @@ SCHEDULERS: list[Callable[[Any], Any]] = [
 ]
 
 
-# SequentialLR of torch 2.6 causes it itself.
-@pytest.mark.filterwarnings("ignore:The epoch parameter in:UserWarning")
 @pytest.mark.parametrize("make", SCHEDULERS)
 @pytest.mark.parametrize("loads", [0, 1])
 def test_every_scheduler_changes_the_inner_learning_rate(make: Any, loads: int) -> None:

@@ -3,7 +3,6 @@
 import json
 
 import pytest
-import torch
 
 from support.wrapped_jobs import Job, run_forked
 
@@ -19,7 +18,6 @@ def run(folder, imports, *names, ranks=2):
     return job, job.result("figures-0.pt"), job.result(f"figures-{ranks}.pt")
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs a newer torch")
 def test_an_optimizer_that_communicates_through_dtensor_gets_equal_gradients(tmp_path):
     job, first, second = run(tmp_path, ["torch.distributed.checkpoint.state_dict"], "muon")
     # Muon computes in bfloat16.
