@@ -239,7 +239,10 @@ class OwnGroup(_Base):  # type: ignore[misc]
 
     @property
     def _device_types(self) -> list[torch.device]:
-        return [torch.device("cpu")]
+        # While torch creates a group, it would give one with devices a flight recorder, which
+        # needs a native backend.
+        is_created = self in dist.distributed_c10d._world.pg_map
+        return [torch.device("cpu")] if is_created else []
 
     def _get_sequence_number_for_group(self) -> int:
         return self._count
