@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from chars import LEARNT, LIBRARY
+from chars import LEARNT, LIBRARY, source_of
 from torch import Tensor
 from torch.nn.functional import pad
 from transformers import AutoTokenizer
@@ -41,7 +41,7 @@ class Samples(NamedTuple):
 def text(kind: str, vocabulary: int = VOCABULARY) -> tuple[Samples, Tensor]:
     """Python's "code" or its "manual", and Pythia's numbers of the most frequent tokens."""
     if kind == "code":
-        documents = [_source(name)[:30_000] for name in LEARNT.split()]
+        documents = [source_of(name, LIBRARY)[:30_000] for name in LEARNT.split()]
     else:
         # Some topics repeat paragraphs of others, which would then be in the held-out text.
         paragraphs = dict.fromkeys("\n\n".join(topics.values()).split("\n\n"))
@@ -67,7 +67,7 @@ def whole_text(kind: str) -> Samples:
 @cache
 def characters() -> Samples:
     """Python's code in ASCII, with single spaces between its words."""
-    words = [word for name in LEARNT.split() for word in _source(name).split()]
+    words = [word for name in LEARNT.split() for word in source_of(name, LIBRARY).split()]
     codes = torch.tensor(list(" ".join(words).encode("ascii", "replace")))
     rows = codes.unfold(0, CONTEXT + 1, CONTEXT + 1)
     return Samples(rows[:, :-1], rows[:, 1:]).shuffled()
@@ -80,7 +80,7 @@ def snippets() -> Samples:
     inputs = []
     targets = []
     for label, name in enumerate(MODULES):
-        tokens = tokenizer(_source(name), verbose=False)["input_ids"]
+        tokens = tokenizer(source_of(name, LIBRARY), verbose=False)["input_ids"]
         rows = torch.tensor(tokens[:6400]).unfold(0, 15, 15)
         inputs.append(pad(rows, (1, 0), value=tokenizer.cls_token_id))
         targets.append(torch.full([len(rows)], label))
@@ -100,7 +100,3 @@ def clothes() -> Samples:
     pixels = read("images-idx3", 16).view(-1, 1, 28, 28).float()
     pixels = (pixels - pixels.mean()) / pixels.std()
     return Samples(pixels.expand(-1, 3, -1, -1), read("labels-idx1", 8).long()).shuffled()
-
-
-def _source(module: str) -> str:
-    return str((LIBRARY / f"{module}.py").read_text("utf-8"))

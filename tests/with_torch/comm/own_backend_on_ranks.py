@@ -134,9 +134,16 @@ loaded = {"w": torch.zeros_like(spread)}
 dcp.load(loaded, checkpoint_id=sys.argv[1])
 assert torch.equal(loaded["w"].full_tensor(), whole)
 
-# Groups: of some ranks, made by only these, of a mesh, and as the workers of localsgd.
+# Groups: of a mesh, of some ranks, made by only these, and as the workers of localsgd.
+plane = init_device_mesh("cpu", (1, SIZE), mesh_dim_names=("a", "b"))
+assert torch.equal(distribute_tensor(whole, plane, [Shard(1), Shard(0)]).full_tensor(), whole)
+dist.monitored_barrier()
+assert dist.get_backend() == "gloo" and dist.group.WORLD.name() == "localsgd"
+assert (GLOO.name(), dist.new_group().name()) == ("gloo", "localsgd")
+dist.barrier(dist.new_group(backend="cpu:gloo"))
 ends = dist.new_group([0, LAST])
 if RANK in (0, LAST):
+    # After this, torch 2.16 cannot connect another gloo group of all ranks, also without localsgd.
     alone = dist.new_group([0, LAST], use_local_synchronization=True)
     for group in (ends, alone):
         total = torch.tensor([RANK + 1])
@@ -145,12 +152,6 @@ if RANK in (0, LAST):
     dist.monitored_barrier(ends)
     assert localsgd.torch.communicator(ends).collect(RANK) == [0, LAST]
     dist.destroy_process_group(alone)
-plane = init_device_mesh("cpu", (1, SIZE), mesh_dim_names=("a", "b"))
-assert torch.equal(distribute_tensor(whole, plane, [Shard(1), Shard(0)]).full_tensor(), whole)
-dist.monitored_barrier()
-assert dist.get_backend() == "gloo" and dist.group.WORLD.name() == "localsgd"
-assert (GLOO.name(), dist.new_group().name()) == ("gloo", "localsgd")
-dist.barrier(dist.new_group(backend="cpu:gloo"))
 
 # Where gloo would abort or mix up values, every rank gets an error.
 try:

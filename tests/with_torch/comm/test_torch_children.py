@@ -32,7 +32,7 @@ for end in ("exit", "raise"):
     assert code == {"exit": 3, "raise": 1}[end], code
 line = "import localsgd.torch; assert localsgd.torch.world().size == 1; exit(4)"
 assert subprocess.run([sys.executable, "-c", line]).returncode == 4
-loader = torch.utils.data.DataLoader(range(8), batch_size=2, num_workers=2)
+loader = torch.utils.data.DataLoader(range(8), 2, num_workers=2, multiprocessing_context="fork")
 assert len(list(loader)) == 4
 comm.barrier()
 os.write(1, f"goes on {comm.size}\\n".encode())
