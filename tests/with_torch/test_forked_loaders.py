@@ -34,14 +34,15 @@ def step(model, optimizer):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
-def test_a_worker_of_a_loader_reads_the_parameters_but_cannot_change_them():
+def test_a_forked_worker_of_a_loader_reads_the_parameters_but_cannot_change_them():
     def work(comm):
         model, optimizer = start(comm)
         step(model, optimizer)
         return model
 
     model = run_threads(2, work)[0]
-    assert [batch.item() for batch in DataLoader(Pruning(model), num_workers=1)] == [2]
+    loader = DataLoader(Pruning(model), num_workers=1, multiprocessing_context="fork")
+    assert [batch.item() for batch in loader] == [2]
     assert model.weight.tolist() == [[1, 1, 1]]
 
 
