@@ -103,8 +103,8 @@ def plan(chosen):
     tests += of_files(["tests/conformance"], PYTEST, (plain,))
     versions = "test-versions QUICK=--quick VERSIONS='3.13 3.15'"
     tests += [make(it, plain) for it in ("test-4", "test-6", versions)]
-    # That of the oldest torch, which would need ROCm's linker for AMD.
-    tests.append(make("test-kernels TRITON=3.5.0 ALSO='-k \"not gfx\"'", torch))
+    # The oldest that compiles with Python 3.14. For AMD, it would need ROCm's linker.
+    tests.append(make("test-kernels TRITON=3.6.0 ALSO='-k \"not gfx\"'", torch))
     if shutil.which("micromamba"):
         tests.append(make("test-bucket", plain))
         # After the other parts that use apt.

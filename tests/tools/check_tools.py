@@ -146,8 +146,9 @@ TOOLS = {
         ("llamafactory==0.9.5", "bitsandbytes", *TORCH), llamafactory, True, python="3.13"
     ),
     "trl": Tool(("trl==1.21.1", "torch==2.16.0"), trl),
+    # It needs torch.jit.script, which torch 2.16 lacks.
     # Its activations have 8 bits, and the last bit of an adapter can change their rounding.
-    "swift": Tool(("ms-swift==4.6.0", "torch==2.16.0"), swift, tolerance=2**-8),
+    "swift": Tool(("ms-swift==4.6.0", "torch==2.14.1"), swift, tolerance=2**-8),
 }
 SHARDED = "fsdp2", "zero3", "offload"
 PREEMPTED = "trainer", "lightning"
