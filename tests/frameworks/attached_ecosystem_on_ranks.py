@@ -81,7 +81,8 @@ def test_metrics_over_a_stream_have_each_sample_once_or_warn(comm):
             *range(11)
         ]
     if comm.size > 1:
-        loader = accelerator.prepare(DataLoader(Stream(), batch_size=2, num_workers=1))
+        forked = DataLoader(Stream(), batch_size=2, num_workers=1, multiprocessing_context="fork")
+        loader = accelerator.prepare(forked)
         with pytest.warns(UserWarning, match="counts some samples of this stream twice"):
             assert len(torch.cat([accelerator.gather_for_metrics(it) for it in loader])) == 12
 
