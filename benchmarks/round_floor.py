@@ -79,13 +79,15 @@ def _times(
     """The nanoseconds per value and host of the floor, a round, and the training thread's part."""
     parts = np.split(values, _TENSORS)
     params = Arena({str(index): part for index, part in enumerate(parts)}, comm)
-    averager = AutoSGD(optim.SGD(params, 1.0), settings={0: setting}).averager
-    averager.begin(params)
+    training = AutoSGD(optim.SGD(params, 1.0), settings={0: setting})
+    averager = training.averager
+    # So the untimed step below is the second of each period, in which no round starts or ends.
+    training.step()
     found = []
     for run in range(1 + runs):
-        # Other values in each round and on each host, as after local steps.
-        shift = 1 + 2 * run + comm.rank
-        params.flat[shift:] = values[:-shift]
+        # Other values in each round and on each host. Writing them would restart the rounds.
+        params.grad.flat[...] = params.flat - np.roll(values, 1 + 2 * run + comm.rank)
+        training.step()
         comm.barrier()
         begin_s = time.thread_time()
         if comm.rank == 0:
@@ -93,7 +95,7 @@ def _times(
         floor_s = time.thread_time() - begin_s
         comm.barrier()
         begin_s, own_s = time.process_time(), time.thread_time()
-        for _ in range(_PERIOD):
+        for _ in range(_PERIOD - 1):
             averager.average_parameters(params)
         comm.barrier()
         found.append([floor_s, (time.process_time() - begin_s) / 2, time.thread_time() - own_s])
