@@ -29,7 +29,11 @@ OPTION_VARIABLES = {
     "MPICH": ("HYDRA_LAUNCHER_EXTRA_ARGS",),
 }
 # MPICH's launcher sends all of its variables to every host, so it gets only those that it needs.
-_FOR_HYDRA = re.compile(r"(?:HYDRA|MPIEXEC|MPIR_CVAR)_.*|MPICH_PORT_RANGE|LD_LIBRARY_PATH")
+_FOR_HYDRA = re.compile(
+    r"(?:HYDRA|MPIEXEC|MPIR_CVAR)_.*|MPICH_PORT_RANGE|LD_LIBRARY_PATH"
+    # These describe the hosts of a batch job. SLURM_JWT is a secret.
+    r"|SLURM_(?!JWT).*|(?:PBS|LSB|LSF|SGE)_.*|PE_HOSTFILE|ARC"
+)
 _SHELL_NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 
 

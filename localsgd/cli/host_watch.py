@@ -51,7 +51,7 @@ class Agent:
     """Runs commands on other hosts with the same program as mpirun, usually ssh.
 
     Attributes:
-        starts_ranks: whether mpirun also uses this program, and not a batch system.
+        starts_ranks: whether mpirun certainly uses this program, and not a batch system.
     """
 
     def __init__(self, library: str, environment: Mapping[str, str]) -> None:

@@ -217,6 +217,26 @@ def test_each_host_of_a_batch_job_keeps_its_own_gpus(name, monkeypatch):
     assert name not in job.command and job.environment[name] == "2,3"
 
 
+@pytest.mark.parametrize(
+    ("library", "variables", "expected"),
+    [
+        ("Open MPI", {"PBS_NODEFILE": "nodes"}, True),
+        ("Open MPI", {"SLURM_JOB_ID": "7"}, False),
+        ("Open MPI", {"SLURM_JOB_ID": "7", "OMPI_MCA_plm": "rsh"}, True),
+        ("Open MPI", {"PE_HOSTFILE": "nodes"}, False),
+        ("Open MPI", {"PE_HOSTFILE": "nodes", "PRTE_MCA_plm_ssh_agent": "ssh"}, True),
+        ("MPICH", {"PBS_NODEFILE": "nodes"}, True),
+        ("MPICH", {"SLURM_JOB_ID": "7"}, False),
+        ("MPICH", {"SLURM_JOB_ID": "7", "HYDRA_BOOTSTRAP": "ssh"}, True),
+        ("MPICH", {"HYDRA_LAUNCHER": "fork"}, False),
+    ],
+)
+def test_ssh_is_replaced_wherever_mpirun_may_use_it(library, variables, expected, monkeypatch):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert Mpirun(Path("mpirun"), library, 5, ("ssh", "fork", "slurm")).may_use_ssh == expected
+
+
 def test_one_range_of_ports_is_divided_between_launcher_mpi_and_localsgd() -> None:
     open_mpi = Mpirun(Path("mpirun"), "Open MPI", 5)
     assert port_variables("50000-50099", open_mpi) == {

@@ -55,6 +55,7 @@ def run_on_two_hosts(
     *options: str,
     agent: str = COUNTING_AGENT,
     library: str = "openmpi",
+    placement: tuple[str, ...] = ("--hosts", "h0,h1"),
     **variables: str,
 ) -> subprocess.CompletedProcess[str]:
     """Runs a program that gets ``folder`` as its argument; the file ``link`` gets the packets."""
@@ -65,18 +66,31 @@ def run_on_two_hosts(
         variables[name] = str(folder / "agent")
     python = interpreter(library)
     command = [python, "-c", RECORD_LINK, str(folder / "link")]
-    command += [str(Path(python).with_name("localsgd")), "run", "--hosts", "h0,h1", *options]
+    command += [str(Path(python).with_name("localsgd")), "run", *placement, *options]
     command += [str(folder / "job.py"), str(folder)]
     with hosts_up([1, 1]) as hosts:
         return hosts.run_on(0, command, timeout_s=JOB_S, env={"TMPDIR": TEMPORARY, **variables})
 
 
-@pytest.mark.parametrize("library", ["openmpi", "mpich"])
-def test_variables_reach_other_hosts_only_inside_ssh(tmp_path: Path, library: str) -> None:
+@pytest.mark.parametrize(
+    ("library", "way"),
+    [(library, way) for library in ("openmpi", "mpich") for way in ("hosts", "PBS", "chosen")],
+)
+def test_variables_reach_other_hosts_only_inside_ssh(tmp_path, library, way):
+    """The MPI libraries from PyPI find the nodes of a PBS job, but reach them by ssh."""
+    (tmp_path / "nodes").write_text("h0\nh1\n")
+    of_pbs = {"PBS_NODEFILE": str(tmp_path / "nodes"), "PBS_ENVIRONMENT": "PBS_BATCH"}
+    of_way = {
+        "hosts": {},
+        "PBS": {**of_pbs, "PBS_JOBID": "7", "placement": ("-n", "2")},
+        "chosen": {"PRTE_MCA_plm": "ssh", "HYDRA_LAUNCHER": "ssh"},
+    }
     shared = {"HF_TOKEN": TOKEN, "ODD": "a 'b' \"c\" $d `e` \\\nä\n", "EMPTY": ""}
     of_session = {"SSH_AUTH_SOCK": "socket", "DISPLAY": ":7"}
     # Otherwise MPICH would find that the hosts share a kernel, and bypass the link.
-    variables = {**shared, **of_session, "UCX_TLS": "tcp,self"}
+    variables = {**shared, **of_session, **of_way[way], "UCX_TLS": "tcp,self"}
+    # Otherwise Open MPI would compress what it sends, which hides the token from this test.
+    variables["PMIX_MCA_pcompress_base_limit"] = str(1 << 30)
     ended = run_on_two_hosts(tmp_path, SHOW_VARIABLES, library=library, **variables)
     assert ended.returncode == 0, ended.stderr
     here, there = (json.loads((tmp_path / f"h{host}.json").read_text()) for host in (0, 1))
