@@ -97,7 +97,7 @@ class Method(method.Method, PostLocalSGDOptimizer):
         if has_rounds and state != "reset" and comm is not NON_MEMBER and comm.size > 1:
             refuse_undone_rounds(self)
         self._tracking.is_method = True
-        self._tracking.start.watch(model, is_equal=True)
+        self._tracking.start.watch(model, is_equal=model is not None)
         if gradients is not None:
             self.gradients = GradientStage(gradients, made)
         add_observers(self, made, spread, Survival if fault_tolerant else None)

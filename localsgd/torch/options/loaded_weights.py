@@ -128,7 +128,7 @@ class LoadedWeights:
     def _checksums(self) -> dict[int, Tensor]:
         """They stay on the devices, so that ``state_dict()`` does not wait for these."""
         params = tensors_in(self._optim.param_groups)
-        return {id(param): _checksum(param) for param in params if param.requires_grad}
+        return {id(param): checksum_of(param) for param in params if param.requires_grad}
 
     # The averager's calls; collective if a round is due
 
@@ -186,9 +186,9 @@ class LoadedWeights:
         self._has_logged = True
 
 
-def _checksum(param: Tensor) -> Tensor:
+def checksum_of(tensor: Tensor) -> Tensor:
     """The sum of the bits of all elements; it needs no copy."""
-    values = local_of(param).detach()
+    values = local_of(tensor).detach()
     if values.is_complex():
         values = torch.view_as_real(values.resolve_conj())
     dtype = _INTEGERS[values.itemsize]

@@ -6,7 +6,7 @@ resumed job may differ, as they did when it was saved.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 from weakref import ref
@@ -26,6 +26,7 @@ from localsgd.torch.model.adoption import buffer_rules, with_own_start
 from localsgd.torch.model.quantized import is_quantized
 from localsgd.torch.model.shards import handle_of, local_of
 from localsgd.torch.model.starting import copy_differing, start_equal
+from localsgd.torch.options.loaded_weights import checksum_of
 from localsgd.torch.options.max_norm import tables_with_max_norm
 from localsgd.torch.selecting import params_in
 
@@ -46,8 +47,8 @@ class Start:
     """Gives all workers rank 0's values of the parameters that have no common history.
 
     These are the untrained parameters at step 0, those that the optimizer gets later, and those to
-    which only rank 0 has written since the optimizer was wrapped. Trainable parameters of other
-    optimizers never change.
+    which only rank 0 has written, before or after the optimizer was wrapped. Trainable parameters
+    of other optimizers never change.
     """
 
     def __init__(self, optim: Any) -> None:
@@ -119,12 +120,30 @@ class Start:
         kept = with_own_start(params.values())
         tensors = {name: it for name, it in {**params, **frozen}.items() if id(it) not in kept}
         written = [name for name, param in tensors.items() if self._is_written(param)]
-        reports = group.collect([[*tensors], new, written], label="the start of parameters")
-        listed, new_by_rank, written_by_rank = zip(*reports, strict=True)
+        report = [[*tensors], new, written, self._origins(tensors)]
+        reports = group.collect(report, label="the start of parameters")
+        listed, new_by_rank, written_by_rank, origins_by_rank = zip(*reports, strict=True)
         chosen = set(written_by_rank[0]).difference(*written_by_rank[1:])
+        chosen |= _loaded_by_first(origins_by_rank)
         chosen |= set(new).intersection(*new_by_rank)
         chosen.intersection_update(*listed)
         return {name: tensors[name] for name in listed[0] if name in chosen}
+
+    def _origins(self, tensors: Mapping[str, Tensor]) -> dict[str, list[int]]:
+        """For each parameter, its writes before wrapping and a checksum of its optimizer state.
+
+        It leaves out those whose values are from a later write or from another training.
+        """
+        if self._versions is None or self._is_model_equal:
+            return {}
+        states = getattr(self._optim, "state", {})
+        origins = {}
+        for name, param in tensors.items():
+            if self._is_written(param) or handle_of(param) in _DRIFTS:
+                continue
+            checksum = sum(int(checksum_of(tensor)) for tensor in _moments(states.get(param, {})))
+            origins[name] = [_version(param), checksum]
+        return origins
 
     def _finish_copy(self, comm: Communicator) -> None:
         """Copies the buffers too, and drops the gradients of the replaced models. Collective."""
@@ -182,8 +201,30 @@ def _version(param: Tensor) -> int:
     return 0 if is_lazy(param) or param.is_inference() else param._version
 
 
+def _loaded_by_first(origins_by_rank: Sequence[Mapping[str, Sequence[int]]]) -> set[str]:
+    """The parameters that only the first rank has loaded before wrapping.
+
+    A load adds a write, or replaces the parameter by one without any. Ranks with different
+    optimizer states have trained separately, or have each loaded their own file.
+    """
+    first, *others = origins_by_rank
+    loaded = set(first).intersection(*others)
+    for name in [*loaded]:
+        writes, checksum = first[name]
+        for other in others:
+            other_writes, other_checksum = other[name]
+            has_loaded = writes > other_writes or writes == 0 < other_writes
+            if not has_loaded or checksum != other_checksum:
+                loaded.discard(name)
+    return loaded
+
+
 def _has_steps(state: Mapping[str, Any]) -> bool:
     """False also for the zeros with which torch.distributed.checkpoint fills an optimizer."""
+    return bool(state.get("step", 1)) and any(tensor.any() for tensor in _moments(state))
+
+
+def _moments(state: Mapping[str, Any]) -> list[Tensor]:
+    """The plain tensors in a parameter's optimizer state, without its step."""
     values = [local_of(it) for key, it in state.items() if key != "step" and isinstance(it, Tensor)]
-    plain = [it for it in values if type(it) is Tensor and it.layout is torch.strided]
-    return bool(state.get("step", 1)) and any(tensor.any() for tensor in plain)
+    return [it for it in values if type(it) is Tensor and it.layout is torch.strided]

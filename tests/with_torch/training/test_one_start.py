@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import localsgd.torch as ours
-from localsgd import run_threads
+from localsgd import every, run_threads
 
 WRAPS = {
     "wrapper": lambda inner, model, comm: ours.PostLocalSGDOptimizer(
@@ -100,6 +100,46 @@ def test_all_get_the_weights_that_only_rank_0_has_loaded(name, saved_steps):
     assert run_threads(2, job) == [4.0, 4.0]
 
 
+@pytest.mark.parametrize("name", WITHOUT_EARLY_COPY)
+@pytest.mark.parametrize("assign", [False, True])
+def test_a_resume_has_the_weights_that_only_rank_0_has_loaded_before_wrapping(name, assign):
+    def job(comm):
+        earlier = layer(1.0)
+        first = wrapped(name, earlier, comm)
+        train(earlier, first, 8)
+        state = first.state_dict()
+        del state["averager"]
+        model = layer(1.0)
+        if comm.rank == 0:
+            model.load_state_dict({"weight": torch.full((1, 1), 4.0)}, assign=assign)
+        optimizer = wrapped(name, model, comm)
+        optimizer.load_state_dict(state)
+        train(model, optimizer, 4)
+        optimizer.flush()
+        return model.weight.item()
+
+    assert run_threads(3, job) == [4.0] * 3
+
+
+@pytest.mark.parametrize("name", WITHOUT_EARLY_COPY)
+def test_so_has_a_resume_of_a_plain_optimizer(name):
+    def job(comm):
+        earlier = layer(4.0)
+        plain = torch.optim.Adam(earlier.parameters(), 0.0)
+        train(earlier, plain, 3)
+        model = layer(1.0)
+        if comm.rank == 0:
+            model.load_state_dict(earlier.state_dict())
+        inner = torch.optim.Adam(model.parameters())
+        inner.load_state_dict(copy.deepcopy(plain.state_dict()))
+        optimizer = WRAPS[name](inner, model, comm)
+        train(model, optimizer, 4)
+        optimizer.flush()
+        return model.weight.item()
+
+    assert run_threads(2, job) == [4.0, 4.0]
+
+
 @pytest.mark.parametrize("name", WITH_MODEL)
 def test_all_get_the_frozen_weights_and_buffers_that_only_rank_0_has_loaded(name):
     def job(comm):
@@ -179,6 +219,51 @@ def test_a_resume_in_which_each_rank_loads_its_weights_before_it_wraps_is_exact(
     assert len(set(run_threads(2, job))) == 2
 
 
+def test_it_is_also_exact_if_only_rank_0_has_loaded_pretrained_weights_before():
+    def job(comm):
+        def made(weights):
+            model = layer(1.0)
+            if comm.rank == 0:
+                model.load_state_dict(layer(4.0).state_dict())
+            if weights:
+                model.load_state_dict(weights)
+            inner = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
+            return model, WRAPS["LocalSGD"](inner, model, comm)
+
+        model, optimizer = made(None)
+        train(model, optimizer, 6, comm.rank)
+        weights, state = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+        train(model, optimizer, 1, comm.rank)
+        resumed, optimizer = made(weights)
+        optimizer.load_state_dict(state)
+        train(resumed, optimizer, 1, comm.rank)
+        assert resumed.weight.item() == model.weight.item()
+        return model.weight.item()
+
+    assert len(set(run_threads(2, job))) == 2
+
+
+@pytest.mark.parametrize("has_model", [True, False])
+def test_checkpoints_restore_each_worker_over_the_pretrained_weights_of_rank_0(has_model, tmp_path):
+    def job(comm):
+        model = layer(1.0)
+        if comm.rank == 0:
+            model.load_state_dict(layer(4.0).state_dict())
+        optimizer = wrapped("LocalSGD", model, comm, lr=0.1)
+        parts = {"model": model, "optim": optimizer} if has_model else {"optim": optimizer}
+        with ours.Checkpoints(tmp_path, parts, comm, when=every(100)) as saves:
+            saves.load()
+            if not optimizer.steps:
+                train(model, optimizer, 6, comm.rank)
+                saves.save(6)
+            train(model, optimizer, 1, comm.rank)
+        return model.weight.item()
+
+    whole = run_threads(2, job)
+    assert len(set(whole)) == 2
+    assert run_threads(2, job) == whole
+
+
 def test_a_resume_that_only_sets_the_step_keeps_each_workers_weights():
     def job(comm):
         model = layer(1.0 + comm.rank)
@@ -235,6 +320,17 @@ def test_steps_of_the_inner_optimizer_before_it_is_wrapped_are_kept():
         return model.weight.item()
 
     assert run_threads(2, job) == [0.5, 0.5]
+
+
+def test_they_are_also_kept_if_rank_0_has_taken_more():
+    def job(comm):
+        model = layer(1.0 + comm.rank)
+        inner = torch.optim.SGD(model.parameters(), 0.0, momentum=0.9)
+        train(model, inner, 3 - comm.rank)
+        WRAPS["LocalSGD"](inner, model, comm).flush()
+        return model.weight.item()
+
+    assert run_threads(2, job) == [1.5, 1.5]
 
 
 @pytest.mark.parametrize("name", ["wrapper", "wrapper with model"])
