@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 from localsgd.arrays import Arena, Arenas
@@ -46,6 +47,7 @@ class Tuned(InPhases):
         full_rate: keeps the rate of a program that changes its weights itself.
         more_bits: replaces 2-bit gradients that would not converge.
         copy_optimizer: gives all workers the optimizer state of the first that passes ``True``.
+        reunites: whether that also happens when synchronous workers differ.
     """
 
     supports = Supports(new_schedule=False)
@@ -54,6 +56,7 @@ class Tuned(InPhases):
     policy: AutoPolicy
     arguments = "optimizer, model=model"
     copy_optimizer: Callable[[bool], None] | None = None
+    reunites = False
 
     def __init__(
         self, setup: Setup, plan: AutoSchedule, trainee: Trainee, stopwatch: Stopwatch
@@ -117,7 +120,7 @@ class Tuned(InPhases):
                 self.switch.arrange(self.step)
                 self.equalize(arenas)
             elif plan.keeps_equal or not self.step:
-                differ_by_rounding = self._replicas.compare(arenas, self.step)
+                differ_by_rounding = self._compare_workers(arenas, self.step)
                 # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
                 if (differ_by_rounding or self._replicas.may_differ) and plan.setting.period:
                     self.equalize(arenas)
@@ -246,7 +249,13 @@ class Tuned(InPhases):
                 if self.switch.state is State.FALLEN_BACK and self.plan.was_local:
                     self._replicas.require_reunited(arenas, step)
                 else:
-                    self._replicas.compare(arenas, step)
+                    self._compare_workers(arenas, step)
+
+    def _compare_workers(self, arenas: Sequence[Arena], step: int) -> bool:
+        copy_first = None
+        if self.reunites and self.plan.keeps_equal and self.copy_optimizer is not None:
+            copy_first = partial(self.copy_optimizer, True)
+        return self._replicas.compare(arenas, step, copy_first)
 
     def _take_first_guess(self, setting: Setting) -> None:
         """Switches within a synchronous step, before its gradients are averaged."""

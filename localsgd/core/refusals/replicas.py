@@ -7,7 +7,7 @@ A difference of up to 0.1 % counts as rounding, or 5 % with 16 bits.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import compress
 
 import numpy as np
@@ -85,7 +85,7 @@ def _when(step: int) -> str:
 
 
 class ReplicaCheck:
-    """Compares the steps of workers, and a sample of their parameters; it changes nothing.
+    """Compares the steps of workers, and a sample of their parameters.
 
     Attributes:
         may_differ: the names of parameters that each worker's forward pass changes.
@@ -108,14 +108,20 @@ class ReplicaCheck:
                 "loads a file, every host needs it. Copy it, or use Checkpoints, which does that"
             )
 
-    def compare(self, arenas: Sequence[Arena], step: int) -> bool:
+    def compare(
+        self, arenas: Sequence[Arena], step: int, copy_first: Callable[[], None] | None
+    ) -> bool:
         """Checks that the workers' parameters are equal, up to rounding. Collective.
+
+        Args:
+            copy_first: gives torch's workers the weights and optimizer state of the first if they
+                differ more. Without it they stay apart, as under DDP. Rank 0 reports either once.
 
         Returns:
             Whether they differ, but only by rounding.
 
         Raises:
-            MismatchError: on every rank, if they differ more; in PyTorch, rank 0 warns once.
+            MismatchError: on every rank, if numpy's arrays differ more.
         """
         is_refused = are_of_numpy(arenas)
         if is_refused and step == 0:
@@ -123,13 +129,18 @@ class ReplicaCheck:
         apart = self.apart(arenas, step)
         if apart and is_refused:
             raise _unequal_error(apart[0], step)
+        if apart and copy_first is not None:
+            copy_first()
         if apart and not self._has_warned and self._comm.rank == 0:
             self._has_warned = True
+            outcome = "each worker trains another model, as under DDP"
+            if copy_first is not None:
+                outcome = "all get the weights and optimizer state of rank 0"
             log.warning(
                 f"the workers' parameters differ {_when(step)}, where they must be equal: "
-                f"{apart[0]!r} and {len(apart) - 1} others. So each worker trains another model. "
-                "If the program loads weights or an optimizer's state, every host needs the file; "
-                "or use Checkpoints, which sends it"
+                f"{apart[0]!r} and {len(apart) - 1} others. So {outcome}. If the program loads "
+                "weights or an optimizer's state, every host needs the file; or use Checkpoints, "
+                "which sends it"
             )
         return apart == []
 

@@ -49,6 +49,7 @@ class GuardedRounds:
         params = dict(model.named_parameters())
         tables = tables_with_max_norm(params, [model])
         self._averager.rule.expect_differences(tables)
+        self._averager.rule.reunites = True
         self.safeguards.tables = {id(params[name]) for name in tables}
         state = self._averager.rule.state
         state.declare("safeguards", Value(self.safeguards, "saved", missing={}))

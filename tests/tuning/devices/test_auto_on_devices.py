@@ -134,14 +134,17 @@ def test_workers_are_compared_by_a_few_values_of_their_devices():
         optimizer = started(model, comm, settings={})
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(replicas.log, "warning", (said := []).append)
-            for step in range(1, 9):
-                model[0].data[256] += comm.rank * (step == 4)
+            to_host = {}
+            for step in range(1, 65):
+                model[0].data[256] += comm.rank * (step == 60) * 16
                 with SIM.counting() as used:
                     model[0].sum().backward()
                     optimizer.step(), optimizer.zero_grad()
-        return used["to_host"], ["differ after step 8" in it for it in said]
+                to_host[step] = used["to_host"]
+        is_equal = bool(model[0][256] == model[0][0])
+        return to_host[8], is_equal, ["differ after step 64" in it for it in said]
 
-    assert on_connected_devices(2, body, "1+1") == [(32, [True]), (32, [])]
+    assert on_connected_devices(2, body, "1+1") == [(32, True, [True]), (32, True, [])]
 
 
 @simulated
