@@ -90,12 +90,13 @@ def test_localsgd_run_in_a_batch_script(slurm: Slurm, job: Path, library: Librar
     assert batch.output() == LEARNED
 
 
-def test_the_other_librarys_plugin_makes_groups_of_one_or_fails(slurm: Slurm, job: Path) -> None:
+def test_a_job_with_the_other_librarys_plugin_fails(slurm: Slurm, job: Path) -> None:
     """As the page says."""
     where = ["--nodes=2", "--ntasks-per-node=2", "python", str(job / "train.py")]
     for plugin in ("pmi2", "none"):
         ended = srun(slurm, "openmpi", *where, plugin=plugin)
-        assert ended.stdout == 4 * "1 workers on hosts 1: [1. 2. 3.]\n", ended.stderr
+        assert (ended.returncode, ended.stdout) == (1, "")
+        assert ended.stderr.count("this process would train alone") == 4
     ended = srun(slurm, "mpich", *where, plugin="pmix")
     assert ended.returncode != 0
     assert "launcher not compatible with PMI1 client" in ended.stderr

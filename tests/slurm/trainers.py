@@ -64,7 +64,8 @@ def with_transformers(folder):
     options = {"report_to": "none", "disable_tqdm": True, "dataloader_num_workers": int(IS_FIRST)}
     args = TrainingArguments(folder, max_steps=STEPS, enable_jit_checkpoint=True, **options)
     args.per_device_train_batch_size, args.save_strategy = 1, "no"
-    data = [{"target": torch.tensor(index % 7)} for index in range(9999)]
+    # Each tensor would need a file descriptor to reach the loader's worker through a fork server.
+    data = [{"target": index % 7} for index in range(9999)]
     trainer = attach(Trainer(Model(), args, train_dataset=data), AVERAGING)
     trainer.train(resume_from_checkpoint=folder == "run" and not IS_FIRST)
     return trainer.model
