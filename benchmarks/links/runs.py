@@ -60,6 +60,15 @@ def _is_usable(training: Training, run: Run) -> bool:
     return bool(run.pass_s) or not run.seconds or defines_links
 
 
+def link_with_ratio(task: Task, ratio: int, step_s: float) -> Link:
+    """The link that carries the task's parameters in ``ratio`` steps of this length."""
+    model_bytes = 4 * sum(shape.numel() for shape in shapes(task))
+    bytes_per_s = model_bytes / (ratio * step_s)
+    # A larger burst would carry a compressed message at once after each pause.
+    burst_bytes = max(4096, round(bytes_per_s / 1000))
+    return Link(round(8e-6 * bytes_per_s, 1), burst_bytes=burst_bytes)
+
+
 class Results:
     """Each line of the file has a training and its run."""
 
@@ -152,15 +161,9 @@ class Results:
         return fmean(run.step_s for run in self.measure(trainings))
 
     def _link(self, training: Training) -> Link:
+        # With a fixed rate, waiting would count less on a slowed machine.
         task = TASKS[training.task]
-        model_bytes = 4 * sum(shape.numel() for shape in shapes(task))
-        # Without local steps, a run mostly waits, which would count less on a slowed machine.
-        waits = training.side.method == sides.WRAP
-        step_s = self._current_step_s(task) if waits else self.bare_s(task)
-        bytes_per_s = model_bytes / (training.ratio * step_s)
-        # A larger burst would carry a compressed message at once after each pause.
-        burst_bytes = max(4096, round(bytes_per_s / 1000))
-        return Link(round(8e-6 * bytes_per_s, 1), burst_bytes=burst_bytes)
+        return link_with_ratio(task, training.ratio, self._current_step_s(task))
 
     def _require_same_processor(self, task: str) -> None:
         used = {run.processor for training, run in self.stored.items() if training.task == task}

@@ -8,7 +8,7 @@ from statistics import fmean
 
 from benchmarks.links import sides
 from benchmarks.links.race import Outcome, Outcomes
-from benchmarks.links.runs import Results
+from benchmarks.links.runs import Results, link_with_ratio
 from benchmarks.links.task import FINE_TUNING, SCRATCH, Task
 from benchmarks.links.tuning import Tuning
 from benchmarks.report import Goal, Report
@@ -27,12 +27,8 @@ def speedups(races: Mapping[Task, Outcomes], results: Results) -> Report:
     report = Report("links", question, command=_COMMAND)
     links = [(task, ratio) for task in races for ratio in task.ratios]
     report.columns = ["task, ratio", *(f"{task.name}, {ratio}" for task, ratio in links)]
-    rates = {
-        (each.task, each.ratio): run.rate_mbit
-        for each, run in results.stored.items()
-        if each.side.method == sides.LOCAL_STEPS
-    }
-    report.rows.append(["Mbit/s", *(f"{rates[task.name, ratio]:.3g}" for task, ratio in links)])
+    rates = [link_with_ratio(task, ratio, results.bare_s(task)).rate_mbit for task, ratio in links]
+    report.rows.append(["Mbit/s", *(f"{rate:.3g}" for rate in rates)])
     for method in (*sides.OURS, *sides.BASELINES):
         report.rows.append([method, *(_cell(races[task][ratio, method]) for task, ratio in links)])
     for task, ratio in links:
