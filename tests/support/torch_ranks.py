@@ -117,7 +117,7 @@ def _receive(ranks: Sequence[tuple[Any, Connection]], answers: dict[int, Any]) -
         ready = wait(list(pipes), LIMIT_S)
         if not ready:
             for process, _ in ranks:
-                os.kill(process.pid, signal.SIGUSR1)
+                os.kill(process.pid, signal.SIGRTMIN)
             time.sleep(1.0)
             raise AssertionError(f"no answer from ranks {sorted(pipes.values())}")
         for pipe in ready:
@@ -159,7 +159,8 @@ def _close_all() -> None:
 
 def _serve(pipe: Connection) -> None:
     """A rank: runs what it is sent until nobody sends any more."""
-    faulthandler.register(signal.SIGUSR1, file=sys.__stderr__)
+    # Not SIGUSR1, whose handler ``Checkpoints`` replaces.
+    faulthandler.register(signal.SIGRTMIN, file=sys.__stderr__)
     # As in the process of the tests: who means to be warned catches it.
     warnings.simplefilter("error")
     # Many tests need only the steps of a warm-up.
