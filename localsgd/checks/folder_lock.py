@@ -58,15 +58,15 @@ class FolderLock:
         is_left = self._path.exists()
         if is_left and not self.is_free() and self._is_renewed():
             raise self._refusal()
-        self._file, released = self._made(replace=is_left), threading.Event()
+        # Setting an Event would block if the garbage collector did it in the thread that waits.
+        self._file, held = self._made(replace=is_left), threading.Lock()
+        held.acquire()
         _HELD[self._path] = self
         threading.Thread(
-            target=_renew, args=(self._file, released), name="localsgd-lock", daemon=True
+            target=_renew, args=(self._file, held), name="localsgd-lock", daemon=True
         ).start()
         # Also when the object is deleted, for example because a notebook cell is run again.
-        self._taken = weakref.finalize(
-            self, _release, self._path, self._file, released, os.getpid()
-        )
+        self._taken = weakref.finalize(self, _release, self._path, self._file, held, os.getpid())
         return True
 
     def release(self) -> None:
@@ -204,20 +204,20 @@ def hold_folder(folder: Path, comm: Communicator) -> FolderLock:
 _HELD = weakref.WeakValueDictionary[Path, FolderLock]()
 
 
-def _renew(file: int, released: threading.Event) -> None:
-    while not released.wait(_RENEWED_S):
+def _renew(file: int, held: threading.Lock) -> None:
+    while not held.acquire(timeout=_RENEWED_S):
         with suppress(OSError):
             os.utime(file)
     os.close(file)
 
 
-def _release(path: Path, file: int, released: threading.Event, process: int) -> None:
+def _release(path: Path, file: int, held: threading.Lock, process: int) -> None:
     # A forked child must not remove the job's lock when it ends.
     if os.getpid() == process:
         if _is_at(path, file):
             with suppress(OSError):
                 path.unlink()
-        released.set()
+        held.release()
 
 
 def _is_at(path: Path, file: int) -> bool:

@@ -7,7 +7,6 @@ follow the training.
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -53,8 +52,8 @@ class ParameterSlot:
         return self.tensor.device
 
 
+# Without a lock: the garbage collector may remove an entry while the same thread adds one.
 _PLACES: dict[int, tuple[ref[Tensor], Place]] = {}
-_LOCK = threading.Lock()
 
 
 class Places:
@@ -84,16 +83,8 @@ def place_of(tensor: Tensor) -> Place | None:
 def remember(tensor: Tensor, place: Place) -> None:
     handle = handle_of(tensor)
     key = id(handle)
-
-    def forget(gone: ref[Tensor]) -> None:
-        with _LOCK:
-            found = _PLACES.get(key)
-            if found is not None and found[0] is gone:
-                del _PLACES[key]
-
-    with _LOCK:
-        _PLACES[key] = (ref(handle, forget), place)
-        Places.version = object()
+    _PLACES[key] = (ref(handle, lambda _: _PLACES.pop(key, None)), place)
+    Places.version = object()
 
 
 def with_tensors(saved: Any) -> Any:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import gc
 import io
+import weakref
 from collections.abc import Callable
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
@@ -17,7 +19,7 @@ from torch.nn import Parameter
 
 import localsgd.torch as ours
 from localsgd import MismatchError, run_threads, solo
-from localsgd.torch.model import place_of
+from localsgd.torch.model import layouts, place_of
 from support.torch_ranks import run_ranks
 
 RARELY = 1_000_000
@@ -358,3 +360,26 @@ def test_a_plain_mean_on_the_cpu_copies_nothing_to_the_arena():
         return param.tolist(), place_of(param).host.tolist()
 
     assert run_threads(2, work) == [([2, 2], [0, 0])] * 2
+
+
+@pytest.mark.limit_s(60)
+def test_an_old_model_may_be_collected_while_a_new_one_gets_its_places(monkeypatch):
+    """The garbage collector may run at any allocation; here it runs at that of a reference."""
+
+    def collecting_ref(*args):
+        gc.collect(0)
+        return weakref.ref(*args)
+
+    gc.disable()
+    try:
+        old, new = nn.Linear(2, 2), nn.Linear(2, 2)
+        old.cycle = [old]
+        ours.average_parameters(old.parameters(), solo())
+        old_memory = weakref.ref(place_of(old.weight).arena)
+        del old
+        monkeypatch.setattr(layouts, "ref", collecting_ref)
+        ours.average_parameters(new.parameters(), solo())
+    finally:
+        gc.enable()
+    gc.collect()
+    assert place_of(new.weight) is not None and old_memory() is None
