@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -85,3 +86,13 @@ def test_a_door_file_that_another_job_has_is_refused(
     assert code == 127 and f"localsgd: --door {door} cannot be written: " in said
     assert door.read_text() == "of the other job"
     other.release()
+
+
+def test_releasing_a_lock_ends_its_renewing_thread(tmp_path):
+    earlier = set(threading.enumerate())
+    lock = FolderLock(tmp_path / ".in-use")
+    lock.take()
+    (renewing,) = set(threading.enumerate()) - earlier
+    lock.release()
+    renewing.join(10)
+    assert not renewing.is_alive()
