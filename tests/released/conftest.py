@@ -7,7 +7,7 @@ import pytest
 
 from support.pages import ROOT
 
-LAST_RELEASE = "9ed8f677"
+LAST_RELEASE = "93332172"
 
 
 @pytest.fixture(scope="module")

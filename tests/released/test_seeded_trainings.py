@@ -11,15 +11,9 @@ from support.pages import ROOT
 
 # Trainings whose results the release had wrong, by the beginning of their name and of their line
 # in the changelog.
-CORRECTED = dict.fromkeys(
-    ["numpy, periodic", "numpy, hierarchical"],
-    "In numpy, `PostLocalSGDOptimizer` without `gradients=` averaged nothing in the warm-up",
-)
+CORRECTED = {}
 # Those that differ for another reason, with the beginning of their upgrade note.
-CHANGED = dict.fromkeys(
-    ["numpy, directional, compressed", "torch, directional, compressed"],
-    "repeat or resume a run with `codecs.RandomK`",
-)
+CHANGED = {}
 
 pytestmark = pytest.mark.limit_s(900)
 
