@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import groupby
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, NoReturn, Protocol
 from weakref import ref
 
 import numpy as np
@@ -37,6 +37,16 @@ from localsgd.comm.reduction.fused import add
 type Arenas = Arena | Sequence[Arena]
 
 
+class Residence(Protocol):
+    """Where the values of a buffer are while nothing uses it, such as JAX's device."""
+
+    def fetch(self, names: Sequence[str], *, to_change: bool) -> None:
+        """Copies these values to the buffer, unless it has them; changes there are copied back."""
+
+    def sampler(self, places: Mapping[str, Array]) -> Callable[[], Array]:
+        """As ``Arena.sampler``, without copying other values."""
+
+
 class NamedViews(Mapping[str, Array]):
     """Named views of fixed shape and dtype; ``arrays["w"] = values`` copies into them.
 
@@ -57,12 +67,15 @@ class NamedViews(Mapping[str, Array]):
     def __setitem__(self, name: str, values: ArrayLike) -> None:
         if name not in self._views:
             raise KeyError(f"no array can be added later, got {name!r}: pass it at creation")
-        view = self._views[name]
+        view = self[name]
         given = np.asarray(values)
         if given is view:
             return
         self._check_fits(name, given)
         view[...] = given
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._views
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._views)
@@ -118,18 +131,28 @@ class FlatArrays(NamedViews):
 
     Attributes:
         is_divided: for a fragment's buffer, whether it has only the parts that this rank holds.
+        residence: has the values between their uses; None if they are always in the buffer.
     """
 
     is_divided = False
+    residence: Residence | None = None
 
     def __init__(self, layout: Layout, flat: Array) -> None:
         super().__init__(layout.views(flat))
         self._layout = layout
         self._flat = flat
 
+    def __getitem__(self, name: str) -> Array:
+        view = self._views[name]
+        if self.residence is not None:
+            self.residence.fetch((name,), to_change=True)
+        return view
+
     @property
     def flat(self) -> Array:
         """The whole buffer, shape ``(count,)``. It has the views' memory; assigning copies."""
+        if self.residence is not None:
+            self.residence.fetch(self.names, to_change=True)
         return self._flat
 
     @flat.setter
@@ -162,7 +185,14 @@ class FlatArrays(NamedViews):
 
     def read(self) -> Array:
         """``flat`` for a caller that will not change it, so that nothing goes back to a device."""
-        return self.flat
+        return self.flat if self.residence is None else self._flat_with(self.names, to_change=False)
+
+    def _flat_with(self, names: Sequence[str], *, to_change: bool) -> Array:
+        """The whole buffer, in which only these names need have their current values."""
+        if self.residence is None:
+            return self.flat if to_change else self.read()
+        self.residence.fetch(names, to_change=to_change)
+        return self._flat
 
     def not_finite(self) -> tuple[int, int]:
         """How many values are NaN or infinite, and the position of the first in ``flat``."""
@@ -174,7 +204,7 @@ class FlatArrays(NamedViews):
         Returns:
             A function for any thread, after which ``into`` has the values; None if it has them now.
         """
-        flat = self.read()
+        flat = self._flat_with(into.names, to_change=False)
         for name, place in into.layout.parts.items():
             elementwise(np.copyto, into.flat[place], flat[self.slice_of(name)])
         return None
@@ -195,7 +225,8 @@ class FlatArrays(NamedViews):
         """
 
         def apply(mixing: float) -> None:
-            flat, given = self.flat, values.flat
+            flat = self._flat_with(values.names, to_change=True)
+            given = values.flat
             if before is not None:
                 elementwise(np.subtract, given, before, before)
                 given = before
@@ -260,6 +291,13 @@ class Arena(FlatArrays):
         """Evenly spaced values of each parameter that has any; at most ``count`` of each."""
         wholes = {name: self.read()[self.slice_of(name)] for name in self.names}
         return {name: it[:: -(-it.size // count)] for name, it in wholes.items() if it.size}
+
+    def sampler(self, places: Mapping[str, Array]) -> Callable[[], Array]:
+        """A function that returns a row for each name: its current values at these flat indices."""
+        if self.residence is not None:
+            return self.residence.sampler(places)
+        indices = np.stack([self.slice_of(name).start + row for name, row in places.items()])
+        return lambda: self.read().take(indices)
 
     def free_device_bytes(self) -> float | None:
         """The memory that training leaves on the parameters' accelerator; None without one."""
@@ -382,8 +420,10 @@ class Arena(FlatArrays):
         part._comm, part.trainers = self._comm, {}
         part._grad = None if self._grad is None else FlatArrays(layout, self._grad.flat[place])
         part.owners = self._comm
+        part.residence = self.residence
         if part._grad is not None:
             part._grad.owners = self._comm
+            part._grad.residence = self.grad.residence
         return part
 
     def subset(self, names: Iterable[str]) -> Subset:

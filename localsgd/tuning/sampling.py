@@ -7,7 +7,7 @@ stays on the parameters' device.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from types import ModuleType
 from typing import Any, Protocol
@@ -105,22 +105,22 @@ class ArenaSampler:
         self.names: list[str] = []
         self.sizes: list[int] = []
         self.dtypes: list[np.dtype[Any]] = []
-        self._places: list[tuple[Arena, Array]] = []
+        self._samplers: list[Callable[[], Array]] = []
         for arena in arenas:
-            rows = []
+            rows = {}
             for name, part in arena.layout.parts.items():
                 if size := part.stop - part.start:
-                    rows.append(part.start + np.arange(SAMPLES) % size * stride_in(size))
+                    rows[name] = np.arange(SAMPLES) % size * stride_in(size)
                     self.names.append(name)
                     self.sizes.append(size)
                     self.dtypes.append(arena.dtype)
             if rows:
-                self._places.append((arena, np.stack(rows)))
+                self._samplers.append(arena.sampler(rows))
 
     def __deepcopy__(self, memo: object) -> ArenaSampler:
         """A copy of an averager still averages the same arenas."""
         return self
 
     def read(self) -> Array:
-        rows = [arena.read().take(places) for arena, places in self._places]
+        rows = [sample() for sample in self._samplers]
         return np.concatenate(rows, dtype=np.float32, casting="unsafe")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence, ValuesView
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -108,7 +109,8 @@ def part_of(name: str, value: object) -> Part:
     if hasattr(value, "getstate") and hasattr(value, "setstate"):
         return Part(value.getstate, value.setstate, _other_numbers)
     if isinstance(value, Sequence) and value and all(isinstance(entry, Arena) for entry in value):
-        arrays = {key: array for arena in value for key, array in arena.items()}
+        # The arenas of JAX have their current values only when they are asked for them.
+        arrays = ChainMap(*reversed(value))
         return replace(_arrays(name, MappingProxyType(arrays)), weight_names=list)
     if isinstance(value, Mapping) and value and all(_is_array(v) for v in value.values()):
         return replace(

@@ -5,8 +5,8 @@
     for batch in batches:
         training.step(lambda: model.add_gradient(batch))
 
-The compiled functions get the arena's arrays as leaves. On the CPU, JAX reads those that are
-aligned directly from the arena's memory, and copies the others.
+Parameters and gradients stay on JAX's device. The arena gets them only when a round, a mean of
+gradients, a save or the program asks it for them.
 
 Source: optax.GradientTransformation; a step is ``update``, then ``apply_updates``.
 
@@ -37,9 +37,7 @@ from localsgd.arrays import Arena
 from localsgd.checks import workers_of
 from localsgd.comm import Communicator
 from localsgd.comm.groups.conversion import CommLike
-
-# The arrays of a pytree like the parameters, in the arena's order.
-Leaves = Sequence[Any]
+from localsgd.jax.device_arrays import DeviceArrays, Leaves, copied
 
 
 @dataclass
@@ -70,7 +68,8 @@ class Optax:
 
     Attributes:
         arenas: the parameters, named by their paths in the tree as ``"layer/w"``, and the
-            gradients.
+            gradients. Their arrays are valid until the next step; those of the gradients only
+            until the next one is added.
         param_groups: one group with the names of all parameters.
         update_scale: multiplies the transformation's updates; ``AutoSGD`` changes it in a step.
     """
@@ -116,27 +115,27 @@ class Optax:
         vars(self.arenas[0])["share_keys"] = self._keys.share
         self.param_groups: list[dict[str, Any]] = [{"params": list(arrays)}]
         self.update_scale = 1.0
-        self._leaves = [*self.arenas[0].values()]
-        self._gradients = [*self.arenas[0].grad.values()]
+        self._leaves = DeviceArrays(self.arenas[0])
+        self._gradients = DeviceArrays(self.arenas[0].grad)
+        self.zero_grad()
         self._set_state(transformation.init(self.params), 0)
 
-        def take(leaves: Leaves, gradients: Leaves, state: Any, scale: float) -> tuple[Any, Any]:
+        def take(state: Any, leaves: Leaves, gradients: Leaves, scale: float) -> tuple[Any, Any]:
             params = self._form.unflatten(leaves)
             updates, state = transformation.update(self._form.unflatten(gradients), state, params)
             if scale != 1:
                 updates = jax.tree_util.tree_map(lambda update: scale * update, updates)
-            # JAX gives donated memory to the first results that fit. If the parameters got the
-            # state's, it would have to copy the state first.
+            # JAX gives donated memory to the first results that fit. In another order than that of
+            # the arguments, it would have to copy them first.
             return state, self._form.flatten_up_to(optax.apply_updates(params, updates))
 
-        self._take = jax.jit(take, static_argnames="scale", donate_argnames="state")
+        self._take = jax.jit(take, static_argnames="scale", donate_argnames=("state", "leaves"))
         self._add = None if loss is None else self.value_and_grad(loss, has_aux=has_aux)
 
     @property
     def params(self) -> Any:
         """A copy of the current parameters, in the form of the given pytree."""
-        # Waits, since JAX reads the arena's memory, which the caller may change next.
-        return self._form.unflatten(jax.block_until_ready(_copied(self._leaves)))
+        return self._form.unflatten(copied(self._leaves.get()))
 
     @property
     def state(self) -> Mapping[str, Any]:
@@ -175,8 +174,8 @@ class Optax:
         compute = jax.jit(jax.value_and_grad(of_leaves, has_aux=has_aux))
 
         def add(*data: Any) -> Any:
-            value, gradients = compute(self._leaves, *data)
-            self._add_to_gradient(gradients)
+            value, gradients = compute(self._leaves.get(), *data)
+            self._gradients.add(gradients)
             return (float(value[0]), value[1]) if has_aux else float(value)
 
         return add
@@ -184,26 +183,24 @@ class Optax:
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Takes one step with the arena's gradient, and sets the gradient to zero."""
         loss = None if closure is None else closure()
-        state = self._state if self._owns_state else _copied(self._state)
+        state = self._state if self._owns_state else copied(self._state)
         rank = None
         if self._keys.shared is not None:
             rank, bits = self._keys.shared
             remaining = iter(bits)
             state = _with_keys(lambda key: _like(key, np.array(next(remaining), np.uint32)), state)
-        self._state, moved = self._take(self._leaves, self._gradients, state, self.update_scale)
+        leaves = self._leaves.get()
+        self._state, moved = self._take(state, leaves, self._gradients.get(), self.update_scale)
+        self._leaves.set(moved)
         if self._keys.own:
             self._set_state(self._state, rank)
         self._owns_state = True
-        # Waits until JAX has read the memory that is overwritten now.
-        values = [np.asarray(leaf) for leaf in moved]
-        for array, value in zip(self._leaves, values, strict=True):
-            array[...] = value
         self.zero_grad()
         return loss
 
     def zero_grad(self) -> None:
         """Sets the gradient to zero."""
-        self.arenas[0].grad.flat[...] = 0
+        self._gradients.set(None)
 
     def add_param_group(self, param_group: Mapping[str, Any]) -> None:
         """Raises TypeError, since there can be only one tree."""
@@ -245,10 +242,6 @@ class Optax:
             return state
         return _with_keys(lambda key: jax.random.fold_in(key, own), state)
 
-    def _add_to_gradient(self, leaves: Leaves) -> None:
-        for array, leaf in zip(self._gradients, leaves, strict=True):
-            array += np.asarray(leaf)
-
 
 class TrainStep(Optax):
     """An inner optimizer for a ``TrainState`` and the function that trains it, as it is.
@@ -278,12 +271,13 @@ class TrainStep(Optax):
         self._set_state(state.opt_state, 0)
         self._train_step, self._transformation = train_step, state.tx
         # The other fields, such as batch statistics, and random keys that differ between workers.
-        self._rest = self._own_keys(state.replace(params=None, opt_state=None, tx=_RECORD), 0)
+        rest = state.replace(params=None, opt_state=None, tx=_RECORD)
+        self._rest = self._own_keys(_with_copies(rest), 0)
 
     @property
     def train_state(self) -> Any:
-        """The current state, with a copy of the parameters."""
-        return self._rest.replace(
+        """The current state, which later steps do not change."""
+        return _with_copies(self._rest).replace(
             params=self.params, opt_state=self.state["optax"], tx=self._transformation
         )
 
@@ -297,7 +291,10 @@ class TrainStep(Optax):
             TypeError: if it returns no state to which it has applied gradients.
             ValueError: if it has applied them twice, or has changed a parameter in another way.
         """
-        found = self._train_step(self._rest.replace(params=self.params), *data)
+        leaves = self._leaves.get()
+        # The function may donate its state.
+        state = self._rest.replace(params=self._form.unflatten(copied(leaves)))
+        found = self._train_step(state, *data)
         results = [*found] if isinstance(found, tuple) else [found]
         states = [it for it in results if isinstance(it, type(self._rest))]
         if len(states) != 1 or states[0].opt_state is None:
@@ -305,8 +302,9 @@ class TrainStep(Optax):
                 "train_step must return the result of state.apply_gradients, also in a tuple, got "
                 f"{', '.join(type(it).__name__ for it in results)}"
             )
-        self._require_unchanged(states[0].params)
-        self._add_to_gradient(tree_leaves(states[0].opt_state))
+        self._require_unchanged(leaves, tree_leaves(states[0].params))
+        gradients = zip(tree_leaves(states[0].opt_state), leaves, strict=True)
+        self._gradients.add([_as_gradient_of(leaf, gradient) for gradient, leaf in gradients])
         self._rest = states[0].replace(params=None, opt_state=None)
         others = tuple(it for it in results if it is not states[0])
         return others if len(others) > 1 else next(iter(others), None)
@@ -320,14 +318,32 @@ class TrainStep(Optax):
         super().load_state_dict(state_dict)
         self._rest = self._own_keys(rest, state_dict.get("rank"))
 
-    def _require_unchanged(self, params: Any) -> None:
-        for name, old, new in zip(self.arenas[0], self._leaves, tree_leaves(params), strict=True):
-            # numpy is faster, but only JAX knows how it rounds float64 and subnormal numbers.
-            if not (np.array_equal(old, new) or jax.numpy.array_equal(old, new, equal_nan=True)):
-                raise ValueError(
-                    "train_step must change params only by apply_gradients, got a change of "
-                    f"{name!r}: put that into the transformation, with optax.chain"
-                )
+    def _require_unchanged(self, before: Leaves, after: Leaves) -> None:
+        are_equal = np.asarray(_are_equal(before, after))
+        if not are_equal.all():
+            name = self.arenas[0].names[are_equal.argmin()]
+            raise ValueError(
+                "train_step must change params only by apply_gradients, got a change of "
+                f"{name!r}: put that into the transformation, with optax.chain"
+            )
+
+
+@jax.jit  # type: ignore[untyped-decorator]
+def _are_equal(first: Leaves, second: Leaves) -> Any:
+    pairs = zip(first, second, strict=True)
+    return jax.numpy.stack([jax.numpy.array_equal(*pair, equal_nan=True) for pair in pairs])
+
+
+def _as_gradient_of(leaf: Any, gradient: Any) -> Any:
+    """A program may compute its gradients in another dtype, or with numpy."""
+    if isinstance(gradient, jax.Array) and jax.typeof(gradient) == jax.typeof(leaf):
+        return gradient
+    return jax.numpy.broadcast_to(jax.numpy.array(gradient, leaf.dtype), leaf.shape)
+
+
+def _with_copies(tree: Any) -> Any:
+    """A pytree that shares no array of JAX with this one, so that either may be donated."""
+    return jax.tree.map(lambda leaf: leaf.copy() if isinstance(leaf, jax.Array) else leaf, tree)
 
 
 def _record(gradients: Any, recorded: Any, params: Any = None) -> tuple[Any, Any]:
@@ -501,6 +517,3 @@ def _is_noise_state(node: Any) -> bool:
     """In optax 0.2.4, the random key of such a state looks like any other array of integers."""
     is_of_optax = type(node).__module__.startswith("optax.")
     return is_of_optax and isinstance(node, tuple) and hasattr(node, "rng_key")
-
-
-_copied = jax.jit(lambda tree: jax.tree_util.tree_map(lambda leaf: leaf.copy(), tree))

@@ -1,0 +1,131 @@
+"""JAX's arrays stay on their device, and the arena gets them only when something needs them."""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax.training.train_state import TrainState
+
+from localsgd import (
+    Arena,
+    AutoSGD,
+    DiLoCo,
+    GradientStage,
+    LocalSGD,
+    StreamingDiLoCo,
+    optim,
+    run_threads,
+    solo,
+)
+from localsgd.jax import Optax, TrainStep
+
+pytestmark = pytest.mark.ci
+
+START = {"a": np.ones(4, np.float32), "b": np.zeros((2, 3), np.float32)}
+
+
+def loss(params, target):
+    return sum(0.5 * ((leaf - target) ** 2).sum() for leaf in params.values())
+
+
+@partial(jax.jit, donate_argnums=0)
+def train_step(state, target):
+    return state.apply_gradients(grads=jax.grad(loss)(state.params, target))
+
+
+def new_state():
+    params = jax.tree.map(jnp.array, START)
+    state = TrainState.create(apply_fn=None, params=params, tx=optax.sgd(0.5))
+    return state.replace(step=jnp.zeros((), int))
+
+
+MODELS = {
+    "Optax": lambda comm: Optax(START, optax.sgd(0.5), loss, comm),
+    "TrainStep": lambda comm: TrainStep(new_state(), train_step, comm),
+}
+
+
+@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize(
+    "method",
+    [
+        partial(LocalSGD, period=8),
+        partial(DiLoCo, period=8),
+        partial(AutoSGD, settings={0: {"period": 8}}),
+    ],
+)
+def test_a_local_step_neither_reads_nor_writes_the_arena(kind, method):
+    def work(comm):
+        model = MODELS[kind](comm)
+        (arena,) = model.arenas
+        # These views bypass the arena.
+        memories = [arena.flat[:], arena.grad.residence._memory["a"]]
+        training = method(model)
+        for step in range(5):
+            if step == 1:
+                for memory in memories:
+                    memory[...] = np.nan
+            model.add_gradient(2.0 * comm.rank)
+            training.step()
+        assert all(np.isnan(memory).all() for memory in memories)
+        return arena["a"].tolist()
+
+    assert run_threads(2, work, hosts="1+1") == [[1 / 32] * 4, [2 - 1 / 32] * 4]
+
+
+@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize(
+    "method",
+    [
+        partial(LocalSGD, period=3, warmup_steps=2),
+        partial(StreamingDiLoCo, period=4, fragments=2, delay=1),
+        lambda inner: LocalSGD(
+            inner, 3, gradients=GradientStage(comm=inner.arenas[0].comm, max_norm=1)
+        ),
+        partial(AutoSGD, settings={2: {"period": 4, "fragments": 2, "delay": 1}, 10: {}}),
+    ],
+)
+def test_rounds_means_and_clipping_have_the_values_of_numpy(kind, method):
+    def work(comm):
+        model = MODELS[kind](comm)
+        arena = Arena(START, comm)
+        trainings = [method(model), method(optim.SGD(arena, lr=0.5))]
+        for step in range(13):
+            for target in (step % 3, 2.0 * comm.rank):
+                model.add_gradient(float(target))
+                arena.grad.flat += arena.flat - target
+            for training in trainings:
+                training.step(micro_batches=2)
+        for training in trainings:
+            training.flush()
+        for name, leaf in model.params.items():
+            # XLA may fuse a product with a sum.
+            np.testing.assert_allclose(leaf, arena[name], rtol=1e-5)
+
+    run_threads(2, work, hosts="1+1")
+
+
+def test_a_write_through_an_array_from_before_the_last_step_is_refused():
+    model = MODELS["Optax"](solo())
+    (arena,) = model.arenas
+    kept = [arena["a"], arena.flat, arena.grad["a"]]
+    model.step(partial(model.add_gradient, 0.0))
+    for array in kept:
+        with pytest.raises(ValueError, match="read-only"):
+            array[...] = 7
+    arena["a"] += 1
+    assert model.params["a"].tolist() == [1.5] * 4
+
+
+def test_the_arrays_of_the_caller_are_never_donated():
+    state = new_state()
+    model = TrainStep(state, train_step, solo())
+    seen = [state]
+    for _ in range(3):
+        model.step(partial(model.add_gradient, 0.0))
+        seen.append(model.train_state)
+    found = [(int(state.step), float(state.params["a"][0])) for state in seen]
+    assert found == [(0, 1), (1, 0.5), (2, 0.25), (3, 0.125)]
