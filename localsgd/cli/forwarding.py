@@ -20,7 +20,10 @@ from localsgd.comm.memory import create_file
 
 # Variables with which a user chooses the program for ssh; the first one that is set counts.
 AGENT_VARIABLES = {
-    "Open MPI": ("PRTE_MCA_plm_ssh_agent", "OMPI_MCA_plm_ssh_agent", "OMPI_MCA_plm_rsh_agent"),
+    "Open MPI": (
+        *("PRTE_MCA_plm_ssh_agent", "PRTE_MCA_prte_ssh_agent"),
+        *("OMPI_MCA_plm_ssh_agent", "OMPI_MCA_plm_rsh_agent"),
+    ),
     "MPICH": ("HYDRA_LAUNCHER_EXEC", "HYDRA_BOOTSTRAP_EXEC"),
 }
 # Variables with options for it, such as a port.
@@ -92,10 +95,15 @@ class Forwarding:
 def _export_commands(variables: Mapping[str, str]) -> str:
     # Without ``command``, a read-only name such as bash's UID would end the shell.
     return "".join(
-        f"command export {name}={shlex.quote(value)} 2>/dev/null\n"
+        f"command export {name}={_quote(value)} 2>/dev/null\n"
         for name, value in variables.items()
         if _SHELL_NAME.fullmatch(name)
     )
+
+
+def _quote(value: str) -> str:
+    # With a terminal, ssh takes "~" at the start of a line for its escape character.
+    return shlex.quote(value).replace("~", "''~")
 
 
 def _write(fd: int, text: str) -> str:

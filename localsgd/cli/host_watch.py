@@ -14,6 +14,7 @@ import math
 import os
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -56,13 +57,13 @@ class Agent:
 
     def __init__(self, library: str, environment: Mapping[str, str]) -> None:
         named = [environment[name] for name in AGENT_VARIABLES[library] if environment.get(name)]
-        # Open MPI accepts several, as in ``ssh : rsh``, and uses the first that exists.
-        words = shlex.split(named[0].split(":")[0]) if named else ["ssh"]
+        words = _first_installed(named[0] if named else "ssh")
+        given = [environment[name] for name in OPTION_VARIABLES[library] if environment.get(name)]
+        options = shlex.split(given[0]) if given else []
         if Path(words[0]).name == "ssh":
-            # ssh must not ask questions, since no user can answer.
-            words += ["-o", "BatchMode=yes"]
-        options = [environment[name] for name in OPTION_VARIABLES[library] if environment.get(name)]
-        self._words = (*words, *shlex.split(" ".join(options[:1])))
+            # No user can answer questions, or needs a terminal. Of -t and -T, the last one counts.
+            options = ["-o", "BatchMode=yes", *options, "-T"]
+        self._words = (*words, *options)
         hydra = {environment.get(name) for name in ("HYDRA_LAUNCHER", "HYDRA_BOOTSTRAP")}
         self.starts_ranks = not _OTHER_WAYS & environment.keys() and hydra <= {None, "", "ssh"}
 
@@ -72,6 +73,12 @@ class Agent:
 
     def __str__(self) -> str:
         return shlex.join(self._words)
+
+
+def _first_installed(agents: str) -> list[str]:
+    """The command that Open MPI takes from a list such as ``oarsh : ssh``."""
+    commands = [words for words in map(shlex.split, agents.split(":")) if words] or [["ssh"]]
+    return next((words for words in commands if shutil.which(words[0])), commands[0])
 
 
 def last_line(file: IO[bytes]) -> str:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from integration.on_hosts import RECORD_LINK, hosts_up, interpreter
+from support import terminal_agent
 from support.watchdog import JOB_S
 from testbed.enter import AGENT, TEMPORARY
 
@@ -45,6 +47,12 @@ COUNTING_AGENT = f"""#!/bin/sh
 echo >> "$0.logins"
 [ -e "$0.refuses" ] && echo "Permission denied (publickey)." >&2 && exit 255
 exec {AGENT} "$@"
+"""
+ON_TERMINAL = f"""#!{sys.executable} -IS
+import os, shlex, sys
+host, *words = sys.argv[1:]
+command = [sys.executable, "-IS", {terminal_agent.__file__!r}, "sh", "-c", " ".join(words)]
+os.execv({AGENT!r}, ["agent", host, shlex.join(command)])
 """
 TOKEN = "hf_only_a_dummy_value"
 
@@ -102,6 +110,15 @@ def test_variables_reach_other_hosts_only_inside_ssh(tmp_path, library, way):
     assert TOKEN.encode() not in packets
     assert any("job.py" in command for command in there["commands"])
     assert not any(TOKEN in command for command in here["commands"] + there["commands"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("library", ["openmpi", "mpich"])
+def test_an_agent_that_makes_a_terminal_prints_no_variable(tmp_path, library):
+    program = "import os; print(len(os.environ['HF_TOKEN']))"
+    ended = run_on_two_hosts(tmp_path, program, agent=ON_TERMINAL, library=library, HF_TOKEN=TOKEN)
+    assert (ended.returncode, ended.stdout.split()) == (0, [str(len(TOKEN))] * 2), ended.stderr
+    assert TOKEN not in ended.stderr
 
 
 @pytest.mark.long
