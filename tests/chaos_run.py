@@ -14,7 +14,8 @@ from typing import Any
 
 from chaos_job import STOPPED_S
 from localsgd.cli.launcher import find_mpirun
-from localsgd.operations.checkpoint.files import Manifest, name_of, read
+from localsgd.operations.checkpoint.files import Manifest, name_of
+from localsgd.operations.checkpoint.rank_files import read
 from soak import Soaked
 
 IS_OPEN_MPI = find_mpirun().library == "Open MPI"

@@ -95,7 +95,7 @@ def aarch64():
     python = ["qemu-aarch64", "-L", "/usr/aarch64-linux-gnu", system / "bin/python3"]
     wheels = ["--only-binary=:all:", f"--python-version={version}"]
     wheels += [f"--platform=manylinux{tag}_aarch64" for tag in ("2014", "_2_28")]
-    wheels += ["numpy", "ml_dtypes", "safetensors", "pytest", "hypothesis", "setuptools"]
+    wheels += ["numpy", "ml_dtypes", "safetensors", "xxhash", "pytest", "hypothesis", "setuptools"]
     installed = pip_install(system / "wheels", *wheels)
     check({"CC": "aarch64-linux-gnu-gcc"}, python=python, path=[installed])
 

@@ -9,8 +9,8 @@ from localsgd.comm import Communicator
 from localsgd.comm.support.log import log
 from localsgd.core.state import SAVED_BY
 from localsgd.operations.checkpoint.disks import send_bytes
-from localsgd.operations.checkpoint.files import packed, unpacked
 from localsgd.operations.checkpoint.folder import on_all
+from localsgd.operations.checkpoint.rank_files import packed, unpacked
 from localsgd.store.tree import flattened, restored
 from localsgd.torch.model import with_arrays, with_tensors
 

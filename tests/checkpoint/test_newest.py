@@ -23,7 +23,7 @@ from localsgd import (
     run_threads,
     solo,
 )
-from localsgd.operations.checkpoint import files, newest
+from localsgd.operations.checkpoint import files, newest, rank_files
 
 
 def test_chosen_parts_are_loaded_by_name(tmp_path: Path) -> None:
@@ -62,9 +62,11 @@ def test_arrays_of_other_parts_are_not_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[str] = []
-    restored = files.restored
+    restored = rank_files.restored
     monkeypatch.setattr(
-        files, "restored", lambda value, arrays: (read.extend(arrays), restored(value, arrays))[1]
+        rank_files,
+        "restored",
+        lambda value, arrays: (read.extend(arrays), restored(value, arrays))[1],
     )
     one, two = np.ones(2), np.ones(3)
     saves = Checkpoints(tmp_path, {"one": {"x": one}, "two": {"x": two}}, solo(), when=every(1))
@@ -101,7 +103,7 @@ def test_parts_that_are_not_there_are_named(tmp_path: Path) -> None:
 def of_later_release(folder: Path, step: int) -> None:
     """As if a later release had written it, in a format of its own."""
     path = folder / f"step-{step:09d}/manifest.json"
-    content = {**json.loads(path.read_text()), "format": 2, "release": "7.8"}
+    content = {**json.loads(path.read_text()), "format": 3, "release": "7.8"}
     del content["sha256"]
     path.write_text(json.dumps({**content, "sha256": files.digest_of(content)}))
 
@@ -109,7 +111,7 @@ def of_later_release(folder: Path, step: int) -> None:
 def test_a_checkpoint_of_a_later_release_stops_the_job_and_stays(tmp_path: Path) -> None:
     saved(tmp_path, 1, 2)
     of_later_release(tmp_path, 2)
-    words = r"step 2, rank 0: .* must be of format 1, .* got 2: install localsgd 7.8 or later"
+    words = r"step 2, rank 0: .* must be of format 2, .* got 3: install localsgd 7.8 or later"
     for step in (None, 2):
         with pytest.raises(CheckpointError, match=words):
             loaded(tmp_path, step)
@@ -128,7 +130,7 @@ def test_a_checkpoint_that_others_may_not_read_is_not_passed_over(
 ) -> None:
     """As those of a colleague whose umask is 077. Root may read all, so that this is played."""
     saved(tmp_path, 1, 2)
-    read = files.read
+    read = rank_files.read
 
     def refused(path: Path, *arguments: Any) -> Any:
         if "step-000000002" in str(path):

@@ -30,13 +30,14 @@ from localsgd.core.listeners import averagers_on
 from localsgd.core.schedules import Schedule
 from localsgd.operations.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.operations.checkpoint.disks import disks_of, why_unwritable
-from localsgd.operations.checkpoint.files import Manifest, as_json, in_words, parameters_key
+from localsgd.operations.checkpoint.files import Manifest, as_json, in_words
 from localsgd.operations.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
 from localsgd.operations.checkpoint.left_out import restarting_left_out
 from localsgd.operations.checkpoint.model import TrainedArrays
 from localsgd.operations.checkpoint.newest import Found, newest
 from localsgd.operations.checkpoint.overwritten import require_not_overwritten
 from localsgd.operations.checkpoint.preemption import Notice, Preempted, require_signals
+from localsgd.operations.checkpoint.rank_files import parameters_key
 from localsgd.operations.checkpoint.restart import RestartCheck
 from localsgd.operations.checkpoint.savable import (
     Part,

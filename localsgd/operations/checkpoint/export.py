@@ -12,9 +12,10 @@ import numpy as np
 from localsgd.comm import solo
 from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import work_dtype
-from localsgd.operations.checkpoint.files import MANIFEST, Manifest, notes_key, parameters_key
+from localsgd.operations.checkpoint.files import MANIFEST, Manifest
 from localsgd.operations.checkpoint.folder import CheckpointError, CheckpointFolder, manifests_in
 from localsgd.operations.checkpoint.newest import OtherWorkers, newest
+from localsgd.operations.checkpoint.rank_files import notes_key, parameters_key
 from localsgd.operations.checkpoint.savable import has_mean
 from localsgd.operations.checkpoint.states import MODEL
 from localsgd.operations.checkpoint.trees import KeyPath, arrays_in

@@ -1,19 +1,11 @@
-"""The files of a checkpoint: one of each rank, and a manifest that lists them with their digests.
-
-The file of a rank has its arrays as safetensors, and everything else in the header. Lengths and
-digests are checked before anything is used, so that a damaged file is detected and cannot make the
-reader allocate too much memory.
-"""
+"""The files of a checkpoint: one of each rank, and a manifest that lists their digests."""
 
 from __future__ import annotations
 
 import errno
-import io
 import json
 import os
-import weakref
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from hashlib import sha256
@@ -22,150 +14,24 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from safetensors import SafetensorError, safe_open
-from safetensors.numpy import load, save, save_file
 
 from localsgd.checks import MOST_LEVELS
 from localsgd.comm.communicator import Json
 from localsgd.operations.checkpoint.lineage import UNKNOWN, History, Lineage
-from localsgd.store.tree import Arrays, Broken, restored
+from localsgd.operations.checkpoint.rank_files import RankFile
+from localsgd.store.tree import Broken
 
 MANIFEST = "manifest.json"
-_FORMAT = 1
+_FORMAT = 2
+# The digest of the ranks' files in each format.
+_ALGORITHMS = {1: "sha256", 2: "xxh3_128"}
 # At 100 bytes per rank, enough for any number of ranks.
 _LONGEST_BYTES = 1 << 26
-_LONGEST_HEADER_BYTES = 100_000_000
-_STATE = "state"
-_PIECE_BYTES = 1 << 20
-_DESCRIPTORS = Path("/proc/self/fd")
-# A process may usually have 1,024 open files.
-_MOST_OPEN = 256
-
-
-@dataclass(frozen=True)
-class RankFile:
-    """The length of a file and its SHA-256 in hexadecimal."""
-
-    nbytes: int
-    digest: str
 
 
 def name_of(rank: int) -> str:
     """The name of a rank's file."""
     return f"rank-{rank:05d}.safetensors"
-
-
-def parameters_key(name: str) -> str:
-    """Where a file has those parameters of a training that no other part has."""
-    return f"{name}:parameters"
-
-
-def notes_key(name: str) -> str:
-    """Where a file lists which arrays of a part are tied, and which are averaged."""
-    return f"{name}:notes"
-
-
-def write(path: Path, value: Any, arrays: Arrays) -> RankFile:
-    """Writes a ``flattened`` state; returns when it is on the disk."""
-    path.touch()
-    mode = path.stat().st_mode
-    try:
-        save_file(arrays, path, metadata={_STATE: json.dumps(value, allow_nan=False)})
-    except SafetensorError as error:
-        # If the file could not be written, this raises the system's error.
-        path.write_bytes(b"")
-        advice = ": long lists must be arrays" if "header too large" in str(error) else ""
-        raise OSError(f"{path}: {error}{advice}") from None
-    if path.stat().st_mode != mode:
-        # safetensors 0.8 ignores the umask, so that colleagues could not read the file.
-        with suppress(OSError):
-            path.chmod(mode)
-    with path.open("rb") as file:
-        # safetensors before 0.7 writes such a header, and then cannot read it.
-        if int.from_bytes(os.pread(file.fileno(), 8, 0), "little") > _LONGEST_HEADER_BYTES:
-            raise OSError(f"{path}: header too large: long lists must be arrays")
-        os.fsync(file.fileno())
-        return RankFile(os.fstat(file.fileno()).st_size, _digest(file))
-
-
-class OpenFiles:
-    """Keeps files open, so that they can be read again after a job that saves has removed them."""
-
-    def __init__(self) -> None:
-        self._sources: dict[Path, Path] = {}
-
-    def source_of(self, path: Path) -> Path:
-        """A path with the content that the file had at the first call."""
-        if path not in self._sources and len(self._sources) < _MOST_OPEN and _DESCRIPTORS.is_dir():
-            descriptor = os.open(path, os.O_RDONLY)
-            weakref.finalize(self, os.close, descriptor)
-            self._sources[path] = _DESCRIPTORS / str(descriptor)
-        return self._sources.get(path, path)
-
-
-def check_file(path: Path, expected: RankFile, source: Path | None = None) -> None:
-    """Raises Broken if a file has another length or digest; ``source`` is another path to it."""
-    with (source or path).open("rb") as file:
-        _check(file, os.fstat(file.fileno()).st_size, path, expected)
-
-
-def _check(file: Any, nbytes: int, path: Path, expected: RankFile) -> None:
-    if nbytes != expected.nbytes:
-        raise Broken(f"{path} is damaged: it must have {expected.nbytes} bytes, got {nbytes}")
-    if (found := _digest(file)) != expected.digest:
-        raise Broken(
-            f"{path} is damaged: its digest must be {expected.digest[:16]}…, got {found[:16]}…"
-        )
-
-
-def read(
-    path: Path, expected: RankFile, parts: Collection[str], source: Path | None = None
-) -> dict[str, Any]:
-    """Reads the states of some parts from a file, by name; ``source`` is another path to it."""
-    check_file(path, expected, source)
-    paths = tuple(f"state/{part}" for part in parts)
-    with _parsing(path):
-        with safe_open(source or path, "np") as saved:
-            values = json.loads((saved.metadata() or {})[_STATE])
-            names = [name for name in saved.keys() if name.startswith(paths)]  # noqa: SIM118
-            arrays = {name: saved.get_tensor(name) for name in names}
-        return _states(values, arrays, parts)
-
-
-def read_bytes(
-    data: bytes, path: Path, expected: RankFile, parts: Collection[str]
-) -> dict[str, Any]:
-    """As ``read``, for the content of a file that is on another host."""
-    _check(io.BytesIO(data), len(data), path, expected)
-    with _parsing(path):
-        values, arrays = unpacked(data)
-        return _states(values, arrays, parts)
-
-
-def _states(values: Mapping[str, Any], arrays: Arrays, parts: Collection[str]) -> dict[str, Any]:
-    """The states of these parts, and what the file has beside them."""
-    extras = [key(part) for part in parts for key in (parameters_key, notes_key)]
-    names = [*parts, *(name for name in extras if name in values)]
-    return dict(zip(names, restored([values[name] for name in names], arrays), strict=True))
-
-
-def packed(value: Any, arrays: Arrays) -> bytes:
-    """The content of a file with a ``flattened`` state."""
-    return save(arrays, metadata={_STATE: json.dumps(value, allow_nan=False)})
-
-
-def unpacked(data: bytes) -> tuple[Any, Arrays]:
-    """The ``flattened`` state in the content of a file."""
-    header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
-    return json.loads(header["__metadata__"][_STATE]), load(data)
-
-
-@contextmanager
-def _parsing(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except (SafetensorError, KeyError, TypeError, ValueError, RecursionError) as error:
-        raise Broken(f"{path} does not have the state of a rank: {error!r}") from None
 
 
 def sync_folder(path: Path) -> None:
@@ -179,13 +45,6 @@ def sync_folder(path: Path) -> None:
             raise
     finally:
         os.close(folder)
-
-
-def _digest(file: Any) -> str:
-    digest = sha256()
-    while piece := file.read(_PIECE_BYTES):
-        digest.update(piece)
-    return digest.hexdigest()
 
 
 class LaterFormat(Broken):
@@ -207,6 +66,7 @@ class Manifest:
         steps: the step of each worker, if they differ; ``step`` is then the largest.
         disks: for each rank, the lowest rank that wrote to the same disk; empty if all did.
         history, superseded: as in ``Lineage``; empty if an earlier release saved it.
+        format: 1 up to release 0.11.0, whose files do not record how their models are merged.
     """
 
     step: int
@@ -219,6 +79,7 @@ class Manifest:
     disks: tuple[int, ...] = ()
     history: History = field(default_factory=dict)
     superseded: History = field(default_factory=dict)
+    format: int = _FORMAT
 
     @property
     def lineage(self) -> Lineage:
@@ -228,12 +89,12 @@ class Manifest:
     def text(self) -> str:
         """The manifest as JSON."""
         content = {
-            "format": _FORMAT,
+            "format": self.format,
             "step": self.step,
             "hosts": self.hosts,
             "parts": list(self.parts),
             "configuration": self.configuration,
-            "files": [{"bytes": file.nbytes, "sha256": file.digest} for file in self.files],
+            "files": [{"bytes": file.nbytes, file.algorithm: file.digest} for file in self.files],
             "release": _release(),
             **({"workers": self.workers} if self.workers else {}),
             **({"steps": list(self.steps)} if self.steps else {}),
@@ -268,22 +129,26 @@ class Manifest:
             claimed = content.pop("sha256")
             if claimed != digest_of(content) and claimed != digest_of(_with_numbers(content)):
                 raise Broken(f"{path} has changed since it was written: its digest differs")
-            if content["format"] != _FORMAT:
+            if content["format"] not in _ALGORITHMS:
                 raise LaterFormat(
                     f"{path} must be of format {_FORMAT}, which localsgd {_release()} reads, got "
                     f"{content['format']!r}: install localsgd {content.get('release')} or later"
                 )
+            algorithm = _ALGORITHMS[content["format"]]
             return cls(
                 content["step"],
                 content["hosts"],
                 tuple(content["parts"]),
                 content["configuration"],
-                tuple(RankFile(file["bytes"], file["sha256"]) for file in content["files"]),
+                tuple(
+                    RankFile(file["bytes"], file[algorithm], algorithm) for file in content["files"]
+                ),
                 content.get("workers", ""),
                 tuple(content.get("steps", ())),
                 tuple(content.get("disks", ())),
                 dict(content.get("history", ())),
                 dict(content.get("superseded", ())),
+                content["format"],
             )
         except Broken:
             raise

@@ -34,17 +34,10 @@ from uuid import uuid4
 from localsgd.checks.folder_lock import FolderLock, folder_at
 from localsgd.comm.communicator import Communicator, Json
 from localsgd.comm.support.log import log
-from localsgd.operations.checkpoint.files import (
-    MANIFEST,
-    Manifest,
-    RankFile,
-    digest_of,
-    name_of,
-    sync_folder,
-    write,
-)
+from localsgd.operations.checkpoint.files import MANIFEST, Manifest, digest_of, name_of, sync_folder
 from localsgd.operations.checkpoint.identity import histories_of
 from localsgd.operations.checkpoint.lineage import History, Lineage, advanced, branched, merged
+from localsgd.operations.checkpoint.rank_files import RankFile, write
 from localsgd.operations.progress import report
 from localsgd.store.tree import Arrays
 
@@ -53,7 +46,7 @@ _UNFINISHED, _GONE, _REPLACED = ".unfinished-", ".gone-", ".replaced-"
 _SET_ASIDE = ".set-aside"
 # A save reads so many of the newest manifests again, in case one has been damaged.
 _ALWAYS_READ = 3
-# Errors reach other ranks as text, and safetensors gives no number.
+# Errors reach other ranks as text.
 _NO_ROOM = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 
 

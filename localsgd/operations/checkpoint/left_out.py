@@ -14,8 +14,8 @@ from localsgd.arrays import Arena
 from localsgd.comm.communicator import Array
 from localsgd.core.averager import ModelAverager
 from localsgd.core.refusals.replicas import are_of_numpy
-from localsgd.operations.checkpoint.files import parameters_key
 from localsgd.operations.checkpoint.memory import Memory
+from localsgd.operations.checkpoint.rank_files import parameters_key
 from localsgd.operations.checkpoint.savable import Part, has_mean
 from localsgd.operations.checkpoint.trees import arrays_in, checksum
 

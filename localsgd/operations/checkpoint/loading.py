@@ -14,9 +14,9 @@ import numpy as np
 from localsgd.arrays.arena import NamedViews
 from localsgd.checks import agreed
 from localsgd.comm.communicator import Array, Communicator
-from localsgd.operations.checkpoint.files import parameters_key
 from localsgd.operations.checkpoint.in_place import InPlaceLoader
 from localsgd.operations.checkpoint.load_plan import LoadPlan, shared_with
+from localsgd.operations.checkpoint.rank_files import parameters_key
 from localsgd.operations.checkpoint.savable import Part, state_if_any
 from localsgd.operations.checkpoint.trees import arrays_in, checksum, nodes
 

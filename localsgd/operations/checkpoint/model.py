@@ -14,8 +14,8 @@ import numpy as np
 
 from localsgd.comm.communicator import Array
 from localsgd.core.averager import ModelAverager
-from localsgd.operations.checkpoint.files import parameters_key
 from localsgd.operations.checkpoint.memory import Memory, References, overlapping
+from localsgd.operations.checkpoint.rank_files import parameters_key
 from localsgd.operations.checkpoint.savable import Part, has_mean
 from localsgd.operations.checkpoint.trees import KeyPath, arrays_in, checksum, name_entry, nodes
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import cache, partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -21,16 +21,7 @@ from localsgd.comm.errors import name_ranks
 from localsgd.comm.groups.parts import Parts
 from localsgd.comm.support.log import log
 from localsgd.operations.checkpoint.disks import read_piece, send_bytes
-from localsgd.operations.checkpoint.files import (
-    LaterFormat,
-    Manifest,
-    OpenFiles,
-    check_file,
-    digest_of,
-    name_of,
-    read,
-    read_bytes,
-)
+from localsgd.operations.checkpoint.files import LaterFormat, Manifest, digest_of, name_of
 from localsgd.operations.checkpoint.folder import (
     CheckpointError,
     CheckpointFolder,
@@ -38,6 +29,7 @@ from localsgd.operations.checkpoint.folder import (
     ranks_in,
 )
 from localsgd.operations.checkpoint.lineage import Disk, Lineage
+from localsgd.operations.checkpoint.rank_files import MappedFile, check_file, read
 
 
 @dataclass(frozen=True)
@@ -327,17 +319,16 @@ def _read(
         return [members[worker][group.part] for worker in _survivors(located)]
 
     files = [comm.rank] if is_same else _attempt(comm, manifest.step, files_of_workers)
-    needed = {files[0], files[group.rank % len(files)], *files[group.rank :: group.size]}
-    received = _fetch(path, located, comm, needed)
-    opened = OpenFiles()
+    own = files[group.rank % len(files)]
+    received = _fetch(path, located, comm, {files[0], own, *files[group.rank :: group.size]})
 
-    # Room for two files: that of the rank whose state this one continues, and one for lookups.
-    @lru_cache(maxsize=2)
+    @cache
     def of(rank: int) -> Any:
         file = path / name_of(rank)
-        if rank in received:
-            return read_bytes(received[rank], file, manifest.files[rank], parts)
-        return read(file, manifest.files[rank], parts, opened.source_of(file))
+        # The parts may keep the arrays of this file. Those of others only enter means.
+        if rank == own or rank in received:
+            return read(file, manifest.files[rank], parts, received.pop(rank, None))
+        return MappedFile(file, manifest.files[rank], parts).states
 
     def found() -> Found:
         if is_same:

@@ -14,12 +14,12 @@ from typing import Any
 from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import agreed
 from localsgd.comm.communicator import Communicator
-from localsgd.operations.checkpoint.files import notes_key, parameters_key
 from localsgd.operations.checkpoint.load_plan import plan_load
 from localsgd.operations.checkpoint.loading import Loading
 from localsgd.operations.checkpoint.memory import overlapping
 from localsgd.operations.checkpoint.newest import Found
 from localsgd.operations.checkpoint.overwritten import recording_load
+from localsgd.operations.checkpoint.rank_files import notes_key, parameters_key
 from localsgd.operations.checkpoint.savable import Averaged, Part, replacing, with_means
 from localsgd.operations.checkpoint.trees import KeyPath, arrays_in
 

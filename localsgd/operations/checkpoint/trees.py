@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
+from xxhash import xxh3_64_intdigest
 
 from localsgd.arrays.trees import too_deep
 from localsgd.checks import MOST_LEVELS
@@ -60,12 +61,12 @@ def memory_of(array: Array) -> Array:
 def checksum(tree: object) -> int:
     """A hash of the values, which is valid in this process."""
     if isinstance(tree, np.ndarray):
+        # Files have no byte order.
+        dtype = tree.dtype.newbyteorder("=")
         array = np.asarray(tree)
         flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
-        # Files have no byte order.
-        dtype = array.dtype.newbyteorder("=")
         blocks = (flat[start : start + _BLOCK] for start in range(0, array.size, _BLOCK))
-        parts = [hash(np.asarray(block, dtype).tobytes()) for block in blocks]
+        parts = [xxh3_64_intdigest(np.asarray(block, dtype).tobytes()) for block in blocks]
     elif isinstance(tree, Mapping | list | tuple):
         parts = [hash((key, checksum(child))) for key, child in children(tree).items()]
     else:
