@@ -43,7 +43,7 @@ def main() -> None:
             speeds=SPEEDS,
             stragglers=Stragglers(0.1, 0.05),
         )
-        write_page(read_runs(folder), Path(name) / "page.html")
+        write_page(read_runs(folder), Path(name) / "page.html", keeps_pictures=True)
         picture = (Path(name) / "page-merges.png").read_bytes()
     Path(__file__).with_name("merges.png").write_bytes(picture)
 

@@ -25,6 +25,8 @@ _RENEWED_S = 3.0
 # A lock that was not renewed for this long is stale.
 _STALE_S = 15.0
 _MOST_BYTES = 1024
+# The lock file of ``hold_folder``.
+IN_USE = ".in-use"
 
 
 def folder_at(path: str | os.PathLike[str]) -> Path:
@@ -91,6 +93,13 @@ class FolderLock:
             return False
         finally:
             os.close(file)
+
+    def is_held(self) -> bool:
+        """Whether a job that is alive has the lock, by all that can be seen without waiting."""
+        try:
+            return not self.is_free() and time.time() - self._state().st_mtime < _STALE_S
+        except FileNotFoundError:
+            return False
 
     def _made(self, *, replace: bool) -> int:
         """Makes a new lock file, open and locked; ``replace`` allows replacing a stale one."""
@@ -182,7 +191,7 @@ def hold_folder(folder: Path, comm: Communicator) -> FolderLock:
         Unwritable: on every rank, if it cannot be written to.
     """
     # Not the lock of checkpoints, which may be in the same folder.
-    path = folder.resolve() / ".in-use"
+    path = folder.resolve() / IN_USE
     problem = ""
     is_unwritable = False
     # Another object of this process may have it, such as the log of asynchronous training.

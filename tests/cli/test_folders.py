@@ -21,7 +21,6 @@ from localsgd import (
     run_threads,
     solo,
 )
-from localsgd.cli import folders
 from localsgd.cli.commands import localsgd
 
 pytestmark = pytest.mark.main
@@ -124,30 +123,3 @@ def test_a_folder_without_a_model_or_a_run_is_refused(tmp_path):
     with Checkpoints(tmp_path, {"notes": {"epoch": 1}}, solo(), when=every(1)) as saves:
         saves.save(1)
     assert "no model among its parts ['notes']" in invoke(*command).output
-
-
-def test_status_lists_checkpoints_and_the_last_logged_values(tmp_path):
-    train(tmp_path / "run")
-    second, fourth, run = invoke("status", tmp_path / "run").output.splitlines()
-    assert second.startswith("checkpoint of step 2, saved 20")
-    assert fourth.startswith("checkpoint of step 4,") and fourth.endswith("from 3 ranks")
-    assert "params, training" in fourth
-    assert run.startswith("run/telemetry: step 4 at ")
-    assert "on 3 workers" in run and run.endswith("; loss 0.25; val_loss 1")
-
-
-def test_status_follows_a_job_and_prints_only_what_is_new(tmp_path, monkeypatch):
-    saves = Checkpoints(tmp_path, {"notes": {"epoch": 1}}, solo(), when=every(1))
-    steps = iter([1, 2])
-
-    def save_next(seconds=0):
-        if (step := next(steps, None)) is None:
-            raise KeyboardInterrupt
-        saves.save(step)
-        saves.wait()
-
-    with saves:
-        save_next()
-        monkeypatch.setattr(folders, "sleep", save_next)
-        lines = invoke("status", tmp_path, "--follow").output.splitlines()
-    assert [line[:20] for line in lines[:3]] == ["checkpoint of step 1", "checkpoint of step 2", ""]

@@ -14,7 +14,8 @@ import pytest
 
 from localsgd import Arena, LocalSGD, Telemetry, optim, solo
 from localsgd.operations.telemetry import read_runs
-from localsgd.operations.telemetry.summary import steps_of, values_of
+from localsgd.operations.telemetry.curves import curves_of
+from localsgd.operations.telemetry.summary import steps_of
 
 
 @contextmanager
@@ -29,7 +30,7 @@ def trained(folder: Path, steps: int = 0) -> Iterator[tuple[LocalSGD, Telemetry]
 
 def logged(folder: Path) -> list[dict[str, Any]]:
     found = map(json.loads, (folder / "rank-0.jsonl").read_text().splitlines())
-    own = {"kind", "step", "at_s", "sent", "host_bytes", "waited_s"}
+    own = {"kind", "step", "at_s", "sent", "host_bytes", "waited_s", "comm_calls"}
     return [
         {key: value for key, value in line.items() if key not in own}
         for line in found
@@ -47,6 +48,12 @@ def test_numbers_and_arrays_of_numpy_are_logged_at_any_depth(tmp_path: Path) -> 
         {"loss": 0.5, "samples": 3, "best": True},
         {"norms": {"w": [1, None]}, "sizes": [[0, 1], [2, 3]]},
     ]
+
+
+def test_a_value_of_none_is_not_taken_for_nan(tmp_path: Path) -> None:
+    with trained(tmp_path) as (_, telemetry):
+        telemetry.log(loss=float("inf"), val_loss=None)
+    assert logged(tmp_path) == [{"loss": None}]
 
 
 def test_names_of_telemetrys_own_fields_are_refused(tmp_path: Path) -> None:
@@ -72,7 +79,7 @@ def test_a_job_that_resumes_replaces_the_losses_from_its_first_step_on(tmp_path:
                 training.step()
                 telemetry.log(loss=loss)
     (run,) = read_runs(str(tmp_path))
-    found = [(point.step, point.value) for point in values_of(run, "loss")]
+    found = [(point.step, point.value) for point in curves_of(run)["loss"]]
     assert found == [(1, 1.0), (2, 1.0), (3, 1.0), (4, 2.0), (5, 2.0)]
     assert steps_of(run) == 5
 

@@ -25,8 +25,10 @@ from localsgd import (
     solo,
 )
 from localsgd.operations.telemetry import Run, read_runs, timeline
+from localsgd.operations.telemetry.comparison import Options, compare
 from localsgd.operations.telemetry.live import Progress
-from localsgd.operations.telemetry.report import figures, page
+from localsgd.operations.telemetry.pictures import figures
+from localsgd.operations.telemetry.report import page
 from localsgd.operations.telemetry.summary import merges_of, share_below, stragglers
 from localsgd.simulate import simulate
 
@@ -179,8 +181,9 @@ def test_shares_of_values() -> None:
 
 def test_a_report_has_a_section_and_a_picture(tmp_path: Path) -> None:
     run = run_by_hand(tmp_path / "a")
-    figures([run])["merges"].savefig(io.BytesIO(), format="png")
-    text = page([run], {"merges": b""})
+    comparison = compare([run], Options())
+    figures([run], comparison)["merges"].savefig(io.BytesIO(), format="png")
+    text = page([run], comparison, {"merges": b""})
     assert "<h2>Asynchronous merges</h2>" in text
     row = "<td>a</td><td>2</td><td>1.50 of 2</td><td>300</td><td>100</td><td>2</td><td>7</td>"
     assert f"<tr>{row}<td>33</td><td>1</td></tr>" in text

@@ -5,10 +5,8 @@ from __future__ import annotations
 import json
 import re
 import tracemalloc
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -17,8 +15,11 @@ from rich.progress import Progress as Bar
 
 from cli.jobs import invoke
 from localsgd.operations.telemetry import TERMINAL, Run, read_runs, timeline, write_page
+from localsgd.operations.telemetry.comparison import Options, compare
+from localsgd.operations.telemetry.curves import curves_of
 from localsgd.operations.telemetry.live import Progress, Waits
-from localsgd.operations.telemetry.report import figures, page
+from localsgd.operations.telemetry.pictures import figures
+from localsgd.operations.telemetry.report import page
 from localsgd.operations.telemetry.summary import (
     effective_period,
     hidden_share,
@@ -26,39 +27,17 @@ from localsgd.operations.telemetry.summary import (
     seconds_of,
     spread_of,
     stragglers,
-    values_of,
     waited_share,
 )
+from support.telemetry_lines import held, logged, written
 
 
-def written(folder: Path, ranks: Sequence[Sequence[Mapping[str, Any]]]) -> None:
-    """Files of ranks that begin at second 10 of their own clocks, which rank 0's is 5 behind."""
-    folder.mkdir(parents=True)
-    for rank, entries in enumerate(ranks):
-        header = {
-            "kind": "run",
-            "rank": rank,
-            "size": len(ranks),
-            "host": rank,
-            "name": f"n{rank}",
-            "begin_s": 10.0,
-            "averager": "every<8>",
-            "offset_s": -5.0,
-            "origin_s": 5.0,
-            "origin_unix_s": 100.0,
-        }
-        text = "".join(json.dumps(entry) + "\n" for entry in (header, *entries))
-        (folder / f"rank-{rank}.jsonl").write_text(text)
+def page_of(runs):
+    return page(runs, compare(runs, Options()), {})
 
 
-def held(step: int, begin_s: float, end_s: float, **others: float | str) -> dict[str, Any]:
-    usual = {"kind": "round", "step": step, "workers": 2, "begin_s": begin_s, "end_s": end_s}
-    counts = {"sent": 100, "received": 100, "host_read": 30, "host_written": 20}
-    return {**usual, "comm_s": end_s - begin_s, "waited_s": 0.0, **counts, **others}
-
-
-def logged(step: int, at_s: float, loss: float | None) -> dict[str, Any]:
-    return {"kind": "step", "step": step, "at_s": at_s, "loss": loss, "sent": 7, "host_bytes": 1}
+def figures_of(runs):
+    return figures(runs, compare(runs, Options()))
 
 
 def two_ranks(folder: Path) -> Run:
@@ -95,10 +74,10 @@ def test_a_summary_by_hand(tmp_path: Path) -> None:
     (level,) = levels_of(run)
     assert (level.workers, level.rounds, level.sent, level.host_bytes) == (2, 3, 100, 50)
     assert level.waited_s == 4.5 / 6
-    points = values_of(run, "loss")
+    points = curves_of(run)["loss"]
     assert [(p.step, p.value, p.nbytes, p.seconds) for p in points] == [
-        (4, 3.0, 16, 4.5),
-        (12, 1.0, 8, 15.0),
+        (4, 3.0, 7, 4.5),
+        (12, 1.0, 7, 15.0),
     ]
 
 
@@ -116,18 +95,20 @@ def test_a_report_compares_runs_and_needs_nothing_else(tmp_path: Path) -> None:
     folders = [tmp_path / "a", tmp_path / "b<i>"]
     for folder in folders:
         two_ranks(folder)
-    code, said = invoke("report", *folders, "--out", tmp_path / "out" / "report.html")
+    words = ["report", *folders, "--out", tmp_path / "out" / "report.html"]
+    assert invoke(*words)[0] == 0
+    assert [path.name for path in (tmp_path / "out").iterdir()] == ["report.html"]
+    code, said = invoke(*words, "--pictures")
     assert code == 0, said
-    paths = [Path(line) for line in said.splitlines()]
+    paths = [Path(line) for line in said.splitlines() if line.startswith("/")]
     assert paths[0].parent == tmp_path / "out"
-    assert [path.name for path in paths] == [
-        "report.html",
-        *(f"report-{name}.png" for name in ("loss", "time", "rounds", "spread", "stragglers")),
-    ]
+    pictures = ("sweep", "loss", "time", "rounds", "spread", "stragglers")
+    names = ["report.html", *(f"report-{name}.png" for name in pictures)]
+    assert [path.name for path in paths] == names
     for path in paths[1:]:
         assert path.read_bytes().startswith(b"\x89PNG")
     text = paths[0].read_text("utf-8")
-    assert text.count('src="data:image/png;base64,') == 5
+    assert text.count('src="data:image/png;base64,') == 6
     assert "<td>a</td>" in text and "<td>b&lt;i&gt;</td>" in text and "<i>" not in text
     # Those that averaged alike are named together.
     assert text.count("every&lt;8&gt;") == 1
@@ -139,7 +120,7 @@ def test_a_report_compares_runs_and_needs_nothing_else(tmp_path: Path) -> None:
 def test_a_report_has_the_names_of_all_runs_however_they_averaged(tmp_path: Path) -> None:
     run = two_ranks(tmp_path / "a")
     runs = [run, replace(run, name="b", averager="other")]
-    text = page(runs, {})
+    text = page_of(runs)
     assert "<title>a, b</title>" in text and "<h1>Runs: a, b</h1>" in text
 
 
@@ -147,18 +128,18 @@ def test_a_report_of_many_runs_tells_them_apart(tmp_path: Path) -> None:
     """Of a program that makes many averagers: a colour for each, room above the bars for all."""
     run = two_ranks(tmp_path / "a")
     several = [replace(run, name=f"a/{number}") for number in range(1, 16)]
-    few, many = (figures(runs)["stragglers"] for runs in (several[:2], several))
+    few, many = (figures_of(runs)["stragglers"] for runs in (several[:2], several))
     (legend,) = many.legends
     assert len({tuple(to_rgba(line.get_color())) for line in legend.get_lines()}) == 15
     assert many.get_figheight() > few.get_figheight()
-    assert "<h1>Runs: a/1, a/2, a/3, a/4, …</h1>" in page(several, {})
+    assert "<h1>Runs: 1, 2, 3, 4, …</h1>" in page_of(several)
 
 
 def test_a_report_has_no_column_without_a_value(tmp_path: Path) -> None:
-    loss = "<th>last loss</th>"
-    assert loss in page([two_ranks(tmp_path / "a")], {})
-    written(tmp_path / "b", [[held(4, 12.0, 14.0)]])
-    assert loss not in page(read_runs(tmp_path / "b"), {})
+    loss = "<th>steps per round of all</th>"
+    assert loss in page_of([two_ranks(tmp_path / "a")])
+    written(tmp_path / "b", [[logged(4, 12.0, 1.0)]])
+    assert loss not in page_of(read_runs(tmp_path / "b"))
 
 
 def test_a_report_of_a_run_without_a_line_says_so(tmp_path: Path) -> None:
@@ -218,8 +199,8 @@ def test_the_slowest_is_who_has_waited_least_since_this_job_began(tmp_path: Path
 def test_a_run_that_was_killed_and_resumed(tmp_path: Path) -> None:
     """Rank 1 was killed and lacks its line of step 8; both go on from step 4, an hour later.
 
-    Rank 0 comes last twice, by 1 s and 2 s. The first job lasted 10 s and the second 7 s. Rank 0
-    had moved 8 bytes by step 4, and 200 and 100 in its rounds; 7 and 1 more by step 12.
+    Rank 0 comes last twice, by 1 s and 2 s. The first job lasted 10 s and the second 7 s. In the
+    first job, the ranks sent 200 and 100 bytes in rounds; in the second, each has logged 7.
     """
     two_ranks(tmp_path / "a")
     for rank, (first, second) in enumerate([(3.0, 4.0), (2.0, 2.0)]):
@@ -236,9 +217,9 @@ def test_a_run_that_was_killed_and_resumed(tmp_path: Path) -> None:
     assert (late[0].times, late[0].seconds, late[1].times) == (2, 3.0, 0)
     assert seconds_of(run) == 10.0 + 7.0
     assert waited_share(run) == 3.0 / (2 * 17.0)
-    points = values_of(run, "loss")
+    points = curves_of(run)["loss"]
     assert [(p.step, p.seconds) for p in points] == [(4, 4.0), (12, 17.0)]
-    assert points[1].nbytes == (200 + 100 + 8) + (100 + 50 + 8)
+    assert points[1].nbytes == (200 + 100) / 2 + 7
     steps = [e for e in timeline([run])["traceEvents"] if e.get("cat") == "steps"]
     assert max(event["dur"] for event in steps) == 4e6
 
@@ -249,15 +230,14 @@ def test_bytes_are_those_of_all_calls(tmp_path: Path) -> None:
     written(tmp_path / "a", [[held(1, 12.0, 12.5), moved]] * 2)
     (run,) = read_runs(tmp_path / "a")
     assert (run.sent, run.host_bytes) == (14_000_000, 2_000_000)
-    cells = re.findall("<td>(.*?)</td>", page([run], {}))
+    cells = re.findall("<td>(.*?)</td>", page_of([run]))
     assert cells[cells.index("14") : cells.index("14") + 3] == ["14", "2", "50.0"]
 
 
 def test_dollar_signs_in_names_are_no_formulas(tmp_path: Path) -> None:
     runs = [two_ranks(tmp_path / name) for name in ("cost_$5_to_$6", "lr=$0.1$")]
     write_page(runs, tmp_path / "report.html")
-    assert (tmp_path / "report-loss.png").exists()
-    texts = [text.get_text() for text in figures(runs)["loss"].legends[0].get_texts()]
+    texts = [text.get_text() for text in figures_of(runs)["loss"].legends[0].get_texts()]
     assert texts == [r"cost_\$5_to_\$6", r"lr=\$0.1\$"]
 
 
@@ -269,7 +249,7 @@ def test_of_many_steps_as_many_are_kept_as_pictures_show(tmp_path: Path) -> None
         tracemalloc.start()
         try:
             (run,) = read_runs(tmp_path / name, 500)
-            assert len(run.steps) <= 2 * 1_001 and values_of(run, "loss")[-1].step == steps
+            assert len(run.steps) <= 2 * 1_001 and curves_of(run)["loss"][-1].step == steps
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()

@@ -11,8 +11,9 @@ from click.testing import CliRunner
 from localsgd import Arena, Checkpoints, LocalSGD, Telemetry, every, optim, run_threads, solo
 from localsgd.cli.commands import localsgd
 from localsgd.operations.telemetry import read_runs
-from localsgd.operations.telemetry.report import figures
-from localsgd.operations.telemetry.summary import logged_names, values_of
+from localsgd.operations.telemetry.comparison import Options, compare
+from localsgd.operations.telemetry.curves import curves_of
+from localsgd.operations.telemetry.pictures import figures
 from localsgd.operations.telemetry.time_split import time_split
 
 pytestmark = pytest.mark.main
@@ -38,14 +39,14 @@ def train(folder, steps, period=2):
 def test_a_rare_value_is_kept_when_steps_are_thinned_out(tmp_path):
     train(tmp_path, 1000, period=100)
     (run,) = read_runs(tmp_path, most_steps=20)
-    assert logged_names(run) == ["loss", "rate", "val_loss"]
-    assert [(it.step, it.value) for it in values_of(run, "val_loss")] == [
+    assert list(curves_of(run)) == ["loss", "rate", "val_loss"]
+    assert [(it.step, it.value) for it in curves_of(run)["val_loss"]] == [
         (333, 334),
         (666, 667),
         (999, 1000),
     ]
-    assert 10 <= len(values_of(run, "loss")) <= 42
-    labels = [axis.get_ylabel() for axis in figures([run])["loss"].axes]
+    assert 10 <= len(curves_of(run)["loss"]) <= 42
+    labels = [axis.get_ylabel() for axis in figures([run], compare([run], Options()))["loss"].axes]
     assert list(filter(None, labels)) == ["loss", "rate", "val_loss"]
 
 

@@ -24,12 +24,11 @@ from localsgd.core.averager import ModelAverager
 from localsgd.core.listeners import Kind, Listener, Round
 from localsgd.core.options.metrics import Spread
 from localsgd.core.schedules import Schedule
+from localsgd.operations.telemetry.lines import OWN_FIELDS
 from localsgd.operations.telemetry.live import Progress
 from localsgd.operations.telemetry.recorder import Recorder, warn_unrecorded
 
 _QUESTIONS = 8
-# What ``log`` writes itself; a program may replace ``step``.
-OWN_FIELDS = {"kind", "at_s", "sent", "host_bytes", "waited_s", "gradients_s", "saving_s"}
 
 
 class Training(Protocol):
@@ -71,7 +70,8 @@ class Telemetry(Listener):
             spread: measures how far the workers are from their mean before rounds of all workers;
                 ``every(10)`` means every tenth. It costs another average and two copies of the
                 parameters. None never measures it.
-            total_steps: the length of the progress bar on rank 0's terminal.
+            total_steps: the step at which training ends, for the progress bar on rank 0's terminal
+                and the time left in ``localsgd status``.
             progress: whether to show the bar; None shows it if rank 0 writes to a terminal.
             clock: returns the time in seconds; None means the clock of the workers' group.
 
@@ -94,6 +94,7 @@ class Telemetry(Listener):
         self._waited_s = 0.0
         self._progress: Progress | None = None
         self._words: list[str] = []
+        self._ending: dict[str, str] = {}
         if self._comm is NON_MEMBER:
             return
         self._clock = clock = self._comm.computed if clock is None else clock
@@ -115,6 +116,10 @@ class Telemetry(Listener):
             "process": os.getpid(),
             "averager": repr(self.averager),
             "step": self.averager.step,
+            "total_steps": total_steps,
+            "warmup_steps": self.averager.counting.initial_steps,
+            "has_outer_step": self.averager.outer is not None,
+            "has_codec": _has_codec(self.averager),
             "begin_s": self._mark,
             **alignment,
         }
@@ -158,6 +163,8 @@ class Telemetry(Listener):
     def log(self, **values: Any) -> None:
         """Records the last step with some numbers, such as ``loss=0.7``. Not collective.
 
+        A name whose value is None is left out.
+
         Raises:
             TypeError: for a value that is neither JSON nor a number or an array.
             ValueError: for a name that telemetry uses itself, such as ``kind``.
@@ -178,8 +185,9 @@ class Telemetry(Listener):
                 "sent": moved.sent,
                 "host_bytes": host_bytes,
                 "waited_s": round(moved.waited_s, 6),
+                "comm_calls": moved.calls,
                 **self._totals(),
-                **values,
+                **{name: value for name, value in values.items() if value is not None},
             }
         )
         if self._progress is not None:
@@ -208,6 +216,9 @@ class Telemetry(Listener):
                 "kind": held.kind,
                 "step": held.step,
                 "workers": all_ranks(held.group).size,
+                "is_global": held.group.size == self._comm.size,
+                "delay": _delay_of(self.averager, held),
+                "calls": traffic.calls,
                 "begin_s": self._mark,
                 "end_s": now,
                 "comm_s": traffic.seconds + self._waited_s,
@@ -227,6 +238,8 @@ class Telemetry(Listener):
 
     def note(self, line: Mapping[str, Any]) -> None:
         """Called by the averager for events other than rounds."""
+        if line["kind"] == "save":
+            line = {**line, "step": self.averager.step, "at_s": self._clock(), **self._totals()}
         self._write(line)
         if line["kind"] == "take":
             copies, since = f"{line['copies']} of {self._comm.size}", line["since"]
@@ -237,7 +250,7 @@ class Telemetry(Listener):
         if self._is_open:
             self._is_open = False
             self.averager.listeners.remove(self)
-            end = {"kind": "end", "step": self.averager.step, "at_s": self._clock()}
+            end = {"kind": "end", "step": self.averager.step, "at_s": self._clock(), **self._ending}
             self._write({**end, **self._totals(), **vars(self._comm.traffic + self._elsewhere)})
         if self._recorder is not None:
             self._recorder.close()
@@ -253,7 +266,9 @@ class Telemetry(Listener):
     def __enter__(self) -> Telemetry:
         return self
 
-    def __exit__(self, *error: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
+        if kind is not None:
+            self._ending = {"error": kind.__name__}
         self.close()
 
 
@@ -264,6 +279,20 @@ def _averager_of(training: Any) -> ModelAverager:
     if not isinstance(found, ModelAverager):
         raise TypeError(f"training must have an averager of localsgd.averagers, got {training!r}")
     return found
+
+
+def _has_codec(averager: ModelAverager) -> bool:
+    """Whether the program has asked for compression, which acts only between hosts."""
+    rule = averager.rule
+    codecs = (getattr(rule, "codec", None), rule.policy.gradient_codec)
+    return rule.arrays.codec_description != "none" or any(codec is not None for codec in codecs)
+
+
+def _delay_of(averager: ModelAverager, completed: Round) -> int:
+    """The number of local steps during which a round has run in the background."""
+    streaming = getattr(averager.rule, "streaming", None)
+    is_blocking = completed.kind == "flush" or completed.step <= averager.counting.initial_steps
+    return 0 if streaming is None or is_blocking else int(streaming.delay)
 
 
 def aligned(comm: Communicator, clock: Callable[[], float]) -> dict[str, float]:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import statistics
-from collections import defaultdict
 from dataclasses import astuple, dataclass
 from itertools import pairwise
 
-from localsgd.operations.telemetry.reading import Mark, Run
+from localsgd.operations.telemetry.lines import Mark, Run
 
 
 @dataclass(frozen=True)
@@ -27,20 +26,22 @@ class TimeSplit:
 
 
 def time_split(run: Run) -> TimeSplit:
-    by_job: dict[tuple[int, int], list[Mark]] = defaultdict(list)
-    for mark in run.marks:
-        by_job[mark.job, mark.rank].append(mark)
     totals = [0.0] * 5
-    for (job, _), marks in by_job.items():
-        ranks = len(run.jobs[job].began_s)
+    for (job, _), marks in run.marks_by_rank().items():
+        ranks = len(run.jobs[job].totals)
         for index, seconds in enumerate(astuple(_split_of(marks))):
             totals[index] += seconds / ranks
     return TimeSplit(*totals)
 
 
+def step_time_s(run: Run) -> float:
+    """The computing time of a step; 0 if there was none."""
+    steps = sum(job.last_step - job.first_step for job in run.jobs)
+    return time_split(run).computing_s / steps if steps else 0.0
+
+
 def _split_of(marks: list[Mark]) -> TimeSplit:
     """That of one rank in one job."""
-    marks = sorted(marks, key=lambda mark: mark.at_s)
     intervals = [
         (later.step - earlier.step, max(0.0, later.other_s - earlier.other_s))
         for earlier, later in pairwise(marks)
