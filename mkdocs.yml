@@ -115,6 +115,7 @@ nav:
       - frameworks.transformers: reference/localsgd.frameworks.transformers.md
       - gossip: reference/localsgd.gossip.md
       - jax: reference/localsgd.jax.md
+      - keras: reference/localsgd.keras.md
       - lr: reference/localsgd.lr.md
       - optim: reference/localsgd.optim.md
       - outer: reference/localsgd.outer.md

@@ -19,7 +19,7 @@ ROWS = [
     "core.options",
     "averagers gossip tuning",
     "operations simulate sites",
-    "methods cli jax",
+    "methods cli jax keras",
     "torch.distributed torch.device",
     "torch",
     "torch.model torch.gradients torch.options",

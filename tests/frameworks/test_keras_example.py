@@ -1,4 +1,4 @@
-"""The example for Keras starts equal, averages as a loop by hand does, and resumes."""
+"""The callback for Keras starts equal, averages as a loop by hand does, and resumes."""
 
 import os
 import sys
