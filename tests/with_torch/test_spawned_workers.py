@@ -28,7 +28,11 @@ def processes(variables):
         process.join()
 
 def spawn(count, variables):
-    torch.multiprocessing.start_processes(work, (variables,), count, start_method="fork")
+    try:
+        torch.multiprocessing.start_processes(work, (variables,), count, start_method="fork")
+    except torch.multiprocessing.ProcessRaisedException as error:
+        assert "call torch.distributed.init_process_group in each" in str(error)
+        print("refused", file=sys.stderr, flush=True)
 
 say("spawn"), spawn(2, {})
 say("variables"), spawn(2, {"WORLD_SIZE": "2"})
@@ -40,10 +44,12 @@ say("meant"), spawn(2, {"LOCALSGD_HOSTS": "1"})
 
 
 @pytest.mark.long
-def test_they_say_that_they_train_alone_unless_nothing_shows_that_they_belong_together():
+def test_those_of_spawn_are_refused_and_others_warn_if_they_seem_to_belong_together():
     variables = {k: it for k, it in os.environ.items() if k not in ("WORLD_SIZE", "MASTER_PORT")}
     ended = run_program([sys.executable, "-c", PROGRAM], env=variables)
     assert ended.returncode == 0, ended.stderr
     parts = (part.partition("]") for part in f"\n{ended.stderr}".split("\n[")[1:])
-    counts = {name: printed.count("this process trains alone") for name, _, printed in parts}
-    assert counts == {"spawn": 1, "variables": 2, "address": 2, "one": 0, "pool": 0, "meant": 0}
+    printed = {name: text for name, _, text in parts}
+    assert [name for name, text in printed.items() if "refused" in text] == ["spawn", "variables"]
+    assert printed["address"].count("this process trains alone") == 2
+    assert [printed[name].strip() for name in ("one", "pool", "meant")] == ["", "", ""]
