@@ -91,7 +91,9 @@ def test_a_cell_is_right_or_refused(row, column, cell, tmp_path):
         check_lost_worker(ArrayProgram, method, tmp_path)
         return
     situation = uneven_epochs if column == "uneven data" else training
-    refusal = r"merge|optim must|compress|'outer'|uneven\(\)" if cell == "no" else None
+    refusal = (
+        r"merge|outer momentum|optim must|compress|'outer'|uneven\(\)" if cell == "no" else None
+    )
     check_cell(ArrayProgram, (situation, method, refusal), "2+1", tmp_path)
 
 

@@ -53,8 +53,8 @@ class LowRankAverager(MovesAverager):
             schedule, comm: as in ``ModelAverager``.
             rank: of the approximation, at least 1; 1 to 4 in the paper.
             seed: for the first Q.
-            outer: the outer optimizer, which gets P Qᵀ as its delta; None subtracts it from the
-                anchor.
+            outer: an outer optimizer without momentum, which gets P Qᵀ as its delta; None
+                subtracts it from the anchor.
             guard: as in ``ModelAverager``; it checks before a round.
         """
         comm = self._workers_of(comm)
@@ -68,6 +68,14 @@ class LowRankAverager(MovesAverager):
             lambda made: [repr(made)],
         )
         super().__init__(schedule, comm, "low rank", outer=outer, guard=guard)
+
+    def check_outer(self, outer: OuterOptimizer) -> None:
+        # Workers repeat what waits in the residual, and momentum amplifies that when it is sent.
+        if outer.has_momentum:
+            raise ValueError(
+                f"low-rank rounds can diverge with outer momentum, got {outer!r}: use LocalSGD "
+                "with this merge, an outer optimizer without momentum, or DiLoCo with compress="
+            )
 
     def keeps(self) -> dict[str, Keep]:
         return {"residual": Keep(copied=False), "right": Keep(weakly(self._first_right))}

@@ -83,6 +83,9 @@ class MovesAverager(ModelAverager):
     def check_parameters(self, arenas: Sequence[Arena]) -> None:
         """Raises on every rank if a round does not work with these parameters. Collective."""
 
+    def check_outer(self, outer: OuterOptimizer) -> None:
+        """Raises ValueError if the method does not work with this outer optimizer."""
+
     def keeps(self) -> dict[str, Keep]:
         """The method's own arrays, by name, without ``place``; the anchor need not be declared."""
         return {}

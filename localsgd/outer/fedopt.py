@@ -32,6 +32,10 @@ class _FedOpt(WithRate):
         self.beta1 = checked_number("beta1", beta1, below=1.0)
         self.tau = checked_number("tau", tau, above=0)
 
+    @property
+    def has_momentum(self) -> bool:
+        return self.beta1 > 0
+
     def update(self, block: Block) -> None:
         first, second = block.state["mean"], block.state["square"]
         delta, scratch = block.delta, block.scratch

@@ -21,6 +21,9 @@ _NEW_NAMES: Mapping[str, Mapping[str, str]] = {
     "references": {"": "reference"},
     "slow weights": {"momenta": "momentum"},
 }
+# Low-rank rounds had outer momentum, and now continue with an outer optimizer that has none.
+_WITH_LOW_RANK = "low rank", "fragments"
+_MOMENTA = "momentum_buffer", "slow_momentum", "exp_avg"
 
 
 def current_state(state_dict: Any, keys: Iterable[str]) -> Any:
@@ -46,7 +49,8 @@ def current_entry(state_dict: Mapping[str, Any], key: str) -> dict[str, Any]:
     if found not in state_dict:
         return {}
     entry, names = state_dict[found], _NEW_NAMES.get(key)
-    return {key: entry if names is None else _renamed(entry, names)}
+    entry = entry if names is None else _renamed(entry, names)
+    return {key: _without_momentum(entry) if key in _WITH_LOW_RANK else entry}
 
 
 def frozen_in(state_dict: Any) -> list[str]:
@@ -57,6 +61,18 @@ def frozen_in(state_dict: Any) -> list[str]:
     if not isinstance(state_dict, Mapping):
         return []
     return sorted(set(state_dict.get("frozen", ())).difference(state_dict.get("order", ())))
+
+
+def _without_momentum(entry: Any) -> Any:
+    """Drops the outer optimizer's arrays beside those of low-rank rounds, if it had momentum."""
+    if isinstance(entry, list):
+        return [*map(_without_momentum, entry)]
+    if not isinstance(entry, Mapping):
+        return entry
+    if "right" in entry and any(name in entry for name in _MOMENTA):
+        kept = "anchor", "outer steps", "residual", "right"
+        return {name: value for name, value in entry.items() if name in kept}
+    return {name: _without_momentum(value) for name, value in entry.items()}
 
 
 def _renamed(entry: Any, names: Mapping[str, str]) -> Any:

@@ -49,7 +49,9 @@ OUTER: dict[str, Callable[[], OuterOptimizer]] = {
     "yogi": lambda: outer.Yogi(0.1),
     "adam": lambda: outer.using(optim.Adam, lr=0.1),
     "slowmo": lambda: outer.SlowMo(lambda: 0.1, beta=0.6),
+    "rmsprop": lambda: outer.using(optim.RMSprop, lr=0.1),
 }
+WITH_MOMENTUM = [kind for kind in AS_MEAN if kind != "low rank"]
 
 
 def trained(comm: Communicator, averager: ModelAverager, dtype: Any = np.float64) -> np.ndarray:
@@ -67,8 +69,11 @@ def trained(comm: Communicator, averager: ModelAverager, dtype: Any = np.float64
 @pytest.mark.parametrize(
     ("kind", "step"),
     [
-        *zip(AS_MEAN, OUTER, strict=True),
-        *long(*zip(AS_MEAN, reversed(OUTER), strict=True)),
+        ("sparse", "nesterov"),
+        ("low rank", "rmsprop"),
+        ("directional", "adam"),
+        ("directional, a codec", "slowmo"),
+        *long(("sparse", "slowmo"), ("directional", "yogi"), ("directional, a codec", "nesterov")),
     ],
 )
 def test_an_outer_step_is_that_of_the_plain_averager(kind: str, step: str) -> None:
@@ -90,7 +95,7 @@ def test_an_outer_step_is_that_of_the_plain_averager(kind: str, step: str) -> No
 def test_an_outer_optimizer_sends_nothing(kind: str) -> None:
     def work(comm: Communicator) -> None:
         sent = []
-        for made in (None, OUTER["nesterov"]()):
+        for made in (None, OUTER["rmsprop"]()):
             averager = AS_MEAN[kind](comm, made)
             trained(comm, averager, np.float32)
             sent.append(averager.traffic.sent)
@@ -160,7 +165,7 @@ def test_who_is_left_out_takes_the_others_result_and_is_none_the_worse(kind: str
     run_threads(3, work)
 
 
-@pytest.mark.parametrize("kind", AS_MEAN)
+@pytest.mark.parametrize("kind", WITH_MOMENTUM)
 def test_a_state_of_another_outer_optimizer_is_refused_and_changes_nothing(kind: str) -> None:
     one, other = (AS_MEAN[kind](solo(), OUTER[name]()) for name in ("nesterov", "adam"))
     trained(solo(), one)
@@ -176,6 +181,16 @@ def test_a_state_of_another_outer_optimizer_is_refused_and_changes_nothing(kind:
     with pytest.raises(ValueError, match=r"a saved state must have the arrays"):
         trained(solo(), waiting)
     assert not waiting.rule.begun
+
+
+@pytest.mark.parametrize("step", ["nesterov", "yogi", "adam", "slowmo"])
+def test_low_rank_rounds_refuse_outer_momentum(step: str) -> None:
+    with pytest.raises(ValueError, match="low-rank rounds can diverge with outer momentum"):
+        AS_MEAN["low rank"](solo(), OUTER[step]())
+    with pytest.raises(ValueError, match="low-rank rounds can diverge with outer momentum"):
+        ModelAverager(
+            every(2), solo(), outer=OUTER[step](), merge=AS_MEAN["low rank"](solo(), None)
+        )
 
 
 def test_two_rates_are_refused_on_every_rank() -> None:
@@ -329,7 +344,7 @@ def test_arrays_in_parts_are_refused() -> None:
     [
         (lambda comm: SparseAverager(every(1), codecs.TopK(41), comm), 1.6),
         (lambda comm: LowRankAverager(every(1), 1, comm), 1.3),
-        (lambda comm: LowRankAverager(every(1), 1, comm, outer=OUTER["nesterov"]()), 1.3),
+        (lambda comm: LowRankAverager(every(1), 1, comm, outer=outer.SGD(0.7)), 1.3),
     ],
 )
 def test_a_round_needs_memory_for_little_more_than_what_a_worker_sends(

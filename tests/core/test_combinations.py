@@ -153,10 +153,11 @@ def test_a_rule_without_an_anchor_refuses_an_outer_optimizer():
 def test_a_lossy_merge_has_the_same_bits_in_the_rounds_of_other_averagers(merge) -> None:
     def work(comm: Communicator) -> None:
         schedule, found = every(3, synchronous_steps=2), set()
+        step = partial(outer.SGD, 0.7) if merge.func is LowRankAverager else nesterov
         for averager in (
-            merge(schedule, comm=comm, outer=nesterov()),
-            ModelAverager(schedule, comm, outer=nesterov(), merge=merge),
-            StreamingAverager(3, 1, comm, synchronous_steps=2, outer=nesterov(), merge=merge),
+            merge(schedule, comm=comm, outer=step()),
+            ModelAverager(schedule, comm, outer=step(), merge=merge),
+            StreamingAverager(3, 1, comm, synchronous_steps=2, outer=step(), merge=merge),
         ):
             averager.begin(params := arenas(comm))
             train(KINDS["every"], averager, params, range(1, 13))

@@ -24,6 +24,10 @@ CORRECTED: dict[tuple[str, str], str] = {
     (release, "directional, compressed"): "RandomK drew other places"
     for release in ("4fa9198", "b2ff26f", "d0c7cda", "f6762daa")
 }
+CORRECTED |= {
+    (release, "low rank, outer SGD"): "low-rank rounds continue without outer momentum"
+    for release in ("4fa9198", "b2ff26f", "d0c7cda", "f6762daa")
+}
 
 
 def releases_with(path: str) -> list[str]:

@@ -102,7 +102,7 @@ AVERAGERS: dict[str, Callable[[Any], Any]] = {
     "proportional": lambda comm: localsgd.ProportionalAverager(2, comm, clock=ticks()),
     "low rank": lambda comm: localsgd.LowRankAverager(every(2), 1, comm),
     "low rank, outer SGD": lambda comm: localsgd.LowRankAverager(
-        every(2), 1, comm, outer=nesterov()
+        every(2), 1, comm, outer=localsgd.outer.SGD(0.7)
     ),
     "sparse": lambda comm: localsgd.SparseAverager(every(2), localsgd.codecs.TopK(2, 8), comm),
     "sparse, 2 bits, outer Adam": lambda comm: localsgd.SparseAverager(

@@ -96,7 +96,7 @@ KINDS: dict[str, Kind] = {
     "a sample of workers": Kind(
         lambda comm: ModelAverager(every(2), comm, participation=Participation(0.5))
     ),
-    "low rank": Kind(lambda comm: LowRankAverager(every(2), 1, comm, outer=nesterov())),
+    "low rank": Kind(lambda comm: LowRankAverager(every(2), 1, comm, outer=outer.SGD(0.7))),
     "sparse": Kind(lambda comm: SparseAverager(every(2), codecs.TopK(2, 8), comm)),
     "sparse, 2 bits": Kind(
         lambda comm: SparseAverager(

@@ -27,7 +27,10 @@ type Merged = tuple[Array | Callable[[], Array], Mapping[str, Array]]
 
 
 class Method(Protocol):
-    """Combines the workers' changes; ``keeps`` and ``check_parameters`` are optional."""
+    """Combines the workers' changes; only ``merge`` is required.
+
+    ``keeps``, ``check_parameters`` and ``check_outer`` are as in ``MovesAverager``.
+    """
 
     def merge(
         self,
@@ -82,6 +85,8 @@ class Merges:
         is_owner: bool = False,
     ) -> None:
         """``is_owner`` says that the method is the averager that has this object."""
+        if outer is not None and hasattr(method, "check_outer"):
+            method.check_outer(outer)
         self._method = Owner(method) if is_owner else partial(_itself, method)
         self._outer, self._counts, self.key = outer, counts, getattr(method, "key", "merges")
         # Numbers may be set to 0 during training, and back, so the state stays complete.
