@@ -80,6 +80,7 @@ class SiteBatches(TrainerCallback):
     def __iter__(self) -> Iterator[Any]:
         args = self._trainer.args
         self._overrule_scheduler()
+        self._training._allows_scheduler = True
         yield from self._training.batches(
             self._loader,
             epochs=self._epochs,

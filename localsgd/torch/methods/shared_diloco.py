@@ -9,6 +9,7 @@ from typing import Any
 from zlib import crc32
 
 import torch
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
 from localsgd.comm.communicator import Array, as_bytes
@@ -21,6 +22,7 @@ from localsgd.torch.distributed import outside_modes
 from localsgd.torch.methods.method import Method
 from localsgd.torch.model import ModuleBuffers, buffer_rules, place_of
 from localsgd.torch.model.buffers import array_of
+from localsgd.torch.options.schedulers import schedulers_of
 from localsgd.torch.selecting import trained_params
 
 
@@ -33,11 +35,24 @@ class _WithModel(Method):
 
 
 class SharedDiLoCo(shared_diloco.SharedDiLoCo, _WithModel):
-    """DiLoCo among independent jobs; like ``localsgd.SharedDiLoCo``, and needs ``model=``."""
+    """DiLoCo among independent jobs; like ``localsgd.SharedDiLoCo``, and needs ``model=``.
+
+    ``batches`` raises ValueError if a scheduler of torch sets the learning rate by its steps.
+    """
+
+    # A trainer of transformers moves its scheduler to the run's progress.
+    _allows_scheduler = False
 
     def _source(
         self, samples: Any, batch_size: int | None
     ) -> tuple[object, object, Callable[[Lot], Iterable[Any]]]:
+        schedulers = [] if self._allows_scheduler else schedulers_of(self.optim)
+        if schedulers := [*filter(_counts_steps, schedulers)]:
+            raise ValueError(
+                "the learning rate must follow the samples of all sites, got a "
+                f"{type(schedulers[0]).__name__}, which would start again in every job: remove it, "
+                "and pass rate=, as in rate=lr.cosine(epochs * len(dataset))"
+            )
         if not isinstance(samples, DataLoader):
             return super()._source(samples, batch_size)
         sampler = samples.sampler
@@ -93,6 +108,15 @@ class SharedDiLoCo(shared_diloco.SharedDiLoCo, _WithModel):
         rules = {} if buffers is None else {name: buffers.rules[name] for name in read()}
         reset_state = weakly(self._reset_state)
         return Adapter(reset_state, checksum, rules, read, write, exported, _access)
+
+
+def _counts_steps(scheduler: LRScheduler) -> bool:
+    """False for a ``LambdaLR`` whose functions ignore the step, as those of ``progress`` do."""
+    if not isinstance(scheduler, LambdaLR):
+        return True
+    steps = [0, *(10**power for power in range(10))]
+    factors = scheduler.lr_lambdas
+    return any(factor(step) != factor(0) for step in steps for factor in factors)
 
 
 class _Indices:

@@ -10,15 +10,12 @@ from weakref import proxy
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
 from localsgd.arrays import Arena
-from localsgd.checks import instances_of
 from localsgd.comm import RankFailure
 from localsgd.comm.changes import Change
 from localsgd.comm.communicator import Array
 from localsgd.core.averager import ModelAverager
-from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.protocols import Holder, Stateful
 from localsgd.operations import fault_tolerance as core
 from localsgd.operations.fault_tolerance import Trained
@@ -28,6 +25,7 @@ from localsgd.torch.device import host_access, to_host
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model import is_sharded, with_arrays, with_tensors
 from localsgd.torch.optimizer import PostLocalSGDOptimizer
+from localsgd.torch.options.schedulers import schedulers_of
 
 
 class Survival(core.Survival):
@@ -101,17 +99,7 @@ class TrainedTensors(Trained):
             raise ValueError('a GradientStage with after="host" cannot be used with --respawn')
 
     def schedulers(self) -> Sequence[Stateful]:
-        optimizers = [self._training.optim, *optimizers_in(self._training.optim)]
-        # The optimizer does not refer to them. Unlike the proxy, its groups have an identity.
-        groups = {id(optimizer.param_groups) for optimizer in optimizers}
-        own = [
-            scheduler
-            for scheduler in instances_of(LRScheduler)
-            if id(getattr(vars(scheduler).get("optimizer"), "param_groups", None)) in groups
-        ]
-        nested = [inner for scheduler in own for inner in vars(scheduler).get("_schedulers", ())]
-        outermost = (scheduler for scheduler in own if scheduler not in nested)
-        return sorted(outermost, key=lambda scheduler: type(scheduler).__name__)
+        return schedulers_of(self._training.optim)
 
     @property
     def begun(self) -> bool:

@@ -38,6 +38,14 @@ def tally(store, samples, **options):
     return model, SharedDiLoCo(inner, store, 4, model=model, comm=solo(), **PLAIN, **options)
 
 
+def test_a_scheduler_of_torch_is_refused_before_the_run_begins(tmp_path):
+    _, optimizer = tally(tmp_path / "run", 8)
+    scheduler = LambdaLR(optimizer, lambda step: 1 / (1 + step))
+    with pytest.raises(ValueError, match=f"got a {type(scheduler).__name__}.*pass rate="):
+        optimizer.batches(8, 2)
+    assert not (tmp_path / "run").exists()
+
+
 @pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork")
 @pytest.mark.parametrize("persistent", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_loader_that_reads_ahead_loses_nothing_when_its_site_is_dropped_or_dies(
