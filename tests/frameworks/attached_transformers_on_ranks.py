@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 import shutil
 import warnings
@@ -235,6 +236,50 @@ def test_a_local_step_has_no_collective_and_all_tokens_are_counted(comm, data):
     assert [counted.in_step(step) for step in range(4, 8)] == [0] * 4
     tokens = sum(len(row) for batch in batches for row in batch["input_ids"])
     assert made.state.num_input_tokens_seen == sum(comm.collect(tokens))
+
+
+class Shuffled(torch.utils.data.IterableDataset):
+    """Without ``keeps_generator``, no rank can learn the order of another."""
+
+    def __init__(self, rows, *, keeps_generator):
+        self.rows = rows
+        self.generator = random.Random() if keeps_generator else None
+
+    def __iter__(self):
+        return iter((self.generator or random.Random()).sample(self.rows, len(self.rows)))
+
+
+SHUFFLED = {
+    "datasets": lambda rows: Dataset.from_list(rows).to_iterable_dataset(3).shuffle(buffer_size=8),
+    "an own generator": partial(Shuffled, keeps_generator=True),
+    "a hidden generator": partial(Shuffled, keeps_generator=False),
+}
+
+
+class Recording(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(1))
+        self.seen = []
+
+    def forward(self, labels):
+        self.seen += labels.tolist()
+        return {"loss": (self.weight - labels).square().mean()}
+
+
+def test_one_worker_gets_each_sample_of_a_stream_that_is_shuffled_without_a_seed(comm):
+    for kind, shuffled in SHUFFLED.items():
+        rows = [{"labels": number} for number in range(7 * 4 * comm.size)]
+        options = {"max_steps": 7, "per_device_train_batch_size": 4, "logging_steps": 100}
+        arguments = TrainingArguments(
+            shared_folder(comm), use_cpu=True, save_strategy="no", disable_tqdm=True, **options
+        )
+        made = Trainer(model := Recording(), arguments, train_dataset=shuffled(rows))
+        made.add_callback(counted := Collectives())
+        attach(made, partial(LocalSGD, period=100)).train()
+        seen = [number for own in comm.collect(model.seen) for number in own]
+        assert sorted(seen) == [*range(len(rows))], kind
+        assert kind == "a hidden generator" or counted.in_step(4) == 0, kind
 
 
 class Contrasting(Trainer):
