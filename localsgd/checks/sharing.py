@@ -20,7 +20,7 @@ class Uses:
 
 
 def check_turns(
-    training: object, averaged: Mapping[Any, Collection[str]], *, takes_means: bool
+    training: object, averaged: Mapping[Any, Collection[str]], *, takes_means: bool, remedy: str
 ) -> None:
     """Raises ValueError if a training continues after another one stepped the same parameters.
 
@@ -36,9 +36,8 @@ def check_turns(
             if shared and not (takes_means and take_means):
                 raise ValueError(
                     "trainings that take steps in turn must each average their own parameters, got "
-                    f"{shared[0]!r} in both: make one Arena for each optimizer, since rounds "
-                    "average all of an Arena, and give no parameter to two optimizers; to continue "
-                    "one training after the other, create it again"
+                    f"{shared[0]!r} in both: {remedy}. To continue one training after the other, "
+                    "create it again"
                 )
 
 

@@ -24,7 +24,7 @@ from localsgd.core import optimizer_wiring as wiring
 from localsgd.core.attributes import is_forwarded, set_forwarded
 from localsgd.core.averager import ModelAverager
 from localsgd.core.companions import Companion
-from localsgd.core.optimizer_wiring import GradientStage, OwnOptimizer, Rate, State
+from localsgd.core.optimizer_wiring import GradientStage, OwnOptimizer, Rate, State, Writes
 from localsgd.core.protocols import (
     ArrayOptimizer,
     Averager,
@@ -86,6 +86,8 @@ class PostLocalSGDOptimizer:
     _on_close: list[Callable[[], object]]
     # Only if the program has written the optimizer, for plain arrays.
     _own_optimizer: OwnOptimizer | None = None
+    # Only if a write to the weights could do harm.
+    _writes: Writes | None = None
     _forwards_attributes = True
 
     def __init__(
@@ -132,6 +134,7 @@ class PostLocalSGDOptimizer:
                 f"averager must have step and average_parameters(params), got {averager!r}"
             )
         vars(self).update(_stages=stages(self, {}), _on_close=[], buffers=None, _own_optimizer=None)
+        vars(self)["_writes"] = None
         vars(self).update(dict.fromkeys(_PARTS), optim=optim, averager=averager, along=())
 
     @property
@@ -265,7 +268,7 @@ class PostLocalSGDOptimizer:
 
         Raises:
             TypeError: if the averager cannot.
-            ValueError: if your own optimizer has stepped without changing an array of its groups.
+            ValueError: if your own optimizer trains other arrays than those of its groups.
         """
         if not hasattr(self.averager, "flush"):
             raise TypeError(f"averager must have flush(params), got {self.averager!r}")
@@ -325,8 +328,9 @@ class PostLocalSGDOptimizer:
     def restart(self) -> None:
         """Continues from parameters that the program has replaced, as by its best ones. Collective.
 
-        Without this call, an outer optimizer would count the difference as progress. Outer momentum
-        and running rounds are discarded; the step count and the inner optimizer's state stay.
+        A training notices by itself if its whole model is replaced. If only a part is, an outer
+        optimizer would count the difference as progress. Outer momentum and running rounds are
+        discarded; the step count and the inner optimizer's state stay.
 
         Raises:
             ValueError: in asynchronous training.
@@ -340,6 +344,8 @@ class PostLocalSGDOptimizer:
             calls.begin()
 
         calls.hold(begin_again)
+        if self._writes is not None:
+            self._writes.reset()
 
     def zero_grad(self) -> None:
         """Sets the gradients to zero; with ``localsgd.optim``, ``step`` does that itself."""
@@ -373,6 +379,8 @@ class PostLocalSGDOptimizer:
         is_needed = own is None or core is None or own.needs_state_of(core)
         if is_needed and isinstance(self.averager, Stateful):
             state["averager"] = self.averager.state_dict()
+            if self._writes is not None:
+                state["averager"].update(self._writes.notes())
         if self.buffers is not None:
             state["buffers"] = self.buffers.state_dict()
         return state
@@ -406,6 +414,8 @@ class PostLocalSGDOptimizer:
         state = from_npz(state_dict, keeps_arrays=True)
         hold = self._stages.calls.hold
         load_together(comm, state, self.averager, parts, hold, has_rate=self.rate is not None)
+        if self._writes is not None:
+            self._writes.resume(state.get("averager", {}))
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy builds its own calls, since these refer to the parts of the original."""

@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from localsgd.comm import NON_MEMBER
+from localsgd.core.averager import ModelAverager
 from localsgd.core.companions import Companion
 from localsgd.core.options import stages
+from localsgd.core.options.array_weights import ArrayWeights
 from localsgd.core.options.gradient_stage import GradientStage
 from localsgd.core.options.metrics import metrics_of
 from localsgd.core.options.optimizer_state import State, companions
@@ -15,6 +17,7 @@ from localsgd.core.options.own_optimizer import OwnOptimizer
 from localsgd.core.options.several_optimizers import as_one, has_plain_arrays, optimizers_in
 from localsgd.core.options.uneven import uneven
 from localsgd.core.options.warmup import average_in_step
+from localsgd.core.options.writes import Writes
 from localsgd.core.protocols import Correcting
 from localsgd.core.refusals.inner_steps import watch_inner_steps
 from localsgd.core.refusals.sharing import SharingCheck
@@ -30,6 +33,7 @@ __all__ = [
     "OwnOptimizer",
     "Rate",
     "State",
+    "Writes",
     "attach_options",
     "checked_optimizer",
     "metrics_of",
@@ -89,9 +93,18 @@ def attach_options(training: PostLocalSGDOptimizer, state: State) -> None:
         core.rule.check_companions(training.along)
         if training.rate is not None:
             begin_rate(training.optim.param_groups)
+        if core.rule.is_collective and (core.rule.keeps_arrays or training.gradients is not None):
+            _watch_writes(training, core)
         if core.rule.has_joined:
             training._stages.calls.begin()
     watch_inner_steps(training, optimizers_to_watch(training))
+
+
+def _watch_writes(training: PostLocalSGDOptimizer, core: ModelAverager) -> None:
+    writes = Writes(core, ArrayWeights(core, training.optim, training._own_optimizer))
+    training._writes = writes
+    training._stages.attach("writes", writes)
+    training._stages.attach("announced_writes", writes.announce_with_gradients)
 
 
 def optimizers_to_watch(training: PostLocalSGDOptimizer) -> Sequence[Any]:

@@ -105,11 +105,14 @@ class Rounds:
         watch: applies the guard.
         gradient_traffic: the bytes of the averages of gradients, which are no rounds.
         checkpoint_traffic: the time in the collectives of checkpoints between steps.
+        is_stale: whether the program has replaced the weights. Rounds in the background then send
+            NaN, so that they fail on all ranks, and their results are dropped.
         saving_s: how long training has paused for checkpoints.
     """
 
     gradient_traffic = Traffic()
     checkpoint_traffic = Traffic()
+    is_stale = False
     saving_s = 0.0
     _traffic: tuple[Any, ...] = fields_of(Traffic())
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -78,8 +78,11 @@ class Rule:
         trained: the parameters to which these belong.
         state: saves and restores all of that, and what the method declares.
         policy: how the wrapper averages gradients and adjusts the inner optimizer.
+        copy_optimizer: gives all workers the optimizer state of the first that passes ``True``;
+            None if the method cannot.
     """
 
+    copy_optimizer: Callable[[bool], None] | None = None
     supports = Supports()
     state_type: ClassVar[type[State]] = State
     is_collective: ClassVar[bool] = True
@@ -418,6 +421,11 @@ class Rule:
     def keeps_arrays(self) -> bool:
         """Whether it has arrays for the parameters between rounds, such as an anchor."""
         return self.arrays.are_needed
+
+    @property
+    def runs_in_background(self) -> bool:
+        """Whether training continues during its rounds, whose errors then come later."""
+        return False
 
     @property
     def takes_the_mean(self) -> bool:

@@ -37,6 +37,7 @@ INNER_STAGES = (
     "safeguards",  # torch/tuning/guarded_rounds.py
     "inner_hooks",  # torch/options/hooks.py
     "first_steps",  # torch/options/first_steps.py
+    "writes",  # core/options/writes.py
     "tracking",  # torch/options/tracking.py
     # If a worker is lost, the stages up to here are repeated.
     "survival",  # operations/fault_tolerance/stages.py
@@ -50,6 +51,7 @@ OUTER_STAGES = (
     "joining",  # operations/fault_tolerance/stages.py
     "corrections",  # core/options/stages.py
     "gradients",  # core/options/warmup.py
+    "announced_writes",  # core/options/writes.py
     # Announces the collectives of the stages up to here.
     "uneven",  # core/options/uneven.py
     "scaler",  # torch/options/scaler.py

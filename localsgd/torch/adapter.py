@@ -87,20 +87,24 @@ class TensorAdapter:
         if rule.comm is NON_MEMBER:
             return False
         params = _listed(params)
-        placement.check_turns(params)
-        group = rule.group_due(step)
-        if group is None and placement.current is not None:
-            if rule.is_collective:
-                return self._run(placement.arenas, step, along, is_due=False)
-            placement.current.check_forms()
-            with _in_profile("localsgd.exchange"):
-                return self._run(placement.arenas, step, along, is_due=False)
-        with outside_modes():
-            placement.place_for_round(params)
-            arenas = placement.arenas_in(group)
-            name = "localsgd.round" if rule.is_collective else "localsgd.exchange"
-            with nullcontext() if group is None and rule.is_collective else _in_profile(name):
-                return self._run(arenas, step, along, is_due=group is not None)
+        try:
+            placement.check_turns(params)
+            group = rule.group_due(step)
+            if group is None and placement.current is not None:
+                if rule.is_collective:
+                    return self._run(placement.arenas, step, along, is_due=False)
+                placement.current.check_forms()
+                with _in_profile("localsgd.exchange"):
+                    return self._run(placement.arenas, step, along, is_due=False)
+            with outside_modes():
+                placement.place_for_round(params)
+                arenas = placement.arenas_in(group)
+                name = "localsgd.round" if rule.is_collective else "localsgd.exchange"
+                with nullcontext() if group is None and rule.is_collective else _in_profile(name):
+                    return self._run(arenas, step, along, is_due=group is not None)
+        except Exception as error:
+            wiring.use_program_names(error, params)
+            raise
 
     def _run(
         self, arenas: Sequence[Arena], step: int, along: Sequence[Companion], *, is_due: bool
@@ -137,7 +141,11 @@ class TensorAdapter:
         guarding = self._guarding()
         with _in_profile("localsgd.flush"), host_access():
             flush = partial(rule.flush, arenas, along)
-            had_round = flush() if guarding is None else guarding.flush(arenas, flush)
+            try:
+                had_round = flush() if guarding is None else guarding.flush(arenas, flush)
+            except Exception as error:
+                wiring.use_program_names(error, params)
+                raise
         self.placement.reshard()
         return had_round
 

@@ -72,8 +72,6 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     _reference: ref[Optimizer]
     # As in torch, whose schedulers and scalers keep their own attributes on each optimizer.
     _forwards_attributes = False
-    # Whether it notices all large writes to the weights, as ``AutoSGD`` does.
-    _has_safeguards = False
 
     def __init__(
         self,
@@ -114,8 +112,13 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         inner = wiring.checked_optimizer(optim)
         # The constructor of ``Optimizer`` needs parameters; this only makes its tables of hooks.
         self.__setstate__({"optim": inner, "averager": averager, "rate": rate})
-        self.gradients = gradients
         wiring.attach_options(self, model, state, buffers)
+        self.gradients = gradients
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if name == "gradients" and value is not None:
+            wiring.connect_stage(self, value)
 
     def _params_for_averager(self) -> tuple[Callable[[], Any], object]:
         return partial(getattr, self.optim, "param_groups"), None
@@ -164,15 +167,6 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
     def uneven(self) -> AbstractContextManager[None]:
         """As in ``localsgd.PostLocalSGDOptimizer``; not with DDP and ``post_localSGD_hook``."""
         return wiring.uneven(self)
-
-    def restart(self) -> None:
-        """Continues from parameters that the program has replaced, as by its best ones. Collective.
-
-        See ``localsgd.PostLocalSGDOptimizer.restart``.
-        """
-        super().restart()
-        if self._tracking.loads is not None:
-            self._tracking.loads.reset()
 
     def _close(self) -> None:
         super()._close()

@@ -7,13 +7,15 @@ from typing import TYPE_CHECKING, Any
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
+from localsgd.comm import NON_MEMBER
 from localsgd.core.companions import Companion
 from localsgd.core.optimizer_wiring import COMMON_STAGES, Rate, State
 from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.stages import Stage
 from localsgd.lr import begin_rate
+from localsgd.torch.gradients.mirror import Mirror
 from localsgd.torch.model import ModuleBuffers, check_optimizer, check_workers
-from localsgd.torch.model.adoption import adopt_with, check_model
+from localsgd.torch.model.adoption import adopt_as_it_is, check_model
 from localsgd.torch.options.checkpointing import (
     ignore_making_state,
     is_checkpointing,
@@ -46,6 +48,7 @@ __all__ = [
     "attach_stages",
     "call_step_hooks",
     "checked_optimizer",
+    "connect_stage",
     "follow_scaler",
     "is_checkpointing",
     "reset_states",
@@ -71,7 +74,7 @@ def attach_stages(training: PostLocalSGDOptimizer) -> None:
         **COMMON_STAGES,
         "inner_hooks": hide_adjustments,
         "first_steps": FirstSteps(),
-        "tracking": tracking.track_steps,
+        "tracking": tracking.track_flushes,
         "begin": tracking.begin_with_tensors,
         "closure": begin_after_closure,
         "backward_passes": follow_backward_passes,
@@ -99,7 +102,6 @@ def attach_options(
         model, own_buffers = _adopt(training, model)
         buffers = own_buffers if buffers is None else buffers
     training._tracking.start.watch(model, is_equal=False)
-    training._tracking.watches_loads = not training._has_safeguards
     training._tracking.connect(training)
     if state != "local" or buffers is not None or is_schedule_free(optim):
         _attach_companions(training, state, buffers)
@@ -109,6 +111,18 @@ def attach_options(
     first_steps = FirstSteps()
     first_steps.watch_inner_steps(training)
     training._stages.attach("first_steps", first_steps)
+
+
+def connect_stage(training: PostLocalSGDOptimizer, stage: GradientStage) -> None:
+    """Gives a stage the training's parameters and buffers. Collective."""
+    stage.include_optimizer()
+    stage.writes = training._tracking.watch_writes(training)
+    comm = training.comm
+    if comm is NON_MEMBER or not (comm.size > 1 or comm.growable or comm.joining):
+        return
+    for entry in training.along:
+        if isinstance(entry, ModuleBuffers) and entry.affecting_steps():
+            stage.mirror = Mirror(entry)
 
 
 def _begin_rate(rate: object, optim: Any) -> None:
@@ -122,7 +136,7 @@ def _adopt(training: PostLocalSGDOptimizer, model: Module) -> tuple[Module, Modu
     check_model(model, params_in(training.optim.param_groups).values())
     if isinstance(model, DistributedDataParallel):
         model = model.module
-    return model, adopt_with(model, training._core_for("model").comm, "keep").buffers
+    return model, adopt_as_it_is(model, training._core_for("model").comm).buffers
 
 
 def _attach_companions(

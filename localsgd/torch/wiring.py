@@ -10,6 +10,7 @@ from localsgd.core.mean import Mean
 from localsgd.core.rule import Rule
 from localsgd.core.state import SAVED_BY
 from localsgd.torch.gradients.warmup import HookWarmup, all_warmups, hook_states
+from localsgd.torch.model.names import use_program_names
 from localsgd.torch.model.placement import Placement
 from localsgd.torch.options.distributed_saves import SAVE_FIRST_WORKER
 from localsgd.torch.options.distributed_states import HAS_OWN_STATE, follow_saved_keys
@@ -27,6 +28,7 @@ __all__ = [
     "loads_for",
     "new_placement",
     "unpickled",
+    "use_program_names",
 ]
 
 

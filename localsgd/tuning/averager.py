@@ -68,7 +68,7 @@ class AutoAverager(ModelAverager):
         chooser = Chooser(comm, stopwatch, trainee, share) if chooses else None
         if chooser is not None:
             chooser.suggests_local_steps = suggests_local_steps
-        plan = AutoSchedule(given, chooser, has_gradients=trainee.has_gradients)
+        plan = AutoSchedule(given, chooser)
         plan.meets_anyway = may_grow
         plan.moments = moments
         plan.is_rehearsal = settings is None and given is not None

@@ -139,7 +139,6 @@ class Trainee:
         inner: the kind of the inner optimizer.
         value_bytes: the mean size of a parameter's values.
         largest: the share of the largest array in the model, which no fragment can divide.
-        has_gradients: whether gradients can be averaged; otherwise parameters are, in every step.
         workers: how many replicas take local steps; workers that average gradients count as one.
         hosts: their number; None if it is unknown.
         has_levels: whether the workers of a host average their gradients in local steps.
@@ -160,7 +159,6 @@ class Trainee:
     inner: Inner = "adam"
     value_bytes: float = 4
     largest: float = 0.0
-    has_gradients: bool = True
     workers: int = 4
     hosts: int | None = None
     has_levels: bool = False
@@ -185,7 +183,7 @@ class Trainee:
 
         An unknown optimizer may work with their differences, which 4 or 2 bits would drown.
         """
-        if self.needs_exact_gradients or not self.has_gradients:
+        if self.needs_exact_gradients:
             return None
         return 8 if self.untested and self.inner == "other" else 2
 

@@ -34,7 +34,7 @@ class MoreBits:
         self._plan = plan
         self.is_needed = False
         self._watch: PersistenceWatch | None = None
-        if plan.is_automatic and plan.has_gradients:
+        if plan.is_automatic:
             self._watch = PersistenceWatch(same_part(counting.comm), weakly(self._sampled_step))
 
     def review(self, step: int) -> Setting | None:

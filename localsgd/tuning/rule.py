@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -46,8 +46,7 @@ class Tuned(InPhases):
         switch: has the state of the training, and changes its setting.
         full_rate: keeps the rate of a program that changes its weights itself.
         more_bits: replaces 2-bit gradients that would not converge.
-        copy_optimizer: gives all workers the optimizer state of the first that passes ``True``.
-        reunites: whether that also happens when synchronous workers differ.
+        reunites: whether synchronous workers that differ get the model and state of the first.
     """
 
     supports = Supports(new_schedule=False)
@@ -55,7 +54,6 @@ class Tuned(InPhases):
     state: TunedState
     policy: AutoPolicy
     arguments = "optimizer, model=model"
-    copy_optimizer: Callable[[bool], None] | None = None
     reunites = False
 
     def __init__(
@@ -120,6 +118,10 @@ class Tuned(InPhases):
                 self.switch.arrange(self.step)
                 self.equalize(arenas)
             elif plan.keeps_equal or not self.step:
+                if self.step and self.reunites and len(self.comm.ranks_of(0)) > 1:
+                    # Up to 0.11.0, synchronous sharded workers saved different optimizer states.
+                    assert self.copy_optimizer is not None
+                    self.copy_optimizer(True)
                 differ_by_rounding = self._compare_workers(arenas, self.step)
                 # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
                 if (differ_by_rounding or self._replicas.may_differ) and plan.setting.period:

@@ -1,4 +1,4 @@
-"""Samples of the weights, and the operations with which ``WriteWatch`` compares them.
+"""The operations with which ``WriteWatch`` compares samples of the weights.
 
 A sample has shape ``(parameters, SAMPLES)`` and float32. It is an array of numpy, or a tensor that
 stays on the parameters' device.
@@ -6,28 +6,16 @@ stays on the parameters' device.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Sequence
-from functools import cache
+from collections.abc import Sequence
 from types import ModuleType
 from typing import Any, Protocol
 
 import numpy as np
 
-from localsgd.arrays import Arena
 from localsgd.comm.communicator import Array
-
-SAMPLES = 64
 
 # An array of numpy or a tensor of torch.
 type Values = Any
-
-
-@cache
-def stride_in(size: int) -> int:
-    """The distance between the sampled values of a parameter, which reaches different rows."""
-    strides = range(size // SAMPLES, 1, -1)
-    return next((stride for stride in strides if math.gcd(stride, size) == 1), 1)
 
 
 class Operations(Protocol):
@@ -92,35 +80,3 @@ class NumpyOperations:
 
     def median(self, vector: Array) -> Values:
         return np.sort(vector)[(len(vector) - 1) // 2]
-
-
-class ArenaSampler:
-    """Reads the same places of each parameter that is not empty.
-
-    Attributes:
-        names, sizes, dtypes: those of these parameters.
-    """
-
-    def __init__(self, arenas: Sequence[Arena]) -> None:
-        self.names: list[str] = []
-        self.sizes: list[int] = []
-        self.dtypes: list[np.dtype[Any]] = []
-        self._samplers: list[Callable[[], Array]] = []
-        for arena in arenas:
-            rows = {}
-            for name, part in arena.layout.parts.items():
-                if size := part.stop - part.start:
-                    rows[name] = np.arange(SAMPLES) % size * stride_in(size)
-                    self.names.append(name)
-                    self.sizes.append(size)
-                    self.dtypes.append(arena.dtype)
-            if rows:
-                self._samplers.append(arena.sampler(rows))
-
-    def __deepcopy__(self, memo: object) -> ArenaSampler:
-        """A copy of an averager still averages the same arenas."""
-        return self
-
-    def read(self) -> Array:
-        rows = [sample() for sample in self._samplers]
-        return np.concatenate(rows, dtype=np.float32, casting="unsafe")

@@ -33,7 +33,6 @@ class AutoSchedule:
         is_synchronous: whether the user has not allowed local steps.
         streaming: the rounds of the current setting.
         meets_anyway: whether workers also meet now and then in synchronous training.
-        has_gradients: whether synchronous steps can average gradients, instead of parameters.
         reset_after: the last step after which rounds have lost their outer momentum; 0 for none.
         follows_local_steps: whether another optimizer has taken local steps with these parameters.
             The rule's rounds then begin as after a restart.
@@ -51,10 +50,9 @@ class AutoSchedule:
     verify: Schedule | None = None
     moments: Companion | None = None
 
-    def __init__(
-        self, given: dict[int, Setting] | None, chooser: Chooser | None, *, has_gradients: bool
-    ) -> None:
-        self.given, self.chooser, self.has_gradients = given, chooser, has_gradients
+    def __init__(self, given: dict[int, Setting] | None, chooser: Chooser | None) -> None:
+        self.given = given
+        self.chooser = chooser
         self.past = {0: self.given_after(0) or Setting()}
         self.restart(0)
 
@@ -73,7 +71,7 @@ class AutoSchedule:
 
     @property
     def averages_gradients(self) -> bool:
-        return self.setting.period is None and self.has_gradients
+        return self.setting.period is None
 
     @property
     def was_local(self) -> bool:
@@ -88,7 +86,7 @@ class AutoSchedule:
                 return False
             if setting.equalizes:
                 break
-        return self.has_gradients
+        return True
 
     def inner_setting(self, step: int) -> Setting:
         """The setting for the inner optimizer after this step, which follows restarts of rounds."""

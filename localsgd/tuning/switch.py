@@ -211,7 +211,7 @@ class Switch:
     def _fallback(self, step: int) -> Setting:
         """The best gradients; exact ones if the settings were given."""
         plan = self._plan
-        if plan.is_automatic and plan.has_gradients and plan.least_bits is None:
+        if plan.is_automatic and plan.least_bits is None:
             return self._with_one_model(Setting())
         if plan.chooser is not None:
             return self._with_one_model(self._adapt(plan.chooser.gradients_instead()))
@@ -221,7 +221,7 @@ class Switch:
     def _with_one_model(self, setting: Setting) -> Setting:
         """Only a given setting may leave each worker its own optimizer state."""
         plan = self._plan
-        if setting.period is None and plan.has_gradients and not plan.keeps_equal:
+        if setting.period is None and not plan.keeps_equal:
             return replace(setting, equalizes=True)
         return setting
 

@@ -15,6 +15,7 @@ import ml_dtypes
 import numpy as np
 
 from localsgd.arrays import Arena, Arenas, FlatArrays
+from localsgd.arrays.sampling import ArenaSampler
 from localsgd.comm.communicator import Array, Communicator
 from localsgd.core.companions import Companion
 from localsgd.core.listeners import Kind
@@ -23,7 +24,7 @@ from localsgd.store import Value, weakly
 from localsgd.tuning.forecast import Trainee
 from localsgd.tuning.restarts import Restarts, can_fail_by_nan
 from localsgd.tuning.rule import Tuned
-from localsgd.tuning.sampling import ArenaSampler, NumpyOperations
+from localsgd.tuning.sampling import NumpyOperations
 from localsgd.tuning.schedule import AutoSchedule
 from localsgd.tuning.setting import Setting
 from localsgd.tuning.states import State

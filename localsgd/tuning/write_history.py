@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from localsgd.tuning.sampling import SAMPLES, Operations, Values
+from localsgd.arrays.sampling import SAMPLES
+from localsgd.tuning.sampling import Operations, Values
 
 # Writes are frequent up to this many periods apart, or twice as many at equal intervals. They may
 # be this multiple of the way since the last write, and at most this share of the weights.

@@ -23,7 +23,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from localsgd.tuning.sampling import SAMPLES, Operations, Values
+from localsgd.arrays.sampling import SAMPLES
+from localsgd.tuning.sampling import Operations, Values
 from localsgd.tuning.write_history import WriteHistory
 
 # A clamp takes back at most the last step, in some of the values. So a write counts if it is this

@@ -131,9 +131,6 @@ def test_a_planned_round_makes_at_most_25_calls(make, convert):
     "make",
     [
         lambda arrays: PostLocalSGDOptimizer(Still(arrays), PeriodicModelAverager(16)),
-        lambda arrays: PostLocalSGDOptimizer(
-            Still(arrays), PeriodicModelAverager(16, outer=outer.SGD(0.5))
-        ),
         lambda arrays: LocalSGD(optim.SGD(Arena(arrays), lr=0.1), 16),
     ],
 )
@@ -143,6 +140,14 @@ def test_a_step_of_the_wrapper_without_a_round_makes_at_most_25_calls(make):
         return calls_of_a_later_step(training.step, inner=type(training.optim).step)
 
     assert_few_calls(count_calls, 25)
+
+
+def test_the_watch_on_writes_adds_14_calls_to_a_step_with_an_anchor():
+    def count_calls(comm, arrays):
+        averager = PeriodicModelAverager(16, outer=outer.SGD(0.5))
+        return calls_of_a_later_step(PostLocalSGDOptimizer(Still(arrays), averager).step)
+
+    assert_few_calls(count_calls, 18 + 14)
 
 
 def test_a_step_with_an_own_optimizer_and_no_options_makes_at_most_8_calls():

@@ -30,6 +30,8 @@ WIDTH = 64
 MOVES = {
     "_foreach_copy_",
     "alias",
+    "as_strided",
+    "cat",
     "clone",
     "copy_",
     "split",

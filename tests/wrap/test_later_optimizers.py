@@ -52,7 +52,7 @@ def test_the_log_does_not_promise_that_one_line_repeats_several_stages(tmp_path)
 @pytest.mark.main
 def test_the_tuners_rounds_count_from_its_switch_and_across_a_change_of_period():
     """After k rounds the momentum is k / (k + 3), and here the factor is 1 minus that."""
-    plan = AutoSchedule(None, None, has_gradients=True)
+    plan = AutoSchedule(None, None)
     plan.follows_local_steps = True
 
     def factors(*steps):

@@ -46,6 +46,10 @@ class InTurn(Anchored):
     def streams(self) -> Sequence[Stream]:
         return self.arrays.streams
 
+    @property
+    def runs_in_background(self) -> bool:
+        return self.streaming.delay > 0 and self.step >= self.counting.initial_steps
+
     def description(self) -> list[str]:
         plan = self.arrays.plan
         plan = plan if isinstance(plan, int) else [list(names) for names in plan]

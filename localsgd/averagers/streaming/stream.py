@@ -166,9 +166,12 @@ class Stream:
         updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)
         # A step that needs whole parameters changes the result when it arrives.
         is_final = self._outer_at_start is None or not self._outer_at_start.by_parameter
+        is_stale = self._rounds.is_stale
 
         def work(group: Communicator) -> None:
             fragment.finish_take()
+            for part in parts if is_stale else ():
+                part.flat[:1] = np.nan
             before = group.traffic
             for kept in self._kept.values():
                 kept.open()
@@ -257,7 +260,8 @@ class Stream:
         self.is_running = self._can_cancel = False
         if self.held:
             self._outer.settle(self.fragment.parts, self._outer_at_start)
-            self.fragment.give(arenas, mixing)
+            if not self._rounds.is_stale:
+                self.fragment.give(arenas, mixing)
             for kept in self._kept.values():
                 kept.turn()
             self._compressed.settle(self.fragment.parts)

@@ -31,13 +31,13 @@ class OwnOptimizer:
 
     def __init__(self, optim: Any, core: ModelAverager | None) -> None:
         """Collective with an averager of ``localsgd.averagers``."""
-        self._arrays = GroupArrays()
-        self._arrays.agree(optim, core)
+        self.arrays = GroupArrays()
+        self.arrays.agree(optim, core)
         self._unchanged = UnchangedArrays()
 
     def params(self, optim: Any, core: ModelAverager | None) -> tuple[LazyArrays, object]:
         """As ``PostLocalSGDOptimizer._params_for_averager``."""
-        params = LazyArrays(self._arrays.listed, optim)
+        params = LazyArrays(self.arrays.listed, optim)
         # A method that the program has written gets a real list.
         is_ours = core is not None and getattr(core.average_parameters, "__func__", 0) is _AVERAGE
         is_lazy = core is not None and is_ours and core.rule.takes_plain_arrays
@@ -57,10 +57,10 @@ class OwnOptimizer:
         def begin() -> None:
             if core.rule.begun:
                 return
-            if self._arrays.has_new_keys(optim):
-                self._arrays.agree(optim, core)
-            self._arrays.share_with(core)
-            core.begin(self._arrays.listed(optim))
+            if self.arrays.has_new_keys(optim):
+                self.arrays.agree(optim, core)
+            self.arrays.share_with(core)
+            core.begin(self.arrays.listed(optim))
 
         return replace(calls, begin=begin)
 
@@ -71,7 +71,7 @@ class OwnOptimizer:
         unchanged = self._unchanged
 
         def step(*args: Any, **kwargs: Any) -> Any:
-            unchanged.before_step(optim, args, kwargs)
+            unchanged.before_step(optim)
             result = calls.step(*args, **kwargs)
             unchanged.after_step(optim)
             if not unchanged.steps_left:

@@ -12,6 +12,11 @@ from localsgd.core.stages import Calls, preceded
 if TYPE_CHECKING:
     from localsgd.core.optimizer import PostLocalSGDOptimizer
 
+_REMEDY = (
+    "for one model, pass its optimizers as a list to one training. For two, make one Arena for "
+    "each optimizer, since rounds average all of an Arena, and give no parameter to two optimizers"
+)
+
 
 class SharingCheck:
     """The stage that checks a numpy training before its steps, and then lets it begin."""
@@ -48,7 +53,8 @@ class SharingCheck:
     def _check(self, optim: Any, core: ModelAverager | None, model: object) -> bool:
         """Raises ValueError, or returns whether this holds until another training begins."""
         arenas = getattr(optim, "arenas", ())
-        check_turns(self, {arena: arena for arena in arenas}, takes_means=self._takes_means)
+        averaged = {arena: arena for arena in arenas}
+        check_turns(self, averaged, takes_means=self._takes_means, remedy=_REMEDY)
         if core is None or all(other == model for other in later_uses(core, self, model)):
             return True
         if core.period != 1:

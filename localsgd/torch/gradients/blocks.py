@@ -8,6 +8,7 @@ from torch import Tensor
 
 from localsgd.comm.communicator import Array
 from localsgd.torch.model import Placed
+from localsgd.torch.model.shards import padded_shape
 
 
 @dataclass
@@ -47,5 +48,5 @@ def blocks_of(params: Placed, block_bytes: int) -> list[Block]:
             end = part.stop
             blocks[-1].memory = arena.grad.flat[begin:end]
             blocks[-1].params.append(param)
-            blocks[-1].arrays.append(array)
+            blocks[-1].arrays.append(array.reshape(padded_shape(param) or array.shape))
     return sorted(blocks, key=lambda block: -max(order[id(param)] for param in block.params))

@@ -25,7 +25,7 @@ class LateSamples:
     def __init__(self) -> None:
         self.message = _NOTHING
 
-    def note(self, weight: float, recorded: int | None) -> None:
+    def note(self, weight: float, recorded: float | None) -> None:
         """Takes this worker's weight in a step's mean, and the samples recorded by the step."""
         final = weight if recorded is None else recorded
         if weight or final:

@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
+from localsgd.arrays.sampling import SAMPLES
 from localsgd.torch.device import to_host
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.inspection.sampling import Sampler, layout_of
+from localsgd.torch.inspection.sampling import Sampler
 from localsgd.torch.model import local_of
-from localsgd.tuning.sampling import SAMPLES
+from localsgd.torch.model.sampler import layout_of
 
 # Enough for the state of an optimizer within another one.
 _MOST_DEPTH = 6

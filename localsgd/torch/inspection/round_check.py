@@ -33,9 +33,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from localsgd.arrays.sampling import SAMPLES
 from localsgd.torch.device import to_device, to_host
 from localsgd.torch.inspection.sampling import Sampler
-from localsgd.tuning.sampling import SAMPLES
 
 # A parameter is named after this many rounds in a row, so the next one is the fourth.
 _ROUNDS = 3

@@ -7,12 +7,13 @@ from types import ModuleType
 
 import torch
 from torch import Tensor
-from torch.nn import Parameter
 
+from localsgd.arrays.sampling import SAMPLES, stride_in
 from localsgd.comm.communicator import Array
 from localsgd.torch.device.transfers import to_device, to_host
 from localsgd.torch.model import local_of
-from localsgd.tuning.sampling import SAMPLES, Values, stride_in
+from localsgd.torch.model.sampler import layout_of
+from localsgd.tuning.sampling import Values
 from localsgd.tuning.writes import WriteWatch
 
 
@@ -56,13 +57,6 @@ class Sampler:
             views = [view.to(self.device) for view in views]
         joined = torch.cat(views)
         return (joined.real if joined.is_complex() else joined).to(self.device, torch.float32)
-
-
-def layout_of(tensor: Tensor) -> object:
-    """Equal for tensors that one sampler can read; None for sparse ones and special classes."""
-    if tensor.layout is not torch.strided or type(tensor) not in (Tensor, Parameter):
-        return None
-    return tensor.numel() if tensor.is_contiguous() else (tensor.shape, tensor.stride())
 
 
 def sample_gradients(sampler: Sampler, params: Collection[Tensor]) -> Tensor:

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from localsgd.checks import agreed_at_once, checked_flag
-from localsgd.comm import NON_MEMBER, Codec
+from localsgd.comm import NON_MEMBER, Codec, Communicator
 from localsgd.core.averager import ModelAverager
 from localsgd.core.guard import RAISING, Guard
 from localsgd.core.mean import Mean
@@ -24,13 +24,15 @@ from localsgd.methods.method import Recipe, add_observers, round_options
 from localsgd.outer import SlowMo
 from localsgd.torch.adapter import adapter_of
 from localsgd.torch.distributed import ProcessGroup, communicator, either
-from localsgd.torch.gradients.stage import GradientStage, can_average_gradients, close_stage_of
+from localsgd.torch.gradients.stage import GradientStage, close_stage_of
 from localsgd.torch.methods.kept_rounds import refuse_undone_rounds
-from localsgd.torch.model import ModuleBuffers, adopt_whole, workers_training
+from localsgd.torch.model import ModuleBuffers, adopt_whole, workers, workers_training
 from localsgd.torch.model.adoption import check_model
+from localsgd.torch.model.shards import name_model
 from localsgd.torch.operations.survival import Survival
 from localsgd.torch.optimizer import PostLocalSGDOptimizer
 from localsgd.torch.options.several_optimizers import as_one
+from localsgd.torch.options.start import merge_earlier_steps
 from localsgd.torch.selecting import params_in
 from localsgd.tuning.averager import AutoAverager
 
@@ -79,10 +81,11 @@ class Method(method.Method, PostLocalSGDOptimizer):
         else:
             _check_model(model, params.values())
             close_stage_of(model)
+            _merge_earlier_steps(model, comm)
             adopted = adopt_whole(model, comm)
             comm, buffers = adopted.comm, adopted.buffers if buffers is None else buffers
             if warmup_steps and gradients is None and comm is not NON_MEMBER:
-                if can_average_gradients(model, comm) and not (comm.growable or comm.joining):
+                if not (comm.growable or comm.joining):
                     gradients = model
                 elif not synchronous_steps:
                     synchronous_steps, warmup_steps = warmup_steps, 0
@@ -101,6 +104,13 @@ class Method(method.Method, PostLocalSGDOptimizer):
         if gradients is not None:
             self.gradients = GradientStage(gradients, made)
         add_observers(self, made, spread, Survival if fault_tolerant else None)
+
+
+def _merge_earlier_steps(model: Module, ranks: Communicator) -> None:
+    """A worker that joins gets the model of the others instead."""
+    if ranks is not NON_MEMBER and ranks.size > 1 and not (ranks.growable or ranks.joining):
+        name_model(model)
+        merge_earlier_steps(model, workers(model, ranks))
 
 
 def _check_steps_by_formula(averager: ModelAverager) -> None:

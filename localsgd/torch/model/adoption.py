@@ -21,7 +21,7 @@ from localsgd.torch.distributed import ProcessGroup, communicator, either, outsi
 from localsgd.torch.model.buffers import ModuleBuffers, kept_by, names_of, settled_rules
 from localsgd.torch.model.places import Placed, placed
 from localsgd.torch.model.shards import name_model, reshard_modules
-from localsgd.torch.model.starting import start_equal
+from localsgd.torch.model.starting import copy_caches, start_equal
 from localsgd.torch.model.workers import workers_of
 
 Start = Literal["broadcast", "keep"]
@@ -69,7 +69,7 @@ def adopt(
             nothing changes, and the result has neither params nor buffers.
         start: "broadcast" copies all values of rank 0, like DDP: parameters, frozen ones included,
             buffers, and extra state that is a tensor. It does not copy quantized weights, or
-            buffers whose rule is "keep". "keep" copies nothing, and neither does an optimizer's
+            buffers that ``rules`` keep. "keep" copies nothing, and neither does an optimizer's
             first step then, unless it is a method with ``model=``.
         rules: how to average buffers, by name or pattern (``"*.angles"``), instead of the rules
             that ``ModuleBuffers`` chooses.
@@ -141,9 +141,24 @@ def adopt_whole(model: nn.Module, comm: Communicator) -> Adopted:
             for arena, _ in adopted.params.slots():
                 make_equal(adopted.comm, arena.flat)
         adopted.params.reshard()
-        own = [name for name, rule in buffer_rules(model).items() if rule == "keep"]
-        start_equal(model, adopted.comm, own=own)
+        copy_untrained(model, adopted.comm)
     return adopted
+
+
+@outside_modes()
+def adopt_as_it_is(model: nn.Module, comm: Communicator) -> Adopted:
+    """``adopt`` for a job that may resume, so it copies only the buffers that no file has."""
+    is_new = model not in _ADOPTED
+    adopted = adopt_with(model, comm, "keep")
+    if is_new and adopted.buffers is not None:
+        copy_caches(model, adopted.comm, own=())
+    return adopted
+
+
+def copy_untrained(model: nn.Module, comm: Communicator, *, with_frozen: bool = True) -> None:
+    """Gives all workers rank 0's frozen parameters, and its shared buffers. Collective."""
+    own = {name for name, rule in buffer_rules(model).items() if rule == "keep"}
+    start_equal(model, comm, own=own if with_frozen else {*own, *dict(model.named_parameters())})
 
 
 def check_model(model: object, params: Collection[Tensor]) -> None:

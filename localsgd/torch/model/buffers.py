@@ -58,10 +58,12 @@ class ModuleBuffers:
     - Quantization: the widest range, and the scale and zero point for it. Histograms do not change.
     - Codebooks (``embed``, ``embed_avg``, ``cluster_size``): the mean, weighted by how often each
       code was used.
-    - Pruning masks, other booleans, class weights of losses, and buffers that are not saved with
-      the model: compared; a difference raises an error.
-    - Integers: the largest. ``uint8`` and masks with infinities do not change.
-    - Other floats, such as queues: the values of the first worker, as in DDP.
+    - Counters (``num_batches_tracked``): the largest.
+    - Pruning masks, other booleans and class weights of losses: compared; a difference raises an
+      error.
+    - Buffers that are not saved with the model, ``uint8`` and masks with infinities do not change.
+    - Other floats and integers, such as a queue and its labels: the values of the first worker, as
+      in DDP.
     """
 
     holds_buffers = True
@@ -335,6 +337,6 @@ def _usual_rule(tensor: Tensor, values: Array, member: _Member) -> Rule | None:
         return "keep"
     if tensor.numel() > 1 and tensor.dtype == torch.uint8:
         return "keep"  # packed bits or the state of a generator, not a counter
-    if tensor.numel() > 1 and not member.persistent:
-        return "equal"  # a cache, for example of angles or positions
-    return "first" if default_rule(values) == "mean" else None
+    if not member.persistent:
+        return "keep"  # a cache, for example of angles or positions
+    return "first" if default_rule(values) in ("mean", "max") else None

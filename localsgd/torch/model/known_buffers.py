@@ -1,7 +1,7 @@
 """How to average the buffers of torch's own modules and of other well-known ones.
 
 Examples are statistics of normalization layers, vectors of spectral norms, ranges of quantization
-observers, and masks. Other buffers get the rule of ``localsgd.arrays.rules`` for their dtype.
+observers, and masks. ``buffers.py`` has the rules of all other buffers.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ def _rules_of(module: nn.Module, path: str) -> Iterator[tuple[str, Rule]]:
     if {"running_mean", "running_var"} <= set(buffers):
         yield "running_mean", "mean"
         yield "running_var", Variance(mean=f"{path}running_mean")
+    yield "num_batches_tracked", "max"
     if {"embed", "embed_avg", "cluster_size"} <= set(buffers):
         # The codebook of a vector quantizer: for each code, the sum of its inputs divided by their
         # number.

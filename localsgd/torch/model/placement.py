@@ -33,6 +33,11 @@ from localsgd.torch.model.shards import handle_of, sharded_like
 from localsgd.torch.model.starting import warn_of_other_rates, warn_of_other_values
 from localsgd.torch.selecting import Params, params_in, tensors_in, trained_params
 
+_REMEDY = (
+    "pass the optimizers of one model as a list, as in AutoSGD([muon, adamw], model=model), and "
+    "give no parameter to two trainings"
+)
+
 
 class Placement:
     """The parameters of one rule, which the program may freeze, replace or convert.
@@ -188,7 +193,7 @@ class Placement:
         if current is not None:
             if self._checked_turns == (version, ref(current)):
                 return
-            check_turns(self, current.names, takes_means=self.takes_the_mean)
+            check_turns(self, current.names, takes_means=self.takes_the_mean, remedy=_REMEDY)
         if self._turns.calls_left and self.rule.counting.period != 1:
             # Unlike ids, these tell a new tensor from one that has been freed.
             identities = set[WeakIdRef]()

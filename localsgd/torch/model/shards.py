@@ -175,7 +175,7 @@ def with_padding(tensor: Tensor, param: Tensor) -> Tensor:
     if record is None:
         return local
     memory = local.new_zeros(record._sharded_param_data.shape)
-    _without_padding(param, memory).copy_(local)
+    without_padding(param, memory).copy_(local)
     return memory
 
 
@@ -184,14 +184,36 @@ def sharded_like(param: Tensor, memory: Tensor) -> Tensor:
     if not is_sharded(param):
         return memory
     own: Any = param
-    local, shape = _without_padding(param, memory), {"shape": own.shape, "stride": own.stride()}
+    local, shape = without_padding(param, memory), {"shape": own.shape, "stride": own.stride()}
     made: Tensor = type(own).from_local(
         local, own.device_mesh, own.placements, run_check=False, **shape
     )
     return made
 
 
-def _without_padding(param: Tensor, memory: Tensor) -> Tensor:
+def padded_shape(param: Tensor) -> tuple[int, ...] | None:
+    """The shape of a shard of FSDP2 with its padding; None for other parameters."""
+    record = _record(param)
+    return None if record is None else tuple(record.padded_sharded_param_size)
+
+
+def autograd_leaf(param: Tensor) -> Tensor:
+    """The tensor to which backward passes add the gradient: under FSDP2, the gathered one."""
+    return cast(Tensor, getattr(_record(param), "_unsharded_param", param))
+
+
+def with_local_gradient(param: Tensor) -> Tensor:
+    """A plain tensor with this rank's values and their gradient; a missing one becomes zeros."""
+    if not is_sharded(param):
+        return param
+    param.grad = torch.zeros_like(param) if param.grad is None else param.grad.contiguous()
+    local = local_of(param).detach()
+    local.grad = local_of(param.grad)
+    return local
+
+
+def without_padding(param: Tensor, memory: Tensor) -> Tensor:
+    """This rank's values in memory of the form of ``memory_of(param)``."""
     record = _record(param)
     if record is None:
         return memory

@@ -7,7 +7,7 @@ and warns if they differ. Quantized weights are only compared.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +18,7 @@ from localsgd.comm.communicator import Communicator
 from localsgd.comm.support.log import log
 from localsgd.torch.device import upload
 from localsgd.torch.device.forms import Form, copied, without_repeats
+from localsgd.torch.model.buffers import members_of, state_of
 from localsgd.torch.model.quantized import codes_of, quantized_weights
 from localsgd.torch.model.refusals import check_memory
 from localsgd.torch.model.shards import is_sharded, memory_of
@@ -27,7 +28,7 @@ _EXTRA = "_extra_state"
 
 
 def untrained_state(model: nn.Module) -> dict[str, Tensor]:
-    """The tensors of a model by full name, without trained or quantized parameters.
+    """The tensors of a model by full name, without trained or quantized ones, or caches.
 
     Raises:
         TypeError, ValueError: for a tensor whose values are not in this process.
@@ -41,6 +42,8 @@ def untrained_state(model: nn.Module) -> dict[str, Tensor]:
     found.update(model.named_buffers())
     for name, tensor in found.items():
         check_memory("parameter" if isinstance(tensor, nn.Parameter) else "buffer", name, tensor)
+    for name in _caches(model):
+        del found[name]
     for prefix, module in _with_extra_state(model):
         extra = module.get_extra_state()
         if isinstance(extra, Tensor):
@@ -55,7 +58,7 @@ def described(tensors: Mapping[str, Tensor]) -> list[str]:
 
 
 def start_equal(model: nn.Module, comm: Communicator, own: Collection[str]) -> None:
-    """Copies rank 0's values of ``untrained_state(model)`` to all ranks. Collective.
+    """Copies rank 0's values of ``untrained_state(model)`` and caches to all ranks. Collective.
 
     It needs 16 MiB of memory, and memory for the largest tensor that has gaps.
 
@@ -74,26 +77,46 @@ def start_equal(model: nn.Module, comm: Communicator, own: Collection[str]) -> N
         )
     for name, tensor in tensors.items():
         _send(tensor.clone() if name in own else tensor, comm if is_sharded(tensor) else ranks)
+    copy_caches(model, comm, own)
     if ranks.rank != 0:
         for prefix, module in _with_extra_state(model):
             if prefix + _EXTRA in tensors:
                 module.set_extra_state(tensors[prefix + _EXTRA])
 
 
-def copy_differing(comm: Communicator, tensors: Mapping[str, Tensor]) -> list[str]:
-    """Copies rank 0's values of the tensors that differ, and returns their names. Collective.
+def differing(comm: Communicator, tensors: Mapping[str, Tensor]) -> list[str]:
+    """The names of the tensors whose values differ between ranks. Collective.
 
     Raises:
-        MismatchError: on every rank, if shapes or dtypes differ; nothing has changed then.
+        MismatchError: on every rank, if shapes or dtypes differ.
     """
     if not tensors:
         return []
     agreed(comm, "parameters", lambda: tensors, described)
     digests = comm.collect(_digests(tensors), label="initial values")
-    names = [name for name, *own in zip(tensors, *digests, strict=True) if len(set(own)) > 1]
-    for name in names:
-        _send(tensors[name], comm)
-    return names
+    return [name for name, *own in zip(tensors, *digests, strict=True) if len(set(own)) > 1]
+
+
+def copy_from_first(comm: Communicator, tensors: Iterable[Tensor]) -> None:
+    """Gives all ranks rank 0's values of tensors, which must have the same forms. Collective."""
+    for tensor in tensors:
+        _send(tensor, comm)
+
+
+def copy_caches(model: nn.Module, comm: Communicator, own: Collection[str]) -> None:
+    """Copies rank 0's buffers that are not saved, unless their shapes differ. Collective."""
+    ranks = all_ranks(comm)
+    caches = {name: cache for name, cache in _caches(model).items() if name not in own}
+    lines = dict(zip(caches, described(caches), strict=True))
+    of_ranks = ranks.collect(lines, label="buffers that are not saved")
+    for name, line in of_ranks[0].items():
+        if all(theirs.get(name) == line for theirs in of_ranks):
+            _send(caches[name], ranks)
+
+
+def _caches(model: nn.Module) -> dict[str, Tensor]:
+    members = {name: member for name, member in members_of(model).items() if not member.persistent}
+    return state_of(members)
 
 
 def warn_of_other_values(comm: Communicator, tensors: Mapping[str, Tensor]) -> None:

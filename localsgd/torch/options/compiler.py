@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from localsgd.core.stages import Calls, Stages
 from localsgd.torch.device import is_capturing
+from localsgd.torch.model.names import use_program_names
 
 if TYPE_CHECKING:
     from localsgd.torch.optimizer import PostLocalSGDOptimizer
@@ -37,7 +38,11 @@ def run_eagerly(training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
                 "pass fused=True to the optimizer, or compile its own step before you wrap it"
             )
         check_not_captured(optim)
-        return calls.step(*args, **kwargs)
+        try:
+            return calls.step(*args, **kwargs)
+        except Exception as error:
+            use_program_names(error, optim.param_groups)
+            raise
 
     def step(*args: Any, **kwargs: Any) -> Any:
         return eager_step(torch.compiler.is_compiling(), args, kwargs)

@@ -1,46 +1,62 @@
 """``Start``: lets the workers of a training start from one model.
 
 It acts at the first step, since only then is it known whether the job resumes. The workers of a
-resumed job may differ, as they did when it was saved.
+resumed job may differ, as they did when it was saved. By then a forward pass may have changed each
+worker's values, so it compares those from when the optimizer was wrapped, or from a later load.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 from weakref import ref
 
 import torch
 from torch import Tensor
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
-from torch.utils.weak import WeakIdKeyDictionary
 
-from localsgd.comm import Communicator
+from localsgd.comm import Communicator, MismatchError
+from localsgd.comm.errors import name_ranks
 from localsgd.comm.groups.workers import same_part
 from localsgd.comm.support.log import log
+from localsgd.core.options.several_optimizers import optimizers_in
 from localsgd.core.rule import Rule
-from localsgd.torch.device import hand_back
-from localsgd.torch.model.adoption import buffer_rules, with_own_start
+from localsgd.torch.device import hand_back, host_access
+from localsgd.torch.model.adoption import copy_untrained, with_own_start
+from localsgd.torch.model.names import name_in_program
+from localsgd.torch.model.places import placed
 from localsgd.torch.model.quantized import is_quantized
-from localsgd.torch.model.shards import handle_of, local_of
-from localsgd.torch.model.starting import copy_differing, start_equal
-from localsgd.torch.options.loaded_weights import checksum_of
-from localsgd.torch.options.max_norm import tables_with_max_norm
+from localsgd.torch.model.sampler import checksum_of
+from localsgd.torch.model.shards import local_of
+from localsgd.torch.model.starting import copy_from_first, differing
+from localsgd.torch.options.history import History, history_of, lineage_of
+from localsgd.torch.options.loads import watch_loads
+from localsgd.torch.options.snapshots import Snapshot
 from localsgd.torch.selecting import params_in
 
-
-@dataclass
-class Drift:
-    """Whether the workers of a training have taken steps since their last flush."""
-
-    comm: Communicator | None = None
-    is_present: bool = False
+_LABEL = "the start of parameters"
 
 
-# That of each parameter's last training. A new optimizer may continue from it without a flush.
-_DRIFTS: Any = WeakIdKeyDictionary()
+class _Facts(NamedTuple):
+    """What a rank knows of one parameter at the start.
+
+    Attributes:
+        digest: of its values when the optimizer was wrapped, or of a later load; None if unknown.
+        has_changed: whether the program has given it other values since.
+        lineage: see ``lineage_of``.
+        has_state: whether the optimizer's state shows steps, other than of these workers.
+        is_written: whether torch has counted a write since the optimizer was wrapped.
+        origin: torch's count of writes before that, and a checksum of the optimizer's state; None
+            if the values are from a later write or from another training.
+    """
+
+    digest: int | None
+    has_changed: bool
+    lineage: int | None
+    has_state: bool
+    is_written: bool
+    origin: Sequence[int] | None
 
 
 class Start:
@@ -53,170 +69,237 @@ class Start:
 
     def __init__(self, optim: Any) -> None:
         self._optim = optim
-        self.drift = Drift()
-        self.model: Callable[[], Module | None] = lambda: None
+        self.history = History()
+        self._model: Callable[[], Module | None] = lambda: None
         self._is_model_equal = False
         # The parameters that the training had at its last step, or when it was loaded; by id.
         self._known: dict[int, Tensor] = {}
-        # The parameters and their versions when the optimizer was wrapped; None after the start.
-        self._versions: dict[int, tuple[Tensor, int]] | None = {}
+        # The values when the optimizer was wrapped; None after the start.
+        self._snapshot: Snapshot | None = Snapshot(())
+
+    def model(self) -> Module | None:
+        return self._model()
 
     def watch(self, model: Module | None, *, is_equal: bool) -> None:
         """Call it when the optimizer is wrapped. ``is_equal``: all have just got rank 0's model."""
         if model is not None:
-            self.model = ref(model)
+            self._model = ref(model)
         self._is_model_equal = is_equal
         self.accept_parameters()
-        params = [*self._known.values(), *(() if model is None else model.parameters())]
-        self._versions = {id(param): (param, _version(param)) for param in params}
+        self._snapshot = Snapshot(self._compared().values())
+        watch_loads(self)
 
     def accept_parameters(self) -> None:
         """Call it when a state was loaded, which belongs to the current parameters."""
         self._known = {id(param): param for param in self._params().values()}
 
+    # Loads before the first step
+
+    def watches(self, params: Collection[Tensor]) -> bool:
+        return self._snapshot is not None
+
+    def before_read(self) -> None:
+        """Only loads matter."""
+
+    def after_load(self, params: Collection[Tensor]) -> None:
+        if self._snapshot is not None:
+            self._snapshot.renew(params)
+
+    # The comparison; all of this is collective
+
     def make_equal(self, rule: Rule) -> None:
-        """Call it when training begins, or continues with other parameters. Collective."""
+        """Call it when training begins, or continues with other parameters.
+
+        Raises:
+            MismatchError: on every rank, if it is unclear which values the program means.
+        """
         comm = rule.comm
         if comm.size > 1:
             hand_back()
             group = same_part(comm)
-            unrelated = self._unrelated(group, rule)
-            if copied := self._copy(group, unrelated, rule.step):
+            if unrelated := self._unrelated(group, rule):
+                copy_from_first(group, unrelated.values())
+            if any(comm.within(bool(unrelated), label=_LABEL)):
                 self._finish_copy(comm)
-                if comm.rank == comm.part == 0:
-                    self._log_copy({name: unrelated[name] for name in copied}, rule.step)
+            if unrelated and comm.rank == comm.part == 0:
+                self._log_copy([*unrelated.values()], rule.step)
         self.accept_parameters()
-        self._versions = None
-        self.drift.comm = comm
-        for param in self._known.values():
-            _DRIFTS[handle_of(param)] = self.drift
-
-    def _copy(self, group: Communicator, tensors: Mapping[str, Tensor], step: int) -> list[str]:
-        """Copies those that differ, and returns their names. Collective.
-
-        The first forward pass has changed embeddings with ``max_norm`` on each worker. So they
-        count as different only if other parameters do, or if nothing else shows a common start.
-        """
-        model = self.model()
-        names = [] if model is None or step else tables_with_max_norm(tensors, [model])
-        others = {name: tensor for name, tensor in tensors.items() if name not in names}
-        copied = copy_differing(group, others)
-        if copied or not (others or self._is_model_equal):
-            copied += copy_differing(group, {name: tensors[name] for name in names})
-        return copied
+        self._snapshot = None
+        self.history.comm = comm
+        for optim in optimizers_in(self._optim):
+            self.history.claim(optim, self._known.values())
 
     def _unrelated(self, group: Communicator, rule: Rule) -> dict[str, Tensor]:
-        """The parameters whose values may have different origins, by name. Collective."""
-        params = self._params()
-        if rule.step:
-            new = [name for name, param in params.items() if id(param) not in self._known]
+        """The parameters whose values differ and have different origins, by name."""
+        tensors = self._compared()
+        kept = with_own_start(tensors.values())
+        tensors = {name: param for name, param in tensors.items() if id(param) not in kept}
+        own = {name: [*self._facts(param, rule.comm)] for name, param in tensors.items()}
+        added = [name for name, param in self._params().items() if id(param) not in self._known]
+        report = [own, added, rule.step]
+        of_ranks, added_by_ranks, steps = zip(*group.collect(report, label=_LABEL), strict=True)
+        facts = {
+            name: [_Facts(*of_rank[name]) for of_rank in of_ranks]
+            for name in of_ranks[0]
+            if all(name in of_rank for of_rank in of_ranks)
+        }
+        loaded = {name for name in facts if _is_loaded_by_first(facts[name])}
+        if any(steps):
+            new = set(facts).intersection(*added_by_ranks)
         else:
-            new = [
-                name for name, param in params.items() if not self._was_trained(param, rule.comm)
-            ]
-        frozen = self._frozen(params.values())
-        if new and not rule.step and not self._is_model_equal:
-            new += [name for name, param in frozen.items() if not self._is_written(param)]
-        kept = with_own_start(params.values())
-        tensors = {name: it for name, it in {**params, **frozen}.items() if id(it) not in kept}
-        written = [name for name, param in tensors.items() if self._is_written(param)]
-        report = [[*tensors], new, written, self._origins(tensors)]
-        reports = group.collect(report, label="the start of parameters")
-        listed, new_by_rank, written_by_rank, origins_by_rank = zip(*reports, strict=True)
-        chosen = set(written_by_rank[0]).difference(*written_by_rank[1:])
-        chosen |= _loaded_by_first(origins_by_rank)
-        chosen |= set(new).intersection(*new_by_rank)
-        chosen.intersection_update(*listed)
-        return {name: tensors[name] for name in listed[0] if name in chosen}
+            new = {name for name in facts if self._is_new(name, facts[name])}
+        candidates = {name: tensors[name] for name in facts if name in new or name in loaded}
+        unrelated = {name: tensors[name] for name in differing(group, candidates)}
+        if not any(steps) and self._snapshot is not None and not rule.comm.growable:
+            _refuse_states_of_some(group, facts, tensors)
+            if self.model() is None and loaded.isdisjoint(unrelated):
+                _refuse_frozen_only(unrelated)
+        return unrelated
 
-    def _origins(self, tensors: Mapping[str, Tensor]) -> dict[str, list[int]]:
-        """For each parameter, its writes before wrapping and a checksum of its optimizer state.
+    def _facts(self, param: Tensor, comm: Communicator) -> _Facts:
+        snapshot = self._snapshot or Snapshot(())
+        state = getattr(self._optim, "state", {}).get(param, {})
+        history = history_of(param)
+        workers = None if history is None else history.comm
+        is_written = snapshot.is_written(param)
+        origin = None
+        if self._snapshot and not (self._is_model_equal or is_written or workers is not None):
+            origin = [snapshot.version(param), sum(int(checksum_of(it)) for it in _moments(state))]
+        return _Facts(
+            digest=snapshot.digest(param),
+            has_changed=snapshot.has_changed(param),
+            lineage=lineage_of(param, comm),
+            has_state=self._snapshot is not None and workers is not comm and _has_steps(state),
+            is_written=is_written,
+            origin=origin,
+        )
 
-        It leaves out those whose values are from a later write or from another training.
-        """
-        if self._versions is None or self._is_model_equal:
-            return {}
-        states = getattr(self._optim, "state", {})
-        origins = {}
-        for name, param in tensors.items():
-            if self._is_written(param) or handle_of(param) in _DRIFTS:
-                continue
-            checksum = sum(int(checksum_of(tensor)) for tensor in _moments(states.get(param, {})))
-            origins[name] = [_version(param), checksum]
-        return origins
+    def _is_new(self, name: str, of_ranks: Sequence[_Facts]) -> bool:
+        """Whether each worker may have drawn a parameter's values by itself."""
+        if _have_common_steps([facts.lineage for facts in of_ranks]):
+            return False
+        if any(facts.has_state for facts in of_ranks):
+            return False
+        # The program may give each worker its own frozen values after wrapping.
+        is_set = self._is_model_equal or any(facts.is_written for facts in of_ranks)
+        if name.startswith("model.") and is_set:
+            return False
+        return _may_differ(of_ranks) or any(facts.has_changed for facts in of_ranks)
 
     def _finish_copy(self, comm: Communicator) -> None:
-        """Copies the buffers too, and drops the gradients of the replaced models. Collective."""
+        """Copies the buffers too, and drops the gradients of the replaced models."""
         model = self.model()
-        if model is not None and self._versions is not None:
-            kept = [name for name, rule in buffer_rules(model).items() if rule == "keep"]
-            start_equal(model, comm, own={*kept, *dict(model.named_parameters())})
+        if model is not None and self._snapshot is not None:
+            copy_untrained(model, comm, with_frozen=False)
         for param in self._params().values():
             if param.grad is not None:
                 param.grad.zero_()
 
-    def _log_copy(self, copied: Mapping[str, Tensor], step: int) -> None:
-        name, first = next(iter(copied.items()))
+    def _log_copy(self, copied: Sequence[Tensor], step: int) -> None:
+        model = self.model()
         more = f" and {len(copied) - 1} more" if len(copied) > 1 else ""
         advice = ". Buffers, and parameters that the optimizer lacks, are only copied with model="
-        if (model := self.model()) is not None:
-            name = next((own for own, param in model.named_parameters() if param is first), name)
-            advice = ""
         log.warning(
-            f"workers had different initial values of parameter {name!r}{more}, so all get those "
-            f"of rank 0, and discard the gradients of step {step + 1}. To avoid that, use one "
-            f"seed, or load the weights on every rank{advice}"
+            f"workers had different initial values of parameter {name_in_program(copied[0], model)}"
+            f"{more}, so all get those of rank 0, and discard the gradients of step {step + 1}. To "
+            f"avoid that, use one seed, or load the weights on every rank{'' if model else advice}"
         )
 
     def _params(self) -> dict[str, Tensor]:
         params = params_in(self._optim.param_groups)
         return {name: param for name, param in params.items() if not is_quantized(param)}
 
-    def _frozen(self, listed: Iterable[Tensor]) -> Mapping[str, Tensor]:
-        """The model's frozen parameters that the optimizer does not have; only at the start."""
+    def _compared(self) -> dict[str, Tensor]:
+        """The optimizer's parameters; at the start, also the other frozen ones of the model."""
+        params = self._params()
         model = self.model()
-        if model is None or self._versions is None:
-            return {}
-        own = {id(param) for param in listed}
-        return {
+        if model is None or self._snapshot is None:
+            return params
+        own = {id(param) for param in params.values()}
+        return params | {
             f"model.{name}": param
             for name, param in model.named_parameters()
             if not (param.requires_grad or id(param) in own or is_quantized(param))
         }
 
-    def _was_trained(self, param: Tensor, comm: Communicator) -> bool:
-        """Whether local steps before this training may have moved the workers apart."""
-        drift = _DRIFTS.get(handle_of(param))
-        if drift is not None and drift.comm is comm:
-            return bool(drift.is_present)
-        return _has_steps(getattr(self._optim, "state", {}).get(param, {}))
 
-    def _is_written(self, param: Tensor) -> bool:
-        before = (self._versions or {}).get(id(param))
-        return before is not None and before[1] != _version(param)
+def merge_earlier_steps(model: Module, comm: Communicator) -> None:
+    """Takes the mean of the parameters that all workers have trained from equal values. Collective.
+
+    Call it before all get the model of rank 0.
+    """
+    params = {name: param for name, param in model.named_parameters() if not is_lazy(param)}
+    own = {name: lineage_of(param, comm) for name, param in params.items()}
+    own = {name: lineage for name, lineage in own.items() if lineage is not None}
+    reports = same_part(comm).collect(own, label="steps before this training")
+    names = [name for name in own if _have_common_steps([it.get(name) for it in reports])]
+    if all(comm.within(bool(names), label="steps before this training")):
+        trained = placed(lambda: {name: params[name] for name in names}, comm)
+        with host_access():
+            for arena in trained.arenas:
+                arena.average(comm, label="steps before this training")
+        trained.reshard()
 
 
-def _version(param: Tensor) -> int:
-    """torch's count of writes in place."""
-    return 0 if is_lazy(param) or param.is_inference() else param._version
+def _have_common_steps(lineages: Sequence[int | None]) -> bool:
+    return lineages[0] is not None and len(set(lineages)) == 1
 
 
-def _loaded_by_first(origins_by_rank: Sequence[Mapping[str, Sequence[int]]]) -> set[str]:
-    """The parameters that only the first rank has loaded before wrapping.
+def _is_loaded_by_first(of_ranks: Sequence[_Facts]) -> bool:
+    """Whether only the first rank has loaded a parameter.
 
     A load adds a write, or replaces the parameter by one without any. Ranks with different
     optimizer states have trained separately, or have each loaded their own file.
     """
-    first, *others = origins_by_rank
-    loaded = set(first).intersection(*others)
-    for name in [*loaded]:
-        writes, checksum = first[name]
-        for other in others:
-            other_writes, other_checksum = other[name]
-            has_loaded = writes > other_writes or writes == 0 < other_writes
-            if not has_loaded or checksum != other_checksum:
-                loaded.discard(name)
-    return loaded
+    first, *others = of_ranks
+    if first.is_written:
+        return not any(other.is_written for other in others)
+    if first.origin is None or _have_common_steps([facts.lineage for facts in of_ranks]):
+        return False
+    writes, checksum = first.origin
+    for other in others:
+        if other.origin is None or other.origin[1] != checksum:
+            return False
+        if not (writes > other.origin[0] or writes == 0 < other.origin[0]):
+            return False
+    return True
+
+
+def _may_differ(of_ranks: Sequence[_Facts]) -> bool:
+    digests = {facts.digest for facts in of_ranks}
+    return None in digests or len(digests) > 1
+
+
+def _refuse_states_of_some(
+    group: Communicator, facts: Mapping[str, Sequence[_Facts]], tensors: Mapping[str, Tensor]
+) -> None:
+    """Collective."""
+    ranks = range(group.size)
+    having = [rank for rank in ranks if any(of[rank].has_state for of in facts.values())]
+    if not having or len(having) == group.size:
+        return
+    unexplained = {
+        name: tensors[name]
+        for name, of_ranks in facts.items()
+        if _may_differ(of_ranks) and not _have_common_steps([own.lineage for own in of_ranks])
+    }
+    if names := differing(group, unexplained):
+        raise MismatchError(
+            f"workers have different values of parameter {name_in_program(tensors[names[0]])}, "
+            f"and only {name_ranks(having)} has an optimizer state, as if only it had found a "
+            "file: load model and optimizer on every rank, or use Checkpoints, which sends them. "
+            'To keep the values of each worker, call adopt(model, start="keep") first'
+        )
+
+
+def _refuse_frozen_only(unrelated: Mapping[str, Tensor]) -> None:
+    if unrelated and not any(param.requires_grad for param in unrelated.values()):
+        name = name_in_program(next(iter(unrelated.values())))
+        raise MismatchError(
+            f"workers have different values of the frozen parameter {name}, although the trained "
+            "ones agree. To give all those of rank 0, pass model=model. To keep each worker's, "
+            'leave it out of the optimizer, or call adopt(model, start="keep") first'
+        )
 
 
 def _has_steps(state: Mapping[str, Any]) -> bool:

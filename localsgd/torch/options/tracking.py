@@ -15,6 +15,7 @@ from localsgd.comm import NON_MEMBER
 from localsgd.core.averager import ModelAverager
 from localsgd.core.companions import Companion
 from localsgd.core.options.gradient_stage import warmup_of
+from localsgd.core.options.writes import REPLACED, Writes
 from localsgd.core.stages import Calls
 from localsgd.data.feed import own_feed
 from localsgd.torch.adapter import adapter_of
@@ -23,19 +24,18 @@ from localsgd.torch.gradients.scales import begin_with_equal_scales
 from localsgd.torch.gradients.warmup import HookWarmup
 from localsgd.torch.gradients.wrappers import OwnWrappers
 from localsgd.torch.model import adopted_models
-from localsgd.torch.options.loaded_weights import LoadedWeights
 from localsgd.torch.options.other_buffers import OtherBuffers
 from localsgd.torch.options.other_parameters import OtherParameters
 from localsgd.torch.options.replicas import check_gradients, require_warmup
 from localsgd.torch.options.start import Start
+from localsgd.torch.options.tensor_weights import TensorWeights
 
 if TYPE_CHECKING:
     from localsgd.torch.optimizer import PostLocalSGDOptimizer
 
 # What a training adds to its averager's state, whose keys torch.distributed.checkpoint may change.
 _HOOK_PASSES = "hook passes"
-_REPLACED = "weights were replaced"
-NOTES = _HOOK_PASSES, _REPLACED
+NOTES = _HOOK_PASSES, REPLACED
 
 _ALL: WeakSet[Tracking] = WeakSet()
 
@@ -45,8 +45,7 @@ class Tracking:
 
     Attributes:
         is_method: whether it is one of our methods, which refuse what torch's class lets pass.
-        watches_loads: False if safeguards notice all large writes to the weights.
-        loads: None if rounds keep nothing that a load would outdate.
+        loads: None if a load does no harm: without an anchor or a ``GradientStage``.
     """
 
     def __init__(self, optim: Any, averager: Any) -> None:
@@ -54,8 +53,8 @@ class Tracking:
         self.is_method = False
         self.start = Start(optim)
         self.wrappers = OwnWrappers(optim)
-        self.watches_loads = True
-        self.loads: LoadedWeights | None = None
+        self.loads: TensorWeights | None = None
+        self._writes: Writes | None = None
         self._warmup = HookWarmup(averager, self.wrappers)
         self._other_buffers = OtherBuffers(optim, self.wrappers)
         _ALL.add(self)
@@ -68,38 +67,33 @@ class Tracking:
         adapter = adapter_of(core)
         adapter.attach(training.optim)
         adapter.placement.make_equal = self.start.make_equal
-        if self.loads is None and core.rule.keeps_arrays and self.watches_loads:
-            self.loads = LoadedWeights(core, training.optim)
-            adapter.guard_by(self.loads)
+        if core.rule.keeps_arrays:
+            self.watch_writes(training)
+
+    def watch_writes(self, training: PostLocalSGDOptimizer) -> Writes:
+        if self._writes is None:
+            core = training._core_for("gradients")
+            self.loads = TensorWeights(core, self._optim, self.start.model)
+            self._writes = training._writes = Writes(core, self.loads)
+            training._stages.attach("writes", self._writes)
+        return self._writes
 
     def notes(self) -> dict[str, Any]:
         """The entries that the training adds to its averager's state."""
-        notes: dict[str, Any] = {}
-        if counts := self._warmup.counts():
-            notes[_HOOK_PASSES] = counts
-        if self.loads is not None and self.loads.are_replaced:
-            notes[_REPLACED] = True
-        return notes
+        counts = self._warmup.counts()
+        return {_HOOK_PASSES: counts} if counts else {}
 
     def after_loading(self, notes: Mapping[str, Any]) -> None:
         """Call it with the averager's state, after the training was loaded."""
         self.start.accept_parameters()
         self._warmup.load(notes.get(_HOOK_PASSES, ()))
-        if self.loads is not None:
-            self.loads.reset(are_replaced=notes.get(_REPLACED, False))
+        if self._writes is not None and self.loads is not None:
+            self._writes.resume(notes)
             self.loads.is_resuming = True
 
-    def track_steps(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
-        """The stage that notes local steps, and whose flush averages the remaining buffers."""
-        drift = self.start.drift
-
-        def step(*args: Any) -> Any:
-            drift.is_present = True
-            self.wrappers.are_final = True
-            return calls.step(*args)
-
-        flush = partial(self._flush, training._core, training.along, calls)
-        return replace(calls, step=step, flush=flush)
+    def track_flushes(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
+        """The stage whose flush averages the remaining buffers."""
+        return replace(calls, flush=partial(self._flush, training._core, training.along, calls))
 
     def _flush(
         self, core: ModelAverager | None, along: Sequence[Companion], calls: Calls
@@ -111,7 +105,7 @@ class Tracking:
         if core.comm.size > 1:
             with core.rule.policy.communicating():
                 self._other_buffers.average(core, along, weight)
-        self.start.drift.is_present = False
+        self.start.history.has_steps = False
         return had_round
 
     def begin_with_tensors(self, training: PostLocalSGDOptimizer, calls: Calls) -> Calls:
@@ -133,10 +127,14 @@ class Tracking:
                 begin_with_equal_scales(group, core.step)
 
         def begin() -> None:
-            if self.loads is not None:
-                self.loads.settle()
-            if adapter.has_begun_with(optim.param_groups):
-                return
+            self.start.history.has_steps = True
+            if not adapter.has_begun_with(optim.param_groups):
+                begin_again()
+            self.wrappers.are_final = True
+
+        def begin_again() -> None:
+            if self._writes is not None:
+                self._writes.record_loads()
             if core.rule.keeps_arrays and any(later_uses(core, self, True)):
                 raise ValueError(
                     f"each optimizer must have its own averager, got one for two of them: {core!r}"

@@ -22,16 +22,10 @@ from localsgd.methods.auto import AutoOptions, automatic, check_options, has_lev
 from localsgd.store import Value, weakly
 from localsgd.torch.adapter import adapter_of
 from localsgd.torch.gradients.device_codec import prepare_kernels
-from localsgd.torch.gradients.mirror import Mirror
 from localsgd.torch.gradients.scales import Scales
-from localsgd.torch.gradients.stage import (
-    After,
-    GradientStage,
-    can_average_gradients,
-    has_finite_gradients,
-)
+from localsgd.torch.gradients.stage import After, GradientStage, has_finite_gradients
 from localsgd.torch.methods.method import Method
-from localsgd.torch.model import ModuleBuffers, adopt
+from localsgd.torch.model import adopt, is_sharded, pipelines_of
 from localsgd.torch.options.closures import with_gradients
 from localsgd.torch.options.several_optimizers import as_one
 from localsgd.torch.tuning.discards import Discards
@@ -86,7 +80,6 @@ class AutoSGD(auto.AutoSGD, Method):
     """
 
     _sync_norms: Sequence[SyncBatchNorm] = ()
-    _has_safeguards = True
     # None outside of the group.
     _safeguards: Safeguards | None = None
     # The optimizers of a framework's model share the newest stage, which only its own follows.
@@ -107,21 +100,17 @@ class AutoSGD(auto.AutoSGD, Method):
         """Collective. Arguments and errors are as in ``localsgd.AutoSGD``.
 
         Args:
-            model: the whole model, as in ``LocalSGD``. If it is sharded, synchronous steps average
-                parameters instead of gradients.
+            model: the whole model, as in ``LocalSGD``.
         """
         check_options(self, options)
         inner, given = as_one(optim), cast("dict[str, Any]", options)
 
         def recipe(comm: Any, *others: Any) -> Any:
-            has_gradients = comm is not NON_MEMBER and can_average_gradients(model, comm)
-            levels = has_gradients and has_levels(comm, options)
             made = automatic(
                 inner,
                 waiting,
                 settings,
-                has_gradients=has_gradients,
-                levels=levels,
+                levels=_has_levels(model, comm, options),
                 synchronous=synchronous,
                 has_safeguards=True,
             )
@@ -138,25 +127,22 @@ class AutoSGD(auto.AutoSGD, Method):
         )
         if comm is NON_MEMBER:
             return
-        adopted, has_gradients = adopt(model, comm), can_average_gradients(model, comm)
-        levels = has_gradients and has_levels(comm, options)
-        guarded = GuardedRounds(averager, inner, model, has_levels=levels)
+        adopted = adopt(model, comm)
+        levels = _has_levels(model, comm, options)
+        writes = self._tracking.watch_writes(self)
+        guarded = GuardedRounds(averager, inner, model, writes, has_levels=levels)
         adapter_of(averager).guard_by(guarded)
         self._safeguards = guarded.safeguards
         self._stages.attach("safeguards", guarded)
-        if has_gradients:
-            self._prepare_kernels(model)
+        self._prepare_kernels(model)
         if (chooser := averager.rule.plan.chooser) is not None:
             time_by_device(comm, model.parameters())
             chooser.expect(adopted.params.arenas)
-            chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=has_gradients)
-        if has_gradients:
-            after: After = "host" if levels else "none"
-            self.gradients = self._stage = stage = GradientStage(model, averager, after=after)
-            stage.holder, stage.belongs_to_step = self.survival, self._eval_passes.averages_now
-            for entry in self.along if comm.size > 1 or comm.growable or comm.joining else ():
-                if isinstance(entry, ModuleBuffers) and entry.affecting_steps():
-                    stage.mirror = Mirror(entry)
+            chooser.prober.devices = DeviceTasks(comm, inner, has_gradients=True)
+        after: After = "host" if levels else "none"
+        self.gradients = self._stage = stage = GradientStage(model, averager, after=after)
+        stage.holder = self.survival
+        stage.belongs_to_step = self._eval_passes.averages_now
         averager.rule.switch.followers.append(weakly(self._follow))
         self._sync_norms = [each for each in model.modules() if isinstance(each, SyncBatchNorm)]
 
@@ -279,8 +265,6 @@ class AutoSGD(auto.AutoSGD, Method):
         if self._sync_norms:
             self._check_sync_norms()
         if stage is None:
-            if self.comm is not NON_MEMBER and not self._auto.counting.ledger.uneven:
-                self._auto.rule.policy.before_gradients(hold)
             return loss
         if stage is self._stage and stage.group is not None and not stage.is_averaged:
             # As after torch.autograd.grad, no_sync or a pass in eval mode.
@@ -305,6 +289,12 @@ class AutoSGD(auto.AutoSGD, Method):
             self._scales.make_equal(self.comm, in_step="found_inf" in vars(self))
         if isinstance(self.optim, LBFGS):
             self.optim.state.clear()
+
+
+def _has_levels(model: Module, comm: Communicator, options: Mapping[str, Any]) -> bool:
+    """A worker that has divided its model takes local steps alone."""
+    is_divided = any(map(is_sharded, model.parameters())) or pipelines_of(model.parameters())
+    return not is_divided and has_levels(comm, options)
 
 
 def _keep_steps_equal(training: AutoSGD, calls: Calls) -> Calls:

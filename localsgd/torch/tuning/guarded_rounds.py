@@ -13,6 +13,7 @@ from torch.nn import Module
 from localsgd.arrays import Arena
 from localsgd.core.listeners import Listener
 from localsgd.core.options.several_optimizers import optimizers_in
+from localsgd.core.options.writes import Writes
 from localsgd.core.stages import Calls, preceded
 from localsgd.store import Value
 from localsgd.torch.adapter import adapter_of
@@ -35,6 +36,7 @@ class GuardedRounds:
         averager: AutoAverager,
         optim: Any,
         model: Module,
+        writes: Writes,
         *,
         has_levels: bool,
     ) -> None:
@@ -45,6 +47,8 @@ class GuardedRounds:
         # Before a flush, its eval() replaces all weights for a while.
         self._swaps_weights = any(map(is_schedule_free, optimizers))
         self.safeguards = Safeguards(self._averager, self, optimizers, has_levels=has_levels)
+        self._writes = writes
+        self.safeguards.share_loads = writes.share_loads
         self._has_looked = False
         params = dict(model.named_parameters())
         tables = tables_with_max_norm(params, [model])
@@ -128,6 +132,7 @@ class GuardedRounds:
         self._has_looked = True
         if self.safeguards.is_watching:
             self.safeguards.before_step()
+            self._writes.forget_harmless_load(lambda: self.safeguards.is_stale)
         else:
             self.safeguards.follow()
 

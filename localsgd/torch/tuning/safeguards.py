@@ -69,6 +69,7 @@ class Safeguards:
         protection: what rounds must leave as it is.
         restarts: runs whatever may end with a failed round.
         tables: the ids of the embeddings with ``max_norm``; set it before the first step.
+        share_loads: gives all workers the weights that only some have loaded, before a restart.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class Safeguards:
         self._guarded: Guarded = proxy(guarded)
         self._optimizers = optimizers
         self.tables: set[int] = set()
+        self.share_loads: Callable[[], None] = lambda: None
         self._repair = None if repair is None else weakly(repair)
         self._repairs_nan = repair is not None
         self.restarts = Restarts(averager.rule, self, repairs_nan=self._repairs_nan)
@@ -106,10 +108,8 @@ class Safeguards:
         self._collectives = CollectiveWatch(optimizers, team)
         self._causes = Causes(comm, optimizers, self._collectives)
         # It is seen first in a step with equal gradients, in which it can do no harm.
-        is_careful = averager.rule.plan.has_gradients and averager.rule.plan.is_automatic
-        self._is_untested = is_careful and bool(averager.rule.trainee.untested)
-        is_suspect = self._is_untested or self._collectives.is_likely
-        is_on_probation = averager.rule.plan.has_gradients and is_suspect
+        self._is_untested = averager.rule.plan.is_automatic and bool(averager.rule.trainee.untested)
+        is_on_probation = self._is_untested or self._collectives.is_likely
         self._outer = [*map(ref, outer)]
         self.protection = Protection()
         self._messages: set[str] = set()
@@ -326,6 +326,7 @@ class Safeguards:
         Running rounds are dropped, since the program may have loaded other weights.
         """
         self._averager.rule.reset()
+        self.share_loads()
         with outside_modes():
             arenas = self._guarded.arenas if self._repair is None else self._repair()
             if arenas is not None:
@@ -388,11 +389,6 @@ class Safeguards:
         )
 
     def _announce_fallback(self, cause: Cause, step: int) -> None:
-        if not self._averager.rule.plan.has_gradients:
-            raise RuntimeError(
-                f"{cause.seen}, and the workers of a sharded model cannot average their gradients "
-                f"instead. {cause.remedy}"
-            )
         self._say_once(
             "fallback",
             f"{cause.seen}. So from step {step + 1} on, workers average their gradients "

@@ -164,7 +164,7 @@ def cached(rank: int) -> nn.Module:
     [
         (pruned, ["weight_mask"]),
         (orthogonal, ["parametrizations.weight.0.base"]),
-        (cached, ["angles", "positions", "mask"]),
+        (cached, ["mask"]),
     ],
 )
 def test_what_must_be_equal_is_and_a_difference_is_named(make: Any, names: list[str]) -> None:
@@ -296,4 +296,4 @@ def test_a_rule_may_use_either_name_of_a_module() -> None:
         return ours.adopt(model, comm, rules={"other.*": "keep"}).buffers.rules
 
     kept = dict.fromkeys(("one.running_mean", "one.running_var", "one.num_batches_tracked"), "keep")
-    assert run_threads(1, body) == [{"count": "max", **kept}]
+    assert run_threads(1, body) == [{"count": "first", **kept}]

@@ -209,12 +209,13 @@ def linear(trained: float, frozen: float) -> nn.Module:
 
 @pytest.mark.parametrize("size", [2, 3, 4])
 @pytest.mark.parametrize(
-    ("trained", "frozen", "named"), [(1.0, 0.0, "'0.0'"), (0.0, 1.0, "'0.1'"), (0.0, 0.0, "")]
+    ("trained", "frozen", "named"),
+    [(1.0, 0.0, "'weight'"), (1.0, 1.0, "'weight' and 1 more"), (0.0, 0.0, "")],
 )
 def test_without_adopt_what_differs_at_the_start_is_copied_and_said_once(
     size: int, trained: float, frozen: float, named: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The last rank differs in what is trained, in what is frozen, or in nothing."""
+    """The last rank differs in what is trained, also in what is frozen, or in nothing."""
 
     def body(comm: Any) -> None:
         last = float(comm.rank == size - 1)

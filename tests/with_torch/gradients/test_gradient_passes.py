@@ -102,9 +102,9 @@ def test_a_step_without_a_pass_of_the_stages_parameters_is_an_error() -> None:
     model, averager = Scaled(), averager_of(solo())
     stage = ours.GradientStage(model, averager)
     values = {name: value.clone() for name, value in model.state_dict().items()}
-    model.load_state_dict(values, assign=True)
     inner = torch.optim.SGD(model.parameters(), lr=1.0)
     optimizer = ours.PostLocalSGDOptimizer(inner, averager, gradients=stage)
+    model.load_state_dict(values, assign=True)
     model(1.0).backward()
     with pytest.raises(ValueError, match="'a' must require a gradient when the stage is made"):
         optimizer.step()

@@ -39,7 +39,7 @@ def test_the_model_gives_the_start_the_gradients_of_the_warm_up_and_the_buffers(
         training = LocalSGD(SGD(model.parameters(), 1), 2, model=model, warmup_steps=1, comm=comm)
         weights = [model.weight.item()]
         for _ in range(3):
-            model.seen += comm.rank
+            model.seen += 1 - comm.rank
             weights.append(pull(model, training, 1 + 2 * comm.rank))
         counters = training.steps, training.rounds, training.worker, training.leads
         return weights, model.seen.item(), counters
@@ -50,7 +50,7 @@ def test_the_model_gives_the_start_the_gradients_of_the_warm_up_and_the_buffers(
     ]
 
 
-def test_a_second_training_starts_equal_and_has_its_own_warm_up():
+def test_a_second_training_starts_from_the_mean_and_has_its_own_warm_up():
     def train(comm):
         model, gradient = line(0.0), 1 + 2 * comm.rank
         make = partial(LocalSGD, period=9, model=model, comm=comm)
@@ -64,7 +64,7 @@ def test_a_second_training_starts_equal_and_has_its_own_warm_up():
             first.step()
         return found
 
-    assert run_threads(2, train) == [[-2, -3, -5, -6], [-2, -5, -5, -8]]
+    assert run_threads(2, train) == [[-2, -3, -6, -7], [-2, -5, -6, -9]]
 
 
 def test_a_model_that_is_not_the_optimizers_is_refused():

@@ -88,7 +88,8 @@ def test_between_rounds_it_saves_the_model_of_rank_0_and_all_outer_states(method
             dcp.load(resumed, checkpoint_id=folders[0])
             dist.barrier()
         loaded = take_steps(rank, 0, **resumed)
-        # load_state_dict would restart the outer momentum.
+        # Otherwise these weights would restart the outer momentum.
+        saved["optimizer"]._writes.reset()
         for param, values in zip(saved["model"].parameters(), loaded, strict=True):
             param.data.copy_(torch.tensor(values))
         return own, loaded, take_steps(rank, 8, **saved) == take_steps(rank, 8, **resumed)

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import localsgd.torch as ours
-from localsgd import every, run_threads
+from localsgd import MismatchError, NotFiniteError, every, run_threads
 
 WRAPS = {
     "wrapper": lambda inner, model, comm: ours.PostLocalSGDOptimizer(
@@ -404,3 +404,128 @@ def test_rows_that_the_first_pass_has_shortened_are_no_unrelated_start(is_relate
     rows = [2.5, 2.5] if is_related else [1.0, 4.0]
     assert run_threads(2, job) == [pytest.approx(rows)] * 2
     assert ("different initial values" in caplog.text) != is_related
+
+
+# What a first pass, or earlier steps, have done to the weights
+
+
+@pytest.mark.main
+@pytest.mark.parametrize("name", WITHOUT_EARLY_COPY)
+def test_the_rounding_that_sam_leaves_is_no_other_seed(name, caplog):
+    def job(comm):
+        model = nn.Linear(500, 1, bias=False)
+        start = torch.linspace(-0.1, 0.1, 500)[None]
+        model.weight.data.copy_(start)
+        optimizer = wrapped(name, model, comm, lr=1.0)
+        with torch.no_grad():
+            model.weight.add_(0.01 + comm.rank / 30).sub_(0.01 + comm.rank / 30)
+        model.weight.sum().backward()
+        optimizer.step()
+        torch.testing.assert_close(model.weight, start - 1)
+
+    run_threads(2, job)
+    assert not caplog.messages
+
+
+def test_nor_are_the_rows_that_max_norm_shortens_in_an_unknown_model(caplog):
+    def job(comm):
+        table = nn.Embedding.from_pretrained(torch.full((2, 1), 4.0), freeze=False, max_norm=1.0)
+        optimizer = wrapped("wrapper", table, comm)
+        table(torch.tensor([comm.rank])).sum().backward()
+        optimizer.step()
+        return table.weight.flatten().tolist()
+
+    assert run_threads(2, job) == [pytest.approx([2.5, 2.5])] * 2
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("name", WRAPS)
+def test_values_that_each_rank_draws_after_wrapping_become_those_of_rank_0(name):
+    def job(comm):
+        model = layer(1.0)
+        optimizer = wrapped(name, model, comm)
+        model.weight.data.fill_(2.0 + comm.rank)
+        train(model, optimizer, 4)
+        return model.weight.item()
+
+    assert run_threads(2, job) == [2.0, 2.0]
+
+
+@pytest.mark.main
+@pytest.mark.parametrize("name", WRAPS)
+@pytest.mark.parametrize("earlier", ["plain SGD", "LocalSGD with model"])
+def test_steps_since_the_workers_were_equal_are_kept(name, earlier):
+    def job(comm):
+        model = layer(0.0)
+        first = torch.optim.SGD(model.parameters(), 0.5)
+        first = first if earlier == "plain SGD" else WRAPS[earlier](first, model, comm)
+        train(model, first, 1, target=comm.rank)
+        wrapped(name, model, comm).flush()
+        return model.weight.item()
+
+    assert run_threads(2, job) == [0.5, 0.5]
+
+
+@pytest.mark.parametrize("name", WRAPS)
+def test_steps_from_different_values_are_not(name):
+    def job(comm):
+        model = layer(1.0 + comm.rank)
+        train(model, torch.optim.SGD(model.parameters(), 0.0), 1)
+        wrapped(name, model, comm).flush()
+        return model.weight.item()
+
+    assert run_threads(2, job) == [1.0, 1.0]
+
+
+@pytest.mark.parametrize("name", WRAPS)
+def test_a_load_on_rank_0_replaces_earlier_steps(name):
+    def job(comm):
+        model = layer(0.0)
+        train(model, torch.optim.SGD(model.parameters(), 0.5), 1, target=comm.rank)
+        if comm.rank == 0:
+            model.load_state_dict(layer(4.0).state_dict())
+        wrapped(name, model, comm).flush()
+        return model.weight.item()
+
+    assert run_threads(2, job) == [4.0, 4.0]
+
+
+# Starts whose meaning is unclear
+
+
+@pytest.mark.main
+def test_frozen_values_that_differ_are_refused_without_a_model():
+    def job(comm):
+        model = nn.Sequential(layer(1.0 + comm.rank).requires_grad_(False), layer(1.0))
+        with pytest.raises(MismatchError, match=r"frozen parameter '0\.weight'.*model=.*keep"):
+            train(model, wrapped("wrapper", model, comm, lr=0.5), 1)
+        return [param.item() for param in model.parameters()]
+
+    assert run_threads(2, job) == [[1.0, 1.0], [2.0, 1.0]]
+
+
+@pytest.mark.main
+@pytest.mark.parametrize("name", WITHOUT_EARLY_COPY)
+def test_other_weights_are_refused_if_only_some_ranks_have_an_optimizer_state(name):
+    def job(comm):
+        model = layer(1.0 + comm.rank)
+        inner = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+        if comm.rank == 0:
+            inner.state[model.weight]["momentum_buffer"] = torch.ones(1, 1)
+        with pytest.raises(MismatchError, match="'weight', and only rank 0 has an optimizer state"):
+            train(model, WRAPS[name](inner, model, comm), 1)
+
+    run_threads(2, job)
+
+
+def test_messages_have_the_programs_names_for_its_parameters(caplog):
+    def job(comm):
+        model = nn.ModuleDict({"head": layer(1.0 + comm.rank)})
+        optimizer = wrapped("LocalSGD", model, comm)
+        train(model.head, optimizer, 3)
+        model.head.weight.data.fill_(torch.nan)
+        with pytest.raises(NotFiniteError, match=r"the first in 'head\.weight'"):
+            optimizer.step()
+
+    run_threads(2, job)
+    assert "different initial values of parameter 'head.weight'" in caplog.text
