@@ -160,6 +160,12 @@ class Group(Messages):
     def traffic(self) -> Traffic:
         return Traffic(*map(operator.add, fields_of(self._earlier), self.counters()))
 
+    def add_traffic(self, traffic: Traffic) -> None:
+        """Counts the bytes that this rank has exchanged in another way, as between GPUs."""
+        self._host_read += traffic.host_read
+        self._mail.sent += traffic.sent
+        self._mail.received += traffic.received
+
     def _moved(self) -> Traffic:
         return Traffic(*self.counters())
 

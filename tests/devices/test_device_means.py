@@ -307,6 +307,25 @@ def test_pieces_make_the_same_mean_for_the_bytes_of_a_ring(size, elements, piece
     assert on_connected_devices(size, body) == [(True, 2 * (size - 1) * 84 * 4, 2 * pieces)] * size
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(("hosts", "between", "within"), [("1+1", 4000, 0), ("2", 0, 4000)])
+def test_traffic_counts_the_bytes_of_rounds_and_gradients(hosts, between, within):
+    def body(comm, device):
+        model = nn.Linear(100, 10, bias=False).to(device)
+        inner = torch.optim.SGD(model.parameters(), lr=0.5)
+        optimizer = ours.LocalSGD(inner, 2, model=model, warmup_steps=3)
+        for _ in range(5):
+            model(torch.ones(100, device=device)).sum().backward()
+            optimizer.step()
+        of_gradients = optimizer.averager.rule.rounds.gradient_traffic
+        traffic = optimizer.traffic
+        return traffic.sent, traffic.received, traffic.host_read, of_gradients.sent // 4000
+
+    assert (
+        on_connected_devices(2, body, hosts) == [(between, between, within, 3 * bool(between))] * 2
+    )
+
+
 @pytest.mark.parametrize("hosts", ["2+2", "0,3/1,2", "1+3", "1+2+1"])
 def test_hosts_reduce_their_values_before_they_send_them(hosts):
     """Each of H hosts sends 2 (H - 1) / H of the buffer, which is less than a ring of all ranks."""
@@ -322,7 +341,9 @@ def test_hosts_reduce_their_values_before_they_send_them(hosts):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(mean, "PIECE_BYTES", 1000)
             counted = replace(link, group=SimpleNamespace(all_to_all_single=exchange))
+            before = comm.traffic
             counted.average(flat.tensor_split([3, 3, 90, 91]), [1.0] * 4)
+            assert (comm.traffic - before).sent == sum(sent)
         comm.allreduce(own.numpy(), "mean")
         count, of_ranks = len(comm.topology.hosts), comm.collect(sum(sent))
         assert sum(of_ranks[rank] for rank in near) == 2 * (count - 1) * 840 * 4 / count

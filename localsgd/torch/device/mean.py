@@ -26,6 +26,7 @@ from torch import Tensor
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.reduction import pairs_of, scaled_weights, weights_on_host
 from localsgd.comm.topology import Topology, atoms
+from localsgd.comm.traffic import Traffic
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.transfers import Pair
 from localsgd.torch.distributed.versions import method_of
@@ -63,11 +64,13 @@ class Link:
         group: a group of torch with one rank of each worker.
         rank: the number of this worker.
         topology: which workers share a host, for the order of summation.
+        count: gets the bytes of each exchange of a mean.
     """
 
     group: Any
     rank: int
     topology: Topology
+    count: Callable[[Traffic], None] = lambda traffic: None
 
     def average_tensors(self, pairs: Iterable[Pair], weights: Sequence[float]) -> None:
         """Replaces tensors of any dtype and layout by their means, without a wait. Collective.
@@ -178,6 +181,7 @@ class Link:
         method_of(self.group, "all_to_all_single")(
             _bytes(incoming), _bytes(outgoing), *sizes
         ).wait()
+        self._count_bytes(*sizes)
         arrived = dict(
             zip(wanted, torch.split(incoming, [lengths[n] for _, n in wanted]), strict=True)
         )
@@ -220,6 +224,19 @@ class Link:
             own.copy_(step(part, own))
         gather = method_of(self.group, "all_gather_single")
         gather(_bytes(rows), _bytes(mean.to(rows.dtype))).wait()
+        both_ways = [2 * rows.nbytes // len(rows)] * len(rows)
+        self._count_bytes(both_ways, both_ways)
+
+    def _count_bytes(self, received: Sequence[int], sent: Sequence[int]) -> None:
+        """Both have a number for each rank."""
+        near = self.topology.neighbours(self.rank)
+        self.count(
+            Traffic(
+                host_read=sum(received[rank] for rank in near if rank != self.rank),
+                sent=sum(sent) - sum(sent[rank] for rank in near),
+                received=sum(received) - sum(received[rank] for rank in near),
+            )
+        )
 
 
 class _Buffer:
