@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
@@ -105,6 +105,11 @@ class Background:
     def are_all_idle() -> bool:
         """Whether no group of this process has work in the background."""
         return not _RUNNING
+
+    @staticmethod
+    def wait_for_all() -> None:
+        """Waits for the work that any group of this process has started; raises no error of it."""
+        wait(_RUNNING.copy())
 
     def is_unseen(self, error: BaseException) -> bool:
         """Whether background work has raised this error, and no caller has seen it."""

@@ -14,11 +14,12 @@ It is as unhelpful as a GPU is allowed to be:
   they are as in CUDA: the source on the host is read at once, and a copy to the host waits.
 - The backend "simccl" of torch.distributed takes only tensors of the device. Its collectives run on
   their own stream, so the host does not wait for other ranks or for the link.
+- ``torch.cuda.CUDAGraph`` records nothing, but its capture fails after the calls that CUDA refuses.
 - Events have the times at which a device that does not put off its work would have reached them.
 
 Kernels are those of the CPU, so results have the CPU's bits. It shows that values arrive in the
 right order, and how many bytes and waits that takes. It says nothing about speed, a GPU's rounding,
-drivers, NCCL's own errors, or CUDA graphs. Random operators and collectives first run the
+drivers, NCCL's own errors, or replays of graphs. Random operators and collectives first run the
 kernels of their stream, which can hide a missing wait.
 """
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import math
+import threading
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -14,6 +15,7 @@ import torch
 
 from simulated_device import collectives
 from simulated_device.compiling import compiled
+from simulated_device.graphs import Graph
 
 NAME, DEVICES = "sim", 4
 
@@ -91,10 +93,12 @@ class Simulation:
 
     def pin(self, address: int, nbytes: int, flags: int = 0) -> int:
         """Like ``cudaHostRegister``: 0, or 1 if some of the memory is pinned already."""
+        Graph.registrations.append(threading.get_ident())
         return int(self._library.sim_pin(address, nbytes))
 
     def unpin(self, address: int) -> int:
         """Like ``cudaHostUnregister``."""
+        Graph.registrations.append(threading.get_ident())
         return int(self._library.sim_unpin(address))
 
 
@@ -117,6 +121,7 @@ def _module() -> types.ModuleType:
         synchronize=accelerator.synchronize,
         current_device=accelerator.current_device_index,
         set_device=accelerator.set_device_index,
+        is_current_stream_capturing=Graph.is_current_stream_capturing,
         empty_cache=lambda: None,
         device_count=lambda: DEVICES,
         is_available=lambda: True,
@@ -156,4 +161,6 @@ def install() -> Simulation:
     simulation = Simulation(library)
     simulation._kept += [aten, collectives.register(NAME)]
     simulation.configure()
+    Graph.counters = simulation.counters
+    torch.cuda.CUDAGraph = Graph
     return simulation

@@ -32,6 +32,7 @@ MODES = {
 }
 
 simulated = pytest.mark.skipif(not SIM, reason="needs the counters of the simulated device")
+needs_cuda = pytest.mark.skipif(KIND != "cuda", reason="needs CUDA's driver or libraries")
 
 
 def device_of(rank):
@@ -42,10 +43,14 @@ def device_of(rank):
 
 
 def on_devices(size, body, **options):
-    """The results of ``body(comm, device)`` on threads, each with its own device."""
-    return run_threads(
-        size, lambda comm: body(comm, device_of(comm.rank)), deadline_s=WAIT_S, **options
-    )
+    """The results of ``body(comm, device)`` on threads, each with its own device if it can."""
+
+    def on_device(comm):
+        # Ranks that shared autograd's thread of a device would wait for each other in it.
+        with torch.autograd.set_multithreading_enabled(size <= torch.accelerator.device_count()):
+            return body(comm, device_of(comm.rank))
+
+    return run_threads(size, on_device, deadline_s=WAIT_S, **options)
 
 
 def on_cpu(size, body, **options):
@@ -63,6 +68,17 @@ def assert_same(found, wanted):
 def assert_as_on_cpu(size, body, **options):
     """Demands that ``body(comm, device)`` returns the same on devices as on the CPU."""
     assert_same(on_devices(size, body, **options), on_cpu(size, body, **options))
+
+
+def on_two_processes(body, hosts="1+1"):
+    """The results of ``body(comm, device)`` on processes that use gloo, and may share a device."""
+
+    def on_host(rank):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("LOCALSGD_HOSTS", hosts)
+            return body(communicators.world(), device_of(rank))
+
+    return run_ranks(2, on_host)
 
 
 def on_connected_devices(size, body, hosts=""):

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from localsgd.comm.communicator import Array
+from localsgd.torch.device.captures import watch_captures
 from localsgd.torch.device.transfers import Download, Pair, upload
 from localsgd.torch.distributed import outside_modes
 
@@ -30,6 +31,7 @@ class Outgoing:
     @outside_modes()
     def __init__(self, flats: Sequence[Tensor], arrays: Sequence[Array]) -> None:
         """Both have the same values one after the other, but may divide them differently."""
+        watch_captures()
         self._packed, self._arrays = torch.cat([*flats]), arrays
         with aside(self._packed.device) as side:
             self._packed.record_stream(side)
