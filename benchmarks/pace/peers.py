@@ -41,14 +41,15 @@ def torchft_diloco(
     fragments: int = 1,
     delay: int = 0,
     alpha: float = 0.0,
+    address: str | None = None,
 ) -> Iterator[Optimizer]:
     """Each worker is a replica group. Its servers listen within the host's network namespace."""
     # It warns of NCCL's flight recorder, also without NCCL.
     logging.getLogger("torchft").setLevel(logging.ERROR)
     size = dist.get_world_size()
-    own = socket.gethostbyname(socket.gethostname())
+    own = address or socket.gethostbyname(socket.gethostname())
     lighthouse = LighthouseServer(f"{own}:0", size) if dist.get_rank() == 0 else None
-    addresses = [lighthouse and lighthouse.address()]
+    addresses = [lighthouse and f"http://{own}:{lighthouse.address().rpartition(':')[2]}"]
     dist.broadcast_object_list(addresses)
     store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
     manager = torchft.Manager(
@@ -77,7 +78,9 @@ def torchft_diloco(
         torch.optim.SGD(part, outer_lr, outer_momentum, nesterov=outer_momentum > 0)
         for part in parts
     ]
-    options = {"pin_memory": False, "use_bucketization": True}
+    is_on_cpu = next(model.parameters()).is_cpu
+    # Its buckets leave the tensors beyond 1 GiB unaveraged, and only models on GPUs have these.
+    options = {"pin_memory": not is_on_cpu, "use_bucketization": is_on_cpu}
     streaming = {"fragment_sync_delay": delay, "fragment_update_alpha": alpha}
     with torchft.local_sgd.DiLoCo(manager, parts, inner, outer, period, **options, **streaming):
         yield inner

@@ -78,7 +78,7 @@ class DeviceArrays:
             self._changed.update(names)
 
     def sampler(self, places: Mapping[str, Array]) -> Callable[[], Array]:
-        @jax.jit
+        @jax.jit  # type: ignore[untyped-decorator]
         def rows_of(arrays: Mapping[str, Any]) -> Any:
             return jnp.stack([arrays[name].ravel()[row] for name, row in places.items()])
 

@@ -1,17 +1,20 @@
 """A script for DDP on any accelerator, with a collective of its own in every step."""
 
 import os
+import sys
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from task import NET, batches, save
 
-rank, count = int(os.environ["LOCAL_RANK"]), torch.accelerator.device_count()
-device = torch.device(torch.accelerator.current_accelerator().type, rank % count)
-torch.accelerator.set_device_index(device.index)
-dist.init_process_group(
-    dist.Backend.default_device_backend_map[device.type] if count > 1 else "gloo"
-)
+sys.path.append(str(Path(__file__).parents[1]))
+from support.accelerator import BACKEND, device_of
+
+rank = int(os.environ["LOCAL_RANK"])
+device = device_of(rank)
+# NCCL refuses ranks that share a GPU.
+dist.init_process_group(BACKEND if torch.accelerator.device_count() > 1 else "gloo")
 model = torch.nn.parallel.DistributedDataParallel(NET.to(device))
 optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
 for x, y in batches(range(2)):

@@ -1,12 +1,12 @@
 """A rank uses the kernels only if they work on its device, and stays equal to the others."""
 
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 
-import check_gpu
 from localsgd.comm.codecs.levels import Levels
 from localsgd.torch import gradients
 from localsgd.torch.gradients import device_codec as choice
@@ -112,8 +112,11 @@ def test_ranks_with_and_without_kernels_train_the_model_of_torchs_operations(way
     assert "Triton" not in jobs[0].said
 
 
-def test_check_gpu_times_both_codecs(monkeypatch):
-    monkeypatch.setattr(check_gpu, "LAYERS", 1)
+def test_the_benchmark_times_both_codecs_with_and_without_kernels(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[2])
+    from benchmarks.gpu.alone import time_codecs
+    from benchmarks.gpu.gpt import SIZES
+
     monkeypatch.setattr(choice, "_TRIAL_SHAPES", [(6, 16)])
-    _, *lines = check_gpu.codec_lines(16, device_of(0))
-    assert len(lines) == 4 and all("values/s, adds" in line for line in lines)
+    times = dict(time_codecs(SIZES["tiny"]._replace(width=4), device_of(0)))
+    assert len(times) == 4 and COUNTS["launches"] > 16

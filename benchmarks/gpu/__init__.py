@@ -1,0 +1,1 @@
+"""``make bench-gpu``: the times of steps and rounds on one GPU, which two hosts share."""
