@@ -46,6 +46,8 @@ def test_memory_that_is_freed_during_a_capture_stays_pinned_until_its_end():
         pin(cycle[0], device)
         is_pinned = torch.from_numpy(memory).is_pinned
         counter = torch.zeros(1, device=device)
+        # Until its first pinned tensor, torch does not ask the simulated device.
+        torch.empty(1, pin_memory=True)
         assert is_pinned()
         with capturing(torch.Stream(device)):
             del cycle

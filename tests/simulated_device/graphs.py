@@ -1,7 +1,8 @@
 """Stands in for ``torch.cuda.CUDAGraph``: it records nothing, but refuses what CUDA refuses.
 
 A capture fails if its thread waits for the device, or pins or unpins memory. In the default mode,
-"global", it also fails if any other thread does.
+"global", it also fails if any other thread does, or copies between host and device: CUDA refuses the
+calls with which torch allocates and reuses the pinned memory of such a copy.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ class Graph:
 
     def _unsafe_calls(self) -> int:
         if self._is_global:
-            return Graph.counters()["syncs"] + len(self.registrations)
+            counters = Graph.counters()
+            return counters["syncs"] + counters["copies"] + len(self.registrations)
         return Graph.counters()["waits"] + self.registrations.count(threading.get_ident())
 
     @classmethod
