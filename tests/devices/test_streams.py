@@ -80,6 +80,42 @@ def test_the_hook_of_ddp_averages_on_the_programs_own_stream():
     on_two_processes(body)
 
 
+class TwoTowers(Exact):
+    """Computes its last weight's loss on a second stream, with the waits that torch asks for."""
+
+    def __init__(self, device):
+        super().__init__()
+        self.to(device)
+        self.side = torch.Stream(device)
+
+    def forward(self, targets):
+        first = sum(map(self.distance, self.weights[:-1], targets))
+        main = torch.accelerator.current_stream()
+        self.side.wait_stream(main)
+        with using(self.side):
+            second = self.distance(self.weights[-1], targets[-1])
+            if second.requires_grad:
+                second.register_hook(lambda gradient: keep_busy(gradient.device, 30))
+        main.wait_stream(self.side)
+        second.record_stream(main)
+        return first + second
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("setting", [{}, {"bits": 8}, {"bits": 2}])
+def test_gradients_of_a_second_stream_are_sent_when_they_are_complete(setting):
+    def body(comm, device):
+        found = []
+        for model in (TwoTowers(device), Exact().to(device)):
+            inner = SGD(model.parameters(), lr=0.25)
+            optimizer = ours.AutoSGD(inner, model=model, settings={0: setting})
+            train(model, optimizer, batches_for(model, comm.rank), range(4))
+            found.append(weights_of(model))
+        assert_same_bits(*found)
+
+    on_two_processes(body)
+
+
 def too_much(device):
     if SIM:
         raise torch.OutOfMemoryError("sim: out of memory")

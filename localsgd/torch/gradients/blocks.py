@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import torch
 from torch import Tensor
 
 from localsgd.comm.communicator import Array
+from localsgd.torch.device.side_stream import using
 from localsgd.torch.model import Placed
 from localsgd.torch.model.shards import padded_shape
 
@@ -20,12 +22,29 @@ class Block:
         params: their parameters.
         arrays: the part of ``memory`` for each, with its shape in memory order.
         missing: the parameters whose gradients are not complete yet in this backward pass.
+        streams: those on which this pass has computed the others.
     """
 
     memory: Array
     params: list[Tensor]
     arrays: list[Array] = field(default_factory=list)
     missing: set[int] = field(default_factory=set)
+    streams: set[torch.Stream] = field(default_factory=set)
+
+    def note_complete(self, param: Tensor) -> None:
+        """Call it in a parameter's hook, which runs on the stream that computes its gradient."""
+        self.missing.discard(id(param))
+        if not param.is_cpu:
+            self.streams.add(torch.accelerator.current_stream(param.device))
+
+    def join_streams(self) -> None:
+        """Lets the current stream wait for the gradients that other streams compute."""
+        while self.streams:
+            stream = self.streams.pop()
+            current = torch.accelerator.current_stream(stream.device)
+            if stream != current:
+                with using(current):
+                    current.wait_stream(stream)
 
 
 def blocks_of(params: Placed, block_bytes: int) -> list[Block]:
