@@ -29,55 +29,60 @@ from localsgd.torch import (
 EPOCHS = 4
 WARMUP_STEPS = 20
 
-dist.init_process_group("gloo", init_method="localsgd://")  # takes the ranks from the launcher
-rank = dist.get_rank()
+# The processes of a DataLoader with num_workers import this file, too.
+if __name__ == "__main__":
+    dist.init_process_group("gloo", init_method="localsgd://")  # with the ranks of the launcher
+    rank = dist.get_rank()
 
-# Put your data here. It is the same on all workers; the sampler divides it.
-torch.manual_seed(0)
-inputs = torch.randn(5120, 16)
-labels = inputs[:, :4].argmax(dim=1)
-dataset = TensorDataset(inputs[1024:], labels[1024:])
-sampler = ShardSampler(len(dataset), batch_size=32)  # per worker; it resumes within an epoch
-loader = DataLoader(dataset, batch_sampler=sampler)
+    # Put your data here. It is the same on all workers; the sampler divides it.
+    torch.manual_seed(0)
+    inputs = torch.randn(5120, 16)
+    labels = inputs[:, :4].argmax(dim=1)
+    dataset = TensorDataset(inputs[1024:], labels[1024:])
+    sampler = ShardSampler(len(dataset), batch_size=32)  # per worker; it resumes within an epoch
+    loader = DataLoader(dataset, batch_sampler=sampler)
 
-net = nn.Sequential(nn.Linear(16, 64, bias=False), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 4))
-# Otherwise DDP sends the buffers in every step. Before torch 2.13, it is broadcast_buffers=False.
-model = DistributedDataParallel(net, forward_sync_buffers=False)
-state = PostLocalSGDState(None, None, WARMUP_STEPS, post_local_gradient_allreduce=False)
-model.register_comm_hook(state, post_localSGD_hook)
+    net = nn.Sequential(
+        nn.Linear(16, 64, bias=False), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 4)
+    )
+    # Otherwise DDP sends the buffers in each step. Before torch 2.13: broadcast_buffers=False.
+    model = DistributedDataParallel(net, forward_sync_buffers=False)
+    state = PostLocalSGDState(None, None, WARMUP_STEPS, post_local_gradient_allreduce=False)
+    model.register_comm_hook(state, post_localSGD_hook)
 
-inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-averager = HierarchicalModelAverager({2: "host", 8: "world"}, warmup_steps=WARMUP_STEPS)
-optimizer = PostLocalSGDOptimizer(inner, averager)
-scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(inner, EPOCHS)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    averager = HierarchicalModelAverager({2: "host", 8: "world"}, warmup_steps=WARMUP_STEPS)
+    optimizer = PostLocalSGDOptimizer(inner, averager)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(inner, EPOCHS)
 
-best = {"loss": math.inf}
-parts = {
-    "model": net,
-    "optimizer": optimizer,
-    "scheduler": scheduler,
-    "sampler": sampler,
-    "best": best,
-}
-with Checkpoints("checkpoints", parts, when=every(50)) as saves:
-    saves.load()  # does nothing in the first run
-    for epoch in range(sampler.epoch, EPOCHS):
-        model.train()
-        for x, y in loader:
-            optimizer.zero_grad()
-            cross_entropy(model(x), y).backward()
-            optimizer.step()
-            saves.after(averager.step)
-        scheduler.step()
+    best = {"loss": math.inf}
+    parts = {
+        "model": net,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "sampler": sampler,
+        "best": best,
+        "dropout": torch.default_generator,
+    }
+    with Checkpoints("checkpoints", parts, when=every(50)) as saves:
+        saves.load()  # does nothing in the first run
+        for epoch in range(sampler.epoch, EPOCHS):
+            model.train()
+            for x, y in loader:
+                optimizer.zero_grad()
+                cross_entropy(model(x), y).backward()
+                optimizer.step()
+                saves.after(averager.step)
+            scheduler.step()
 
-        optimizer.flush()  # now all workers have the same parameters and statistics
-        model.eval()
-        with torch.no_grad():
-            loss = cross_entropy(net(inputs[:1024]), labels[:1024]).item()
-        if rank == 0:
-            print(f"epoch {epoch + 1}: validation loss {loss:.4f}")
-        if loss < best["loss"]:
-            best["loss"] = loss
+            optimizer.flush()  # now all workers have the same parameters and statistics
+            model.eval()
+            with torch.no_grad():
+                loss = cross_entropy(net(inputs[:1024]), labels[:1024]).item()
             if rank == 0:
-                torch.save(net.state_dict(), "best.pt")
-dist.destroy_process_group()
+                print(f"epoch {epoch + 1}: validation loss {loss:.4f}")
+            if loss < best["loss"]:
+                best["loss"] = loss
+                if rank == 0:
+                    torch.save(net.state_dict(), "best.pt")
+    dist.destroy_process_group()

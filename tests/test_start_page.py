@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import sys
 from pathlib import Path
 
@@ -79,7 +80,9 @@ def test_the_changed_program_resumes_with_the_same_bits(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(with_checkpoints())
     (again,) = (line for line in commands(PAGE) if "--restarts" in line)
     assert run(again, tmp_path) == PRINTED
-    assert saved_in(tmp_path) == ["step-000000050", "step-000000100"]
+    assert saved_in(tmp_path) == ["step-000000100", "step-000000128"]
+    assert run(again, tmp_path) == ""
+    shutil.rmtree(tmp_path / "saved/step-000000128")
     assert run(again, tmp_path) == PRINTED.splitlines(keepends=True)[-1]
 
 

@@ -41,7 +41,10 @@ _GOALS = {
     "torch, local AutoSGD, deep": 1.25,
     "hosts, RandomK, large": 1.7,
     "optim, Lion, large": 1.1,
-    "torch, loading a checkpoint, large": 2,
+    "numpy, saving a checkpoint, large": 1.5,
+    "numpy, loading a checkpoint, large": 1.5,
+    "torch, saving a checkpoint, large": 1.5,
+    "torch, loading a checkpoint, large": 1.5,
 }
 
 

@@ -5,8 +5,8 @@ assemble arrays of which every rank had a part. State that belongs to one worker
 with the same number; if more ranks load than have saved, the remaining ranks start again with the
 first.
 
-- Parameters and other arrays of floats get the mean of all saved ranks. Those with NaN or infinity
-  are left out, with a warning. Buffers get what a round would give them.
+- Parameters and buffers get what a flush would give them, and other arrays of floats the mean of
+  all saved ranks. Those with NaN or infinity are left out, with a warning.
 - The anchor and the outer optimizer's state stay unchanged. Rounds in the background are applied.
 - What compression has not sent yet gets the mean over hosts; on a single host it is dropped.
 - The inner optimizer, a ``GradScaler``, dicts and other objects get the state of one saved rank.
@@ -23,15 +23,15 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
+from localsgd.arrays.means import count_not_finite, flat_reals, flush_weights, weighted_mean
 from localsgd.checks import caller_level
 from localsgd.comm import Topology
 from localsgd.comm.communicator import Array, Communicator
-from localsgd.comm.dtypes import FLOATS, not_finite, work_dtype
 from localsgd.comm.errors import name_ranks
 
 type PartsOf = Callable[[int], Sequence[slice]]
@@ -43,6 +43,10 @@ class Resizing(Protocol):
 
     def resized_state(self, saved: SavedStates) -> Any:
         """The state that this rank loads. Collective."""
+
+
+def _no_weight(state: Any, path: tuple[Any, ...]) -> None:
+    return None
 
 
 @dataclass(frozen=True)
@@ -57,6 +61,7 @@ class SavedStates:
         left_out: the saved ranks that no mean includes, and whose state no rank takes over.
         is_partial: whether the files of some ranks are lost. ``before`` then has only the others,
             with new numbers, and arrays of which every rank had a part cannot be assembled.
+        weight_at: returns a saved rank's weight, given its whole state and a path.
     """
 
     comm: Communicator
@@ -65,6 +70,7 @@ class SavedStates:
     path: tuple[Any, ...] = ()
     left_out: frozenset[int] = frozenset()
     is_partial: bool = False
+    weight_at: Callable[[Any, tuple[Any, ...]], float | None] = _no_weight
 
     def at(self, *keys: Any) -> SavedStates:
         """The part of the states under these keys and indices."""
@@ -72,8 +78,8 @@ class SavedStates:
 
     def converted(self, convert: Callable[[Any], Any]) -> SavedStates:
         """The states of all saved ranks, after ``convert``."""
-        return replace(
-            self, read=lambda rank: convert(self.of(rank)), path=(), left_out=frozenset()
+        return SavedStates(
+            self.comm, self.before, lambda rank: convert(self.of(rank)), is_partial=self.is_partial
         )
 
     def finite(self, keys: Iterable[Any] | None = None) -> SavedStates:
@@ -134,28 +140,32 @@ class SavedStates:
         for rank in range(self.comm.rank, self.before.size, self.comm.size):
             yield rank, self.of(rank)
 
+    def weights(self) -> list[float]:
+        """The weight of each saved rank in a flush; 0 for those that are left out. Collective."""
+        own = [[rank, self.weight_at(self.read(rank), self.path)] for rank, _ in self.mine()]
+        saved = dict(chain(*_collected(self.comm, own)))
+        ranks = [rank for rank in range(self.before.size) if rank not in self.left_out]
+        weights = dict(zip(ranks, flush_weights([saved[rank] for rank in ranks]), strict=True))
+        return [weights.get(rank, 0.0) for rank in range(self.before.size)]
+
     def mean(self) -> Array:
         """The mean over all saved ranks; with the same size, this rank's own array. Collective.
 
-        If all workers were equal, the mean has the same bits. Arrays with NaN or infinity are left
-        out, unless all have some.
+        Parameters have the weights of a flush. If all workers were equal, the mean has the same
+        bits. Arrays with NaN or infinity are left out, unless all have some.
         """
-        own = np.asarray(self.own)
+        own: Array = np.asanyarray(self.own)
         if self.same_size:
             return own
-        wide, count = np.zeros(own.shape, work_dtype(own.dtype)), 0
-        left_out = self.finite().left_out
-        for value in (value for rank, value in self.mine() if rank not in left_out):
-            count += 1
-            theirs = np.asarray(value).astype(wide.dtype)
-            with np.errstate(invalid="ignore"):
-                moved = (theirs - wide) / wide.dtype.type(count)
-                # Adding zero would change the sign of a negative zero.
-                wide = theirs if count == 1 else np.where(moved == 0, wide, wide + moved)
-        flat = wide.astype(own.dtype).reshape(-1)
-        if flat.size:
-            self.comm.allreduce(flat, "mean", weight=float(count), label="a resized state")
-        mean = flat.reshape(own.shape)
+        weights = self.finite().weights()
+        arrays = [np.asarray(value) for _, value in self.mine()]
+        own_weights = [weights[rank] for rank, _ in self.mine()]
+        mean = np.zeros_like(own, order="C")
+        if any(own_weights):
+            mean[...] = weighted_mean(arrays, own_weights)
+        if mean.size:
+            weight = float(sum(own_weights))
+            self.comm.allreduce(flat_reals(mean), "mean", weight=weight, label="a resized state")
         # A mean of differences gives NaN for the infinities of a mask.
         np.copyto(mean, own, where=np.isnan(mean) & np.isinf(own))
         return mean
@@ -249,8 +259,7 @@ def _is_finite(state: Any) -> bool:
         state = list(state.values())
     if isinstance(state, list | tuple):
         return all(map(_is_finite, state))
-    is_float = isinstance(state, np.ndarray) and state.dtype in FLOATS
-    return not is_float or not not_finite(state.reshape(-1))[0]
+    return not count_not_finite(state)
 
 
 def _collected(comm: Communicator, value: Any) -> list[Any]:

@@ -15,10 +15,9 @@ from typing import Any, Literal, get_args
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import name_of
 from localsgd.comm.communicator import Array
-from localsgd.comm.dtypes import FLOATS, INTEGERS, work_dtype
+from localsgd.comm.dtypes import FLOATS, INTEGERS
 
 type PlainRule = Literal["mean", "max", "min", "first", "equal", "keep"]
 PLAIN: tuple[PlainRule, ...] = get_args(PlainRule.__value__)
@@ -178,63 +177,3 @@ def spread(numbers: Array, shape: tuple[int, ...]) -> Array:
     if shape[: numbers.ndim] == numbers.shape:
         return numbers.reshape(*numbers.shape, *[1] * missing)
     return numbers
-
-
-def resized_buffers(saved: SavedStates, rules: Mapping[str, Rule]) -> dict[str, Any]:
-    """What a round would do to the saved buffers if all ranks had the same weight. Collective.
-
-    Ranks with NaN or infinity are left out, unless all have some.
-
-    Args:
-        saved: the buffers by name. Other entries are taken from one rank.
-        rules: the rules of the buffers.
-    """
-    states: list[dict[str, Array]] = [{} for _ in range(saved.before.size)]
-    own = dict(saved.own)
-    for name, rule in rules.items():
-        if name in own and rule not in ("keep", "equal") and not isinstance(rule, Derived):
-            for state, values in zip(states, saved.at(name).every(), strict=True):
-                state[name] = values
-    used = [state for state in states if _is_finite(state, rules)] or states
-    for name, values in used[0].items():
-        own[name] = _joined(name, rules[name], used).astype(values.dtype)
-    return own
-
-
-def _is_finite(state: Mapping[str, Array], rules: Mapping[str, Rule]) -> bool:
-    """Whether a rank's buffers are finite. Those with rule "max" or "min" may be infinite."""
-    return not any(
-        np.isnan(values).any() if rules[name] in ("max", "min") else not np.isfinite(values).all()
-        for name, values in state.items()
-    )
-
-
-def _joined(name: str, rule: Rule, states: Sequence[Mapping[str, Array]]) -> Array:
-    if rule in ("max", "min"):
-        extreme = np.max if rule == "max" else np.min
-        return np.asarray(extreme([state[name] for state in states], axis=0))
-    if rule == "first":
-        return states[0][name]
-    values = _wide(name, states)
-    if isinstance(rule, WeightedMean) and rule.by in states[0]:
-        numbers = [spread(n, values[0].shape) for n in _wide(rule.by, states)]
-        # If all counts are 0, this is the plain mean.
-        return _mean(values, [n + (sum(numbers) == 0) for n in numbers])
-    if isinstance(rule, Variance) and rule.mean in states[0]:
-        means = _wide(rule.mean, states)
-        mean = _mean(means)
-        values = [value + np.square(own - mean) for value, own in zip(values, means, strict=True)]
-    return _mean(values)
-
-
-def _wide(name: str, states: Sequence[Mapping[str, Array]]) -> list[Array]:
-    dtype = np.result_type(work_dtype(states[0][name].dtype), np.float64)
-    return [state[name].astype(dtype) for state in states]
-
-
-def _mean(values: Sequence[Array], weights: Sequence[Any] | None = None) -> Array:
-    """The mean. If all values are equal, it is exactly their value."""
-    first, shares = values[0], weights or [1] * len(values)
-    parts = ((value - first) * share for value, share in zip(values, shares, strict=True))
-    moved = sum(parts) / sum(shares)
-    return np.where(moved == 0, first, first + moved)

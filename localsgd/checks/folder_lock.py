@@ -110,7 +110,9 @@ class FolderLock:
             with suppress(OSError):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             holder = f"process {os.getpid()} on {socket.gethostname()}\n{_mount_of(file)}"
-            os.write(file, holder.encode())
+            # An empty lock needs no room, so a job can take it to make some on a full disk.
+            with suppress(OSError):
+                os.write(file, holder.encode())
             # Other hosts see only what the server has.
             os.fsync(file)
             if replace or not self._linked(new):

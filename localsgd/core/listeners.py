@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
-from weakref import WeakValueDictionary
+from typing import TYPE_CHECKING, Any, Literal, Protocol
+from weakref import WeakSet, WeakValueDictionary
 
 from localsgd.arrays import Arena
 from localsgd.comm import all_ranks
@@ -69,9 +70,33 @@ WATCHERS: list[Callable[[ModelAverager], None]] = []
 _AVERAGERS: WeakValueDictionary[int, ModelAverager] = WeakValueDictionary()
 
 
+class FlushWatcher(Protocol):
+    """Is told of all flushes of its thread. Unlike a listener, it does not slow rounds down."""
+
+    def before_flush(self) -> None: ...
+
+    def after_flush(self) -> None: ...
+
+
+class _OfThread(threading.local):
+    """What belongs to one rank, since other threads may be other ranks.
+
+    Attributes:
+        averagers: by their ids, the oldest first.
+    """
+
+    def __init__(self) -> None:
+        self.averagers: WeakValueDictionary[int, ModelAverager] = WeakValueDictionary()
+        self.flush_watchers: WeakSet[FlushWatcher] = WeakSet()
+
+
+OF_THREAD = _OfThread()
+
+
 def announce(averager: ModelAverager) -> None:
     """Makes a new averager known to the watchers, and to ``averagers_on``."""
     _AVERAGERS[id(averager)] = averager
+    OF_THREAD.averagers[id(averager)] = averager
     for watcher in WATCHERS:
         watcher(averager)
 

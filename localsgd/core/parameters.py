@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary, ref
 
 from localsgd.arrays import Arena, Arenas, as_arenas, without
 from localsgd.arrays.borrowed import BorrowedArena
@@ -13,6 +14,9 @@ from localsgd.comm import NON_MEMBER
 from localsgd.core.counting import Counting
 from localsgd.core.kept_arrays import KeptArrays, Use
 from localsgd.store import Entries, Parameters, Value
+
+# Not in the objects, which can be copied and pickled.
+_LAST_ARENAS: WeakKeyDictionary[TrainedParameters, list[ref[Arena]]] = WeakKeyDictionary()
 
 
 class TrainedParameters:
@@ -50,11 +54,21 @@ class TrainedParameters:
         arenas: Any = params if is_known else as_arenas(params)
         if known is not None and known.whole == arenas and known.frozen == self.frozen:
             return known.arenas
+        if known is None:
+            _LAST_ARENAS[self] = [*map(ref, arenas)]
         if self.made_without_comm is not None:
             for arena in arenas:
                 if arena.owners is not self._counting.comm:
                     self.check_workers(arena)
         return without(arenas, self.frozen) if self.frozen else arenas
+
+    @property
+    def last_arenas(self) -> Sequence[Arena]:
+        """The known ones, or else those of the last step, since a plain mean need not begin."""
+        if self.known is not None:
+            return self.known.whole
+        arenas = (reference() for reference in _LAST_ARENAS.get(self, ()))
+        return [arena for arena in arenas if arena is not None]
 
     def check_workers(self, params: object) -> None:
         """Raises ValueError if the default group would mix the models of smaller groups."""

@@ -159,6 +159,14 @@ class Rule:
         """Sets copies of all arenas to the model that stands for all workers. Collective."""
         self.rounds.average_now(copies)
 
+    def start_of_flush(self, arenas: Sequence[Arena]) -> Mapping[str, Array]:
+        """The values that a flush would now average instead of some parameters. Not collective."""
+        return {}
+
+    def levels_in_flush(self) -> Mapping[str, int]:
+        """For parameters that a flush weighs by another level of the samples than 0, that level."""
+        return {}
+
     def group_due(self, step: int) -> Communicator | None:
         """The workers that this one averages with after a step, or None. Not collective.
 

@@ -157,6 +157,15 @@ class PushSum(WithNeighbors):
         moved: Array = numerator + (arena.flat - numerator / numerator.dtype.type(self.weight))
         return moved
 
+    def start_of_flush(self, arenas: Sequence[Arena]) -> dict[str, Array]:
+        if not self.begun or self.weight == 1:
+            return {}
+        flats = (
+            self._moved(index, arena).astype(arena.dtype) for index, arena in enumerate(arenas)
+        )
+        views = (arena.layout.views(flat) for arena, flat in zip(arenas, flats, strict=True))
+        return {name: array for of_arena in views for name, array in of_arena.items()}
+
     def evaluate(self, copies: Sequence[FlatArrays]) -> None:
         self._take_numerators(copies)
         for copy in copies:

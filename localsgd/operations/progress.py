@@ -43,29 +43,29 @@ class Runs:
     """The launcher's record of a job's runs, over all attempts."""
 
     def __init__(self) -> None:
-        self._by_folder: dict[str, Run] = {}
+        self.by_folder: dict[str, Run] = {}
 
     def note(self, event: str, step: int, folder: str) -> None:
         """Takes the parts of a ``LINE``."""
-        run = self._by_folder.pop(folder, Run(step))
+        run = self.by_folder.pop(folder, Run(step))
         if event == "began at" and step <= run.first_step:
             run = Run(step)
         if event in ("resumed", "saved"):
             run.saved_step = step
         run.is_finished = event == "finished at"
-        self._by_folder[folder] = run
-        if len(self._by_folder) > _MOST_RUNS:
-            del self._by_folder[next(iter(self._by_folder))]
+        self.by_folder[folder] = run
+        if len(self.by_folder) > _MOST_RUNS:
+            del self.by_folder[next(iter(self.by_folder))]
 
     @property
-    def saved_step(self) -> int:
-        """The step of the last checkpoint in the folder that was last used; -1 if none has one."""
-        steps = (run.saved_step for run in reversed(self._by_folder.values()))
-        return next((step for step in steps if step >= 0), -1)
+    def last_saved(self) -> tuple[str, int]:
+        """The last used folder that has a checkpoint, and the step of that; -1 if none has one."""
+        saved = ((folder, run.saved_step) for folder, run in reversed(self.by_folder.items()))
+        return next(((folder, step) for folder, step in saved if step >= 0), ("", -1))
 
     def encoded(self) -> str:
         """The value of ``RUNS``."""
-        return quote(json.dumps({name: astuple(run) for name, run in self._by_folder.items()}))
+        return quote(json.dumps({name: astuple(run) for name, run in self.by_folder.items()}))
 
 
 def earlier_runs() -> dict[str, Run]:

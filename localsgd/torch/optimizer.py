@@ -249,7 +249,7 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         unmarked = wiring.without_mark(state)
         load_together(NON_MEMBER, unmarked, self.averager, parts, has_rate=self.rate is not None)
         has_notes = self._core is not None
-        self._tracking.after_loading(state.get("averager", {}) if has_notes else {})
+        self._tracking.after_loading(unmarked.get("averager", {}) if has_notes else {})
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 

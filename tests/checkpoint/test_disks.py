@@ -124,7 +124,7 @@ def test_hosts_with_own_disks_resume_bit_for_bit(job: Job, method: str, machines
     whole = job.run(machines.replace("a", "x").replace("b", "X"), partial(trained, method, 30))
     job.run(machines, partial(trained, method, 20))
     resumed = job.run(machines, partial(trained, method, 30))
-    assert [it["step"] for it in resumed] == [18] * len(machines) and not job.said
+    assert [it["step"] for it in resumed] == [20] * len(machines) and not job.said
     assert [it["end"].tobytes() for it in resumed] == [it["end"].tobytes() for it in whole]
 
 

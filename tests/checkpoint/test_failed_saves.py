@@ -156,9 +156,14 @@ fill("killed/run/.unfinished-step-000000002-0/rank-00000.safetensors")
 with saves_on("killed") as saves:
     saves.after(saves.load() + 1)
 print(steps("killed"))
+
+fill("two/log")
+with saves_on("two") as saves:
+    saves.after(saves.load() + 1)
+print(steps("two"))
 """
     ended = run_on_small_disks(tmp_path, program)
-    assert ended.stdout.splitlines() == ["[4, 5]", "[1]", "[1, 2]"], ended.stderr
+    assert ended.stdout.splitlines() == ["[4, 5]", "[1]", "[1, 2]", "[5, 6]"], ended.stderr
 
 
 def test_a_full_disk_keeps_the_newest_checkpoint_that_is_complete_on_all_disks(tmp_path):

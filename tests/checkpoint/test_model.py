@@ -260,9 +260,9 @@ def test_programs_that_resemble_a_lost_array_are_accepted(tmp_path, way):
     assert loop(tmp_path, parts, step_of) == (12, "")
 
 
-def test_an_averager_is_left_as_it_was_once_all_checkpoints_are_closed(tmp_path):
+def test_an_averager_of_arenas_is_left_as_it_was_once_all_checkpoints_are_closed(tmp_path):
     averager = PeriodicModelAverager(4, comm=solo())
-    params = {"w": np.zeros(1)}
+    params = Arena({"w": np.zeros(1)}, solo())
     parts = {"params": params, "averager": averager}
     first, second = (Checkpoints(tmp_path / it, parts, solo(), when=every(1)) for it in "ab")
     first.close()

@@ -98,6 +98,7 @@ signal.signal(signal.SIGHUP, handlers[sys.argv[2]])
 with Checkpoints(sys.argv[1], {"state": {}}, solo(), when=every(9), preemption=every(1)) as saves:
     signal.raise_signal(signal.SIGHUP)
     saves.after(1)
+    saves.after(2)
 """
 
 
@@ -107,4 +108,4 @@ with Checkpoints(sys.argv[1], {"state": {}}, solo(), when=every(9), preemption=e
 def test_a_closed_terminal_saves_unless_the_program_handles_it(tmp_path, handler, code, output):
     ended = run_program([sys.executable, "-c", HANGUP, tmp_path, handler])
     assert (ended.returncode, ended.stdout) == (code, output), ended.stderr
-    assert (tmp_path / "step-000000001").exists() == (code == 75)
+    assert [path.name[-1] for path in tmp_path.glob("step-*")] == ["1" if code == 75 else "2"]

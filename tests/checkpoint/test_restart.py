@@ -182,3 +182,36 @@ def test_the_folder_of_the_best_weights_need_not_be_loaded(attempt, crash, resum
 
     attempt(program, crash)
     assert attempt(program, None) == resumed
+
+
+@pytest.fixture(params=["torchrun", "Slurm"])
+def other_attempt(request, tmp_path, monkeypatch):
+    """Runs a function with the variables of an attempt under these launchers."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "agent").mkdir()
+
+    def run(number, program, *args, **kwargs):
+        variables = {
+            "torchrun": {"TORCHELASTIC_ERROR_FILE": f"agent/attempt_{number}/0/error.json"},
+            "Slurm": {"SLURM_JOB_ID": 7, "SLURM_SUBMIT_DIR": ".", "SLURM_RESTART_COUNT": number},
+        }
+        for name, value in variables[request.param].items():
+            monkeypatch.setenv(name, str(value))
+        monkeypatch.setattr(restart, "_PROCESS", restart._Process())
+        with suppress(Crash):
+            return program(*args, **kwargs)
+
+    return run
+
+
+def test_a_restart_by_another_launcher_does_not_start_over_either(other_attempt, tmp_path):
+    other_attempt(0, train, "monday", crash=5)
+    with pytest.raises(CheckpointError, match="step 4 in .*monday.* at step 1 in .*tuesday"):
+        other_attempt(1, train, "tuesday")
+    (tmp_path / "monday").rename("away")
+    with pytest.raises(CheckpointError, match="is the disk mounted"):
+        other_attempt(2, train, "monday")
+    (tmp_path / "away").rename("monday")
+    assert other_attempt(3, train, "monday") == 5
+    # The next program of the same batch script.
+    assert other_attempt(3, train, "fine-tuning") == 1

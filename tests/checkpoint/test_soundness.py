@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import numpy as np
 import pytest
@@ -18,6 +18,7 @@ from localsgd import (
     LocalSGD,
     ModelAverager,
     NotFiniteError,
+    PeriodicModelAverager,
     Preempted,
     every,
     optim,
@@ -127,8 +128,8 @@ def test_a_worker_that_is_left_out_skips_the_saves_until_its_round(tmp_path):
     assert names(tmp_path) == ["2", "8", "10"]
 
 
-@pytest.mark.parametrize(("steps", "raises"), [(4, True), (5, False)])
-def test_the_end_raises_if_the_last_step_was_to_be_saved_and_is_not(tmp_path, steps, raises):
+@pytest.mark.parametrize(("steps", "raises"), [(4, True), (5, True), (9, False)])
+def test_the_end_raises_if_the_last_step_cannot_be_saved(tmp_path, steps, raises):
     def work(comm):
         params = Arena({"w": np.zeros(2)}, comm)
         training = LocalSGD(optim.SGD(params, lr=1.0), period=8, guard=LEAVES)
@@ -243,3 +244,41 @@ def test_loaded_weights_may_keep_their_infinities_but_get_no_more(tmp_path):
         params["w"][0] = np.nan
         with pytest.raises(NotFiniteError):
             saves.save(3)
+
+
+@pytest.mark.parametrize("kind", ["plain", "replaced", "arena", "alias"])
+@pytest.mark.parametrize("is_new_each_time", [False, True])
+def test_nan_in_a_trained_array_is_not_saved_without_the_averager_among_the_parts(
+    tmp_path, kind, is_new_each_time
+):
+    is_plain = kind in ("plain", "replaced")
+    params = {"w": np.zeros(2)} if is_plain else Arena({"w": np.zeros(2)}, solo())
+    averager = PeriodicModelAverager(64, comm=solo())
+    parts = {"params": {"w": params["w"], "epoch": 0} if kind == "alias" else params}
+    parts["history"] = {"loss": np.full(2, np.nan)}
+    saves = Checkpoints(tmp_path, parts, solo(), when=every(1))
+    refused = pytest.raises(NotFiniteError, match=r"step 3 is not saved.*parts\['params'\]")
+    for step, change in enumerate([1.0, 1.0, np.nan], 1):
+        if kind == "replaced":
+            params["w"] = params["w"] + change
+        else:
+            params["w"][...] += change
+        averager.average_parameters(params)
+        if is_new_each_time:
+            saves.close()
+            saves = Checkpoints(tmp_path, parts, solo(), when=every(1))
+        with refused if step == 3 else nullcontext():
+            saves.after(step)
+    assert saves.load() == 2
+    saves.close()
+
+
+def test_a_new_checkpoints_does_not_take_a_diverged_weight_for_a_mask(tmp_path):
+    params = Arena({"w": np.array([-np.inf, 0.0])}, solo())
+    with Checkpoints(tmp_path, {"params": params}, solo(), when=every(1)) as saves:
+        saves.save(1)
+    params["w"][1] = np.inf
+    saves = Checkpoints(tmp_path, {"params": params}, solo(), when=every(1))
+    with pytest.raises(NotFiniteError):
+        saves.save(2)
+    saves.close()

@@ -102,8 +102,9 @@ def test_a_resumed_job_keeps_its_grown_period(tmp_path, is_wrapped):
         rounds = []
         with Checkpoints(tmp_path, {"params": params, "part": part}, when=every(15)) as saves:
             for step in range((saves.load() or 0) + 1, steps + 1):
+                before = averager.rounds
                 part.step() if is_wrapped else averager.average_parameters(params)
-                if averager.rounds > len(rounds):
+                if averager.rounds > before:
                     rounds.append(step)
                     grow(averager)
                 saves.after(step)

@@ -61,8 +61,10 @@ def test_it_ends_with_the_parameters_of_torchs_classes(trained, tmp_path):
 
 
 def test_it_resumes_within_an_epoch_bit_for_bit(trained, tmp_path):
-    folder, losses, models = trained
-    shutil.copytree(folder / "checkpoints/step-000000050", tmp_path / "checkpoints/step-000000050")
+    _, losses, models = trained
+    run(tmp_path, EXAMPLE.replace("every(50))", "every(50), keep=3)"))
+    for step in (100, 128):
+        shutil.rmtree(tmp_path / f"checkpoints/step-000000{step}")
     later_losses, resumed = run(tmp_path, EXAMPLE)
     assert later_losses == losses[1:]
     torch.testing.assert_close(resumed[0], models[0], rtol=0, atol=0)
@@ -75,11 +77,7 @@ def test_the_hooks_averages_count_for_the_training(tmp_path):
     assert "averages 20" in output
 
 
-def test_plain_torch_loads_the_exported_checkpoint(trained, tmp_path):
+def test_plain_torch_loads_the_trained_model_from_the_export(trained, tmp_path):
     folder, _, (model, *_) = trained
     export_model(folder / "checkpoints", tmp_path / "model.safetensors")
-    exported = load_file(tmp_path / "model.safetensors")
-    assert {name: (it.shape, it.dtype) for name, it in exported.items()} == {
-        name: (it.shape, it.dtype) for name, it in model.items()
-    }
-    assert exported["1.num_batches_tracked"] == 100
+    torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), model, rtol=0, atol=0)

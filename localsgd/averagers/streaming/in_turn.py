@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from localsgd.arrays import Arena, Arenas, FlatArrays
 from localsgd.averagers.streaming.fragment import Fragment
 from localsgd.averagers.streaming.stream import Stream
 from localsgd.averagers.streaming.streams import Streams
-from localsgd.comm.communicator import Communicator
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.core.companions import Companion
 from localsgd.core.counting import Ledger
 from localsgd.core.listeners import Kind
@@ -131,6 +131,23 @@ class InTurn(Anchored):
             names = [name for part in stream.fragment.parts for name in part.names]
             label = f"the mean of fragment {index} after step {counting.step}"
             self._average(Fragment(names, copies), copies, counting.weight(index), label)
+
+    def start_of_flush(self, arenas: Sequence[Arena]) -> Mapping[str, Array]:
+        """The parameters after the running rounds have arrived."""
+        results = [result for stream in self.streams if (result := stream.copy_result())]
+        copies = [FlatArrays(it.layout, it.read().copy()) for it in arenas] if results else []
+        for result in results:
+            result.give(copies, self.mixing)
+        parts = [part for result in results for part in result.parts]
+        return {name: copies[part.index][name] for part in parts for name in part.names}
+
+    def levels_in_flush(self) -> Mapping[str, int]:
+        return {
+            name: index
+            for index, stream in enumerate(self.streams)
+            for part in stream.fragment.parts
+            for name in part.names
+        }
 
     def land(self, arenas: Sequence[Arena]) -> None:
         """Waits for all running rounds, and applies their results."""

@@ -267,6 +267,14 @@ class Stream:
             self._compressed.settle(self.fragment.parts)
         return self.held
 
+    def copy_result(self) -> Fragment | None:
+        """What will arrive, for which it waits; None unless this rank's buffers have all of it."""
+        if not (self.is_running and self._has_fragment and self.finish() and self.held):
+            return None
+        is_final = self._outer_at_start is None or not self._outer_at_start.by_parameter
+        is_divided = any(part.is_divided for part in self.fragment.parts)
+        return deepcopy(self.fragment) if is_final and not is_divided else None
+
     def give_up(self) -> bool:
         """Cancels a round if possible; returns whether there was one.
 

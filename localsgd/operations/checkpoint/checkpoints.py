@@ -9,6 +9,7 @@ does the same.
 from __future__ import annotations
 
 import os
+import sys
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -24,31 +25,41 @@ from localsgd.comm import NON_MEMBER, NotFiniteError, RankFailure, Workers, solo
 from localsgd.comm.communicator import Communicator, Json, Request, Traffic
 from localsgd.comm.errors import name_ranks
 from localsgd.comm.groups.conversion import CommLike
+from localsgd.comm.groups.group import Group
 from localsgd.comm.support.log import log
 from localsgd.core.deciding import is_fixed
-from localsgd.core.listeners import averagers_on
+from localsgd.core.listeners import OF_THREAD, averagers_on
 from localsgd.core.schedules import Schedule
 from localsgd.operations.checkpoint.asynchronous import AsynchronousSaver, averager_of
 from localsgd.operations.checkpoint.disks import disks_of, why_unwritable
 from localsgd.operations.checkpoint.files import Manifest, as_json, in_words
-from localsgd.operations.checkpoint.folder import CheckpointError, CheckpointFolder, on_all
+from localsgd.operations.checkpoint.folder import (
+    CheckpointError,
+    CheckpointFolder,
+    lacks_room,
+    on_all,
+)
+from localsgd.operations.checkpoint.last_step import LastStep, Reader
 from localsgd.operations.checkpoint.left_out import restarting_left_out
 from localsgd.operations.checkpoint.model import TrainedArrays
 from localsgd.operations.checkpoint.newest import Found, newest
 from localsgd.operations.checkpoint.overwritten import require_not_overwritten
 from localsgd.operations.checkpoint.preemption import Notice, Preempted, require_signals
 from localsgd.operations.checkpoint.rank_files import parameters_key
+from localsgd.operations.checkpoint.recording import Parameters, Recorder, weights_of
 from localsgd.operations.checkpoint.restart import RestartCheck
 from localsgd.operations.checkpoint.savable import (
     Part,
+    averager_in,
     has_mean,
     has_unaveraged_floats,
     parameters_of,
     part_of,
 )
 from localsgd.operations.checkpoint.soundness import Soundness
-from localsgd.operations.checkpoint.states import averaged_in, load_states, with_notes
+from localsgd.operations.checkpoint.states import averaged_in, load_counts, load_states, with_notes
 from localsgd.operations.checkpoint.trees import nodes
+from localsgd.store import weakly
 from localsgd.store.tree import Arrays, flattened
 
 
@@ -76,7 +87,7 @@ class Checkpoints:
     written, that is logged and the next one is tried; the second failure in a row raises an error.
 
     If any host cannot make the folder, the constructor raises an error. If it cannot write there,
-    the constructor warns, and the first ``after`` or ``save`` raises.
+    the first ``after`` or ``save`` raises, unless the disk is full and a resumed run can make room.
 
     If the newest checkpoint and the one before it both lack the files of a lost disk, the job
     continues from the newest as if only the remaining ranks had saved. Outer momentum and unsent
@@ -85,8 +96,8 @@ class Checkpoints:
     A job that has loaded an earlier step, or starts from scratch, sets later checkpoints aside when
     it saves. An earlier ``step-….set-aside`` of the same name gets a number.
 
-    Under ``localsgd run --restarts``, a job that has saved and would now start over gets an error,
-    from ``load`` or from the first ``after`` or ``save``.
+    If ``localsgd run``, torchrun or Slurm has restarted a job that has saved, and it would start
+    over, it gets an error from ``load`` or from the first ``after`` or ``save``.
 
     With ``preemption``, a signal that arrives before this object is created still ends the program.
     Processes of a ``DataLoader`` or ``multiprocessing.Pool`` that start afterwards ignore the
@@ -96,6 +107,8 @@ class Checkpoints:
         when: after which steps ``after`` saves.
         preemption: after which steps it checks whether the job was asked to stop.
     """
+
+    _parameters_of_averagers = Parameters()
 
     def __init__(
         self,
@@ -118,7 +131,9 @@ class Checkpoints:
                 arenas, dicts of arrays, random generators of numpy or Python, and dicts of numbers
                 and strings. They are loaded in this order. A training, an optimizer of
                 ``localsgd.optim`` or a JAX model also saves its parameters, unless another part has
-                them. The arrays of an averager must be in another part.
+                them. The arrays of an averager must be in another part. An object whose state is a
+                flat dict of arrays counts as a model if it has ``buffer_rules``: the rules of its
+                entries that are not trained, as in ``Buffers``.
             comm: the ranks; None means ``localsgd.world()``.
             when: after which steps ``after`` saves.
             keep: the number of this run's complete checkpoints to keep, at least 1.
@@ -174,7 +189,7 @@ class Checkpoints:
             if (parameters := self._parameters(name, parts[name])) is not None:
                 self._contents[parameters_key(name)] = parameters
             self._contents[name] = part
-        self._trained = TrainedArrays(self._contents, parts)
+        self._trained = TrainedArrays(self._contents, parts, self._parameters_of_averagers)
         weakref.finalize(self, self._trained.close)
         self._soundness = Soundness(self._contents, self._given, self._trained)
         # Why the last step is not saved, if a round is going to repair a worker.
@@ -184,7 +199,7 @@ class Checkpoints:
         self._is_free = self._prepare_folder()
         # No error yet, since the program may only load.
         self._unwritable = self._why_unwritable()
-        if self._unwritable and self._comm.rank == 0:
+        if self._unwritable and not lacks_room(self._unwritable) and self._comm.rank == 0:
             log.warning(f"this job can only load, since {self._unwritable}")
         # A separate group, so that training rounds do not wait for the disk.
         self._writers, self._members = self._comm.split(0), tuple(self._comm.started_as)
@@ -195,6 +210,11 @@ class Checkpoints:
         self._asynchronous, workers = None, self._workers or self._comm
         if any(averager_of(part, workers) for part in parts.values()):
             self._asynchronous = AsynchronousSaver(self, parts, workers, self._notice)
+        self._last_step = LastStep(weakly(self._readers))
+        OF_THREAD.flush_watchers.add(self._last_step)
+        self._is_closed = False
+        # The program may handle an exception all the time that it has this object.
+        self._outer_exception = sys.exception()
 
     def __repr__(self) -> str:
         parts = ", ".join(self._parts)
@@ -246,6 +266,7 @@ class Checkpoints:
         if self._comm.joining:
             return None if self._saver is None else self._saver.averager.step
         self.wait()
+        self._last_step.forget(self._reached)
 
         def prepare() -> tuple[int | None, list[str]]:
             names = list(self._parts if parts is None else parts)
@@ -273,6 +294,7 @@ class Checkpoints:
             with restarting_left_out(self._given, self._contents, names, last_averaged):
                 averaged = self._take_over(found, names, in_place=in_place)
             self._reached = found.manifest.step
+            self._last_step.forget(self._reached)
             # The mean of what may be several models begins a new run, so ``keep`` spares them.
             if not (takes_mean and self._has_split_arenas):
                 self._folder.continue_from(found.manifest, is_whole=len(both) == len(saved))
@@ -322,6 +344,8 @@ class Checkpoints:
         due = (told or self.when.due(step)) and self._comm.called is None
         if due:
             self.save(step)
+        elif self._asynchronous is None and isinstance(step, int):
+            self._last_step.note(step)
         if told:
             self._end_preempted(step)
         return due and self._skipped is None
@@ -343,7 +367,8 @@ class Checkpoints:
         if self._skipped is not None and self._reached is not None:
             self._skipped = None
             step = self._reached
-        self.close()
+        self._restart.interrupt()
+        self._close(saves_last_step=False)
         raise Preempted(step)
 
     def save(self, step: int) -> None:
@@ -365,6 +390,7 @@ class Checkpoints:
                 state.
         """
         begin_s = self._comm.computed()
+        self._last_step.forget(as_plain(step))
         if self._asynchronous is not None:
             self._asynchronous.save(step)
         elif self._comm.called is None:
@@ -372,6 +398,8 @@ class Checkpoints:
         paused_s = self._comm.computed() - begin_s
         for averager in averagers_on(self._comm):
             averager.rule.rounds.saving_s += paused_s
+            for listener in tuple(averager.listeners):
+                listener.note({"kind": "save", "step": as_plain(step), "took_s": paused_s})
 
     def _write(
         self, step: int, *, own_steps: bool = False, states: Mapping[str, Any] | None = None
@@ -382,6 +410,8 @@ class Checkpoints:
             own_steps: whether the steps of the workers may differ.
             states: states to save instead of the current ones, by the name of their part.
         """
+        if self._is_closed:
+            raise CheckpointError(f"{self!r} is closed: make a new one to save again")
         refusal = ""
         try:
             self._claim(step)
@@ -396,6 +426,12 @@ class Checkpoints:
         self._skipped = None
         # The names of the first weights, and of the first optimizer state, that are not finite.
         spoiled = ["", ""]
+        self._trained.watch_others()
+        given = [*filter(None, map(averager_in, self._given.values()))]
+        weights = [(it, weights_of(it, is_given=False)) for it in self._trained.others()]
+        weights += [
+            (it, weights_of(it, is_given=True)) for it in given if it.comm is not NON_MEMBER
+        ]
 
         def prepare() -> tuple[int, Any, Arrays]:
             own = checked_count("step", step, at_least=0)
@@ -405,7 +441,11 @@ class Checkpoints:
             if self._soundness.policy is not None:
                 spoiled[0] = self._soundness.spoiled_weights(whole)
                 spoiled[1] = self._soundness.spoiled_optimizer(whole)
-            current = with_notes(self._contents, current, self._trained.averaged)
+            averaged = self._trained.averaged
+            parameters = self._parameters_of_averagers
+            recorder = Recorder(self._contents, self._given, parameters, weights, averaged)
+            sections = recorder.sections(current)
+            current = with_notes(self._contents, self._given, current, averaged, sections)
             value, arrays = flattened({**current, **(states or {})})
             return own, value, self._copied(arrays)
 
@@ -499,16 +539,25 @@ class Checkpoints:
         self._writers, self._members = self._comm.split(0), tuple(self._comm.started_as)
 
     def close(self) -> None:
-        """Waits for the last checkpoint, and lets other jobs write to the folder. Collective.
+        """Saves the last step, waits for it, and lets other jobs write to the folder. Collective.
+
+        That is the last step that ``after`` has seen. It is saved if all ranks are at that step,
+        and if only a flush has changed the weights since; otherwise rank 0 logs why not. Nothing
+        new is saved while an exception is raised, or in asynchronous training.
 
         Raises:
             CheckpointError: on every rank, if it cannot be written at a second try either.
-            NotFiniteError: on every rank, if the checkpoint of the last step was skipped.
+            NotFiniteError: on every rank, if the last step has NaN or infinity.
         """
+        self._close(saves_last_step=sys.exception() is self._outer_exception)
+
+    def _close(self, *, saves_last_step: bool) -> None:
         try:
             try:
                 if self._asynchronous is not None:
                     self._asynchronous.close()
+                elif saves_last_step and not self._is_closed and self._comm.called is None:
+                    self._save_last_step()
             finally:
                 if self._notice is not None:
                     self._notice.forget()
@@ -520,9 +569,30 @@ class Checkpoints:
                 raise skipped
             self._restart.finish(self._reached)
         finally:
+            self._is_closed = True
+            self._last_step.forget(None)
             self._trained.close()
             self._folder.release()
             self._writers.close()
+
+    def _save_last_step(self) -> None:
+        try:
+            if (step := self._last_step.step_to_save(self._comm)) is not None:
+                self.save(step)
+        except NotFiniteError:
+            self._wait_for_failure()
+            raise
+        except RankFailure as failure:
+            # The job itself has its result, and continues without the worker.
+            if not (isinstance(self._comm, Group) and self._comm.transport.fault_tolerant):
+                raise
+            log.warning(f"the last step is not saved: {failure}")
+
+    def _readers(self) -> Sequence[Reader] | None:
+        """Those of the weights; None if only the program's own objects can have them."""
+        self._trained.watch_others()
+        readers = self._trained.readers()
+        return None if not readers and self._trained.has_foreign_parts else readers
 
     def __enter__(self) -> Self:
         return self
@@ -577,7 +647,9 @@ class Checkpoints:
             # A save refuses other values than integers.
             first_step = plain if isinstance(plain := as_plain(step), int) else 0
             self._restart.require_progress(first_step)
-            if self._unwritable:
+            # A save makes room by removing an older checkpoint of the run that was loaded.
+            may_make_room = lacks_room(self._unwritable) and self._reached is not None
+            if self._unwritable and not may_make_room:
                 raise CheckpointError(f"{self._unusable}: {self._unwritable}")
             work = self._folder.claim if self._comm.rank in self._disks else lambda: None
             on_all(solo() if self._is_free else self._comm, self._unusable, work)
@@ -621,6 +693,7 @@ class Checkpoints:
         )
         self._trained.start(averaged_in(found.states, names))
         self._soundness.note_loaded(found.states)
+        load_counts({name: self._given[name] for name in names}, found.states)
         return averaged
 
     def _warnings(

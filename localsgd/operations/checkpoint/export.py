@@ -1,141 +1,168 @@
-"""Reads the model of a checkpoint as the mean of its workers, without the program that saved it."""
+"""Reads the model that a flush would give from a checkpoint, without the program that saved it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from localsgd.comm import solo
 from localsgd.comm.communicator import Array
-from localsgd.comm.dtypes import work_dtype
-from localsgd.operations.checkpoint.files import MANIFEST, Manifest
-from localsgd.operations.checkpoint.folder import CheckpointError, CheckpointFolder, manifests_in
-from localsgd.operations.checkpoint.newest import OtherWorkers, newest
-from localsgd.operations.checkpoint.rank_files import notes_key, parameters_key
-from localsgd.operations.checkpoint.savable import has_mean
-from localsgd.operations.checkpoint.states import MODEL
-from localsgd.operations.checkpoint.trees import KeyPath, arrays_in
-
-# What torch.compile and DistributedDataParallel add to the names in a state dict.
-_COMPILED = "_orig_mod."
-_DISTRIBUTED = "module."
+from localsgd.operations.checkpoint.files import MANIFEST, LaterFormat, Manifest, name_of
+from localsgd.operations.checkpoint.folder import CheckpointError, CheckpointFolder, ranks_in
+from localsgd.operations.checkpoint.merging import IN_PROGRAM, SavedSection, merge_section
+from localsgd.operations.checkpoint.model_parts import choose_parts, sections_for
+from localsgd.operations.checkpoint.newest import workers_of
+from localsgd.operations.checkpoint.rank_files import MappedFile
+from localsgd.operations.checkpoint.sections import DERIVED
+from localsgd.operations.checkpoint.tensor_files import can_hold
+from localsgd.store.names import plain_name
 
 
-@dataclass(frozen=True)
+@dataclass
 class Model:
-    """The mean of the workers whose files were found.
+    """The model of the workers whose files were found.
 
     Attributes:
         missing: the number of workers whose files are on other disks.
+        parts: those that it was taken from.
+        problems: why newer checkpoints were skipped.
+        left_out: its entries that safetensors cannot hold, or that the checkpoint lacks.
+        underived: the buffers that a flush would have computed again.
     """
 
-    arrays: dict[str, Array]
-    step: int
+    manifest: Manifest
     workers: int
     missing: int
+    parts: Sequence[str]
+    problems: Sequence[str]
+    arrays: dict[str, Array] = field(default_factory=dict)
+    left_out: list[str] = field(default_factory=list)
+    underived: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class _Checkpoint:
+    """The checked files of each worker that has all of them here."""
+
+    manifest: Manifest
+    workers: Mapping[int, Sequence[MappedFile]]
+    missing: int
+
+    def release(self) -> None:
+        for files in self.workers.values():
+            for file in files:
+                file.release()
 
 
 def has_checkpoints(path: Path) -> bool:
-    """Whether this is a folder of ``Checkpoints``, or one checkpoint in it."""
+    """Whether this is a folder of ``Checkpoints``, or one checkpoint."""
     return (path / MANIFEST).is_file() or bool(CheckpointFolder(path).steps())
 
 
-def read_model(path: Path) -> Model:
+def read_model(path: Path, parts: Sequence[str] = ()) -> Model:
     """The model of a checkpoint, or of the newest complete one in a folder.
 
+    Args:
+        parts: those to take; by default the models.
+
     Raises:
-        CheckpointError: if none is complete, or it has no model, or that is sharded.
+        CheckpointError: if none is complete, or it is unknown which parts are the model.
     """
-    step = Manifest.read(path).step if (path / MANIFEST).is_file() else None
-    folder = CheckpointFolder(path if step is None else path.resolve().parent)
-    manifests = manifests_in(folder.paths()).values()
-    parts = {name for manifest in manifests for name in manifest.parts}
-    try:
-        found = newest(folder, solo(), step, parts)
-    except OtherWorkers:
-        raise CheckpointError(
-            f"{path} has a sharded model, whose parts only its program can put together: load it "
-            "there, and save the full state dict"
-        ) from None
-    if found is None:
-        raise CheckpointError(f"{path} has no checkpoint")
-    saved = found.saved
-    states = [found.states] if saved is None else (state for _, state in saved.mine())
-    arrays = _mean(_model_in(state, found.manifest.parts) for state in states)
-    if not arrays:
-        raise CheckpointError(
-            f"the checkpoint of step {found.manifest.step} has no model among its parts "
-            f"{list(found.manifest.parts)}: add the model, or the averager with its arrays"
-        )
-    workers = 1 if saved is None else saved.before.size
-    return Model(arrays, found.manifest.step, workers, len(found.lost))
+    problems: dict[Path, str] = {}
+    checkpoint = _newest(path, problems)
+    manifest = checkpoint.manifest
+    if manifest.workers and manifest.format == 1:
+        raise CheckpointError(f"{path} has a sharded model of an earlier release; {IN_PROGRAM}")
+    files = [(worker, it.states) for worker, own in checkpoint.workers.items() for it in own]
+    parts = list(dict.fromkeys(parts)) or choose_parts(files[0][1], manifest)
+    sections: dict[tuple[str, Any], list[SavedSection]] = {}
+    for part in parts:
+        for worker, content in files:
+            for section in sections_for(content, part, manifest):
+                saved = SavedSection(worker, section, section.state_in(content))
+                sections.setdefault((part, section.at), []).append(saved)
+    model = Model(
+        manifest, len(checkpoint.workers), checkpoint.missing, parts, [*problems.values()]
+    )
+    models = {part for (part, _), ranks in sections.items() if not ranks[0].section.is_buffers}
+    for (part, _), ranks in sections.items():
+        entries = merge_section(ranks, checkpoint.release)
+        has_prefix = len(models) > 1 and part in models
+        _add(model, entries, ranks, part, has_prefix=has_prefix)
+    return model
 
 
-def _model_in(content: Mapping[str, Any], parts: Sequence[str]) -> dict[str, Array]:
-    """The arrays of the models in one rank's file; with several, each has its part's name."""
-    models = {name: _weights_of(content, name) for name in parts}
-    if not any(models.values()):
-        # Releases up to 0.10.0 have not marked their models.
-        models = {
-            name: _by_name(arrays_in(content[name])) for name in parts if _is_flat(content[name])
-        }
-    models = {name: arrays for name, arrays in models.items() if arrays}
-    if len(models) == 1:
-        (arrays,) = models.values()
-    else:
-        arrays = {f"{name}.{key}": models[name][key] for name in models for key in models[name]}
-    for name in parts:
-        state = content[name]
-        # Those of a wrapper in numpy.
-        if isinstance(state, Mapping) and _is_flat(state.get("buffers")):
-            arrays |= state["buffers"]
-    return arrays
+def _add(
+    model: Model,
+    entries: Mapping[str, Any],
+    ranks: Sequence[SavedSection],
+    part: str,
+    *,
+    has_prefix: bool,
+) -> None:
+    """Adds a merged section under the names of the plain model."""
+    names = {key: name for rank in ranks for key, name in rank.section.names.items()}
+    omitted = dict.fromkeys(key for rank in ranks for key in rank.section.omitted)
+    for key, value in {**entries, **omitted}.items():
+        name = plain_name(names.get(key, key))
+        if key in names and not name:
+            continue
+        if has_prefix or not name or name in model.arrays:
+            name = f"{part}.{name}".removesuffix(".")
+        if name in model.arrays:
+            raise CheckpointError(f"two entries would be named {name}: choose one with --part")
+        if not can_hold(value):
+            model.left_out.append(name)
+            continue
+        model.arrays[name] = value
+        if ranks[0].section.rules.get(key) == DERIVED and _differs(key, ranks):
+            model.underived.append(name)
 
 
-def _weights_of(content: Mapping[str, Any], name: str) -> dict[str, Array]:
-    notes = content.get(notes_key(name), {})
-    arrays = arrays_in(content[name])
-    if not notes.get(MODEL):
-        arrays = {tuple(path): arrays[tuple(path)] for path in notes.get("averaged", ())}
-    return _by_name(arrays | arrays_in(content.get(parameters_key(name), {})))
+def _differs(key: str, ranks: Sequence[SavedSection]) -> bool:
+    return len({rank.entries[key].tobytes() for rank in ranks if key in rank.entries}) > 1
 
 
-def _is_flat(state: object) -> bool:
-    """Whether it is a dict of only arrays."""
-    return isinstance(state, Mapping) and all(isinstance(it, np.ndarray) for it in state.values())
+def _newest(path: Path, problems: dict[Path, str]) -> _Checkpoint:
+    """As a load does, it prefers a complete checkpoint to the next one that lacks some disks."""
+    folder = CheckpointFolder(path)
+    in_part: dict[Path, _Checkpoint] = {}
+    while True:
+        # A job that saves here may have removed some meanwhile.
+        is_single = (path / MANIFEST).is_file()
+        paths = [path] if is_single else [*folder.paths(folder.complete_pending(solo())).values()]
+        for gone in problems.keys() - paths:
+            del problems[gone]
+        candidate = next((it for it in paths if it not in problems and it not in in_part), None)
+        if candidate is None or len(in_part) > 1:
+            break
+        try:
+            checkpoint = _open(candidate)
+        except (LaterFormat, PermissionError) as error:
+            raise CheckpointError(f"the checkpoint cannot be read here: {error}") from None
+        except (OSError, ValueError) as error:
+            problems[candidate] = str(error)
+            continue
+        if not checkpoint.missing:
+            problems |= {it: f"{it} lacks the files of other disks" for it in in_part}
+            return checkpoint
+        in_part[candidate] = checkpoint
+    if in_part:
+        return next(iter(in_part.values()))
+    raise CheckpointError(f"no checkpoint in {path} is complete: {'; '.join(problems.values())}")
 
 
-def _by_name(arrays: Mapping[KeyPath, Array]) -> dict[str, Array]:
-    names = [".".join(map(str, path)).replace(_COMPILED, "") for path in arrays]
-    if all(name.startswith(_DISTRIBUTED) for name in names):
-        names = [name.removeprefix(_DISTRIBUTED) for name in names]
-    return dict(zip(names, arrays.values(), strict=True))
-
-
-def _mean(models: Iterable[Mapping[str, Array]]) -> dict[str, Array]:
-    """The mean of floats, and the first worker's other arrays. Equal values keep their bits."""
-    workers = iter(models)
-    first = next(workers)
-    floats = {name: array for name, array in first.items() if has_mean(array)}
-    sums = {name: np.zeros(array.shape, work_dtype(array.dtype)) for name, array in floats.items()}
-    count = 1
-    for model in workers:
-        count += 1
-        for name, array in floats.items():
-            if name not in model or model[name].shape != array.shape:
-                raise CheckpointError(f"the workers have saved different models: {name} differs")
-            # A mask may be infinite on all workers.
-            differs = model[name] != array
-            wide = sums[name].dtype
-            sums[name][differs] += model[name][differs].astype(wide) - array[differs].astype(wide)
-    means = {
-        name: np.where(total == 0, floats[name], floats[name] + total / count).astype(
-            floats[name].dtype
-        )
-        for name, total in sums.items()
+def _open(path: Path) -> _Checkpoint:
+    manifest = Manifest.read(path)
+    members = workers_of(manifest).members
+    here = set(ranks_in(path, manifest))
+    workers = {
+        worker: [MappedFile(path / name_of(it), manifest.files[it], manifest.parts) for it in ranks]
+        for worker, ranks in enumerate(members)
+        if not manifest.disks or here.issuperset(ranks)
     }
-    return {**first, **means}
+    if not workers:
+        raise OSError(f"{path} has no worker with the files of all its ranks")
+    return _Checkpoint(manifest, workers, len(members) - len(workers))

@@ -35,10 +35,10 @@ from localsgd.checks.folder_lock import FolderLock, folder_at
 from localsgd.comm.communicator import Communicator, Json
 from localsgd.comm.support.log import log
 from localsgd.operations.checkpoint.files import MANIFEST, Manifest, digest_of, name_of, sync_folder
-from localsgd.operations.checkpoint.identity import histories_of
+from localsgd.operations.checkpoint.identity import training_of
 from localsgd.operations.checkpoint.lineage import History, Lineage, advanced, branched, merged
 from localsgd.operations.checkpoint.rank_files import RankFile, write
-from localsgd.operations.progress import report
+from localsgd.operations.checkpoint.restart_marks import record
 from localsgd.store.tree import Arrays
 
 _NAME = re.compile(r"step-(\d{9,})")
@@ -80,7 +80,7 @@ class CheckpointFolder:
         self._lineages: dict[int, Lineage] = {}
         # That of the checkpoint which this object has last saved or loaded.
         self._history: History = {}
-        self._last_histories = histories_of(parts)
+        self._last_histories = training_of(parts).histories
 
     def prepare(self) -> bool:
         """Makes the folder if it does not exist.
@@ -271,7 +271,7 @@ class CheckpointFolder:
         try:
             self._write(comm, manifest, value, arrays, reached, keep)
         except CheckpointError as error:
-            if not any(text in str(error) for text in _NO_ROOM):
+            if not lacks_room(str(error)):
                 raise
             self._make_room(comm, manifest, keep)
             self._write(comm, manifest, value, arrays, reached, keep)
@@ -345,7 +345,7 @@ class CheckpointFolder:
             if first:
                 self._commit(unfinished, manifest, reached)
             if comm.rank == 0:
-                report("saved", step, self.path)
+                record("saved", step, self.path)
 
         def pruned() -> None:
             if first:
@@ -440,6 +440,11 @@ class CheckpointFolder:
                 f"{self.path}, from which this run does not continue: they are now named "
                 "step-….set-aside"
             )
+
+
+def lacks_room(problem: str) -> bool:
+    """Whether the text of an error says that a disk is full."""
+    return any(text in problem for text in _NO_ROOM)
 
 
 def discard(path: Path) -> None:

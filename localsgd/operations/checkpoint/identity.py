@@ -6,20 +6,36 @@ import gc
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from localsgd.arrays import Arena
 from localsgd.operations.checkpoint.lineage import History
+from localsgd.operations.checkpoint.trees import KeyPath
 
-# By the ids of a training's objects, and by folder: the history that it has last saved or loaded.
-_HISTORIES: dict[frozenset[int], dict[Path, History]] = {}
+
+@dataclass
+class Training:
+    """What all ``Checkpoints`` of one training share.
+
+    Attributes:
+        histories: by folder, the one that it has last saved or loaded.
+        infinities: for each weight, the number that it may have.
+    """
+
+    histories: dict[Path, History] = field(default_factory=dict)
+    infinities: dict[KeyPath, int] = field(default_factory=dict)
+
+
+# By the ids of a training's objects.
+_TRAININGS: dict[frozenset[int], Training] = {}
 # Dicts and lists allow no weak references, so they are kept here by their ids, each in a list.
 _PINNED: dict[int, list[object]] = {}
 
 
-def histories_of(parts: Iterable[object]) -> dict[Path, History]:
-    """The same dict for all parts of one training, and a new one if that cannot be told."""
+def training_of(parts: Iterable[object]) -> Training:
+    """The same object for all parts of one training, and a new one if that cannot be told."""
     parts = list(parts)
     objects = _identifying(parts)
     identities = [objects]
@@ -28,19 +44,19 @@ def histories_of(parts: Iterable[object]) -> dict[Path, History]:
         containers = [part for part in parts if _has_arrays(part)]
         identities.append([*containers, *(each for each in objects if not _is_array(each))])
     by_key = {frozenset(map(id, identity)): identity for identity in identities if identity}
-    histories = next((_HISTORIES[key] for key in by_key if key in _HISTORIES), {})
+    training = next((_TRAININGS[key] for key in by_key if key in _TRAININGS), Training())
     for key, identity in by_key.items():
-        if key not in _HISTORIES:
-            _HISTORIES[key] = histories
+        if key not in _TRAININGS:
+            _TRAININGS[key] = training
             for each in identity:
                 _forget_with(each, key)
-    return histories
+    return training
 
 
 def _forget_with(owner: object, key: frozenset[int]) -> None:
     """Removes a key when one of its objects is gone, since that id may then be used again."""
     try:
-        weakref.finalize(owner, _HISTORIES.pop, key, None)
+        weakref.finalize(owner, _TRAININGS.pop, key, None)
     except TypeError:
         # This pins it, and ``_release_unused`` removes the key.
         weak_reference(owner)
@@ -62,9 +78,9 @@ def _release_unused(phase: str, info: object) -> None:
     unused = [object()]
     for address, holder in _PINNED.copy().items():
         if sys.getrefcount(holder[0]) == sys.getrefcount(unused[0]):
-            for key in _HISTORIES.copy():
+            for key in _TRAININGS.copy():
                 if address in key:
-                    _HISTORIES.pop(key, None)
+                    _TRAININGS.pop(key, None)
             del _PINNED[address]
             holder[0] = None
 

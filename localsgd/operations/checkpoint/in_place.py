@@ -123,11 +123,11 @@ def is_in_file(array: Array | Any) -> bool:
 
 
 def _holds_state(value: object) -> bool:
-    """Whether it is a dict with arrays, or with only lists.
+    """Whether it is a dict with arrays or tensors, or with only lists.
 
     Other nested dicts are replaced, so that loading never overwrites this job's configuration.
     """
     if not isinstance(value, Mapping):
         return False
-    has_arrays = any(isinstance(node, np.ndarray) for node in nodes(value))
+    has_arrays = any(hasattr(node, "__dlpack__") for node in nodes(value))
     return has_arrays or all(isinstance(entry, list) for entry in value.values())

@@ -16,7 +16,7 @@ from localsgd.core.averager import ModelAverager
 from localsgd.core.refusals.replicas import are_of_numpy
 from localsgd.operations.checkpoint.memory import Memory
 from localsgd.operations.checkpoint.rank_files import parameters_key
-from localsgd.operations.checkpoint.savable import Part, has_mean
+from localsgd.operations.checkpoint.savable import Part, averager_in, has_mean
 from localsgd.operations.checkpoint.trees import arrays_in, checksum
 
 
@@ -32,22 +32,18 @@ def restarting_left_out(
     Args:
         last_averaged: returns the plain arrays in the last calls of the given averagers.
     """
-    restored = [_averager_of(given[name]) for name in loaded]
+    restored = [averager_in(given[name]) for name in loaded]
     watched = {
         name: _watch(name, value, parts, loaded, last_averaged)
         for name, value in given.items()
-        if _has_anchor(averager := _averager_of(value)) and averager not in restored
+        if _has_anchor(averager := averager_in(value)) and averager not in restored
     }
     before = {name: weights() for name, weights in watched.items()}
     yield
     for name, weights in watched.items():
-        averager = _averager_of(given[name])
+        averager = averager_in(given[name])
         if any(averager.comm.collect_ranks(weights() != before[name], label="loaded weights")):
             _restart(given[name])
-
-
-def _averager_of(value: Any) -> Any:
-    return value if isinstance(value, ModelAverager) else getattr(value, "averager", None)
 
 
 def _has_anchor(averager: object) -> bool:
@@ -73,7 +69,7 @@ def _watch(
     last_averaged: Callable[[], Sequence[Array]],
 ) -> Callable[[], object]:
     """A function whose result changes with the weights of a training or an averager."""
-    if arenas := _arenas_of(_averager_of(value)):
+    if arenas := _arenas_of(averager_in(value)):
         return lambda: [arena.digest() for arena in arenas]
     if parameters_key(name) in parts:
         return lambda: checksum(parts[parameters_key(name)].state())

@@ -82,7 +82,7 @@ class Loading:
             self._previous[name] = self._copy_of(part)
         self._loaded.append(name)
         if part.is_mixed:
-            self._loader.load(part.values, self._states[name], (name,))
+            self._loader.load(part.values, part.convert(self._states[name], True), (name,))
         else:
             self._separate(name, part.values)
             part.load(self._states[name])

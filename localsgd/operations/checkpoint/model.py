@@ -6,97 +6,78 @@ itself cannot restore its arrays, so they must be in another part.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence, ValuesView
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from itertools import chain
 from typing import Any
 from weakref import ref
 
 import numpy as np
 
+from localsgd.arrays import Arena
+from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Array
 from localsgd.core.averager import ModelAverager
-from localsgd.operations.checkpoint.memory import Memory, References, overlapping
+from localsgd.core.listeners import OF_THREAD
+from localsgd.operations.checkpoint.calls import Calls, calls_of, watch_calls
+from localsgd.operations.checkpoint.last_step import Reader, arena_readers, entry_readers
+from localsgd.operations.checkpoint.memory import Memory, overlapping
 from localsgd.operations.checkpoint.rank_files import parameters_key
-from localsgd.operations.checkpoint.savable import Part, has_mean
+from localsgd.operations.checkpoint.recording import Parameters
+from localsgd.operations.checkpoint.savable import Part, averager_in, has_mean
 from localsgd.operations.checkpoint.trees import KeyPath, arrays_in, checksum, name_entry, nodes
 
 # So many calls of ``after`` look for the averaged arrays; later, only saves do.
 _CHECKED_STEPS = 3
 # So many values of an array show whether a part has it in another shape or dtype.
 _SAMPLED_VALUES = 8
-_METHOD = "average_parameters"
-
-
-class _Calls:
-    """Stands for an averager's ``average_parameters``, and keeps the arrays of the last call.
-
-    Attributes:
-        users: the number of open ``Checkpoints`` that need it.
-    """
-
-    def __init__(self, averager: ModelAverager) -> None:
-        self._averager = averager
-        self.users = 0
-        self.params: object = None
-        self._first: dict[KeyPath, int] | None = None
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _Calls, (self._averager,)
-
-    def __call__(self, params: Any, *args: Any, **kwargs: Any) -> bool:
-        if hasattr(params, "__next__"):
-            params = list(params)
-        self.params = list(params) if isinstance(params, ValuesView) else params
-        if self._first is None:
-            self._first = {path: checksum(array) for path, array in self.arrays().items()}
-        return type(self._averager).average_parameters(self._averager, params, *args, **kwargs)
-
-    def forget(self) -> None:
-        self.params = None
-        self._first = None
-
-    def arrays(self) -> dict[KeyPath, Array]:
-        return {path: array for path, array in arrays_in(self.params).items() if has_mean(array)}
-
-    def has_changed(self, path: KeyPath, array: Array) -> bool:
-        """Whether the array has other values than in the first call; a frozen one does not."""
-        first = (self._first or {}).get(path)
-        return first is not None and first != checksum(array)
-
-    def held_paths(self) -> set[KeyPath]:
-        """The arrays of the last call that the program still has."""
-        # In a list, the reference of this object counts as one within the tree.
-        holder = [self.params]
-        self.params = None
-        references = References([holder])
-        self.params = holder[0]
-        is_container_held = references.is_held(self.params)
-        return {
-            path
-            for path, array in self.arrays().items()
-            if is_container_held or references.is_held(array)
-        }
 
 
 class TrainedArrays:
-    """The arrays that the trainings and averagers among some parts work on."""
+    """The arrays that this rank's trainings and averagers work on.
 
-    def __init__(self, parts: Mapping[str, Part], given: Mapping[str, Any]) -> None:
+    Attributes:
+        averaged: the entries of dicts and objects that are such arrays, or copies of them.
+    """
+
+    def __init__(
+        self, parts: Mapping[str, Part], given: Mapping[str, Any], parameters: Parameters
+    ) -> None:
         self._parts = parts
         self._given = dict(given)
-        wrapped = [value.averager for value in given.values() if _is_training(value)]
-        averagers = [
-            value
-            for value in given.values()
-            if isinstance(value, ModelAverager) and not any(value is other for other in wrapped)
-        ]
-        self._calls: list[tuple[ModelAverager, _Calls]] = []
-        for averager in averagers:
-            calls = vars(averager).setdefault(_METHOD, _Calls(averager))
-            if isinstance(calls, _Calls):
-                calls.users += 1
-                self._calls.append((averager, calls))
+        self._parameters = parameters
+        self._wrapped = [value.averager for value in given.values() if _is_training(value)]
+        # Those of the averagers among the parts that the program calls itself.
+        self._calls: list[Calls] = []
+        for averager in self._unwrapped(map(averager_in, given.values())):
+            if (calls := watch_calls(averager)) is not None:
+                calls.add_user()
+                self._calls.append(calls)
         self.averaged: set[KeyPath] = set()
+        self.watch_others()
         self.start(())
+
+    def _unwrapped(self, averagers: Iterable[ModelAverager | None]) -> list[ModelAverager]:
+        return [
+            averager
+            for averager in averagers
+            if averager is not None and not any(averager is other for other in self._wrapped)
+        ]
+
+    def others(self) -> list[ModelAverager]:
+        """This rank's averagers that are not among the parts, the one that was last used last."""
+        given = {id(averager_in(value)) for value in self._given.values()}
+        others = [it for key, it in OF_THREAD.averagers.items() if key not in given]
+        members = [averager for averager in others if averager.comm is not NON_MEMBER]
+        return sorted(members, key=lambda it: calls.number if (calls := calls_of(it)) else 0)
+
+    def watch_others(self) -> None:
+        """Follows the other averagers from now on, if they may get the plain arrays of a part."""
+        names = filter(self._may_have_model, self._given)
+        if any(not self._parts[name].is_fixed for name in names):
+            for averager in self.others():
+                if averager.adapter is averager.rule and not self._parameters.arenas(averager):
+                    watch_calls(averager)
 
     def start(self, averaged: Iterable[KeyPath]) -> None:
         """Takes the current values for the initial ones, as after a load."""
@@ -109,15 +90,14 @@ class TrainedArrays:
 
     def forget_calls(self) -> None:
         """Releases the arrays of the last step, before a load asks who refers to them."""
-        for _, calls in self._calls:
+        for calls in [*self._calls, *filter(None, map(calls_of, self.others()))]:
             calls.forget()
 
     def close(self) -> None:
         while self._calls:
-            averager, calls = self._calls.pop()
+            calls = self._calls.pop()
             calls.users -= 1
-            if not calls.users and vars(averager).get(_METHOD) is calls:
-                del vars(averager)[_METHOD]
+            calls.remove_if_unused()
 
     def check_step(self) -> None:
         """Raises ValueError in the first steps if the parts lack an averaged array."""
@@ -127,7 +107,7 @@ class TrainedArrays:
         # Asking an object for its state may take time, so that waits for a reason.
         if any(
             not memory.covers(array) and calls.has_changed(path, array)
-            for _, calls in self._calls
+            for calls in self._calls
             for path, array in calls.arrays().items()
         ):
             names = filter(self._may_have_model, self._parts)
@@ -142,7 +122,7 @@ class TrainedArrays:
             ValueError: if they lack an array of an averager.
         """
         result = {name: state for name, state in states.items() if name in self._given}
-        trained = self.last_averaged()
+        trained = self.last_averaged(self.others())
         saved = list(arrays_in(result).values())
         # A model takes its parameters before the training that wraps it.
         for name in sorted(self._given, key=lambda name: _is_training(self._given[name])):
@@ -162,9 +142,34 @@ class TrainedArrays:
         self._require_averaged(result)
         return result
 
-    def last_averaged(self) -> list[Array]:
-        """The arrays of the last call of each averager that the program calls itself."""
-        return [array for _, calls in self._calls for array in calls.arrays().values()]
+    def last_averaged(self, others: Iterable[ModelAverager] = ()) -> list[Array]:
+        """The arrays of the last calls of these averagers, and of bare ones among the parts."""
+        watched = [*self._calls, *filter(None, map(calls_of, others))]
+        return [array for calls in watched for array in calls.arrays().values()]
+
+    def readers(self) -> list[Reader]:
+        """Those of the trained arrays; if none is known, of the floats in the dicts."""
+        arenas = {id(it): it for value in self._given.values() for it in _arenas_in(value)}
+        readers = [reader for arena in arenas.values() for reader in arena_readers(arena)]
+        for name, value in self._given.items():
+            part = self._parts.get(parameters_key(name))
+            if part is not None and part.is_fixed and not _arenas_in(value):
+                readers += entry_readers(part.state, arrays_in(part.state()))
+        dicts = {name: part.values for name, part in self._parts.items() if not part.is_fixed}
+        entries = {path: array for path, array in arrays_in(dicts).items() if has_mean(array)}
+        others = self.others()[-1:]
+        averaged = Memory(self.last_averaged(others))
+        if trained := [path for path, array in entries.items() if averaged.covers(array)]:
+            return readers + entry_readers(lambda: dicts, trained)
+        if readers or any(part.weight_names for part in self._parts.values()):
+            return readers
+        find_averaged = partial(self.last_averaged, others)
+        readers = entry_readers(find_averaged, arrays_in(find_averaged()))
+        return readers + entry_readers(lambda: dicts, entries)
+
+    @property
+    def has_foreign_parts(self) -> bool:
+        return any(map(self._is_foreign, self._given))
 
     def program_arrays(self, states: Mapping[str, Any]) -> dict[KeyPath, Array]:
         """The arrays in those states that may have the model."""
@@ -187,8 +192,10 @@ class TrainedArrays:
             for path, array in self.program_arrays(states).items()
             if has_mean(array) and path[0] in self._given and not self._parts[path[0]].is_fixed
         }
-        if not entries or not trained:
+        if not entries:
             return
+        averagers = [*self._unwrapped(map(averager_in, self._given.values())), *self.others()]
+        trained = [*trained, *chain.from_iterable(map(self._parameters.unsaved, averagers))]
         arrays: dict[KeyPath | int, Array] = dict(enumerate(trained))
         arrays.update(entries.items())
         matched: set[KeyPath | int] = set()
@@ -210,14 +217,14 @@ class TrainedArrays:
         self._seen |= {path: ref(array) for path, array in entries.items() if id(array) in averaged}
 
     def _require_averaged(self, states: Mapping[str, Any]) -> None:
-        for _, calls in self._calls:
+        for calls in self._calls:
             entries = self.program_arrays(states)
             self._note_seen(entries)
             if missing := _missing(calls, entries):
                 self._require_other_form(calls, missing, states)
 
     def _require_other_form(
-        self, calls: _Calls, missing: Sequence[KeyPath], states: Mapping[str, Any]
+        self, calls: Calls, missing: Sequence[KeyPath], states: Mapping[str, Any]
     ) -> None:
         """Raises ValueError unless the parts may have these arrays, converted or changed since."""
         held = calls.held_paths()
@@ -250,7 +257,7 @@ class TrainedArrays:
                     "its training: update the array in place, as in w -= …, or put each new array "
                     "into the dict"
                 )
-        if not has_room and not any(map(self._is_foreign, self._given)):
+        if not has_room and not self.has_foreign_parts:
             name = "params" + "".join(f"[{key!r}]" for key in lost[0])
             raise ValueError(
                 f"the parts must have the arrays that the averager gets, but none has {name} of "
@@ -264,11 +271,17 @@ class TrainedArrays:
         return was_averaged or (path in self._initial and self._initial[path] == checksum(array))
 
 
+def _arenas_in(value: Any) -> list[Arena]:
+    """The arenas that a part is, or that it trains."""
+    found = getattr(getattr(value, "optim", value), "arenas", value)
+    return [it for it in (found if isinstance(found, Sequence) else [found]) if type(it) is Arena]
+
+
 def _is_training(value: Any) -> bool:
     return hasattr(value, "optim") and hasattr(value, "averager")
 
 
-def _missing(calls: _Calls, entries: Mapping[KeyPath, Array]) -> list[KeyPath]:
+def _missing(calls: Calls, entries: Mapping[KeyPath, Array]) -> list[KeyPath]:
     """The averager's arrays that are trained, and of which no entry has the memory or a copy."""
     memory = Memory(entries.values())
     arrays = {

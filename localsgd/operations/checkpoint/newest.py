@@ -30,6 +30,7 @@ from localsgd.operations.checkpoint.folder import (
 )
 from localsgd.operations.checkpoint.lineage import Disk, Lineage
 from localsgd.operations.checkpoint.rank_files import MappedFile, check_file, read
+from localsgd.operations.checkpoint.sections import weight_at
 
 
 @dataclass(frozen=True)
@@ -283,13 +284,14 @@ def _holders(path: Path, manifest: Manifest, comm: Communicator) -> list[list[in
     return holders
 
 
-def _workers_of(manifest: Manifest) -> Parts:
+def workers_of(manifest: Manifest) -> Parts:
+    """The ranks of each worker that has saved."""
     return Parts.parse(manifest.workers or "/".join(map(str, range(len(manifest.files)))))
 
 
 def _survivors(located: _Located) -> list[int]:
     """The saved workers that have all their files; as many as possible keep their number."""
-    lost, members = set(located.lost), _workers_of(located.manifest).members
+    lost, members = set(located.lost), workers_of(located.manifest).members
     left = [worker for worker, ranks in enumerate(members) if lost.isdisjoint(ranks)]
     moved = (worker for worker in left if worker >= len(left))
     return [place if lost.isdisjoint(members[place]) else next(moved) for place in range(len(left))]
@@ -310,7 +312,7 @@ def _read(
     is_same = manifest.hosts == str(comm.topology) and manifest.workers == here and not lost
 
     def files_of_workers() -> list[int]:
-        members = _workers_of(manifest).members
+        members = workers_of(manifest).members
         if len(members[0]) != len(group.ranks_of(0)):
             raise OtherWorkers(
                 f"{path} must be loaded by workers of {len(members[0])} ranks each, as it was "
@@ -334,9 +336,13 @@ def _read(
         if is_same:
             return Found(manifest, of(comm.rank), None)
         left, steps = _survivors(located), manifest.steps
-        hosts = _workers_of(manifest).topology(Topology.parse(manifest.hosts, len(manifest.files)))
+        hosts = workers_of(manifest).topology(Topology.parse(manifest.hosts, len(manifest.files)))
         saved = SavedStates(
-            group, hosts.restrict(left), lambda worker: of(files[worker]), is_partial=bool(lost)
+            group,
+            hosts.restrict(left),
+            lambda worker: of(files[worker]),
+            is_partial=bool(lost),
+            weight_at=weight_at,
         )
         for _ in saved.mine():
             pass

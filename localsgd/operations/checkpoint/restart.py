@@ -1,4 +1,4 @@
-"""Makes sure that a job which ``--restarts`` has started again does not train from the beginning.
+"""Makes sure that a job which its launcher has started again does not train from the beginning.
 
 That would happen if the disk with its checkpoints is missing, if the program gives its folder a new
 name at each start, or if it does not load.
@@ -7,12 +7,13 @@ name at each start, or if it does not load.
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from pathlib import Path
 
 from localsgd.comm.communicator import Communicator
 from localsgd.operations.checkpoint.folder import CheckpointError
-from localsgd.operations.progress import Event, earlier_runs, report
+from localsgd.operations.checkpoint.restart_marks import marked_runs, record
+from localsgd.operations.progress import Event, Run, earlier_runs
 
 
 @dataclass
@@ -35,9 +36,10 @@ class RestartCheck:
     """Compares what one ``Checkpoints`` does with what the job did before, and reports it."""
 
     def __init__(self, folder: Path, comm: Communicator) -> None:
+        """Collective."""
         self._folder = folder
         self._comm = comm
-        self._earlier = earlier_runs()
+        self._earlier = earlier_runs() or _marked_on_any_host(comm)
         self._loaded_step: int | None = None
         self._has_begun = False
 
@@ -86,6 +88,10 @@ class RestartCheck:
         else:
             self._report("resumed", self._loaded_step)
 
+    def interrupt(self) -> None:
+        """Notes that the job was asked to stop, so its run is not finished."""
+        self._has_begun = False
+
     def finish(self, step: int | None) -> None:
         """Notes that the program has closed the folder, unless it handles an exception."""
         if self._has_begun and step is not None and sys.exc_info()[0] is None:
@@ -94,4 +100,11 @@ class RestartCheck:
 
     def _report(self, event: Event, step: int) -> None:
         if self._comm.rank == 0:
-            report(event, step, self._folder)
+            record(event, step, self._folder)
+
+
+def _marked_on_any_host(comm: Communicator) -> dict[str, Run]:
+    """Rank 0 may have been on another host. Collective."""
+    runs = marked_runs() if comm.local_rank == 0 else {}
+    of_ranks = comm.collect({folder: astuple(run) for folder, run in runs.items()})
+    return {folder: Run(*fields) for marked in of_ranks for folder, fields in marked.items()}

@@ -14,11 +14,14 @@ from typing import Any
 import numpy as np
 from numpy.random import MT19937, Generator, RandomState
 
-from localsgd.arrays import Arena
+from localsgd.arrays import Arena, Rule, resized_buffers
+from localsgd.arrays.means import is_inexact
 from localsgd.arrays.resizing import Resizing, SavedStates
 from localsgd.comm.communicator import Array
 from localsgd.comm.dtypes import FLOATS
+from localsgd.core.averager import ModelAverager
 from localsgd.operations.checkpoint.in_place import InPlaceLoader, replace_all
+from localsgd.operations.checkpoint.sections import Section, saved_rules
 from localsgd.operations.checkpoint.trees import KeyPath, arrays_in, children, nodes
 from localsgd.store.tree import flattened
 
@@ -37,6 +40,8 @@ class Part:
         owns_arrays: whether its state may have numpy arrays that are the object's own, and that a
             dict shares. Those in the state of an optimizer belong to its model.
         weight_names: returns the keys of the weights in a state; None unless it is a model.
+        section: describes it as a model at these keys of a file, without its training.
+        convert: makes a mixed dict's values from a saved state; with True, it fills the tensors.
     """
 
     state: Callable[[], Any]
@@ -47,6 +52,8 @@ class Part:
     is_fixed: bool = False
     owns_arrays: bool = False
     weight_names: Callable[[Mapping[str, Any]], Collection[str]] | None = None
+    section: Callable[[KeyPath], Section] = Section
+    convert: Callable[[Any, bool], Any] = lambda state, in_place: state
 
 
 class Averaged(dict[Any, Any]):
@@ -57,7 +64,11 @@ def replacing(part: Part) -> Part:
     """The part for ``load(in_place=False)``."""
     if not part.is_mixed:
         return part
-    return replace(part, load=partial(replace_all, part.values), values=None, is_mixed=False)
+
+    def load(state: Any) -> None:
+        replace_all(part.values, part.convert(state, False))
+
+    return replace(part, load=load, values=None, is_mixed=False)
 
 
 def state_if_any(part: Part) -> Any:
@@ -96,7 +107,8 @@ def part_of(name: str, value: object) -> Part:
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
         rule = value.resized_state if isinstance(value, Resizing) else None
         trains = hasattr(value, "param_groups") or hasattr(value, "average_parameters")
-        return Part(value.state_dict, value.load_state_dict, rule, owns_arrays=not trains)
+        part = Part(value.state_dict, value.load_state_dict, rule, owns_arrays=not trains)
+        return _as_model(part, value.buffer_rules) if hasattr(value, "buffer_rules") else part
     if isinstance(value, Generator):
         bits: Any = value.bit_generator
         load = partial(setattr, bits, "state")
@@ -112,24 +124,69 @@ def part_of(name: str, value: object) -> Part:
         # The arenas of JAX have their current values only when they are asked for them.
         arrays = ChainMap(*reversed(value))
         return replace(_arrays(name, MappingProxyType(arrays)), weight_names=list)
-    if isinstance(value, Mapping) and value and all(_is_array(v) for v in value.values()):
+    if isinstance(value, Mapping) and is_flat(value):
         return replace(
             _arrays(name, value), weight_names=list if isinstance(value, Arena) else None
         )
     if isinstance(value, MutableMapping):
-        # Raises now for what cannot be saved, instead of after the first steps.
-        flattened({name: dict(value)})
-        return Part(
-            lambda: dict(value),
-            lambda state: InPlaceLoader().load(value, state),
-            partial(_resized_dict, value),
-            values=value,
-            is_mixed=True,
-        )
+        return mixed_part(name, value, lambda: dict(value))
     raise TypeError(
         f"{name} must have state_dict and load_state_dict, or be an arena, a random generator or a "
         f"dict, got {value!r}"
     )
+
+
+def mixed_part(
+    name: str,
+    value: MutableMapping[Any, Any],
+    state: Callable[[], Any],
+    convert: Callable[[Any, bool], Any] = Part.convert,
+) -> Part:
+    """A dict that has more than arrays; the arguments are as in ``Part``."""
+    # Raises now for what cannot be saved, instead of after the first steps.
+    flattened({name: state()})
+    return Part(
+        state,
+        lambda saved: InPlaceLoader().load(value, convert(saved, True)),
+        lambda saved: _resized_dict(state(), saved),
+        values=value,
+        is_mixed=True,
+        convert=convert,
+    )
+
+
+def _as_model(part: Part, rules: Mapping[str, Rule]) -> Part:
+    """An object whose state is a flat dict of parameters, and of the buffers with these rules."""
+    return replace(
+        part,
+        resized=part.resized or partial(resized_model, rules=rules),
+        weight_names=lambda state: [key for key in state if key not in rules],
+        section=lambda at: Section(at, rules=saved_rules(rules)),
+    )
+
+
+def resized_model(saved: SavedStates, rules: Mapping[str, Rule]) -> Any:
+    """A flat state as after a flush, from those of another number of ranks. Collective."""
+    own = saved.own
+    if saved.same_size:
+        return own
+    buffers = resized_buffers(saved, rules)
+    finite = saved.finite(key for key in own if key not in rules)
+    return {
+        key: finite.at(key).mean() if is_inexact(value) and key not in rules else buffers[key]
+        for key, value in own.items()
+    }
+
+
+def averager_in(value: Any) -> ModelAverager | None:
+    """The averager that a part is, or that it has."""
+    averager = getattr(value, "averager", value)
+    return averager if isinstance(averager, ModelAverager) else None
+
+
+def is_flat(value: Mapping[Any, Any]) -> bool:
+    """Whether it has arrays, and nothing else."""
+    return bool(value) and all(map(_is_array, value.values()))
 
 
 def _is_array(value: object) -> bool:
@@ -213,7 +270,7 @@ def resized_arrays(saved: SavedStates) -> Any:
     finite = saved.finite()
     arrays = arrays_in(saved.own)
     # The dicts of different ranks may have different orders.
-    paths = sorted((path for path in arrays if has_mean(arrays[path])), key=repr)
+    paths = sorted((path for path in arrays if is_inexact(arrays[path])), key=repr)
     means = {path: finite.at(*path).mean() for path in paths}
     for path, mean in means.items():
         # If all ranks have NaN, none is left out. It may mark values that only one has filled in.

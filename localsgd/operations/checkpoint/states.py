@@ -1,12 +1,14 @@
 """Converts between the states of the parts and the content of a rank's file.
 
 Beside a part's state, a file may have notes: which of its arrays were *tied* to another one, and
-which were *averaged*. A job that loads cannot see either, since it has not taken a step yet.
+which were *averaged*. A job that loads cannot see either, since it has not taken a step yet. The
+notes also have the part's *sections*, and the *counts* of its averager.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,21 +16,34 @@ from typing import Any
 from localsgd.arrays.resizing import SavedStates
 from localsgd.checks import agreed
 from localsgd.comm.communicator import Communicator
+from localsgd.core.rounds import Rounds
 from localsgd.operations.checkpoint.load_plan import plan_load
 from localsgd.operations.checkpoint.loading import Loading
 from localsgd.operations.checkpoint.memory import overlapping
 from localsgd.operations.checkpoint.newest import Found
 from localsgd.operations.checkpoint.overwritten import recording_load
 from localsgd.operations.checkpoint.rank_files import notes_key, parameters_key
-from localsgd.operations.checkpoint.savable import Averaged, Part, replacing, with_means
+from localsgd.operations.checkpoint.savable import (
+    Averaged,
+    Part,
+    averager_in,
+    replacing,
+    with_means,
+)
+from localsgd.operations.checkpoint.sections import SECTIONS, Section
 from localsgd.operations.checkpoint.trees import KeyPath, arrays_in
 
-# The note of a part that is a model, which ``localsgd export`` looks for.
-MODEL = "model"
+# The counts of ``Rounds`` that continue; its seconds are those of one job.
+_TRAFFICS = ("traffic", "gradient_traffic")
+_BYTES = ("calls", "host_read", "host_written", "sent", "received", "control")
 
 
 def with_notes(
-    parts: Mapping[str, Part], states: Mapping[str, Any], averaged: Collection[KeyPath]
+    parts: Mapping[str, Part],
+    given: Mapping[str, Any],
+    states: Mapping[str, Any],
+    averaged: Collection[KeyPath],
+    sections: Mapping[str, Sequence[Section]],
 ) -> dict[str, Any]:
     """The states, and the notes for the dicts and objects that need any."""
     arrays = {name: arrays_in(state, (name,)) for name, state in states.items()}
@@ -37,22 +52,43 @@ def with_notes(
     entries = {path: array for name in filled for path, array in arrays[name].items()}
     tied = {path for group in overlapping(entries) for path in group}
     result = dict(states)
-    for name, part in parts.items():
+    for name, value in given.items():
+        part = parts[name]
         notes: dict[str, Any] = {}
-        if (
-            part.weight_names is not None
-            and name in states
-            and not name.endswith(parameters_key(""))
-        ):
-            notes[MODEL] = True
+        if sections[name]:
+            notes[SECTIONS] = [vars(section) for section in sections[name]]
+        if (averager := averager_in(value)) is not None:
+            notes["counts"] = _counts_of(averager.rule.rounds)
         if part.values is not None and not part.is_fixed and arrays[name]:
             notes["tied"] = [path[1:] for path in arrays[name] if path in tied]
-        has_no_rule = name in states and (part.is_mixed or part.resized is None)
+        has_no_rule = part.is_mixed or part.resized is None
         if has_no_rule and (paths := [path[1:] for path in arrays[name] if path in averaged]):
             notes["averaged"] = paths
         if notes:
             result[notes_key(name)] = notes
     return result
+
+
+def _counts_of(rounds: Rounds) -> dict[str, Any]:
+    counts: dict[str, Any] = {"rounds": rounds.count}
+    for name in _TRAFFICS:
+        counts[name] = {field: int(getattr(getattr(rounds, name), field)) for field in _BYTES}
+    return counts
+
+
+def load_counts(given: Mapping[str, Any], content: Mapping[str, Any]) -> None:
+    """Lets the averagers of the loaded parts count their rounds and bytes from the saved ones."""
+    for name, value in given.items():
+        averager = averager_in(value)
+        counts = content.get(notes_key(name), {}).get("counts")
+        if averager is None or counts is None:
+            continue
+        rounds = averager.rule.rounds
+        rounds.count = counts["rounds"]
+        for kind in _TRAFFICS:
+            setattr(rounds, kind, replace(getattr(rounds, kind), **counts[kind]))
+        for listener in rounds.listeners:
+            listener.after_load()
 
 
 def averaged_in(content: Mapping[str, Any], names: Collection[str]) -> list[KeyPath]:

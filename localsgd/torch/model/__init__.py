@@ -10,9 +10,9 @@ from localsgd.torch.model.arrangement import (
 )
 from localsgd.torch.model.buffers import ModuleBuffers
 from localsgd.torch.model.layouts import (
+    like_parameters,
     place_of,
     with_arrays,
-    with_shards,
     with_tensors,
 )
 from localsgd.torch.model.places import Placed, on_host, placed
@@ -43,6 +43,7 @@ __all__ = [
     "check_tensor",
     "check_workers",
     "is_sharded",
+    "like_parameters",
     "loaded_arrangement",
     "local_of",
     "memory_of",
@@ -56,7 +57,6 @@ __all__ = [
     "warn_of_other_values",
     "with_arrays",
     "with_padding",
-    "with_shards",
     "with_tensors",
     "workers",
     "workers_of",

@@ -113,17 +113,26 @@ def _converted(saved: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
     return convert(saved) if isinstance(saved, kind) else saved
 
 
-def with_shards(state: Mapping[str, Any], params: Sequence[Tensor]) -> Mapping[str, Any]:
-    """An optimizer's state dict, with the state of sharded parameters sharded like them."""
-    if not any(map(is_sharded, params)):
+def like_parameters(state: Mapping[str, Any], params: Sequence[Tensor]) -> Mapping[str, Any]:
+    """An optimizer's state dict, with each parameter's state sharded and laid out like it.
+
+    A fused step pairs their elements in the order of their memory.
+    """
+    if all(param.is_contiguous() and not is_sharded(param) for param in params):
         return state
 
     def like(param: Tensor, value: Any) -> Any:
-        own = isinstance(value, Tensor) and value.dim() and value.shape == local_of(param).shape
-        return sharded_like(param.detach(), value) if own else value
+        local = local_of(param)
+        if not (isinstance(value, Tensor) and value.dim() and value.shape == local.shape):
+            return value
+        if not local.is_contiguous() and type(value) is Tensor:
+            value = torch.empty_like(local, dtype=value.dtype, device=value.device).copy_(value)
+        return sharded_like(param.detach(), value)
 
     of_params = {
         number: {key: like(params[int(number)], value) for key, value in entry.items()}
-        for number, entry in state["state"].items()
+        if str(number).isdigit() and isinstance(entry, Mapping)
+        else entry
+        for number, entry in state.get("state", {}).items()
     }
-    return {**state, "state": of_params}
+    return {**state, "state": of_params} if of_params else state

@@ -1,8 +1,8 @@
 """Support for torch.distributed.checkpoint.
 
-It saves only the state and the groups of a state dict, so the averager's step is put into a group.
-Before it saves or loads, it also lets the optimizer create its state by a step with learning rate
-and gradients 0, which must not count as a training step.
+It saves only the state and the groups of a state dict, so a group gets the averager's step and its
+arrays. Before it saves or loads, it also lets the optimizer create its state by a step with
+learning rate and gradients 0, which must not count as a training step.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import sys
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
+from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
@@ -18,6 +19,7 @@ from torch import Tensor
 from localsgd.checks import caller_level, is_called_by
 from localsgd.comm.support.patches import Feature
 from localsgd.core.stages import Calls, uncounted
+from localsgd.torch.options.distributed_states import IN_GROUP, as_of_one_rank
 
 if TYPE_CHECKING:
     from localsgd.torch.optimizer import PostLocalSGDOptimizer
@@ -29,12 +31,12 @@ _CALLERS = Feature(
     "optimizer states in torch.distributed.checkpoint",
     lost="torch.distributed.checkpoint may drop the averager's step, or count a step too many",
     is_required=True,
-    needs={_CHECKPOINT: ["_get_optim_state_dict", "_init_optim_state"]},
+    needs={_CHECKPOINT: ["_get_optim_state_dict", "_init_optim_state", "_load_optim_state_dict"]},
 )
 
 
 def with_mark(state_dict: dict[str, Any], step: int, *, complete: bool) -> dict[str, Any]:
-    """Adds the averager's step to the first group.
+    """Adds the averager's step to the first group, and its state if that has more.
 
     Call it only if ``is_checkpointing()``: a plain optimizer that loads such a state dict would
     keep an outdated step.
@@ -43,27 +45,48 @@ def with_mark(state_dict: dict[str, Any], step: int, *, complete: bool) -> dict[
         complete: whether the step is the averager's only state.
 
     Warns:
-        UserWarning: if it is not, since the rest is not saved.
+        UserWarning: if it is not, and torch's options leave no place for the rest.
     """
-    if not complete:
+    mark: dict[str, Any] = {_STEP: step}
+    if not complete and _keeps_each_ranks_groups():
+        mark[IN_GROUP] = state_dict["averager"]
+    elif not complete:
         warnings.warn(
-            "torch.distributed.checkpoint saves only the averager's step, not its anchor and outer "
-            "momentum, which restart when this is loaded. localsgd.torch.Checkpoints saves them",
+            "with full_state_dict or flatten_optimizer_state_dict, torch.distributed.checkpoint "
+            "saves only the averager's step, not its anchor and outer momentum, which restart when "
+            "this is loaded. localsgd.torch.Checkpoints saves them",
             stacklevel=caller_level(),
         )
     groups = state_dict["param_groups"]
-    marked = [{**groups[0], _STEP: step}, *groups[1:]] if groups else groups
+    marked = [{**groups[0], **mark}, *groups[1:]] if groups else groups
     return {**state_dict, "param_groups": marked}
 
 
+def _keeps_each_ranks_groups() -> bool:
+    """Whether the calling function of torch neither gathers nor flattens the state dict."""
+    for frame, _ in walk_stack(None):
+        if frame.f_globals.get("__name__") != _CHECKPOINT:
+            continue
+        # To load a full state dict, torch asks for the current one with other options.
+        if frame.f_code.co_name == "_load_optim_state_dict":
+            return False
+        options = frame.f_locals.get("info")
+        if options and (options.full_state_dict or options.flatten_optimizer_state_dict):
+            return False
+    return True
+
+
 def without_mark(state_dict: Mapping[str, Any]) -> dict[str, Any]:
-    """The state dict with the step as ``"step"`` instead of in a group."""
+    """The state dict with ``"step"`` and ``"averager"`` instead of their entries in a group."""
     groups = state_dict.get("param_groups", [])
-    plain = [{key: value for key, value in group.items() if key != _STEP} for group in groups]
+    plain = [{key: group[key] for key in group if key not in (_STEP, IN_GROUP)} for group in groups]
     found = [group[_STEP] for group in groups if _STEP in group]
     given = {"step": state_dict["step"]} if "step" in state_dict else {}
     if not given and found:
         given = {"step": found[0].item() if isinstance(found[0], Tensor) else found[0]}
+    for group in groups:
+        if group.get(IN_GROUP):
+            given["averager"] = as_of_one_rank(group[IN_GROUP])
     return {**state_dict, "param_groups": plain, **given}
 
 

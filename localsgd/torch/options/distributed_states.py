@@ -12,6 +12,7 @@ names no rank. One with a single writer is whole, but other ranks may load it, t
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -20,7 +21,7 @@ import torch
 import torch.distributed as dist
 
 from localsgd.arrays.resizing import SavedStates
-from localsgd.checks import is_called_by
+from localsgd.checks import caller_level, is_called_by
 from localsgd.comm.support.patches import Feature, Function
 from localsgd.core.state import SAVED_BY
 
@@ -32,6 +33,8 @@ _WHOLE = "whole"
 _OF_RANK = "of rank "
 # The entry of a state that is saved before the ranks have compared what torch has loaded.
 HAS_OWN_STATE = "has own state"
+# The entry of a parameter group that has the averager's state, for torch's ``get_state_dict``.
+IN_GROUP = "averager_state"
 _PACKAGE = "torch.distributed.checkpoint"
 _PLANNER = f"{_PACKAGE}.default_planner:DefaultLoadPlanner"
 
@@ -94,8 +97,13 @@ def _take_saved_keys(planner: Any, state: dict[str, Any], prefix: Path) -> None:
 
     of_all_ranks = paths_below(prefix, planner.metadata.planner_data)
     saved = _of_this_rank(of_all_ranks)
-    if not saved:
+    if not saved and prefix[-1:] != (IN_GROUP,):
         return
+    if not saved:
+        warnings.warn(
+            "the checkpoint has only the averager's step, so anchor and outer momentum restart",
+            stacklevel=caller_level(),
+        )
     # For keys that it does not load, torch would look among those that its version 2.3 has made.
     others = of_all_ranks.keys() - saved.keys()
     entries = planner.metadata.state_dict_metadata.items()
@@ -150,6 +158,13 @@ def paths_below(prefix: Path, paths: Mapping[str, Path]) -> dict[str, Path]:
     """The rest of each path that continues the prefix."""
     depth = len(prefix)
     return {name: path[depth:] for name, path in paths.items() if path[:depth] == prefix != path}
+
+
+def as_of_one_rank(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Marks a state that has passed through torch, which may have given it to other ranks."""
+    if "rank" not in state.get(SAVED_BY, ()):
+        return state
+    return {**state, SAVED_BY: {**state[SAVED_BY], _WHOLE: True}}
 
 
 def is_of_one_rank(state: object) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import threading
 import warnings
 from copy import deepcopy
@@ -113,7 +114,9 @@ def test_a_list_of_optimizers_resumes_with_its_scheduler(tmp_path):
         assert [each.param_groups[0]["lr"] for each in training.optim.optimizers] == [0.1 / 32] * 2
         return found.tolist(), step
 
-    assert run_threads(2, partial(train, steps=5)) == run_threads(2, partial(train, steps=5))
+    whole = run_threads(2, partial(train, steps=5))
+    shutil.rmtree(tmp_path / "step-000000005")
+    assert run_threads(2, partial(train, steps=5)) == whole
     assert len([*tmp_path.glob("*3*")]) == 1
 
 

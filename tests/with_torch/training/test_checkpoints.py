@@ -6,6 +6,8 @@ import copy
 import io
 import pickle
 import warnings
+from contextlib import nullcontext
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -212,15 +214,51 @@ def test_distributed_checkpoints_keep_state_and_counter() -> None:
     assert run_ranks(2, body) == [(3, True, 0.1)] * 2
 
 
-def test_distributed_checkpoints_lose_an_outer_momentum_with_a_warning() -> None:
-    """They keep the state and groups of an optimizer, and nothing else."""
-    from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+@pytest.mark.parametrize("option", ["full_state_dict", "flatten_optimizer_state_dict"])
+def test_gathered_or_flat_states_lose_an_outer_momentum_with_a_warning(option: str) -> None:
+    from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict
 
     model = linear()
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = ours.DiLoCo(inner, period=4, process_group=solo())
     with pytest.warns(UserWarning, match=r"restart when.*localsgd\.torch\.Checkpoints saves them"):
-        get_optimizer_state_dict(model, optimizer)
+        get_optimizer_state_dict(model, optimizer, options=StateDictOptions(**{option: True}))
+
+
+@pytest.mark.parametrize("has_arrays", [True, False])
+def test_the_recipe_of_get_state_dict_keeps_the_outer_momentum(has_arrays: bool) -> None:
+    """Without arrays, the folder is as earlier releases have written it."""
+
+    def job(rank: int, folder: str) -> Any:
+        import torch.distributed.checkpoint as dcp
+        from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+
+        def made() -> tuple[nn.Linear, Any]:
+            model = linear()
+            return model, ours.DiLoCo(torch.optim.SGD(model.parameters(), lr=0.01), period=2)
+
+        def state_of(*training: Any) -> dict[str, Any]:
+            return dict(zip(("model", "optim"), get_state_dict(*training), strict=True))
+
+        saved, resumed = made(), made()
+        train(*saved, 4)
+        state = state_of(*saved)
+        if not has_arrays:
+            del state["optim"]["param_groups"][0]["averager_state"]
+        dcp.save(state, checkpoint_id=folder)
+        state = state_of(*resumed)
+        with nullcontext() if has_arrays else pytest.warns(match="outer momentum restart"):
+            dcp.load(state, checkpoint_id=folder)
+        set_state_dict(*resumed, model_state_dict=state["model"], optim_state_dict=state["optim"])
+        for training in (saved, resumed):
+            train(*training, 4)
+        return resumed[1].steps, torch.equal(saved[0].weight, resumed[0].weight)
+
+    def body(rank: int) -> Any:
+        with TemporaryDirectory() as own:
+            return job(rank, ours.world().collect(own)[0])
+
+    assert run_ranks(2, body) == [(8, has_arrays)] * 2
 
 
 def test_the_outer_state_of_rank_0_is_refused_on_others() -> None:
