@@ -15,12 +15,19 @@ import localsgd
 import localsgd.torch as ours
 from localsgd import Quorum, every
 from localsgd.torch.device import transfers
+from localsgd.torch.options import tensor_weights
 from support.accelerator import SIM, on_connected_devices, on_devices, simulated
 
 pytestmark = simulated
 
 WIDTH, LAYERS = 32, 4
 MODEL_BYTES = 4 * LAYERS * WIDTH * WIDTH
+
+
+@pytest.fixture(autouse=True)
+def without_samples(monkeypatch):
+    """The samples that show writes to the weights have their own test."""
+    monkeypatch.setattr(tensor_weights, "chosen_among", lambda count: [])
 
 
 def cost(comm, device, wrap, steps, *, inner=SGD, scaled=False, norm=False, samples=None):
@@ -96,6 +103,24 @@ THE_ROUND = range(8, 9)
 )
 def test_a_step_without_a_round_copies_nothing_and_does_not_wait(kind):
     assert_cost(method(kind, 400), range(3, 6), NOTHING)
+
+
+@pytest.mark.parametrize(
+    ("wrap", "steps", "models", "waits"),
+    [
+        (method(ours.DiLoCo, 400), range(3, 6), 0, {"syncs": 0}),
+        (method(ours.DiLoCo, 4), THE_ROUND, 1, {"syncs": 2}),
+        (method(ours.StreamingDiLoCo, 16, 4), range(19, 35), 1, {"waits": 0}),
+        (warming_up, range(3, 4), 1, {"syncs": 1}),
+    ],
+    ids=["local steps", "a round", "a period in the background", "the warm-up"],
+)
+def test_a_step_copies_two_samples_for_which_only_a_blocking_round_waits(
+    wrap, steps, models, waits, monkeypatch
+):
+    monkeypatch.undo()
+    samples = len(steps) * 2 * LAYERS * 64 * 4 / MODEL_BYTES
+    assert_cost(wrap, steps, {"to_host": models + samples, "pageable": 0, **waits})
 
 
 @pytest.mark.parametrize("samples", [None, 3])
