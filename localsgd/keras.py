@@ -176,12 +176,12 @@ class LocalSGD(keras.callbacks.Callback):
         model = self.model
 
         def mean_results(logs: Any) -> dict[str, Any]:
-            del vars(model)[_RESULTS]
+            del model.__dict__[_RESULTS]
             if flushes:
                 self._flush()
             return _mean_logs(model, getattr(model, _RESULTS)(logs))
 
-        vars(model)[_RESULTS] = mean_results
+        model.__dict__[_RESULTS] = mean_results
 
     def _flush(self) -> None:
         self._read_weights()

@@ -77,6 +77,8 @@ def test_a_resumed_training_continues_the_last_run_and_a_new_one_does_not(job, t
     job(None)
     job(*job(None))
     assert rounds_by_run(tmp_path) == [[2, 4], [2, 4, 6, 8]]
+    # The steps before the first round belong to their job.
+    assert [job.first_step for job in read_runs(tmp_path / "runs")[1].jobs] == [0, 4]
 
 
 def test_trainings_that_look_alike_never_continue_each_others_runs(job, tmp_path):

@@ -280,11 +280,11 @@ def test_a_missing_field_is_named(tmp_path: Path) -> None:
 def test_runs_are_in_the_order_of_their_numbers(tmp_path: Path) -> None:
     first = '{"kind": "run", "rank": 0, "size": 1, "averager": "a", "host": 0, "name": "h", '
     first += '"offset_s": 0.0, "origin_s": 0.0, "origin_unix_s": 0.0, "begin_s": 0.0}\n'
-    for name in ("10", "2", "1", "a2", "a10", "b"):
+    for name in ("10", "2", "1", "a2", "a10", "b", "a0.5", "a0.25"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "rank-0.jsonl").write_text(first)
     found = [run.name.rpartition("/")[2] for run in read_runs(tmp_path)]
-    assert found == ["1", "2", "10", "a2", "a10", "b"]
+    assert found == ["1", "2", "10", "a0.25", "a0.5", "a2", "a10", "b"]
 
 
 def test_a_bar_shows_values_of_numpy(tmp_path: Path) -> None:

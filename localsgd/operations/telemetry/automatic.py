@@ -17,11 +17,11 @@ from pathlib import Path
 
 from localsgd.arrays import Arena
 from localsgd.checks.folder_lock import FolderInUse, folder_at
-from localsgd.comm import Communicator, all_ranks
+from localsgd.comm import NON_MEMBER, Communicator, all_ranks
 from localsgd.core.averager import ModelAverager
 from localsgd.core.listeners import WATCHERS, Kind, Listener
 from localsgd.operations.telemetry.recorder import warn_unrecorded
-from localsgd.operations.telemetry.telemetry import Telemetry
+from localsgd.operations.telemetry.telemetry import Start, Telemetry
 
 # The variable with the folder.
 FOLDER = "LOCALSGD_TELEMETRY"
@@ -30,15 +30,31 @@ _IDENTITY = ".training"
 _STARTED: Counter[str] = Counter()
 
 
+class _LateTelemetry(Telemetry):
+    """Telemetry whose job has begun before it was created."""
+
+    def __init__(self, folder: Path, averager: ModelAverager, start: Start) -> None:
+        self._earlier_start = start
+        super().__init__(folder, averager, progress=False)
+
+    def _start(self) -> Start:
+        return self._earlier_start
+
+
 class AutomaticStart(Listener):
     """Observes an averager until its first round, and then starts its telemetry.
 
-    At that time all ranks take part.
+    At that time all ranks take part. The record begins when the averager was created or loaded.
     """
 
     def __init__(self, averager: ModelAverager) -> None:
         self._averager = averager
         self._folder = folder_at(os.environ[FOLDER])
+        self.after_load()
+
+    def after_load(self) -> None:
+        if self._averager.comm is not NON_MEMBER:
+            self._begin = Start.of(self._averager, self._averager.comm.now())
 
     def before(self, arenas: Sequence[Arena], group: Communicator, kind: Kind, step: int) -> None:
         averager = self._averager
@@ -55,7 +71,7 @@ class AutomaticStart(Listener):
         ranks = all_ranks(self._averager.comm)
         own = self._choose(arenas, is_resumed=is_resumed) if ranks.rank == 0 else ""
         name = ranks.collect(own)[0]
-        return Telemetry(self._folder / name, self._averager, progress=False) if name else None
+        return _LateTelemetry(self._folder / name, self._averager, self._begin) if name else None
 
     def _choose(self, arenas: Sequence[Arena], *, is_resumed: bool) -> str:
         """The name of this training's folder; empty if none can be made."""

@@ -11,6 +11,7 @@ import socket
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -36,6 +37,20 @@ class Training(Protocol):
 
     @property
     def averager(self) -> Any: ...
+
+
+@dataclass(frozen=True)
+class Start:
+    """The moment from which a job is recorded, with the averager's totals until then."""
+
+    step: int
+    at_s: float
+    traffic: Traffic
+    seconds: Mapping[str, float]
+
+    @classmethod
+    def of(cls, averager: ModelAverager, at_s: float) -> Start:
+        return cls(averager.step, at_s, averager.comm.traffic, _other_seconds(averager))
 
 
 class Telemetry(Listener):
@@ -103,9 +118,10 @@ class Telemetry(Listener):
         alignment = aligned(ranks, clock)
         topology, rank, place = ranks.topology, ranks.rank, folder_at(folder)
         may_write = self._comm.joining or self._hold(place, ranks)
-        self._elsewhere -= self._comm.traffic
         self._mark = clock()
-        self._before_s = self._other_seconds()
+        start = self._start()
+        self._elsewhere -= start.traffic
+        self._before_s = start.seconds
         first = {
             "kind": "run",
             "rank": rank,
@@ -115,12 +131,12 @@ class Telemetry(Listener):
             "name": socket.gethostname(),
             "process": os.getpid(),
             "averager": repr(self.averager),
-            "step": self.averager.step,
+            "step": start.step,
             "total_steps": total_steps,
             "warmup_steps": self.averager.counting.initial_steps,
             "has_outer_step": self.averager.outer is not None,
             "has_codec": _has_codec(self.averager),
-            "begin_s": self._mark,
+            "begin_s": start.at_s,
             **alignment,
         }
         path = place / f"rank-{rank}.jsonl"
@@ -132,6 +148,9 @@ class Telemetry(Listener):
         if rank == 0:
             self._progress = Progress.on_terminal(place, total_steps, progress)
         self.averager.listeners.append(self)
+
+    def _start(self) -> Start:
+        return Start.of(self.averager, self._mark)
 
     def _hold(self, folder: Path, ranks: Communicator) -> bool:
         """Locks the folder; returns whether it can be written to. Collective."""
@@ -148,15 +167,11 @@ class Telemetry(Listener):
         if self._recorder is not None:
             self._recorder.write(line)
 
-    def _other_seconds(self) -> dict[str, float]:
-        rounds = self.averager.rule.rounds
-        return {"gradients_s": rounds.gradient_traffic.seconds, "saving_s": rounds.saving_s}
-
     def _totals(self) -> dict[str, float]:
         """The time for gradients and checkpoints since this object was made, unless it is 0."""
         return {
             name: round(seconds - self._before_s[name], 6)
-            for name, seconds in self._other_seconds().items()
+            for name, seconds in _other_seconds(self.averager).items()
             if seconds != self._before_s[name]
         }
 
@@ -279,6 +294,11 @@ def _averager_of(training: Any) -> ModelAverager:
     if not isinstance(found, ModelAverager):
         raise TypeError(f"training must have an averager of localsgd.averagers, got {training!r}")
     return found
+
+
+def _other_seconds(averager: ModelAverager) -> dict[str, float]:
+    rounds = averager.rule.rounds
+    return {"gradients_s": rounds.gradient_traffic.seconds, "saving_s": rounds.saving_s}
 
 
 def _has_codec(averager: ModelAverager) -> bool:
