@@ -78,7 +78,9 @@ def test_decoupled_workers_are_watched_from_their_beginning(
     in_flush = {(line.rank, line.fragment) for line in decoupled.merges if line.in_flush}
     assert in_flush == {(0, 0), (1, 1)}
     assert all(0 < line.end_s - line.begin_s < 60 for line in decoupled.rounds)
-    assert {event["tid"] for event in events if event.get("cat") == "merge"} == {2, 3}
+    lanes = {it["tid"]: it["args"]["name"] for it in events if it["name"] == "thread_name"}
+    merging = {lanes[event["tid"]] for event in events if event.get("cat") == "merge"}
+    assert merging == {"rank 0 merges", "rank 1 merges"}
 
 
 def test_a_timeline_has_only_the_runs_of_its_job(tmp_path: Path) -> None:

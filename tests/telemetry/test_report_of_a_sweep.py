@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from localsgd import Arena, Checkpoints, LocalSGD, Telemetry, every, optim, run_threads, solo
 from localsgd.cli.commands import localsgd
-from localsgd.operations.telemetry import read_runs
+from localsgd.operations.telemetry import read_runs, timeline
 from localsgd.operations.telemetry.comparison import Options, compare
 from localsgd.operations.telemetry.curves import curves_of
 from localsgd.operations.telemetry.pictures import figures
@@ -111,3 +111,5 @@ def test_saves_and_the_warm_up_reach_the_split(tmp_path):
     run_threads(2, work)
     split = time_split(*read_runs(tmp_path))
     assert split.saving_s >= 0.1 and split.gradients_s > 0 and split.rounds_s > 0
+    spans = {event["name"] for event in timeline(read_runs(tmp_path))["traceEvents"]}
+    assert {"warm-up", "averaging gradients", "save after step 2"} <= spans

@@ -106,3 +106,12 @@ def test_the_warm_up_its_gradients_and_a_save_with_a_flush_have_spans(tmp_path):
         ("save after step 4", 6, 2),
         ("local steps", 8, 1),
     ]
+
+
+def test_no_two_runs_share_the_number_of_a_thread(tmp_path):
+    for name in "ab":
+        written(tmp_path / name, [[held(4, 12.0, 13.0)]] * 2)
+    places = {
+        (event["pid"], event["tid"]) for event in timeline(read_runs(tmp_path))["traceEvents"]
+    }
+    assert len(places) == len({thread for _, thread in places}) == 4
