@@ -174,7 +174,7 @@ class Optax:
         compute = jax.jit(jax.value_and_grad(of_leaves, has_aux=has_aux))
 
         def add(*data: Any) -> Any:
-            value, gradients = compute(self._leaves.get(), *data)
+            value, gradients = compute(self._leaves.peek(), *data)
             self._gradients.add(gradients)
             return (float(value[0]), value[1]) if has_aux else float(value)
 
@@ -336,7 +336,7 @@ def _are_equal(first: Leaves, second: Leaves) -> Any:
 
 def _as_gradient_of(leaf: Any, gradient: Any) -> Any:
     """A program may compute its gradients in another dtype, or with numpy."""
-    if isinstance(gradient, jax.Array) and jax.typeof(gradient) == jax.typeof(leaf):
+    if isinstance(gradient, jax.Array) and gradient.aval == leaf.aval:
         return gradient
     return jax.numpy.broadcast_to(jax.numpy.array(gradient, leaf.dtype), leaf.shape)
 

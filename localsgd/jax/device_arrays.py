@@ -51,6 +51,12 @@ class DeviceArrays:
             for name, memory in self._memory.items()
         ]
 
+    def peek(self) -> Leaves:
+        """As ``get``, without copies, for a computation that ends before the buffer can change."""
+        if len(self._changed) == len(self._memory):
+            return [*self._memory.values()]
+        return self.get()
+
     def set(self, leaves: Leaves | None) -> None:
         """Replaces all values; None sets them to zero."""
         self._on_device = {} if leaves is None else dict(zip(self._views, leaves, strict=True))

@@ -173,10 +173,15 @@ def _staging(nbytes: int) -> Tensor:
 
 def _by_device(pairs: Iterable[Pair]) -> dict[torch.device, list[Pair]]:
     found: dict[torch.device, list[Pair]] = {}
-    for tensor, host in pairs:
-        if tensor.numel():
-            found.setdefault(tensor.device, []).append((tensor, host))
-    return found
+    on_cpu = []
+    for pair in pairs:
+        tensor = pair[0]
+        # Making and hashing a device takes longer than the copy of a small tensor.
+        if tensor.is_cpu:
+            on_cpu.append(pair)
+        elif tensor.numel():
+            found.setdefault(tensor.device, []).append(pair)
+    return {**found, torch.device("cpu"): on_cpu} if on_cpu else found
 
 
 def _bytes(flat: Tensor) -> Tensor:

@@ -156,6 +156,8 @@ def is_fully_sharded(tensor: Tensor) -> bool:
 
 def local_of(tensor: Tensor) -> Tensor:
     """The plain tensor with this rank's values."""
+    if type(tensor) is Parameter:
+        return tensor
     return cast(Tensor, cast(Any, tensor)._local_tensor) if is_sharded(tensor) else tensor
 
 
