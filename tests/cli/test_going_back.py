@@ -39,6 +39,14 @@ def test_what_was_saved_last_counts_not_the_highest_step(
         assert f"1 of 9, from step {step}" in capsys.readouterr().err
 
 
+def test_the_same_step_in_the_next_folder_of_a_sweep_is_progress() -> None:
+    restarts = Restarts(1)
+    for folder, is_restarted in (("/a", True), ("/b", True), ("/b", False)):
+        restarts.runs.note("saved", 20, folder)
+        placement = restarts.after(Ended(1, saved=20), 0.0, lambda: Placement(2), lambda _: True)
+        assert (placement is not None) == is_restarted
+
+
 def test_a_report_counts_once_however_its_line_is_cut(tmp_path: Path) -> None:
     runs = Runs()
     output = JobOutput(tmp_path, runs)

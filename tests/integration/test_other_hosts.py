@@ -87,3 +87,13 @@ def test_files_that_are_missing_or_differ_on_another_host_are_named(tmp_path, mo
     assert "train.py on h1 differs from the one here" in stale.stderr
     assert no_python.returncode == 127
     assert no_python.stderr.startswith(f"localsgd: h1 has no {environment}/bin/python")
+
+
+def test_rank_0_on_another_host_reads_its_input_to_the_end(tmp_path):
+    (tmp_path / "count.py").write_text("import sys; print(len(sys.stdin.buffer.read()))")
+    launcher = Path(interpreter("openmpi")).with_name("localsgd")
+    line = f"head -c 200001 /dev/zero | {launcher} run --hosts h1,h0 {tmp_path}/count.py"
+    variables = {"PRTE_MCA_plm_ssh_agent": AGENT, "TMPDIR": TEMPORARY}
+    with hosts_up([1, 1]) as hosts:
+        ended = hosts.run_on(0, ["sh", "-c", line], timeout_s=JOB_S, env=variables)
+    assert sorted(ended.stdout.split()) == ["0", "200001"], ended.stderr
