@@ -32,23 +32,22 @@ def with_method(method, trainee, **options):
     trainee.optimizer = method(trainee.optimizer, model=trainee.model, **options)
 
 
-def with_averager(make, trainee):
-    averager = make(ours.workers(trainee.model))
-    trainee.optimizer = ours.PostLocalSGDOptimizer(trainee.optimizer, averager, model=trainee.model)
-
-
 def with_hook(trainee):
     options = {"find_unused_parameters": True, "forward_sync_buffers": False}
     trainee.model = DistributedDataParallel(trainee.model, **options)
     state = ours.PostLocalSGDState(None, None, PERIOD, post_local_gradient_allreduce=False)
     trainee.model.register_comm_hook(state, ours.post_localSGD_hook)
-    with_averager(lambda _: ours.PeriodicModelAverager(PERIOD, warmup_steps=PERIOD), trainee)
+    averager = ours.PeriodicModelAverager(PERIOD, warmup_steps=PERIOD)
+    trainee.optimizer = ours.PostLocalSGDOptimizer(trainee.optimizer, averager, model=trainee.model)
 
 
-def push_sum(comm):
+def with_push_sum(trainee):
     """Its graph gives the workers unequal shares, so a flush is not the mean of the parameters."""
     graph = gossip.matrix([[0.75, 0.5], [0.25, 0.5]])
-    return gossip.PushSumAverager(ours.every(PERIOD), graph, comm)
+    averager = gossip.PushSumAverager(ours.every(PERIOD), graph, ours.workers(trainee.model))
+    # Its rounds take no buffers, but its flush takes those of an adopted model.
+    ours.adopt(trainee.model)
+    trainee.optimizer = ours.PostLocalSGDOptimizer(trainee.optimizer, averager)
 
 
 METHODS = {
@@ -59,7 +58,7 @@ METHODS = {
     ),
     "OverlappedSGD": partial(with_method, ours.OverlappedSGD, period=PERIOD, delay=2),
     "EASGD": partial(with_method, ours.EASGD, period=PERIOD),
-    "gossip": partial(with_averager, push_sum),
+    "gossip": with_push_sum,
     "AutoSGD": partial(with_method, ours.AutoSGD, settings={3: {"bits": 8}}),
     "hook": with_hook,
 }
@@ -146,7 +145,8 @@ def check_export(folder, model, flushed):
 def test_a_checkpoint_resumes_the_job_and_exports_its_flushed_model(model, method):
     drawn = Random(f"{model} {method}")
     stop = drawn.randrange(1, STEPS)
-    sizes = drawn.choice([(8, 8), (3, 12), (9, 4)])
+    # Gossip takes its weights from its graph.
+    sizes = (8, 8) if method == "gossip" else drawn.choice([(8, 8), (3, 12), (9, 4)])
 
     def body(rank, folder):
         whole = Job(model, method, sizes)
