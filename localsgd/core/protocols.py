@@ -14,6 +14,7 @@ from localsgd.checks import agreed_beside, caller_level, checked_count
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Communicator
 from localsgd.core.rule import Rule
+from localsgd.store.borrowing import without_copies
 
 
 @runtime_checkable
@@ -174,7 +175,7 @@ def load_together(
         for key, part in entries.items():
             if key and key not in state_dict:
                 raise ValueError(f"state_dict must have {key!r}, got {list(state_dict)}")
-            previous = part.state_dict()
+            previous = without_copies(part.state_dict)
             part.load_state_dict(state_dict[key] if key else state_dict)
             undo.append(partial(part.load_state_dict, previous))
         if isinstance(averager, Stateful) and "averager" not in state_dict and averager.step:

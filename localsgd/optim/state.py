@@ -15,6 +15,7 @@ import numpy as np
 from localsgd.arrays import Arena, FlatArrays, Layout
 from localsgd.checks import checked_count
 from localsgd.comm.communicator import Array
+from localsgd.store.borrowing import IS_BORROWING
 
 if TYPE_CHECKING:
     from localsgd.optim.optimizer import Optimizer
@@ -191,7 +192,7 @@ def _array_of(name: str, key: str, value: object, param: Array) -> Array:
         raise TypeError(f"{key!r} of {name!r} must be an array of numbers, got {array.dtype}")
     if array.shape != param.shape:
         raise ValueError(f"{key!r} of {name!r} must have shape {param.shape}, got {array.shape}")
-    return array.astype(np.promote_types(param.dtype, np.float32))
+    return array.astype(np.promote_types(param.dtype, np.float32), copy=not IS_BORROWING.get())
 
 
 def _keys(value: object) -> str:

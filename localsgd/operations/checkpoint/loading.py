@@ -52,6 +52,8 @@ class Loading:
 
     def _copy_of(self, part: Part) -> Any:
         state = part.state()
+        if part.outlasts_load:
+            return state
         if part.owns_arrays:
             self._loader.protect(state)
         # An arena allows no deep copy.

@@ -23,6 +23,7 @@ from localsgd.core.averager import ModelAverager
 from localsgd.operations.checkpoint.in_place import InPlaceLoader, replace_all
 from localsgd.operations.checkpoint.sections import Section, saved_rules
 from localsgd.operations.checkpoint.trees import KeyPath, arrays_in, children, nodes
+from localsgd.store.borrowing import is_ours, without_copies
 from localsgd.store.tree import flattened
 
 
@@ -39,6 +40,7 @@ class Part:
         is_fixed: whether its arrays are filled, and can never be replaced, as those of an arena.
         owns_arrays: whether its state may have numpy arrays that are the object's own, and that a
             dict shares. Those in the state of an optimizer belong to its model.
+        outlasts_load: whether a load leaves an earlier state unchanged, so undoing needs no copy.
         weight_names: returns the keys of the weights in a state; None unless it is a model.
         section: describes it as a model at these keys of a file, without its training.
         convert: makes a mixed dict's values from a saved state; with True, it fills the tensors.
@@ -51,6 +53,7 @@ class Part:
     is_mixed: bool = False
     is_fixed: bool = False
     owns_arrays: bool = False
+    outlasts_load: bool = False
     weight_names: Callable[[Mapping[str, Any]], Collection[str]] | None = None
     section: Callable[[KeyPath], Section] = Section
     convert: Callable[[Any, bool], Any] = lambda state, in_place: state
@@ -84,7 +87,7 @@ def parameters_of(name: str, value: Any) -> Part | None:
         return None
 
     def arrays() -> dict[str, Array]:
-        optim = getattr(value, "optim", value)
+        optim = inner_of(value)
         if hasattr(optim, "arenas"):
             return {key: array for arena in optim.arenas for key, array in arena.items()}
         groups = [group.get("params") for group in optim.param_groups if isinstance(group, Mapping)]
@@ -107,7 +110,14 @@ def part_of(name: str, value: object) -> Part:
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
         rule = value.resized_state if isinstance(value, Resizing) else None
         trains = hasattr(value, "param_groups") or hasattr(value, "average_parameters")
-        part = Part(value.state_dict, value.load_state_dict, rule, owns_arrays=not trains)
+        loaders = (getattr(it, "load_state_dict", None) for it in (value, inner_of(value)))
+        part = Part(
+            partial(without_copies, value.state_dict),
+            partial(without_copies, value.load_state_dict),
+            rule,
+            owns_arrays=not trains,
+            outlasts_load=hasattr(value, "param_groups") and all(map(is_ours, loaders)),
+        )
         return _as_model(part, value.buffer_rules) if hasattr(value, "buffer_rules") else part
     if isinstance(value, Generator):
         bits: Any = value.bit_generator
@@ -176,6 +186,11 @@ def resized_model(saved: SavedStates, rules: Mapping[str, Rule]) -> Any:
         key: finite.at(key).mean() if is_inexact(value) and key not in rules else buffers[key]
         for key, value in own.items()
     }
+
+
+def inner_of(value: Any) -> Any:
+    """The optimizer of a training; anything else itself."""
+    return getattr(value, "optim", value)
 
 
 def averager_in(value: Any) -> ModelAverager | None:

@@ -25,11 +25,10 @@ from localsgd.store.tree import Address
 from localsgd.torch.adapter import TensorAdapter
 from localsgd.torch.device import host_access
 from localsgd.torch.distributed import outside_modes
-from localsgd.torch.inspection.sampling import Sampler
 from localsgd.torch.model import adopted_models, buffer_rules, is_sharded, local_of, sharded_like
 from localsgd.torch.model.layouts import ParameterSlot
 from localsgd.torch.model.quantized import without_quantized
-from localsgd.torch.model.sampler import layout_of
+from localsgd.torch.model.sampler import layout_of, sample_of
 from localsgd.torch.operations.saved_tensors import address_of_tensor, as_saved
 
 # Merging adapters changes only some of the frozen weights, so more of these are watched.
@@ -199,8 +198,6 @@ class TensorReader:
         frozen = [name for name, tensor in tensors.items() if not tensor.requires_grad]
         chosen = some_of(trained) + some_of(frozen, _FROZEN_TENSORS)
         self._tensors = {name: tensors[name] for name in chosen}
-        self._layouts: list[object] = []
-        self._sampler: Sampler | None = None
 
     @outside_modes()
     def __call__(self, looks_again: bool) -> Tensor | None:
@@ -208,15 +205,11 @@ class TensorReader:
             tensors = self._find()
             self._tensors = {name: tensors[name] for name in self._tensors if name in tensors}
         readable = [local_of(tensor) for tensor in self._tensors.values() if _is_readable(tensor)]
-        layouts = [(layout_of(tensor), tensor.device) for tensor in readable]
-        if layouts != self._layouts:
-            self._layouts = list(layouts)
-            self._sampler = Sampler(readable) if readable else None
-        return None if self._sampler is None else self._sampler(readable)
+        return sample_of(readable) if readable else None
 
 
 def _is_readable(tensor: Tensor) -> bool:
+    """Whether it has wide numbers in its own memory, which a library may free for a while."""
     local = local_of(tensor)
-    is_plain = bool(layout_of(local) and local.numel()) and not local.is_meta
-    # Sampling reads as many values as the tensor has elements.
+    is_plain = bool(layout_of(local) and local.numel()) and local.itemsize > 1
     return is_plain and local.data_ptr() != 0 and 0 not in local.stride()

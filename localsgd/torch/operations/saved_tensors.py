@@ -150,6 +150,8 @@ def _entry_at(tree: object, path: KeyPath) -> Any:
 
 def _mapped(tree: Any, convert: Callable[[KeyPath, Any], Any], path: KeyPath = ()) -> Any:
     """Converts the leaves; a tensor that was taken apart is one."""
+    if isinstance(tree, Tensor | np.ndarray):
+        return convert(path, tree)
     if isinstance(tree, Counter):
         return tree
     is_mapping = isinstance(tree, Mapping) and CLASS_KEY not in tree
