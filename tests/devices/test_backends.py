@@ -126,7 +126,10 @@ def test_many_hosts_have_the_bits_of_the_cpu(hosts):
 
 def cost(model, optimizer, comm):
     """The bytes to the host and back, and the waits, in the eighth step."""
-    train(model, optimizer, comm.rank, range(7))
+    with pytest.MonkeyPatch.context() as patch:
+        # test_copies.py counts the samples that show writes, which the first step chooses.
+        patch.setattr("localsgd.torch.options.tensor_weights.chosen_among", lambda count: [])
+        train(model, optimizer, comm.rank, range(7))
     gc.collect()  # an arena of an earlier test waits for its device when it is freed
     with SIM.counting() as used:
         train(model, optimizer, comm.rank, [7])

@@ -1,8 +1,8 @@
 """Stands in for ``torch.cuda.CUDAGraph``: it records nothing, but refuses what CUDA refuses.
 
 A capture fails if its thread waits for the device, or pins or unpins memory. In the default mode,
-"global", it also fails if any other thread does, or copies between host and device: CUDA refuses the
-calls with which torch allocates and reuses the pinned memory of such a copy.
+"global", it also fails if any other thread does, or copies between host and device: CUDA refuses
+the calls with which torch allocates and reuses the pinned memory of such a copy.
 """
 
 from __future__ import annotations
