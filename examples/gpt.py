@@ -254,9 +254,9 @@ def train(method: str, of: Settings, say: Callable[[str], None]) -> tuple[GPT, C
                 watch.go_on()
             if step == until:
                 break
-    optimizer.flush()  # localsgd: all workers now have the same model
     if saves is not None:
-        saves.close()
+        saves.close()  # before the flush, so that a later job continues as if it had not stopped
+    optimizer.flush()  # localsgd: all workers now have the same model
     take_average(average, model)
     curve.digest = digest(average, comm)
     return average, curve

@@ -33,7 +33,7 @@ def run(line: str, folder: Path) -> str:
 
 def with_checkpoints() -> str:
     """The program with the lines of the page's diff changed, hunk by hunk."""
-    (change,) = blocks(PAGE, "diff")
+    (change,) = (block for block in blocks(PAGE, "diff") if "Checkpoints" in block)
     changed = PROGRAM
     for hunk in change.strip("\n").split("\n\n"):
         old, new = (
