@@ -39,6 +39,7 @@ _GOALS = {
     "numpy, synchronous step, small": 4,
     "torch, synchronous AutoSGD, deep": 1.25,
     "torch, local AutoSGD, deep": 1.25,
+    "torch, watch on writes, large": 1.01,
     "hosts, RandomK, large": 1.7,
     "optim, Lion, large": 1.1,
     "numpy, saving a checkpoint, large": 1.5,

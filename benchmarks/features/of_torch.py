@@ -67,6 +67,21 @@ def steps(size: str, method: Callable[..., Any], make_round: MakeRound | None) -
     return Sides(period_of(size, model, optimizer), baselines, PERIOD)
 
 
+def watched_steps(size: str) -> Sides:
+    """A period of DiLoCo, with and without the watch on writes."""
+
+    def period(*, is_watched: bool) -> Side:
+        model = model_of(size)
+        inner = torch.optim.SGD(model.parameters(), LR)
+        optimizer = localsgd.torch.DiLoCo(inner, PERIOD, model=model)
+        if not is_watched:
+            optimizer._stages.detach("writes")
+        repeated(optimizer.step, _FIRST_STEPS)()
+        return period_of(size, model, optimizer)
+
+    return Sides(period(is_watched=True), {"without it": period(is_watched=False)}, PERIOD)
+
+
 def steps_by_hand(size: str, make_round: MakeRound | None) -> Side:
     model = model_of(size)
     optimizer = torch.optim.SGD(model.parameters(), LR)
@@ -136,5 +151,6 @@ synchronous = partial(localsgd.torch.AutoSGD, settings={0: {}})
 add_row("synchronous AutoSGD", steps, synchronous, None, sizes=ALL)
 local = partial(localsgd.torch.AutoSGD, settings={0: {"period": PERIOD, "bits": 8}})
 add_row("local AutoSGD", steps, local, by_hand.int8, sizes=ALL)
+add_row("watch on writes", watched_steps, sizes=ALL)
 add_row("saving a checkpoint", checkpoint, False)
 add_row("loading a checkpoint", checkpoint, True)

@@ -24,7 +24,7 @@ from localsgd.torch.device.forms import Form
 from localsgd.torch.distributed import ProcessGroup, communicator, has_this_rank, of_host
 from localsgd.torch.distributed.groups import has_world
 from localsgd.torch.distributed.modes import keep_hooks_in_thread
-from localsgd.torch.wiring import HookWarmup, all_warmups, hook_states
+from localsgd.torch.wiring import HookWarmup, all_warmups, hook_states, mean_of_sparse
 
 # DDP checks the annotations of a hook and does not accept strings, so this module has no postponed
 # annotations. torch's stubs do not name the class, and some builds of torch do not have it.
@@ -237,9 +237,9 @@ def post_localSGD_hook(  # noqa: N802  torch's name
     """
     buffer = bucket.buffer()
     group = state.group_of(bucket)
-    if group is None:
+    if group is None or buffer.is_sparse:
         done: Future[Tensor] = Future()
-        done.set_result(buffer)
+        done.set_result(buffer if group is None else mean_of_sparse(group, buffer))
         return done
     if buffer.device.type != "cpu":
         return mean_of_bucket(group, buffer) or _reduced_on_host(buffer, group)

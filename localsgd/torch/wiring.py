@@ -9,6 +9,7 @@ from localsgd.core.averager import ModelAverager
 from localsgd.core.mean import Mean
 from localsgd.core.rule import Rule
 from localsgd.core.state import SAVED_BY
+from localsgd.torch.gradients.sparse import mean_of_sparse
 from localsgd.torch.gradients.warmup import HookWarmup, all_warmups, hook_states
 from localsgd.torch.model.names import use_program_names
 from localsgd.torch.model.placement import Placement
@@ -26,6 +27,7 @@ __all__ = [
     "follow_saved_keys",
     "hook_states",
     "loads_for",
+    "mean_of_sparse",
     "new_placement",
     "unpickled",
     "use_program_names",

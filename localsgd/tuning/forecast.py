@@ -151,7 +151,8 @@ class Trainee:
             of their scales.
         synchronous: whether local steps are ruled out.
         untested: the name of an optimizer with which local steps were not tested; empty for none.
-        needs_exact_gradients: whether the optimizer works with their differences, as L-BFGS does.
+        needs_exact_gradients: whether the optimizer works with their differences, as L-BFGS does,
+            or the ranks of a worker have copies of a parameter.
         has_safeguards: whether it has all those of PyTorch, with which two workers get a lower
             learning rate at a delay of 1, too.
     """

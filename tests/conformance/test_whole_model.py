@@ -146,6 +146,12 @@ class WithRate(Descent):
         self.w -= self.lr * grad
 
 
+class Lasso(Descent):
+    def step(self, grad):
+        super().step(grad)
+        self.w[:] = np.sign(self.w) * np.maximum(abs(self.w) - 5, 0)
+
+
 def returning_updates(w):
     return SimpleNamespace(w=w, param_groups=[{"params": [w]}], step=lambda grad: -0.5 * grad)
 
@@ -161,6 +167,7 @@ def returning_updates(w):
         (WithRate, (1, 1), 0),
         (Descent, (0, 0), 0),
         (Descent, (0, 1), -27),
+        (Lasso, (1, 1), 0),
     ],
     ids=[
         "one frozen array",
@@ -171,6 +178,7 @@ def returning_updates(w):
         "a rate of 0 in an attribute",
         "converged",
         "a worker without samples",
+        "a lasso whose solution is zero",
     ],
 )
 def test_optimizers_that_change_little_or_nothing_are_accepted(make, gradients, expected):

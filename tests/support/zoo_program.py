@@ -37,7 +37,10 @@ class Whole(torch.nn.Module):
 
 def with_ddp(trainee):
     if not trainee.quirk.is_sharded:
-        trainee.model = DistributedDataParallel(Whole(trainee), find_unused_parameters=True)
+        # DDP cannot send a cache whose length differs between ranks.
+        options = {"forward_sync_buffers": bool(saved_buffers(trainee.model))}
+        whole = Whole(trainee)
+        trainee.model = DistributedDataParallel(whole, find_unused_parameters=True, **options)
         trainee.criterion = First()
 
 

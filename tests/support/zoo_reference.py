@@ -37,7 +37,7 @@ def one_process(name, sizes, weights, *, copies_statistics=False):
         first.optimizer.step()
         for other in others:
             _copy(first, other, copies_statistics and step < STEPS - 1)
-    buffers = without_derived(_flushed_buffers(replicas, shares))
+    buffers = without_derived(_flushed_buffers(replicas))
     return [param.detach() for param in first.params], buffers
 
 
@@ -48,7 +48,8 @@ def without_derived(buffers):
 
 def saved_buffers(model):
     saved = model.state_dict()
-    return {name: buffer for name, buffer in model.named_buffers() if name in saved}
+    buffers = model.named_buffers(remove_duplicate=False)
+    return {name: buffer for name, buffer in buffers if name in saved}
 
 
 @torch.no_grad()
@@ -60,11 +61,11 @@ def _copy(source, target, copies_statistics):
             target.model.get_buffer(name).copy_(value)
 
 
-def _flushed_buffers(replicas, shares):
-    """Those of rank 0, but the statistics of all ranks' data together."""
+def _flushed_buffers(replicas):
+    """Those of rank 0, but the statistics of all ranks together, which count equally."""
 
     def mean(values):
-        return sum(share * value for share, value in zip(shares, values, strict=True))
+        return sum(values) / len(replicas)
 
     of_ranks = [saved_buffers(replica.model) for replica in replicas]
     buffers = dict(of_ranks[0])

@@ -12,10 +12,14 @@ from itertools import product
 import pytest
 import torch
 
+from localsgd.torch.distributed.versions import SHARDING_TORCH
+from support.marked import needs_torch
 from support.model_zoo import MODELS, ranks_per_worker
 from support.wrapped_jobs import SYNCHRONOUS, Job, run_forked
 from support.zoo_program import METHODS
 from support.zoo_reference import one_process
+
+pytestmark = needs_torch(SHARDING_TORCH)
 
 INTERFACES = ["hook", "stage", "AutoSGD", "attach", "wrap", *METHODS]
 LAYOUTS = ["1+1", "2", "2+1", "2+2"]
@@ -76,9 +80,8 @@ def check(folder, layout, draws):
     wrapped = run_cells(folder / "wrapped", layout, of_ddp, wrapped=True)
     for cell, found, expected in zip(of_ddp, wrapped, plain, strict=True):
         faults[cell] = fault_of(found, expected, 0)
-    assert not any(faults.values()), "\n".join(
-        f"{cell}: {fault}" for cell, fault in faults.items() if fault
-    )
+    if lines := [f"{cell}: {fault}" for cell, fault in faults.items() if fault]:
+        pytest.fail("\n".join(lines), pytrace=False)
 
 
 def sample(layout):

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -383,10 +386,6 @@ def test_what_cannot_train_is_refused_on_every_rank() -> None:
             model = fully_shard(net(), mesh=mesh["shard"])
             return wrapped(model, process_group=mesh["worker"].get_group())
 
-        def staged() -> Any:
-            model = fully_shard(net(), mesh=mesh_of(2))
-            return ours.GradientStage(model, wrapped(model, warmup_steps=2).averager)
-
         def in_a_framework() -> None:
             check_whole(fully_shard(net(), mesh=mesh_of(2)), "write a loop")
 
@@ -400,7 +399,6 @@ def test_what_cannot_train_is_refused_on_every_rank() -> None:
             by_ranks: r"process_group=localsgd.torch.workers\(model\)",
             among_peers: "process_group must have all ranks of each worker",
             in_a_framework: "must have a whole model, got parameter '0.weight' in parts",
-            staged: "use synchronous_steps=",
         }
         for make, words in refused.items():
             with pytest.raises(ValueError, match=words):
@@ -410,7 +408,7 @@ def test_what_cannot_train_is_refused_on_every_rank() -> None:
 
 
 @pytest.mark.long
-def test_a_sharded_model_needs_no_search_and_warms_up_by_its_parameters():
+def test_a_sharded_model_needs_no_search_and_stays_equal_in_its_warm_up():
     def body(rank):
         torch.manual_seed(rank // 2)
         model = sharded(nn.Sequential(nn.Linear(5, 7), nn.Linear(7, 3)), 2)
@@ -430,3 +428,52 @@ def test_a_sharded_model_needs_no_search_and_warms_up_by_its_parameters():
 
     first, _, second, _ = run_ranks(4, body)
     assert [a == b for a, b in zip(first, second, strict=True)] == [True, True, False]
+
+
+def trained_synchronously(rank, divide, settings, passes):
+    """Two workers on two hosts, whose ranks see the same samples; ``divide`` may be None."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 3))
+    worker = rank if divide is None else rank // 2
+    if divide is not None:
+        divide(model)
+    optimizer = ours.AutoSGD(SGD(model.parameters(), 0.1), model=model, settings=settings)
+    for batches in torch.randn(4, passes, 2, 8, 64)[:, :, worker]:
+        optimizer.zero_grad()
+        for x in batches:
+            (model(x) - x[:, :3]).square().mean().div(passes).backward()
+        optimizer.step()
+    return [value for values in whole(model) for value in values]
+
+
+def tensor_parallel(model):
+    from torch.distributed.tensor import parallel
+
+    plan = {"0": parallel.ColwiseParallel(), "2": parallel.RowwiseParallel()}
+    parallel.parallelize_module(model, mesh_of(2), plan)
+
+
+@pytest.mark.long
+@pytest.mark.ci
+def test_sharded_workers_average_gradients_in_any_number_of_bits():
+    def body(rank, is_divided):
+        with patch.dict(os.environ, LOCALSGD_HOSTS="2+2" if is_divided else "1+1"):
+            return {
+                (bits, divide is tensor_parallel, passes): trained_synchronously(
+                    rank, divide if is_divided else None, {0: {"bits": bits}}, passes
+                )
+                for bits in (None, 8, 4, 2)
+                for divide in (partial(sharded, shard=2), tensor_parallel)
+                for passes in (1, 3)
+            }
+
+    first, *others = run_ranks(4, body, True)
+    assert [case for case in first if any(other[case] != first[case] for other in others)] == []
+    of_whole, _ = run_ranks(2, body, False)
+    for (bits, *case), found in first.items():
+        exact = torch.tensor(of_whole[None, *case])
+        error = torch.dist(torch.tensor(found), exact)
+        # Shards are rounded in other blocks than whole tensors, but no worse.
+        assert error <= 1e-6 + 1.5 * torch.dist(torch.tensor(of_whole[bits, *case]), exact)
+        is_tensor_parallel = case[0]
+        assert (error > 1e-5) == (bits is not None and not is_tensor_parallel), (bits, case)

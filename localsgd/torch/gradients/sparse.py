@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from localsgd.comm.communicator import Communicator
+from localsgd.torch.device.forms import array_on
 
 
 def check_sparse(gradient: Tensor, *, is_linked: bool) -> None:
@@ -18,11 +19,19 @@ def check_sparse(gradient: Tensor, *, is_linked: bool) -> None:
         )
 
 
-def rows_of_any(group: Communicator, param: Tensor, *, gives: bool) -> Tensor:
+def mean_of_sparse(group: Communicator, gradient: Tensor) -> Tensor:
+    """The mean of the workers' gradients of an embedding. Collective."""
+    check_sparse(gradient, is_linked=False)
+    mean = gradient.cpu().to_dense()
+    group.allreduce(array_on(mean).reshape(-1), "mean", label="gradients")
+    return as_sparse(mean, rows_of_any(group, len(mean), gradient), gradient.device)
+
+
+def rows_of_any(group: Communicator, count: int, gradient: Tensor | None) -> Tensor:
     """The numbers of the rows for which any worker has a gradient. Collective."""
-    used, found = np.zeros(len(param), np.uint8), param.grad
-    if gives and found is not None:
-        used[found._indices()[0].cpu().numpy() if found.is_sparse else ...] = 1
+    used = np.zeros(count, np.uint8)
+    if gradient is not None:
+        used[gradient._indices()[0].cpu().numpy() if gradient.is_sparse else ...] = 1
     group.allreduce(used, "max", label="rows of a sparse gradient")
     return torch.from_numpy(used).nonzero()[:, 0]
 

@@ -21,6 +21,11 @@ def layout_of(tensor: Tensor) -> object:
     return tensor.numel() if tensor.is_contiguous() else (tensor.shape, tensor.stride())
 
 
+def has_plain_values(param: Tensor) -> bool:
+    """Whether ``sample_of`` and ``checksum_of`` can read this rank's values."""
+    return not param.is_meta and layout_of(local_of(param)) is not None
+
+
 def sample_of(tensors: Sequence[Tensor]) -> Tensor:
     """Up to ``SAMPLES`` values of each plain tensor, joined, in float32 on the first's device."""
     parts = []

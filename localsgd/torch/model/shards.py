@@ -65,6 +65,18 @@ def is_sharded(tensor: object) -> bool:
     return module is not None and isinstance(tensor, module.DTensor)
 
 
+def has_replicas(params: Iterable[Tensor]) -> bool:
+    """Whether several ranks of a worker may have the same values, as in tensor parallelism."""
+    trained: list[Any] = [*params]
+    if not any(map(is_sharded, trained)):
+        return False
+    return not all(
+        is_sharded(param) and not any(it.is_replicate() for it in param.placements)
+        for param in trained
+        if param.requires_grad
+    )
+
+
 def handle_of(tensor: Tensor) -> Tensor:
     """An object that represents a tensor in tables, without keeping the tensor alive.
 

@@ -15,7 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 from localsgd.comm import Communicator
-from localsgd.torch.model.sampler import checksum_of
+from localsgd.torch.model.sampler import checksum_of, has_plain_values
 from localsgd.torch.model.shards import handle_of
 from localsgd.torch.options.checkpointing import makes_state
 from localsgd.torch.options.loads import watch_loads
@@ -40,6 +40,10 @@ class History:
     has_steps: bool = False
     origins: Any = field(default_factory=WeakIdKeyDictionary)
     loaded: Collection[int] = ()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of an optimizer that saves all its attributes has no history."""
+        return tuple, ()
 
     def claim(self, optim: Any, params: Iterable[Tensor]) -> None:
         """Makes this the history of an optimizer and of these parameters."""
@@ -92,7 +96,7 @@ def lineage_of(param: Tensor, comm: Communicator) -> int | None:
 
 def _note_step(optim: Any, args: object, kwargs: object) -> None:
     history = optim.__dict__.get(_KEY)
-    if history is not None:
+    if history:
         history.has_steps = True
         history.loaded = ()
     elif not torch.compiler.is_compiling() and not makes_state(optim):
@@ -108,7 +112,7 @@ def _begin_history(optim: Any) -> None:
             history.comm = history.comm or earlier.comm
             origin = earlier.origins.get(handle_of(param))
         else:
-            origin = checksum_of(param)
+            origin = checksum_of(param) if has_plain_values(param) else None
         history.origins[handle_of(param)] = origin
     history.claim(optim, params)
 

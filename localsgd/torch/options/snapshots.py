@@ -15,7 +15,7 @@ from localsgd.checks import instances_of
 from localsgd.torch.device import to_host
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model import local_of
-from localsgd.torch.model.sampler import checksum_of, layout_of, sample_of
+from localsgd.torch.model.sampler import checksum_of, has_plain_values, sample_of
 from localsgd.torch.options.max_norm import tables_with_max_norm
 
 
@@ -67,7 +67,7 @@ class Snapshot:
 
 @outside_modes()
 def _values_of(param: Tensor) -> _Values | None:
-    if is_lazy(param) or param.is_meta or layout_of(local_of(param)) is None:
+    if not has_plain_values(param):
         return None
     return _Values(checksum_of(param), sample_of([local_of(param)]))
 

@@ -23,7 +23,7 @@ from localsgd.torch.device.transfers import record_event
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model import local_of
 from localsgd.torch.model.adoption import copy_untrained
-from localsgd.torch.model.sampler import checksum_of, layout_of, sample_of
+from localsgd.torch.model.sampler import checksum_of, has_plain_values, sample_of
 from localsgd.torch.options.loads import watch_loads
 from localsgd.torch.options.optimizer_state import is_schedule_free
 from localsgd.torch.selecting import tensors_in
@@ -124,9 +124,7 @@ class TensorWeights:
         # Such an optimizer swaps all weights for each evaluation, and has no outer momentum.
         if any(map(is_schedule_free, optimizers_in(self._optim))):
             return []
-        plain = [
-            param for param in params if local_of(param).numel() and layout_of(local_of(param))
-        ]
+        plain = [param for param in params if local_of(param).numel() and has_plain_values(param)]
         return [plain[position] for position in chosen_among(len(plain))]
 
     @property

@@ -26,6 +26,7 @@ from localsgd.torch.gradients.scales import Scales
 from localsgd.torch.gradients.stage import After, GradientStage, has_finite_gradients
 from localsgd.torch.methods.method import Method
 from localsgd.torch.model import adopt, is_sharded, pipelines_of
+from localsgd.torch.model.shards import has_replicas
 from localsgd.torch.options.closures import with_gradients
 from localsgd.torch.options.several_optimizers import as_one
 from localsgd.torch.tuning.discards import Discards
@@ -113,6 +114,7 @@ class AutoSGD(auto.AutoSGD, Method):
                 levels=_has_levels(model, comm, options),
                 synchronous=synchronous,
                 has_safeguards=True,
+                needs_exact_gradients=has_replicas(model.parameters()),
             )
             return made(comm, *others)
 

@@ -234,5 +234,5 @@ def test_sharded_workers_choose_alike_and_train_like_whole_ones():
 
     sharded, whole = run_ranks(4, body, 2), run_ranks(2, body, 1)
     assert sharded == [sharded[0]] * 4 and "period=" in sharded[0][1][1]
-    # Whole workers average gradients where sharded ones average parameters, which rounds otherwise.
+    # FSDP2 sums the gradients of a worker in another order.
     assert sharded[0][0][0] == pytest.approx(whole[0][0][0], abs=1e-6)

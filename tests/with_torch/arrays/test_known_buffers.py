@@ -297,3 +297,23 @@ def test_a_rule_may_use_either_name_of_a_module() -> None:
 
     kept = dict.fromkeys(("one.running_mean", "one.running_var", "one.num_batches_tracked"), "keep")
     assert run_threads(1, body) == [{"count": "first", **kept}]
+
+
+@pytest.mark.parametrize("is_method", [True, False])
+def test_a_buffer_that_is_not_saved_starts_as_rank_0s_and_then_stays_each_workers_own(is_method):
+    def body(comm):
+        model = cached(comm.rank)
+        model.angles += comm.rank
+        inner = torch.optim.SGD(model.parameters(), 0.1)
+        if is_method:
+            optimizer = ours.LocalSGD(inner, 1, model=model, comm=comm)
+        else:
+            averager = ours.PeriodicModelAverager(2, 0, comm)
+            optimizer = ours.PostLocalSGDOptimizer(inner, averager, model=model)
+        model.positions = torch.arange(5 + comm.rank)
+        optimizer.step()
+        optimizer.flush()
+        ours.LocalSGD(torch.optim.SGD(model.parameters(), 0.1), 1, model=model, comm=comm).step()
+        return model.angles.tolist(), len(model.positions)
+
+    assert run_threads(2, body) == [([0, 1, 2, 3], 5), ([0, 1, 2, 3], 6)]

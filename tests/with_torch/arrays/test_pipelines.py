@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -68,6 +69,28 @@ def test_each_stage_is_averaged_with_its_copies() -> None:
         assert run_ranks(4, body, kind) == pytest.approx([1.4, 2.6, 1.4, 2.6]), kind
 
 
+def test_synchronous_stages_step_on_the_mean_gradient_of_all_their_passes() -> None:
+    """The workers' inputs add up to 2 and -6. Adam's first step has the sign of their mean."""
+
+    def body(rank: int, method: Any) -> float:
+        from torch.distributed.pipelining import ScheduleGPipe
+
+        mesh = mesh_of(2, 2)
+        stage = stage_of(mesh)
+        pipeline = pipeline_of(stage, mesh)
+        schedule = ScheduleGPipe(pipeline, 2, loss_fn=lambda output, _: output.sum())
+        optimizer = method(torch.optim.Adam(stage.parameters(), lr=0.1), model=stage)
+        if pipeline.is_first:
+            schedule.step(torch.full((2, 1), 1.0 - 4.0 * (rank // 2)))
+        else:
+            schedule.step(target=torch.zeros(2, 1))
+        optimizer.step()
+        return stage.weight.item()
+
+    for method in (ours.AutoSGD, partial(ours.LocalSGD, period=4, warmup_steps=2)):
+        assert run_ranks(4, body, method) == pytest.approx([2.1, 3.1, 2.1, 3.1])
+
+
 def test_stages_that_cannot_be_told_apart_are_refused() -> None:
     def body(rank: int) -> None:
         from torch.distributed.fsdp import fully_shard
@@ -92,18 +115,9 @@ def test_stages_that_cannot_be_told_apart_are_refused() -> None:
             ours.LocalSGD(SGD(stage.parameters(), lr=0.1), 1, process_group=pairs)
             del pipeline
 
-        def in_turns() -> None:
-            mesh = mesh_of(2, 2)
-            stage = stage_of(mesh)
-            pipeline = pipeline_of(stage, mesh)
-            optimizer = ours.LocalSGD(SGD(stage.parameters(), lr=0.1), 1, warmup_steps=2)
-            ours.GradientStage(stage, optimizer.averager)
-            del pipeline
-
         refused = {
             by_hand: r"parameters, got \['worker', 'stage'\]: if one is for",
             too_late: r"process_group=localsgd.torch.workers\(model\), after the PipelineStage",
-            in_turns: "use synchronous_steps=",
             by_other_ranks: "got ranks 0, 1 as a worker and a model .* over ranks 0, 2",
         }
         for make, words in refused.items():

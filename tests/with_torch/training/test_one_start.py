@@ -1,6 +1,7 @@
 """Workers start from one model, and programs in which they differ on purpose keep their values."""
 
 import copy
+import pickle
 
 import pytest
 import torch
@@ -529,3 +530,32 @@ def test_messages_have_the_programs_names_for_its_parameters(caplog):
 
     run_threads(2, job)
     assert "different initial values of parameter 'head.weight'" in caplog.text
+
+
+def test_the_hook_that_sees_steps_leaves_a_plain_optimizer_as_it_is():
+    dense = nn.Parameter(torch.ones(2))
+    sparse = nn.Parameter(torch.ones(2).to_sparse())
+    optimizer = torch.optim.SGD([dense, sparse], lr=0.5)
+    dense.grad = torch.ones(2)
+    optimizer.step()
+    assert b"localsgd.torch" not in pickle.dumps(vars(optimizer))
+    torch.compile(optimizer.step, backend="eager")()
+    assert dense.tolist() == [0.0, 0.0]
+
+
+@pytest.mark.parametrize("method", ["AutoSGD", "DiLoCo"])
+def test_two_trainings_of_one_model_are_told_to_pass_a_list(method):
+    def job(comm):
+        model = nn.Sequential(layer(1.0), layer(1.0))
+        parts = [model[0].weight], [*model.parameters()]
+        first, second = (wrapped(method, model, comm, params=part) for part in parts)
+
+        def take_turns():
+            for optimizer in (first, second, first):
+                train(model, optimizer, 1)
+
+        with pytest.raises(ValueError, match="the optimizers of one model as a list") as caught:
+            take_turns()
+        assert "rena" not in str(caught.value)
+
+    run_threads(2, job)
