@@ -71,8 +71,10 @@ CASES = [
 
 @pytest.mark.parametrize(("name", "old", "new"), CASES)
 def test_every_averager_goes_on(name: str, old: str, new: str, tmp_path: Path) -> None:
-    """From the mean of those that saved, or each from its own; with outer state as it was."""
+    """From the mean by samples of those that saved, or each from its own; with the outer state."""
     kind, stop = KINDS[name], 5
+    # By rank and arena, the samples of each value.
+    weights = {}
 
     def saving(comm: Communicator) -> Any:
         params, averager = arenas(comm), kind.make(comm)
@@ -82,7 +84,13 @@ def test_every_averager_goes_on(name: str, old: str, new: str, tmp_path: Path) -
         saves = Checkpoints(tmp_path, parts, comm, when=every(1))
         saves.save(stop)
         saves.close()
-        return [arena.flat.copy() for arena in params], averager.state_dict(), comm.topology
+        state = averager.state_dict()
+        fragments = averager.rule.levels_in_flush()
+        weights[comm.rank] = [
+            [state["samples"][fragments.get(key, 0)] or 0 for key in it for _ in it[key].flat]
+            for it in params
+        ]
+        return [arena.flat.copy() for arena in params], state, comm.topology
 
     def loading(comm: Communicator) -> Any:
         params, averager = arenas(comm), kind.make(comm)
@@ -101,7 +109,9 @@ def test_every_averager_goes_on(name: str, old: str, new: str, tmp_path: Path) -
     after = run_threads(size_of(new), loading, hosts=new)
     for index in range(2):
         were = [flats[index] for flats, *_ in before]
-        wanted = were if len(before) == len(after) else [np.mean(were, axis=0)] * len(after)
+        samples = np.array([weights[rank][index] for rank in range(len(before))])
+        mean = np.average(were, axis=0, weights=samples + ~samples.any(axis=0))
+        wanted = were if len(before) == len(after) else [mean] * len(after)
         for (flats, *_), values in zip(after, wanted, strict=True):
             # A mean of up to four numbers about 1 in float32.
             np.testing.assert_allclose(flats[index], values, rtol=0, atol=3e-7)

@@ -42,6 +42,7 @@ def restarting_left_out(
     yield
     for name, weights in watched.items():
         averager = averager_in(given[name])
+        assert averager is not None
         if any(averager.comm.collect_ranks(weights() != before[name], label="loaded weights")):
             _restart(given[name])
 
@@ -69,7 +70,8 @@ def _watch(
     last_averaged: Callable[[], Sequence[Array]],
 ) -> Callable[[], object]:
     """A function whose result changes with the weights of a training or an averager."""
-    if arenas := _arenas_of(averager_in(value)):
+    averager = averager_in(value)
+    if averager is not None and (arenas := _arenas_of(averager)):
         return lambda: [arena.digest() for arena in arenas]
     if parameters_key(name) in parts:
         return lambda: checksum(parts[parameters_key(name)].state())

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.dlpack import from_dlpack
 
 from localsgd.arrays.trees import too_deep
 from localsgd.checks import MOST_LEVELS
@@ -39,7 +40,7 @@ def as_saved(state: Any, others: Collection[Address] = ()) -> Any:
             return with_arrays(local)
         host = local.detach().resolve_conj().resolve_neg().cpu()
         # An array on the tensor itself would forbid resizing it for good.
-        values = standing_for(array_on(torch.from_dlpack(host)), _describe(local))
+        values = standing_for(array_on(from_dlpack(host)), _describe(local))
         values.address = address_of_tensor(local)
         if values.address in others:
             values.tensor = {**values.tensor, "shared": True}
