@@ -33,7 +33,7 @@ from ..communicator import (
 )
 from ..dtypes import not_finite, require_buffer, whole_number
 from ..errors import RankFailure
-from ..meeting import Comparison, Header, digest
+from ..meeting import Header, digest
 from ..reduction import (
     AnyLayout,
     Host,
@@ -146,15 +146,6 @@ class Group(Messages):
         """
         with self._collective:
             return scaled_weights(self._handshake.enter(Header("mean", label, words, weight)))
-
-    def compare_in_passing(self, value: str) -> Comparison:
-        """Compares a value in the header of this rank's next collective; not collective itself.
-
-        Ranks that do not call it are left out of the comparison.
-        """
-        self._background.drain()
-        self._handshake.comparison = Comparison(value)
-        return self._handshake.comparison
 
     @property
     def traffic(self) -> Traffic:

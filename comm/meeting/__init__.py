@@ -2,7 +2,7 @@
 
 from .board import PAGE_BYTES, SMALL_BYTES, Board, Progress, is_alive, kill, page_bytes, state_of
 from .exchange import Cargo, DirectExchange, Outbox, Sent, most_offered, room_bytes, small_bytes
-from .handshake import Collective, Comparison, Handshake, Header, digest, weights_in
+from .handshake import Collective, Handshake, Header, digest, weights_in
 from .pairs import PairExchange, count_stages, node_starts, paired_bytes
 from .peer_monitor import ConditionTimer, PeerMonitor, process_words
 
@@ -12,7 +12,6 @@ __all__ = [
     "Board",
     "Cargo",
     "Collective",
-    "Comparison",
     "ConditionTimer",
     "DirectExchange",
     "Handshake",

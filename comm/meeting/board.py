@@ -29,7 +29,7 @@ SMALL_BYTES = 16_384
 PAGE_BYTES = 4096 + 2 * SMALL_BYTES
 HEADER_BYTES = 24
 # The start of a header, which is equal for ranks that make the same call.
-EQUAL_BYTES = 12
+EQUAL_BYTES = 16
 _ARRIVED, _STATE, _BEAT, _SLOTS = 0, 8, 9, (128, 256)
 # Offsets of times, a flag and the number of the last collective, in words of 8 bytes.
 _ENTERED, _LEFT_AT, _REPORTED_AT, _FOUND, _NUMBER = 48, 49, 50, 51, 52

@@ -158,7 +158,7 @@ class ReductionPlan:
             header,
             call.name,
             handshake.sequence,
-            call.weight == 0 or handshake.comparison is not None,
+            call.weight == 0,
             waiter.poll_s(),
             partial(self._compare_calls, call),
             self._wait,
