@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from localsgd.arrays import Arena
-from localsgd.averagers.streaming.in_turn import InTurn
+from localsgd.averagers.streaming.rule import StreamingRule
 from localsgd.checks import difference_of
 from localsgd.comm import Codec
 from localsgd.comm.communicator import Communicator
@@ -47,7 +47,7 @@ class Phase:
     mixing: float = 0.0
 
 
-class InPhases(InTurn):
+class InPhases(StreamingRule):
     """Runs the rounds of the current phase. Local steps during a round are added to its result."""
 
     def __init__(
@@ -63,7 +63,7 @@ class InPhases(InTurn):
         """
         super().__init__(setup, Streaming(1, 1), keeps_progress=False)
         self._phase, self._companions_due = Phase(), companions_due
-        self._guard = StreamGuard(self.rounds, weakly(self.land))
+        self._guard = StreamGuard(self.rounds, weakly(self.apply_all))
         self._flushes = CompressedFlushes(self.rounds, self.state)
         # Whether the workers were equal when the current flush began.
         self._are_equal = False
@@ -86,7 +86,7 @@ class InPhases(InTurn):
         rounds.announce(arenas, comm, "round", step)
         with self._guard.repairing(arenas, rounds.due("round", step, comm, along)):
             self._restore(arenas, step)
-            self.land(arenas)
+            self.apply_all(arenas)
 
     def continue_as(self, arenas: Sequence[Arena], phase: Phase, streaming: Streaming) -> None:
         """After ``land_all``, gives the current fragments and arrays to a phase. Collective."""
@@ -134,7 +134,7 @@ class InPhases(InTurn):
         rounds.announce(arenas, comm, "round", step)
         with self._guard.repairing(arenas, rounds.due("round", step, comm, along)):
             self._restore(arenas, step)
-            self.land(arenas)
+            self.apply_all(arenas)
             # Only one round of a step can be undone, and one may just have arrived.
             if phase.codec is not None and not (phase.is_direct or self.streams[0].may_fail):
                 self._run_blocking_rounds(arenas, step)
@@ -187,7 +187,7 @@ class InPhases(InTurn):
             self._guard.verify_result(stream, due, streaming, is_direct=self._phase.is_direct)
 
     def _flush(self, arenas: Sequence[Arena], due: Due) -> None:
-        self.land(arenas)
+        self.apply_all(arenas)
         self._are_equal = not self._workers_differ(arenas)
         if self._are_equal or self._flush_options is not None:
             self._run(arenas, [due])

@@ -44,7 +44,11 @@ class StreamGuard:
         self, stream: Stream, due: Due, streaming: Streaming, *, is_direct: bool
     ) -> None:
         """Compares the result of a round that has just arrived, if that is due. Collective."""
-        if self._rounds.watch.guard.verify is not None and stream.held and not stream.is_running:
+        if (
+            self._rounds.watch.guard.verify is not None
+            and stream.has_result
+            and not stream.is_running
+        ):
             results: Any = [self._checksum(stream)] if is_direct else stream.fragment.parts
             self._rounds.watch.verify(results, replace(due, before=due.step - streaming.period))
 

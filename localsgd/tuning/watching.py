@@ -132,7 +132,7 @@ class Watched(Tuned):
         if self._takes_local_steps:
             self._look()
             self._has_looked = False
-            self._restarts.settle(partial(self.land, self._for_rounds(self._arenas)))
+            self._restarts.settle(partial(self.apply_all, self._for_rounds(self._arenas)))
 
     def synchronize(
         self,

@@ -39,7 +39,7 @@ def test_the_estimate_is_what_the_arrays_take(setting, hosts, models):
         for step in range(8):
             params.grad.flat[:] = np.random.default_rng([comm.rank, step]).normal(size=1200)
             training.step()
-        training.averager.rule.land_now(params)
+        training.averager.rule.apply_all_now(params)
         streams = training.averager.rule.arrays.streams
         buffers = {it.flat.ctypes.data: it.flat for s in streams for it in s.fragment.parts}
         buffers.pop(params.flat.ctypes.data, None)

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Unpack
 
 from localsgd.arrays import Arenas, Plan, fragments_of
-from localsgd.averagers.streaming.in_turn import InTurn
+from localsgd.averagers.streaming.rule import StreamingRule
 from localsgd.checks import agreed_among, as_plain, checked_flag, checked_number
 from localsgd.comm import Codec
 from localsgd.comm.groups.conversion import CommLike
@@ -42,7 +42,7 @@ class StreamingAverager(ModelAverager):
         mixing: how much of its own value a worker keeps when a result arrives; you can change it.
     """
 
-    rule: InTurn
+    rule: StreamingRule
     mixing = OfRule[float]()
 
     def __init__(
@@ -78,7 +78,8 @@ class StreamingAverager(ModelAverager):
                 infinity in a fragment is an error when its round starts if it is compressed,
                 otherwise when the result arrives; the parameters do not change.
         """
-        comm, fragments = self._workers_of(comm), as_plain(fragments)
+        comm = self._workers_of(comm)
+        fragments = as_plain(fragments)
 
         def prepare() -> Streaming:
             share = checked_number("mixing", mixing, at_most=1)
@@ -87,14 +88,15 @@ class StreamingAverager(ModelAverager):
             count = fragments_of(fragments)
             return Streaming(period, count, delay, synchronous_steps, warmup_steps)
 
-        def words(made: Streaming) -> list[str]:
+        def describe(schedule: Streaming) -> list[str]:
             plan = [] if isinstance(fragments, int) else [repr(list(names)) for names in fragments]
-            return [repr(made), f"mixing={mixing}", f"keep_progress={keep_progress}", *plan]
+            return [repr(schedule), f"mixing={mixing}", f"keep_progress={keep_progress}", *plan]
 
-        self.streaming = agreed_among(comm, "fragments", prepare, words, by_part=True)
+        self.streaming = agreed_among(comm, "fragments", prepare, describe, by_part=True)
 
-        def make_rule(setup: Setup) -> InTurn:
-            rule = InTurn(setup, self.streaming, keeps_progress=keep_progress and delay > 0)
+        def make_rule(setup: Setup) -> StreamingRule:
+            keeps_progress = keep_progress and delay > 0
+            rule = StreamingRule(setup, self.streaming, keeps_progress=keeps_progress)
             rule.arrays.divide(fragments, compress, error_feedback=error_feedback)
             rule.mixing = float(mixing)
             rule.state.declare_numbers(rule, "mixing")
@@ -117,7 +119,7 @@ class StreamingAverager(ModelAverager):
 
         Not collective, except between ``load_state_dict`` and the first step.
         """
-        self.rule.land_now(params)
+        self.rule.apply_all_now(params)
 
 
 class OverlappedAverager(StreamingAverager):

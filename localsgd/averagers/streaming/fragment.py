@@ -6,13 +6,15 @@ The arenas make the copies, so that those of a model on a device can overlap tra
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays, Layout
 from localsgd.comm.communicator import Array
 from localsgd.store import Places
+
+type Allocate = Callable[[int, np.dtype[Any]], Array]
 
 
 class FragmentPart(FlatArrays):
@@ -31,69 +33,87 @@ def can_divide(arenas: Sequence[Arena]) -> bool:
     return bool(arenas) and all(arena.can_divide() for arena in arenas)
 
 
+class _Read(NamedTuple):
+    """Copies to the buffers that have started."""
+
+    waits: list[Callable[[], None]]
+    keeps_progress: bool
+
+
+class _Write(NamedTuple):
+    """Copies to these arenas that have started; each function gets the mixing, and ends one."""
+
+    arenas: tuple[FlatArrays, ...]
+    finishes: list[Callable[[float], None]]
+
+
 class Fragment:
     """A fragment with buffers for its parameters, which may be in several arenas.
 
     Attributes:
+        parts: one buffer for each arena that has some of the parameters.
         is_change: whether the buffers have what ``give`` adds to the parameters.
     """
 
-    is_change = _in_place = False
-
     def __init__(
-        self,
-        names: Sequence[str],
-        arenas: Sequence[FlatArrays],
-        allocate: Callable[[int, np.dtype[Any]], Array] = np.empty,
+        self, names: Sequence[str], arenas: Sequence[FlatArrays], allocate: Allocate = np.empty
     ) -> None:
         """``allocate`` returns memory for the buffers, whose ``lengths`` are known before."""
         self.parts: list[FragmentPart] = []
         for index, arena in enumerate(arenas):
-            if mine := sorted(arena.keys() & names, key=arena.layout.numbers.__getitem__):
-                layout = Layout.of({name: arena[name] for name in mine})
+            in_arena = sorted(arena.keys() & names, key=arena.layout.numbers.__getitem__)
+            if in_arena:
+                layout = Layout.of({name: arena[name] for name in in_arena})
                 self.parts.append(FragmentPart(index, layout, allocate(layout.count, layout.dtype)))
+        self.is_change = False
+        self._is_in_place = False
+        # The parameters at the start of the round, if the local steps since then are kept.
         self._before: list[Array] | None = None
-        # The ends of copies that have started: to the buffers, and from them to these arenas.
-        self._taking: tuple[list[Callable[[], None]], bool] | None = None
-        self._giving: tuple[tuple[FlatArrays, ...], list[Callable[[float], None]]] | None = None
+        self._read: _Read | None = None
+        self._write: _Write | None = None
 
     @classmethod
     def in_place(cls, arenas: Sequence[FlatArrays]) -> Fragment:
         """All parameters, with the arenas' memory as buffers; no step may run during a round."""
-        made = cls((), ())
-        made.parts = [FragmentPart(index, it.layout, it.flat) for index, it in enumerate(arenas)]
-        made._in_place = True
-        return made
-
-    def move(self, allocate: Callable[[int, np.dtype[Any]], Array]) -> None:
-        """Copies the buffers to this memory, and uses that from now on."""
-        former, self._giving, self._in_place = self.parts, None, False
-        self.parts = [
-            FragmentPart(it.index, it.layout, allocate(it.layout.count, it.dtype)) for it in former
-        ]
-        for part, old in zip(self.parts, former, strict=True):
-            part.flat[...] = old.flat
-
-    def _to_copy(self, arenas: Sequence[FlatArrays]) -> list[FragmentPart]:
-        """The parts, or none if they are the arenas' memory, which then has a device's values."""
-        if self._in_place and all(it.flat is arenas[it.index].flat for it in self.parts):
-            return []
-        return self.parts
-
-    def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_taking": None, "_giving": None}
+        fragment = cls((), ())
+        for index, arena in enumerate(arenas):
+            fragment.parts.append(FragmentPart(index, arena.layout, arena.flat))
+        fragment._is_in_place = True
+        return fragment
 
     @staticmethod
     def lengths(names: Sequence[str], arenas: Sequence[Arena]) -> list[tuple[int, np.dtype[Any]]]:
         """The number of elements and the dtype of the buffer for each arena that has some."""
-        parts = [(arena, [name for name in names if name in arena]) for arena in arenas]
-        return [(sum(arena[n].size for n in mine), arena.dtype) for arena, mine in parts if mine]
+        lengths = []
+        for arena in arenas:
+            sizes = [arena[name].size for name in names if name in arena]
+            if sizes:
+                lengths.append((sum(sizes), arena.dtype))
+        return lengths
+
+    @property
+    def names(self) -> list[str]:
+        """The names of its parameters."""
+        return [name for part in self.parts for name in part.names]
 
     def places(self) -> Places:
         """For every part, the arena's number, and the name and place of each parameter."""
         return [
             {(part.index, name): part.slice_of(name) for name in part.names} for part in self.parts
         ]
+
+    def move(self, allocate: Allocate) -> None:
+        """Copies the buffers to this memory, and uses that from now on."""
+        moved = []
+        for part in self.parts:
+            flat = allocate(part.layout.count, part.dtype)
+            flat[...] = part.flat
+            moved.append(FragmentPart(part.index, part.layout, flat))
+        self.parts = moved
+        self._is_in_place = False
+        self._write = None
+
+    # From the parameters to the buffers
 
     def take(self, arenas: Sequence[FlatArrays], *, divides: bool = False) -> None:
         """Copies the parameters to the buffers."""
@@ -109,57 +129,84 @@ class Fragment:
             keep_progress: whether to save them, so that ``give`` keeps the local steps since then.
             divides: whether to copy only the parts that this rank holds; see ``can_divide``.
         """
-        self._before, self._giving, self.is_change = None, None, False
+        self.is_change = False
+        self._before = None
+        self._write = None
         for part in self.parts:
             part.is_divided = divides
-        started = [arenas[part.index].start_read(part) for part in self._to_copy(arenas)]
-        self._taking = [wait for wait in started if wait is not None], keep_progress
-        return not any(started)
+        started = [arenas[part.index].start_read(part) for part in self._parts_to_copy(arenas)]
+        waits = [wait for wait in started if wait is not None]
+        self._read = _Read(waits, keep_progress)
+        return not waits
 
     def finish_take(self) -> None:
         """Waits until the buffers have the parameters; in any thread."""
-        if self._taking is not None:
-            (waits, keep_progress), self._taking = self._taking, None
-            for wait in waits:
-                wait()
-            self._before = [part.flat.copy() for part in self.parts] if keep_progress else None
+        read = self._read
+        if read is None:
+            return
+        self._read = None
+        for wait in read.waits:
+            wait()
+        self._before = [part.flat.copy() for part in self.parts] if read.keeps_progress else None
 
-    def start_give(self, arenas: Sequence[FlatArrays]) -> None:
-        """Starts the copies of the next ``give``, in any thread; buffers must then not change."""
-        befores = [None] * len(self.parts) if self._before is None else self._before
-        applies = [
-            arenas[part.index].start_write(part, old, adds=self.is_change)
-            for part, old in zip(self._to_copy(arenas), befores, strict=False)
-        ]
-        self._giving = tuple(arenas), applies
+    # From the buffers to the parameters
 
     def give(self, arenas: Sequence[FlatArrays], mixing: float = 0.0) -> None:
         """Copies the buffers to the parameters: ``buffer + mixing (parameters - buffer)``."""
-        if self._giving is None or self._giving[0] != tuple(arenas):
+        if self._write is None or self._write.arenas != tuple(arenas):
             self.start_give(arenas)
-        assert self._giving is not None
-        applies, self._giving, self._before = self._giving[1], None, None
-        for apply in applies:
-            apply(mixing)
+        assert self._write is not None
+        finishes = self._write.finishes
+        self._write = None
+        self._before = None
+        for finish in finishes:
+            finish(mixing)
+
+    def start_give(self, arenas: Sequence[FlatArrays]) -> None:
+        """Starts the copies of the next ``give``, in any thread; buffers must then not change."""
+        finishes = []
+        for number, part in enumerate(self._parts_to_copy(arenas)):
+            before = None if self._before is None else self._before[number]
+            finishes.append(arenas[part.index].start_write(part, before, adds=self.is_change))
+        self._write = _Write(tuple(arenas), finishes)
 
     def shift(self, arenas: Sequence[FlatArrays], befores: Sequence[Array]) -> None:
         """Adds the buffers minus ``befores`` to the parameters; may overwrite ``befores``.
 
         This keeps the local steps since then.
         """
-        self._before, self._giving = list(befores), None
+        self._before = list(befores)
+        self._write = None
         self.give(arenas)
+
+    def _parts_to_copy(self, arenas: Sequence[FlatArrays]) -> list[FragmentPart]:
+        """The parts, or none if they are the arenas' memory, which then has a device's values."""
+        if self._is_in_place and all(part.flat is arenas[part.index].flat for part in self.parts):
+            return []
+        return self.parts
+
+    # The state
 
     @property
     def content(self) -> dict[str, Any]:
         """Copies of the buffers, which can be restored."""
-        before = None if self._before is None else [array.copy() for array in self._before]
-        found = {"flats": [part.flat.copy() for part in self.parts], "before": before}
-        return {**found, "is change": True} if self.is_change else found
+        content: dict[str, Any] = {
+            "flats": [part.flat.copy() for part in self.parts],
+            "before": None if self._before is None else [array.copy() for array in self._before],
+        }
+        if self.is_change:
+            content["is change"] = True
+        return content
 
     @content.setter
     def content(self, saved: Any) -> None:
-        self._taking, self._giving, self.is_change = None, None, saved.get("is change", False)
+        self._read = None
+        self._write = None
+        self.is_change = saved.get("is change", False)
         for array, part in zip(saved["flats"], self.parts, strict=True):
             part.flat[...] = array
-        self._before = None if saved["before"] is None else [np.array(a) for a in saved["before"]]
+        before = saved["before"]
+        self._before = None if before is None else [np.array(array) for array in before]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_read": None, "_write": None}

@@ -1,8 +1,14 @@
 """``Stream``: the rounds of one fragment, which run in the background.
 
-A round in the background averages the fragment's buffers while local steps change the parameters.
-If workers may be lost, it writes its results to a second copy of the arrays. They become valid only
-when the fragment arrives, so the round can be canceled until then.
+A round has three phases:
+
+1. ``start`` copies the fragment's parameters to its buffers. A thread then averages the buffers and
+   takes the outer step, while local steps change the parameters.
+2. ``wait`` returns when the buffers have the result.
+3. ``apply`` writes the result to the parameters.
+
+With fault tolerance, a round writes the anchor and the other kept arrays to a second copy. Only
+``apply`` makes that copy current, so the round can be canceled until then.
 """
 
 from __future__ import annotations
@@ -21,6 +27,7 @@ from localsgd.averagers.streaming.direct_rounds import DirectRounds
 from localsgd.averagers.streaming.fragment import Fragment, can_divide
 from localsgd.comm import Codec, NotFiniteError, NoWeight, RankFailure
 from localsgd.comm.communicator import Communicator, Request, Traffic
+from localsgd.core.kept_arrays import Use
 from localsgd.core.options.compressed_rounds import CompressedRounds
 from localsgd.core.options.merges import Merges
 from localsgd.core.options.outer_steps import OuterSteps
@@ -30,14 +37,14 @@ from localsgd.store import Entries, Group, Value
 
 
 class Stream:
-    """The rounds of one fragment, its arrays, and its current round, if there is one.
+    """The rounds of one fragment, its kept arrays, and its current round, if there is one.
 
     Attributes:
-        fragment: the parameters; without any before training begins.
-        is_running: whether a round has started and its result has not arrived.
-        held: whether the last round took place; False if all weights were 0.
+        fragment: the buffers for its parameters; empty before training begins.
+        is_running: whether a round has started and its result has not been applied.
+        has_result: whether the last round had a result; False if all weights were 0.
         samples: this worker's samples in the last round; None if none were recorded.
-        traffic: the bytes that this worker sent and received for it.
+        traffic: the bytes that this worker sent and received in the last round.
     """
 
     def __init__(
@@ -55,82 +62,33 @@ class Stream:
             merges: replaces both, if a method has its own merge.
             rounds: takes the mean, and applies the guard.
         """
-        self._comm, self._compressed, self._rounds = comm, compressed, rounds
-        self._outer, self._merges = outer, merges
-        # The outer optimizer as it was when the current round started.
-        self._outer_at_start: OuterOptimizer | None = None
+        self._comm = comm
+        self._outer = outer
+        self._compressed = compressed
+        self._merges = merges
+        self._rounds = rounds
         self._kept = {"outer": outer.kept, "compression": compressed.kept}
         if merges is not None:
-            self._kept["merges"], merges.kept.in_background = merges.kept, True
-        self.fragment, self._has_fragment = Fragment((), ()), False
-        # Whether the current round can still be canceled; and the result loaded before ``begin``.
-        self._can_cancel, self._loaded = False, None
-        self._waiting: Callable[[Communicator], None] | None = None
-        self._request: Request | None = None
-        self.is_running, self.held, self.traffic = False, True, Traffic()
+            merges.kept.in_background = True
+            self._kept["merges"] = merges.kept
+        self.fragment = Fragment((), ())
+        self._has_fragment = False
+        # A pending result that was loaded before there were buffers for it.
+        self._loaded_result: Any = None
+
+        # The current round
+        self.is_running = False
+        self.has_result = True
         self.samples: int | None = None
+        self.traffic = Traffic()
+        self._outer_at_start: OuterOptimizer | None = None
+        self._can_cancel = False
+        self._deferred: Callable[[Communicator], None] | None = None
+        self._request: Request | None = None
 
-    def begin(self, fragment: Fragment, arenas: Sequence[Arena], *, are_equal: bool) -> None:
-        """Uses the current parameters, or loaded values, as anchor. Collective."""
-        self.fragment, self._has_fragment = fragment, True
-        needs_mean = any(kept.starts_from_mean for kept in self._kept.values())
-        fragment.take(arenas, divides=can_divide(arenas) and not needs_mean)
-        self._compressed.begin(fragment.parts, are_equal=are_equal)
-        self._outer.kept.begin(fragment.parts)
-        if self._merges is not None:
-            self._merges.kept.begin(fragment.parts)
+    # A round
 
-    def resume(self) -> None:
-        """Takes a loaded result into the buffers, once no other stream needs them to begin."""
-        if self.is_running and self._loaded is not None:
-            self.fragment.content = self._checked("away", self._loaded)
-        self._loaded = None
-
-    def begin_alone(self, fragment: Fragment) -> None:
-        """In a joining worker, takes the fragment whose values it then gets."""
-        self.fragment, self._has_fragment = fragment, True
-
-    def continue_with(self, fragment: Fragment, codec: Codec, outer: OuterOptimizer | None) -> None:
-        """Between two rounds, keeps the arrays for an outer optimizer that has the same ones."""
-        self.fragment = fragment
-        self._compressed.use(codec)
-        self._outer.outer = outer
-
-    def reset(self) -> None:
-        """Discards the fragment and the result of its current round, for which it waits."""
-        self.finish()
-        self.on_its_way = None
-        self.fragment, self._has_fragment = Fragment((), ()), False
-
-    @property
-    def begun(self) -> bool:
-        """Whether the fragment and its arrays exist."""
-        return self._has_fragment and all(kept.begun for kept in self._kept.values())
-
-    @property
-    def may_fail(self) -> bool:
-        """Whether workers may be lost."""
-        return self._outer.kept.may_fail
-
-    @property
-    def group(self) -> Group:
-        """The arrays that are kept for the fragment."""
-        return Group(self.fragment.parts, self.fragment.places(), self._kept)
-
-    def set_anchor(self, arenas: Sequence[Arena]) -> None:
-        """Sets the anchor to the parameters, which are equal on all ranks."""
-        self.fragment.take(arenas)
-        for kept in self._kept.values():
-            kept.open()
-        self._outer.settle(self.fragment.parts, initial=True)
-        self._compressed.settle(self.fragment.parts, initial=True)
-        if self._merges is not None:
-            self._merges.kept.set("anchor", self.fragment.parts)
-        for kept in self._kept.values():
-            kept.close()
-            kept.turn()
-
-    def leave(
+    def start(
         self,
         arenas: Sequence[Arena],
         due: Due,
@@ -146,66 +104,69 @@ class Stream:
 
         Args:
             outer: the outer optimizer with its settings for this round.
-            in_background: whether to return before the round ends; ``wait`` raises its errors then.
-                If workers may be lost, it starts only at ``set_off``, and can be canceled until it
-                arrives.
+            in_background: whether to return before the round ends; ``wait`` then raises its errors.
+                With fault tolerance, such a round communicates only after ``start_deferred``.
             keep_progress: whether local steps from now on are added to the result.
             saves_memory: whether a codec may then leave only the change in the buffers.
         """
         fragment = self.fragment
-        parts, self._can_cancel = fragment.parts, in_background and self.may_fail
+        parts = fragment.parts
+        self._can_cancel = in_background and self.may_fail
+        self._outer_at_start = outer if self._merges is None else None
+
         codecs = self._compressed.codecs(parts)
+        # To keep the progress, we need either the change itself or the values that it started from.
         is_change = saves_memory and keep_progress and bool(codecs)
         saves_values = keep_progress and not is_change
         divides = bool(codecs) and not saves_values and can_divide(arenas)
         fragment.start_take(arenas, keep_progress=saves_values, divides=divides)
         fragment.is_change = is_change
         for codec in codecs:
-            codec.is_relative, codec.is_divided = is_change, divides
-        self._outer_at_start = outer if self._merges is None else None
+            codec.is_relative = is_change
+            codec.is_divided = divides
         updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)
-        # A step that needs whole parameters changes the result when it arrives.
-        is_final = self._outer_at_start is None or not self._outer_at_start.by_parameter
         is_stale = self._rounds.is_stale
 
-        def work(group: Communicator) -> None:
+        def average(group: Communicator) -> None:
+            if self._merges is None:
+                self._rounds.average(
+                    group, parts, weight, label, needed=False, codecs=codecs, updates=updates
+                )
+                self._outer.share_means(group)
+            else:
+                self._rounds.watch.look(group, parts, weight, label)
+                self._merges.run(parts, replace(due, group=group), weight, label, outer)
+
+        def run(group: Communicator) -> None:
             fragment.finish_take()
-            for part in parts if is_stale else ():
-                part.flat[:1] = np.nan
-            before = group.traffic
-            for kept in self._kept.values():
-                kept.open()
-            with group.as_one():
-                if self._merges is None:
-                    self._rounds.average(
-                        group, parts, weight, label, needed=False, codecs=codecs, updates=updates
-                    )
-                    self._outer.share_means(group)
-                else:
-                    self._rounds.watch.look(group, parts, weight, label)
-                    self._merges.run(parts, replace(due, group=group), weight, label, outer)
-            for kept in self._kept.values():
-                kept.close()
-            self.traffic = group.traffic - before
-            if is_final:
+            if is_stale:
+                # The NaN tells all workers that this one's weights were replaced.
+                for part in parts:
+                    part.flat[:1] = np.nan
+            traffic_before = group.traffic
+            with self._writing_kept(), group.as_one():
+                average(group)
+            self.traffic = group.traffic - traffic_before
+            if not self._steps_in_apply:
                 fragment.start_give(arenas)
 
-        self.held = True
+        self.has_result = True
         if self._can_cancel:
-            self._waiting = work
+            self._deferred = run
         elif in_background:
-            self._request = self._comm.start(work)
+            self._request = self._comm.start(run)
         else:
             try:
-                work(self._comm)
+                run(self._comm)
             except NoWeight:
-                self.held = False
+                self.has_result = False
         self.is_running = True
 
-    def set_off(self) -> None:
-        """Starts a waiting round in the background."""
-        if self._waiting is not None:
-            self._request, self._waiting = self._comm.start(self._waiting), None
+    def start_deferred(self) -> None:
+        """With fault tolerance, lets the round communicate once its step is complete everywhere."""
+        if self._deferred is not None:
+            self._request = self._comm.start(self._deferred)
+            self._deferred = None
 
     def wait(self) -> None:
         """Waits until the round in the background has ended.
@@ -214,104 +175,185 @@ class Stream:
             MismatchError, RankFailure: from the round, in every call.
             NotFiniteError: from the round, once; then no round is running.
         """
-        self.set_off()
+        self.start_deferred()
+        if self._request is None:
+            return
+        try:
+            self._request.wait()
+        except NoWeight:
+            self.has_result = False
+        except NotFiniteError:
+            # All ranks drop the round, so that training can continue from a saved state.
+            self.pending_result = None
+            raise
+        self._request = None
+
+    def try_wait(self) -> bool:
+        """As ``wait``, but returns False for NaN, or for a lost worker that cancels the round.
+
+        ``apply`` still raises these errors. Until then a program can save, or load a checkpoint.
+        """
+        self.start_deferred()
         if self._request is not None:
             try:
-                self._request.wait()
-            except NoWeight:
-                self.held = False
-            except NotFiniteError:
-                # On every rank, so that training can continue from a saved state.
-                self._request, self.is_running, self._can_cancel = None, False, False
-                raise
-            self._request = None
-
-    def finish(self) -> bool:
-        """As ``wait``; returns False for NaN, or for a lost worker that cancels the round.
-
-        These errors remain for the step in which the result is due, so that a program can still
-        save, or go back to a checkpoint.
-        """
-        self.set_off()
-        try:
-            with suppress(NoWeight):
-                if self._request is not None:
+                with suppress(NoWeight):
                     self._request.wait()
-        except (NotFiniteError, RankFailure) as error:
-            if isinstance(error, RankFailure) and not self._can_cancel:
+            except NotFiniteError:
+                return False
+            except RankFailure:
+                if self._can_cancel:
+                    return False
                 raise
-            return False
         self.wait()
         return True
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> Stream:
-        """Copies the state and the result of the current round, for which it waits."""
-        self.wait()
-        copied = Stream.__new__(Stream)
-        memo[id(self)] = copied
-        vars(copied).update({name: deepcopy(value, memo) for name, value in vars(self).items()})
-        return copied
-
-    def arrive(self, arenas: Sequence[FlatArrays], mixing: float) -> bool:
-        """Copies the result of a round to the parameters; returns whether there was one."""
+    def apply(self, arenas: Sequence[FlatArrays], mixing: float) -> bool:
+        """Waits for the round and writes its result to the parameters; False if there is none."""
         if not self.is_running:
             return False
         self.wait()
-        self.is_running = self._can_cancel = False
-        if self.held:
-            self._outer.settle(self.fragment.parts, self._outer_at_start)
-            if not self._rounds.is_stale:
-                self.fragment.give(arenas, mixing)
-            for kept in self._kept.values():
-                kept.turn()
-            self._compressed.settle(self.fragment.parts)
-        return self.held
+        self.is_running = False
+        self._can_cancel = False
+        if not self.has_result:
+            return False
+        self._outer.settle(self.fragment.parts, self._outer_at_start)
+        if not self._rounds.is_stale:
+            self.fragment.give(arenas, mixing)
+        for kept in self._kept.values():
+            kept.turn()
+        self._compressed.settle(self.fragment.parts)
+        return True
+
+    def cancel(self) -> bool:
+        """Cancels the round if possible, and returns whether it did.
+
+        Nothing may run in the background. A result that was loaded from a checkpoint is still
+        applied, since all workers have it.
+        """
+        if not self._can_cancel:
+            return False
+        self.pending_result = None
+        return True
 
     def copy_result(self) -> Fragment | None:
-        """What will arrive, for which it waits; None unless this rank's buffers have all of it."""
-        if not (self.is_running and self._has_fragment and self.finish() and self.held):
+        """Waits for the round and copies its result; None unless the buffers have all of it."""
+        if not (self.is_running and self._has_fragment and self.try_wait() and self.has_result):
             return None
-        is_final = self._outer_at_start is None or not self._outer_at_start.by_parameter
-        is_divided = any(part.is_divided for part in self.fragment.parts)
-        return deepcopy(self.fragment) if is_final and not is_divided else None
+        if self._steps_in_apply or any(part.is_divided for part in self.fragment.parts):
+            return None
+        return deepcopy(self.fragment)
 
-    def give_up(self) -> bool:
-        """Cancels a round if possible; returns whether there was one.
+    @property
+    def _steps_in_apply(self) -> bool:
+        """Whether the outer step needs whole parameters, so that only ``apply`` can take it."""
+        return self._outer_at_start is not None and self._outer_at_start.by_parameter
 
-        Nothing may run in the background. A result that all workers already have, from a
-        checkpoint, still arrives.
-        """
-        given_up = self._can_cancel
-        if given_up:
-            self.on_its_way = None
-        return given_up
+    @contextmanager
+    def _writing_kept(self) -> Iterator[None]:
+        """A block that writes the kept arrays. After an error they stay open, and so invalid."""
+        for kept in self._kept.values():
+            kept.open()
+        yield
+        for kept in self._kept.values():
+            kept.close()
+
+    # The fragment and its kept arrays
+
+    def begin(self, fragment: Fragment, arenas: Sequence[Arena], *, are_equal: bool) -> None:
+        """Uses the current parameters, or loaded values, as anchor. Collective."""
+        self.set_fragment(fragment)
+        needs_mean = any(kept.starts_from_mean for kept in self._kept.values())
+        fragment.take(arenas, divides=can_divide(arenas) and not needs_mean)
+        self._compressed.begin(fragment.parts, are_equal=are_equal)
+        self._outer.kept.begin(fragment.parts)
+        if self._merges is not None:
+            self._merges.kept.begin(fragment.parts)
+
+    def restore_loaded_result(self) -> None:
+        """Copies a loaded result to the buffers, which streams may share until all have begun."""
+        if self.is_running and self._loaded_result is not None:
+            self.fragment.content = self._checked_result("away", self._loaded_result)
+        self._loaded_result = None
+
+    def set_fragment(self, fragment: Fragment) -> None:
+        """Uses these buffers, without reading the parameters or creating the kept arrays."""
+        self.fragment = fragment
+        self._has_fragment = True
+
+    def continue_with(self, fragment: Fragment, codec: Codec, outer: OuterOptimizer | None) -> None:
+        """Between two rounds, replaces codec and outer optimizer, and keeps their arrays."""
+        self.fragment = fragment
+        self._compressed.use(codec)
+        self._outer.outer = outer
 
     def move_to(self, fragment: Fragment, arenas: Sequence[Arena]) -> None:
-        """Continues in these buffers, with the result that will arrive or else the parameters."""
+        """Continues in these buffers, which get the pending result or else the parameters."""
         if self.is_running:
             fragment.content = self.fragment.content
         else:
             fragment.take(arenas)
         self.fragment = fragment
 
-    def entries(self, use: str) -> dict[str, Entries]:
-        """The entries of the state, for ``State``."""
-        way = Value(self, "on_its_way", self._checked, resized=_resized_way)
-        kept = {} if self._merges is None else {"merges": self._merges.kept}
-        if use == "joining":
-            return {"away": way, **self._outer.for_joining, **kept}
-        if use == "running":
-            points = {name: Value(each, "point") for name, each in self._kept.items()}
-            # The fragment comes first, since the result is copied into it.
-            names = ("fragment", "_has_fragment", "on_its_way", "held", "samples")
-            return {**{name: Value(self, name) for name in names}, **points}
-        if self._compressed.acts:
-            kept["compression"] = self._compressed.kept
-        return {"away": way, "held": Value(self, "held"), "anchor": self._outer.kept, **kept}
+    def set_anchor(self, arenas: Sequence[Arena]) -> None:
+        """Sets the anchor to the parameters, which are equal on all ranks."""
+        self.fragment.take(arenas)
+        parts = self.fragment.parts
+        with self._writing_kept():
+            self._outer.settle(parts, initial=True)
+            self._compressed.settle(parts, initial=True)
+            if self._merges is not None:
+                self._merges.kept.set("anchor", parts)
+        for kept in self._kept.values():
+            kept.turn()
+
+    def reset(self) -> None:
+        """Waits for the current round, and discards its result and the fragment."""
+        self.try_wait()
+        self.pending_result = None
+        self.fragment = Fragment((), ())
+        self._has_fragment = False
 
     @property
-    def on_its_way(self) -> Any:
-        """The result that will arrive on all workers; True if the round may be canceled.
+    def begun(self) -> bool:
+        """Whether the fragment and its kept arrays exist."""
+        return self._has_fragment and all(kept.begun for kept in self._kept.values())
+
+    @property
+    def may_fail(self) -> bool:
+        """Whether the job is fault-tolerant."""
+        return self._outer.kept.may_fail
+
+    @property
+    def group(self) -> Group:
+        """The arrays that are kept for the fragment."""
+        return Group(self.fragment.parts, self.fragment.places(), self._kept)
+
+    # The state
+
+    def entries(self, use: Use) -> dict[str, Entries]:
+        """The entries of the state, for ``State``."""
+        if use == "running":
+            # The fragment comes first, since the result is copied into it.
+            names = ("fragment", "_has_fragment", "pending_result", "has_result", "samples")
+            points = {name: Value(kept, "point") for name, kept in self._kept.items()}
+            return {**{name: Value(self, name) for name in names}, **points}
+        entries: dict[str, Entries] = {
+            "away": Value(self, "pending_result", self._checked_result, resized=_resized_result)
+        }
+        if use == "joining":
+            entries |= self._outer.for_joining
+        else:
+            entries["held"] = Value(self, "has_result")
+            entries["anchor"] = self._outer.kept
+        if self._merges is not None:
+            entries["merges"] = self._merges.kept
+        if use == "saved" and self._compressed.acts:
+            entries["compression"] = self._compressed.kept
+        return entries
+
+    @property
+    def pending_result(self) -> Any:
+        """The result that all workers will apply; None if there is none, True if it is cancelable.
 
         When you set it, nothing may run in the background.
         """
@@ -320,51 +362,71 @@ class Stream:
         if self._can_cancel:
             return True
         if not self._has_fragment:
-            return self._loaded
-        means = {"means": deepcopy(self._outer.means)} if self._outer.means else {}
-        return {**self.fragment.content, **means}
+            return self._loaded_result
+        result = self.fragment.content
+        if self._outer.means:
+            result["means"] = deepcopy(self._outer.means)
+        return result
 
-    @on_its_way.setter
-    def on_its_way(self, saved: Any) -> None:
-        self._request = self._waiting = None
-        self.is_running, self._can_cancel = saved is not None, saved is True
-        if self.is_running and not self._can_cancel:
-            self._outer.means = deepcopy(saved.get("means", {}))
-            if self._has_fragment:
-                self.fragment.content = saved
-            else:
-                self._loaded = saved
+    @pending_result.setter
+    def pending_result(self, saved: Any) -> None:
+        self._request = None
+        self._deferred = None
+        self.is_running = saved is not None
+        self._can_cancel = saved is True
+        if not self.is_running or self._can_cancel:
+            return
+        self._outer.means = deepcopy(saved.get("means", {}))
+        if self._has_fragment:
+            self.fragment.content = saved
+        else:
+            self._loaded_result = saved
 
     @contextmanager
-    def ended(self) -> Iterator[None]:
-        """Waits for the current round and shows the state after it; a failed one is left out."""
+    def at_rest(self) -> Iterator[None]:
+        """Waits for the round, and shows the state after it in a block; skips a failed round."""
         was_running = self.is_running
-        self.is_running = self.finish() and self.is_running
-        can_cancel, self._can_cancel = self._can_cancel, False
-        turned = self._kept.values() if can_cancel and self.is_running and self.held else ()
-        points = [kept.point for kept in turned]
-        for kept in turned:
-            kept.turn()
+        if not self.try_wait():
+            self.is_running = False
+        could_cancel = self._can_cancel
+        self._can_cancel = False
+        points = []
+        if could_cancel and self.is_running and self.has_result:
+            for kept in self._kept.values():
+                points.append((kept, kept.point))
+                kept.turn()
         try:
             yield
         finally:
-            self.is_running, self._can_cancel = was_running, can_cancel
-            for kept, point in zip(turned, points, strict=True):
+            self.is_running = was_running
+            self._can_cancel = could_cancel
+            for kept, point in points:
                 kept.point = point
 
-    def _checked(self, name: str, saved: Any) -> Any:
+    def __deepcopy__(self, memo: dict[int, Any]) -> Stream:
+        """Waits for the current round, and copies the state with its result."""
+        self.wait()
+        copied = Stream.__new__(Stream)
+        memo[id(self)] = copied
+        vars(copied).update({name: deepcopy(value, memo) for name, value in vars(self).items()})
+        return copied
+
+    def _checked_result(self, name: str, saved: Any) -> Any:
         if isinstance(saved, Mapping) and self._has_fragment:
             shapes = [part.flat.shape for part in self.fragment.parts]
-            found = [np.shape(array) for array in saved["flats"]]
-            if found != shapes:
-                raise ValueError(f"a saved fragment must have shapes {shapes}, got {found}")
+            saved_shapes = [np.shape(array) for array in saved["flats"]]
+            if saved_shapes != shapes:
+                raise ValueError(f"a saved fragment must have shapes {shapes}, got {saved_shapes}")
         return saved
 
 
-def _resized_way(saved: SavedStates) -> Any:
-    """A result that has not arrived yet; the parameters from its start become their mean."""
-    own = saved.own
-    key = "flats" if own is not None and own.get("is change") else "before"
-    if own is None or own[key] is None:
-        return own
-    return {**own, key: [saved.at(key, index).mean() for index in range(len(own[key]))]}
+def _resized_result(saved: SavedStates) -> Any:
+    """The pending result for another number of workers: what differs between them is averaged."""
+    result = saved.own
+    if result is None:
+        return None
+    key = "flats" if result.get("is change") else "before"
+    if result[key] is None:
+        return result
+    means = [saved.at(key, index).mean() for index in range(len(result[key]))]
+    return {**result, key: means}

@@ -1,4 +1,4 @@
-"""``Streams``: the arrays of streaming, which belong to fragments instead of the whole model."""
+"""``Streams``: a ``Stream`` for each fragment of a model, and the memory of their buffers."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ type _Sharing = Literal["own buffers", "one buffer", "in place"]
 
 
 class Streams(AnchoredArrays):
-    """A ``Stream`` for every fragment.
+    """The kept arrays of streaming, which belong to fragments instead of the whole model.
 
     Attributes:
         plan: the names in every fragment, or their number.
-        land: applies the results of all running rounds to these arenas.
-        serial: rounds, one at a time, whose buffers nothing reads between them; None for others.
-            Unless workers may be lost, their fragments share one buffer, and a blocking round of
-            the whole model needs none.
+        apply_all: applies the results of all running rounds to these arenas.
+        serial: the schedule, if it runs one round at a time and nothing reads the buffers between
+            rounds; otherwise None. Without fault tolerance, the fragments then share one buffer,
+            and a blocking round of the whole model needs none.
         has_rounds: if not, parameters outside of arenas get no buffers.
     """
 
@@ -43,9 +43,8 @@ class Streams(AnchoredArrays):
     are_of_fragments = True
     streams: Sequence[Stream] = ()
     serial: Streaming | None = None
-    land: Callable[[Sequence[Arena]], None]
+    apply_all: Callable[[Sequence[Arena]], None]
     _codec: Codec | None = None
-    _is_direct = False
     _shared_as: _Sharing | None = None
     _are_equal = False
 
@@ -62,29 +61,32 @@ class Streams(AnchoredArrays):
         Args:
             direct: whether hosts exchange their changes directly; needs a codec and ``optimizer``.
         """
-        comm, outer, merges = self._comm, self.optimizer, self.merges
         self.plan = plan
-        self._codec, self._is_direct = codec, direct
+        self._codec = codec
         may_fail = any(kept.may_fail for kept in self)
-
-        def stream() -> Stream:
-            stepping = outer if merges is None else None
-            steps = OuterSteps(stepping, comm, self.counts, on_every_host=direct)
-            return Stream(
-                comm,
-                steps,
-                DirectRounds(codec, steps, comm)
-                if direct and codec is not None
-                else CompressedRounds(codec, comm, error_feedback=error_feedback),
-                None if merges is None else Merges(comm, merges.method, outer, self.counts),
-                self._rounds,
-            )
-
-        self.streams = [stream() for _ in range(fragments_of(plan))]
+        self.streams = [
+            self._new_stream(error_feedback=error_feedback, direct=direct)
+            for _ in range(fragments_of(plan))
+        ]
         compresses = self.streams[0].group.kept["compression"].is_needed
-        self.is_always_divided = outer is not None or compresses
+        self.is_always_divided = self.optimizer is not None or compresses
         for kept in self:
             kept.may_fail = may_fail
+
+    def _new_stream(self, *, error_feedback: bool, direct: bool) -> Stream:
+        comm = self._comm
+        merges = None
+        if self.merges is not None:
+            merges = Merges(comm, self.merges.method, self.optimizer, self.counts)
+        # A merge takes the outer step itself.
+        optimizer = self.optimizer if merges is None else None
+        outer = OuterSteps(optimizer, comm, self.counts, on_every_host=direct)
+        compressed: CompressedRounds | DirectRounds
+        if direct and self._codec is not None:
+            compressed = DirectRounds(self._codec, outer, comm)
+        else:
+            compressed = CompressedRounds(self._codec, comm, error_feedback=error_feedback)
+        return Stream(comm, outer, compressed, merges, self._rounds)
 
     def groups(self, parameters: Parameters | None) -> Sequence[Group]:
         return [stream.group for stream in self.streams]
@@ -104,19 +106,20 @@ class Streams(AnchoredArrays):
             ValueError: on every rank, if the fragments do not fit the parameters.
         """
         if not (self.has_rounds or all(arena.has_memory for arena in arenas)):
-            self.streams[0].begin_alone(Fragment((), ()))
+            self.streams[0].set_fragment(Fragment((), ()))
             return
         plan = agreed_among(
             self._comm,
             "fragments",
             lambda: _names(self.plan, arenas),
-            lambda made: [repr(names) for names in made],
+            lambda fragments: [repr(names) for names in fragments],
             by_part=True,
         )
-        for stream, fragment in zip(self.streams, self._shared(plan, arenas), strict=True):
+        fragments = self._allocate(plan, arenas)
+        for stream, fragment in zip(self.streams, fragments, strict=True):
             stream.begin(fragment, arenas, are_equal=self._are_equal)
         for stream in self.streams:
-            stream.resume()
+            stream.restore_loaded_result()
 
     @contextmanager
     def of_equal_workers(self) -> Iterator[None]:
@@ -135,22 +138,25 @@ class Streams(AnchoredArrays):
         self._codec = codec
         fragments = [stream.fragment for stream in self.streams]
         if self._sharing(arenas) != self._shared_as:
-            fragments = self._shared(_names(self.plan, arenas), arenas)
+            fragments = self._allocate(_names(self.plan, arenas), arenas)
         for stream, fragment in zip(self.streams, fragments, strict=True):
             stream.continue_with(fragment, codec, self.optimizer)
 
     @property
     def saves_memory(self) -> bool:
+        """Whether the fragments share their buffers."""
         return self.serial is not None and not self.streams[0].may_fail
 
     def _sharing(self, arenas: Sequence[Arena]) -> _Sharing:
         if self.serial is None or not self.saves_memory:
             return "own buffers"
         is_whole = len(self.streams) == 1 and not self.serial.delay
-        return "in place" if is_whole and all(it.has_memory for it in arenas) else "one buffer"
+        if is_whole and all(arena.has_memory for arena in arenas):
+            return "in place"
+        return "one buffer"
 
-    def _shared(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
-        """Fragments in memory that workers average in place. Collective."""
+    def _allocate(self, plan: Plan, arenas: Sequence[Arena]) -> list[Fragment]:
+        """New fragments, in memory that workers average in place. Collective."""
         lengths = [Fragment.lengths(names, arenas) for names in plan]
         self._shared_as = self._sharing(arenas)
         if self._shared_as == "own buffers":
@@ -160,11 +166,12 @@ class Streams(AnchoredArrays):
             return [Fragment.in_place(arenas)]
         is_private = self._codec is not None and can_divide(arenas)
         pool = Pool(None if is_private else self._comm, max(lengths, key=Pool.nbytes))
+        # Each copy of the pool hands out the same memory.
         return [Fragment(names, arenas, copy(pool).allocate) for names in plan]
 
     def begin_alone(self, parameters: Parameters) -> None:
         for stream, names in zip(self.streams, _names(self.plan, parameters.arenas), strict=True):
-            stream.begin_alone(Fragment(names, parameters.arenas))
+            stream.set_fragment(Fragment(names, parameters.arenas))
         super().begin_alone(parameters)
 
     def clear(self) -> None:
@@ -180,11 +187,12 @@ class Streams(AnchoredArrays):
         begin: Callable[[], None],
     ) -> None:
         # Running rounds belong to the former parameters.
-        self.land(before.arenas)
+        self.apply_all(before.arenas)
         super().change(before, now, origins, begin)
 
     def entries(self, use: Use) -> dict[str, Entries]:
-        return {**super().entries(use), "fragments": [each.entries(use) for each in self.streams]}
+        fragments = [stream.entries(use) for stream in self.streams]
+        return {**super().entries(use), "fragments": fragments}
 
     def prepare_for_losses(self) -> None:
         for stream in self.streams:
@@ -200,29 +208,30 @@ class Streams(AnchoredArrays):
         """Running rounds are canceled as if they had not started, also if a worker joins."""
         samples = self._rounds.counting.ledger.samples
         for index, stream in enumerate(self.streams):
-            if stream.give_up() and stream.samples is not None:
+            if stream.cancel() and stream.samples is not None:
                 samples[index] = stream.samples + (samples[index] or 0)
         if parameters is not None and self.begun:
-            arenas, fragments = parameters.arenas, [stream.fragment for stream in self.streams]
+            arenas = parameters.arenas
+            fragments = [stream.fragment for stream in self.streams]
             if change.grown:
-                fragments = self._shared(_names(self.plan, arenas), arenas)
+                fragments = self._allocate(_names(self.plan, arenas), arenas)
             for stream, fragment in zip(self.streams, fragments, strict=True):
                 stream.move_to(fragment, arenas)
         super().regroup(parameters, change)
 
     def start_rounds(self) -> None:
         for stream in self.streams:
-            stream.set_off()
+            stream.start_deferred()
 
     def finish_rounds(self) -> None:
         for stream in self.streams:
-            stream.finish()
+            stream.try_wait()
 
     @contextmanager
     def at_rest(self) -> Iterator[None]:
         with ExitStack() as stack:
             for stream in self.streams:
-                stack.enter_context(stream.ended())
+                stack.enter_context(stream.at_rest())
             yield
 
 

@@ -318,7 +318,7 @@ class Safeguards:
 
     def settle(self) -> None:
         """Applies running rounds, and recovers now if the next round would fail."""
-        self.restarts.settle(partial(self._averager.rule.land_now, self._guarded.arenas))
+        self.restarts.settle(partial(self._averager.rule.apply_all_now, self._guarded.arenas))
 
     def take_mean(self) -> bool:
         """Makes the workers equal; False if none has finite weights.

@@ -1,4 +1,4 @@
-"""``InTurn``: the rounds of streaming, in which fragments of a model take turns."""
+"""``StreamingRule``: starts and applies the rounds of a model's fragments, as they are due."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from localsgd.core.supports import Supports
 from localsgd.store import weakly
 
 
-class InTurn(Anchored):
+class StreamingRule(Anchored):
     """Starts the round of one fragment after the other, and applies results when they are due.
 
     Attributes:
-        streaming: when rounds start and arrive.
-        mixing: how much of its own value a worker keeps when a result arrives; with
+        streaming: when rounds start, and when their results are applied.
+        mixing: how much of its own value a worker keeps when a result is applied; with
             ``keeps_progress``, of its value at the start of the round.
         keeps_progress: whether the steps during a round are added to its result.
     """
@@ -40,7 +40,7 @@ class InTurn(Anchored):
         self.keeps_progress = keeps_progress
         self.mixing = 0.0
         self.counting.ledger = Ledger(streaming.fragments, nested=False)
-        self.arrays.land = weakly(self.land)
+        self.arrays.apply_all = weakly(self.apply_all)
 
     @property
     def streams(self) -> Sequence[Stream]:
@@ -52,9 +52,10 @@ class InTurn(Anchored):
 
     def description(self) -> list[str]:
         plan = self.arrays.plan
-        plan = plan if isinstance(plan, int) else [list(names) for names in plan]
-        own = f"mixing={self.mixing}, keep_progress={self.keeps_progress}"
-        return [*super().description(), f"fragments {plan!r}, {own}"]
+        if not isinstance(plan, int):
+            plan = [list(names) for names in plan]
+        options = f"mixing={self.mixing}, keep_progress={self.keeps_progress}"
+        return [*super().description(), f"fragments {plan!r}, {options}"]
 
     def rounds_due(
         self,
@@ -64,41 +65,50 @@ class InTurn(Anchored):
         group: Communicator,
         along: Sequence[Companion],
     ) -> Iterator[Due]:
-        """A flush waits for all running rounds, and then averages every fragment."""
-        schedule, rounds = self.streaming, self.rounds
+        """Applies the results that are due, and yields the rounds that start.
+
+        A flush applies the results of all running rounds, and then averages every fragment.
+        """
+        schedule = self.streaming
+        starting: Sequence[int]
         if kind == "flush":
-            self.land(arenas)
+            self.apply_all(arenas)
+            starting = range(len(self.streams))
         else:
             if schedule.of_all(step):
-                yield rounds.due(kind, step, group, along)
-            for index in schedule.arriving(step) if schedule.delay else ():
-                self._arrive(self.streams[index], arenas, step)
-        for index in range(len(self.streams)) if kind == "flush" else schedule.leaving(step):
-            yield rounds.due(kind, step, group, along if index == 0 else (), index)
+                yield self.rounds.due(kind, step, group, along)
+            if schedule.delay:
+                for index in schedule.arriving(step):
+                    self._apply(self.streams[index], arenas, step)
+            starting = schedule.leaving(step)
+        for index in starting:
+            yield self.rounds.due(kind, step, group, along if index == 0 else (), index)
 
     def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
         """Starts the round of a fragment; before streaming begins, averages everything."""
         if due.fragment is None:
             return self._combine_whole(arenas, due, weight)
-        stream, outer = self.streams[due.fragment], self.outer
+        stream = self.streams[due.fragment]
         if due.kind == "flush":
             return self._average(stream.fragment, arenas, weight, due.label(), due.ready)
         label = due.label(self.begin_round(due))
         if due.along:
-            # Now, since all later communication would wait for the round.
+            # Average the companions first, since later collectives would wait for the round.
             with due.group.as_one():
                 due.ready(weight)
                 due.join(weight)
             due.along = []
-        stream.samples, due.done = self.counting.ledger.samples[due.fragment], False
-        in_background, saves_memory = self.streaming.delay > 0, self.arrays.saves_memory
+        stream.samples = self.counting.ledger.samples[due.fragment]
+        due.done = False
+        in_background = self.streaming.delay > 0
+        saves_memory = self.arrays.saves_memory
         if saves_memory:
             # The buffers are free, unless the program has set the step during a round.
-            self.land(arenas)
-        stream.leave(
+            self.apply_all(arenas)
+        stream.start(
             arenas,
             due,
-            None if outer is None else outer.snapshot(),
+            None if self.outer is None else self.outer.snapshot(),
             weight,
             label,
             in_background=in_background,
@@ -106,7 +116,7 @@ class InTurn(Anchored):
             saves_memory=saves_memory,
         )
         if not in_background:
-            self._arrive(stream, arenas, due.step)
+            self._apply(stream, arenas, due.step)
         return weight
 
     def _combine_whole(
@@ -128,14 +138,16 @@ class InTurn(Anchored):
             super().evaluate(copies)
             return
         for index, stream in enumerate(self.streams):
-            names = [name for part in stream.fragment.parts for name in part.names]
+            fragment = Fragment(stream.fragment.names, copies)
             label = f"the mean of fragment {index} after step {counting.step}"
-            self._average(Fragment(names, copies), copies, counting.weight(index), label)
+            self._average(fragment, copies, counting.weight(index), label)
 
     def start_of_flush(self, arenas: Sequence[Arena]) -> Mapping[str, Array]:
-        """The parameters after the running rounds have arrived."""
+        """The parameters after the results of the running rounds are applied."""
         results = [result for stream in self.streams if (result := stream.copy_result())]
-        copies = [FlatArrays(it.layout, it.read().copy()) for it in arenas] if results else []
+        if not results:
+            return {}
+        copies = [FlatArrays(arena.layout, arena.read().copy()) for arena in arenas]
         for result in results:
             result.give(copies, self.mixing)
         parts = [part for result in results for part in result.parts]
@@ -145,23 +157,22 @@ class InTurn(Anchored):
         return {
             name: index
             for index, stream in enumerate(self.streams)
-            for part in stream.fragment.parts
-            for name in part.names
+            for name in stream.fragment.names
         }
 
-    def land(self, arenas: Sequence[Arena]) -> None:
+    def apply_all(self, arenas: Sequence[Arena]) -> None:
         """Waits for all running rounds, and applies their results."""
         for stream in self.streams:
-            self._arrive(stream, arenas, self.counting.step)
+            self._apply(stream, arenas, self.counting.step)
 
-    def land_now(self, params: Arenas) -> None:
-        """As ``land``, at the program's request; a state that was just loaded may have rounds."""
+    def apply_all_now(self, params: Arenas) -> None:
+        """As ``apply_all``, between steps; a state that was just loaded may have rounds."""
         if not self.begun and any(stream.is_running for stream in self.streams):
             self.begin(params)
-        self.land(self.trained.of(params))
+        self.apply_all(self.trained.of(params))
 
-    def _arrive(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
-        if stream.arrive(arenas, self.mixing):
+    def _apply(self, stream: Stream, arenas: Sequence[Arena], step: int) -> None:
+        if stream.apply(arenas, self.mixing):
             self.rounds.complete(arenas, self.comm, "round", step, stream.traffic)
 
     def _average(
@@ -174,7 +185,6 @@ class InTurn(Anchored):
     ) -> float | None:
         """Sets a fragment to its mean; the anchor does not change. Collective."""
         fragment.take(arenas)
-        comm = self.comm
-        weight = self.rounds.average(comm, fragment.parts, weight, label, ready=ready)
+        weight = self.rounds.average(self.comm, fragment.parts, weight, label, ready=ready)
         fragment.give(arenas)
         return weight
