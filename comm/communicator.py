@@ -16,7 +16,7 @@ from numpy.typing import DTypeLike
 
 from .chain import Chain
 from .changes import Change
-from .codecs import Codec, PlacedCodec
+from .codecs import Codec, Compression
 from .dtypes import Op, address_of, as_bytes
 from .topology import Topology
 from .traffic import Traffic
@@ -210,7 +210,7 @@ class Communicator(Protocol):
         op: Op,
         *,
         weight: float | None = None,
-        codec: Codec | PlacedCodec | None = None,
+        codec: Codec | Compression | None = None,
         update: Update | None = None,
         mix: float = 0.0,
         finite: bool = False,
@@ -249,7 +249,7 @@ class Communicator(Protocol):
         op: Op,
         *,
         weight: float | None = None,
-        codec: Codec | PlacedCodec | None = None,
+        codec: Codec | Compression | None = None,
         update: Update | None = None,
     ) -> None:
         """Like ``allreduce``, but each rank gets only its shard of the result.
@@ -257,7 +257,7 @@ class Communicator(Protocol):
         The rest of the buffer has unspecified values afterwards.
         """
 
-    def allgather(self, buffer: Array, *, codec: Codec | PlacedCodec | None = None) -> None:
+    def allgather(self, buffer: Array, *, codec: Codec | Compression | None = None) -> None:
         """Gives every rank the whole buffer, of which each rank provides its shard."""
 
     def broadcast(self, buffer: Array, root: int) -> None:

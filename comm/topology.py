@@ -144,6 +144,15 @@ def piece(part: slice, index: int, pieces: int) -> slice:
     return slice(begin, part.start + length * (index + 1) // pieces)
 
 
+def position_in(parts: Sequence[slice], elements: slice) -> slice:
+    """Where elements of a buffer are in an array that has only these parts, one after the other.
+
+    The parts are sorted, and one of them has all the elements.
+    """
+    before = sum(max(0, min(part.stop, elements.start) - part.start) for part in parts)
+    return slice(before, before + elements.stop - elements.start)
+
+
 class Atom(NamedTuple):
     """Consecutive elements of a buffer with one owner, and one holder on each host.
 

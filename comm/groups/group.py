@@ -18,7 +18,7 @@ import numpy as np
 from .. import native
 from ..chain import Chain
 from ..changes import Change
-from ..codecs import Codec, PlacedCodec
+from ..codecs import Codec, Compression
 from ..communicator import (
     Array,
     Communicator,
@@ -202,7 +202,7 @@ class Group(Messages):
         op: Op,
         *,
         weight: float | None = None,
-        codec: Codec | PlacedCodec | None = None,
+        codec: Codec | Compression | None = None,
         update: Update | None = None,
         mix: float = 0.0,
         finite: bool = False,
@@ -224,7 +224,7 @@ class Group(Messages):
         op: Op,
         *,
         weight: float | None = None,
-        codec: Codec | PlacedCodec | None = None,
+        codec: Codec | Compression | None = None,
         update: Update | None = None,
     ) -> None:
         with self.as_one(), self._collective:
@@ -232,7 +232,7 @@ class Group(Messages):
             job.check(buffer)
             self._reduce("reduce_scatter", job, buffer)
 
-    def allgather(self, buffer: Array, *, codec: Codec | PlacedCodec | None = None) -> None:
+    def allgather(self, buffer: Array, *, codec: Codec | Compression | None = None) -> None:
         with self.as_one(), self._collective:
             # A reduction that only distributes the shards.
             job = Job(None, [1.0] * self.size, codec=codec)
@@ -371,7 +371,11 @@ class Group(Messages):
     ) -> None:
         of_buffer = self.topology, self.rank, buffer.size, buffer.dtype, self._scratch
         work = PassBetweenHosts(job, *of_buffer, self._mail)
-        job = weighted(job, work.enter(call, buffer, local, self._handshake, self._board))
+        values = buffer
+        if isinstance(job.codec, Compression) and job.codec.device is not None:
+            values = job.codec.device.values
+            local = [values]
+        job = weighted(job, work.enter(call, values, local, self._handshake, self._board))
         work.weigh(job.weights)
 
         def barrier() -> None:
@@ -398,7 +402,8 @@ class Group(Messages):
         # Each host writes the whole result, so its ranks know this without asking other hosts.
         has_neighbours = self.topology.most_neighbours > 1
         if not work.is_finite or (job.finite and has_neighbours and self._board.any_found()):
-            self._raise_not_finite(job.weights, buffer)
+            # The values were finite when they were sent, so the result has overflowed.
+            raise not_finite_error(self._mail.collect((0, 0)))
 
     def _count(
         self, job: Job, weights: Sequence[float], read: int, written: int

@@ -1,27 +1,27 @@
-"""``Fused``: the arithmetic of a compressed mean in a few passes of the kernels, on idle cores.
+"""``Fused``: the methods of ``Passes`` in a few passes of the kernels, on idle cores.
 
-It serves float32 and bfloat16 with the codecs of ``scaled.py``: gradients, and changes of
-parameters with or without error feedback. Its messages and results have the bits that these codecs
-give in numpy.
+It serves float32 and bfloat16 with the codecs of ``scaled.py`` and the built-in outer steps. Its
+messages and results have the bits of ``Passes``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from .. import native
-from ..codecs import Codec, PlacedCodec, Scaled, Way, is_direct
-from ..communicator import Array, ScalarRule
-from ..dtypes import FLOATS
+from ..codecs import Codec, Compression, Scaled, Way
+from ..communicator import Array
+from ..dtypes import FLOATS, not_finite
 from ..machine.cores import LEAST_VALUES, elementwise, in_threads
+from ..topology import position_in
+from .batches import Batch, offsets_of
 from .kernel_arguments import built_in_rule, step_of, terms_of
 from .one_host import Job
-from .transfers import Batch, offsets_of
 
 if TYPE_CHECKING:
     from ..native import _kernels
@@ -33,11 +33,10 @@ _TILE = 8192
 _BFLOAT16, _FLOAT32 = FLOATS[1:3]
 
 
-def scaled_codec(job: Job, dtype: np.dtype[Any]) -> Scaled | None:
+def scaled_codec(job: Job, codec: Codec, dtype: np.dtype[Any]) -> Scaled | None:
     """The codec of a mean that the kernels could take; the same on all ranks."""
     if job.op != "mean" or not job.spread or job.mix or dtype not in (_BFLOAT16, _FLOAT32):
         return None
-    codec = getattr(job.codec, "codec", None) if hasattr(job.codec, "changes") else job.codec
     return codec if isinstance(codec, Scaled) and codec.loops is not None else None
 
 
@@ -59,76 +58,76 @@ def apply_update(update: Callable[[slice, Array], object], part: slice, mean: Ar
         update(part, mean)
 
 
-class Received(NamedTuple):
-    """What a rank has of a batch from the hosts with a weight.
-
-    Attributes:
-        messages: that of each host; None for exact values in ``own``.
-        home, own: this host's position among them, and its values; -1 and None without a weight.
-    """
-
-    messages: Sequence[Array | None]
-    weights: Sequence[float]
-    home: int
-    own: Array | None
-
-
 class Fused:
-    """The passes of one rank in one mean. Arrays are those of a batch.
-
-    ``parts`` are the buffers of this host's ranks, which keep their values where results must be
-    finite and are not. Methods that write them return whether all results were finite, if they must
-    be. ``kept_start`` is the position of the batch in the arrays of the update's rule.
-    """
+    """One rank's arithmetic for the batches of one buffer; see ``Passes``."""
 
     def __init__(
         self,
-        kernels: _kernels.Kernels,
         job: Job,
-        codec: Scaled,
-        dtype: np.dtype[Any],
-        rule: ScalarRule | None,
+        compression: Compression,
+        home: int,
+        dtypes: Mapping[Way, np.dtype[Any]],
+        updated: Sequence[slice],
     ) -> None:
-        self._kernels = kernels
+        """``updated`` are the parts of the buffer that the arrays of the update have."""
+        assert native.kernels is not None and isinstance(compression.codec, Scaled)
+        self._kernels = native.kernels
         self._job = job
-        self._codec = codec
-        self._dtype = dtype
-        self._rule = rule
-        # The values of hosts are not rounded before an update.
-        self._dtype_of: dict[Way, np.dtype[Any]] = {
-            "values": dtype if rule is None else _FLOAT32,
-            "result": dtype,
-        }
+        self._compression = compression
+        self._codec = compression.codec
+        self._home = home
+        self._dtypes = dtypes
+        self._updated = updated
+        self._rule = built_in_rule(job.update, dtypes["result"])
+        self._were_finite = True
 
-    @classmethod
-    def of(cls, job: Job, dtype: np.dtype[Any]) -> Fused | None:
-        """None without kernels for the codec and the update."""
-        codec = scaled_codec(job, dtype)
-        if native.kernels is None or codec is None:
-            return None
-        rule = built_in_rule(job.update, dtype)
-        if rule is None and (job.update is not None or is_direct(job.codec)):
-            return None
-        return cls(native.kernels, job, codec, dtype, rule)
+    @staticmethod
+    def can_run(job: Job, compression: Compression, dtype: np.dtype[Any]) -> bool:
+        """Whether there are kernels for the codec and the update."""
+        if native.kernels is None or scaled_codec(job, compression.codec, dtype) is None:
+            return False
+        if job.update is None:
+            return not compression.is_direct
+        return built_in_rule(job.update, dtype) is not None
 
-    def is_finite(self, buffer: Array) -> bool:
-        return all(in_threads(lambda part: self._kernels.all_finite(buffer[part]), buffer.size))
+    def not_finite(self, values: Array) -> tuple[int, int]:
+        if all(in_threads(lambda part: self._kernels.all_finite(values[part]), values.size)):
+            return 0, 0
+        return not_finite(values)
 
-    def mean_of(self, parts: Sequence[Array], weights: Sequence[float]) -> Array:
-        """The values of this host, without a copy if it has one rank."""
-        if len(parts) == 1:
-            return parts[0]
-
+    def reduce(self, buffers: Sequence[Array], weights: Sequence[float]) -> Array:
         def average(out: Array, *values: Array) -> None:
             self._kernels.mean(terms_of(values, weights), None, ([out], False, False))
 
-        mean = np.empty(parts[0].size, self._dtype_of["values"])
-        elementwise(average, mean, *parts)
+        mean = np.empty(buffers[0].size, self._dtypes["values"])
+        elementwise(average, mean, *buffers)
         return mean
 
-    def encoded(self, values: Array, batch: Batch, way: Way, message: Array) -> Array:
-        """Fills and returns the message. It changes no state: ranks may not have agreed yet."""
-        base, unsent = self._changes(batch, way)
+    def send(self, batch: Batch) -> None:
+        assert batch.values is not None
+        self._encode(batch, batch.values, "values", batch.messages[self._home])
+
+    def combine(self, batch: Batch, weights: Mapping[int, float]) -> None:
+        assert batch.result is not None
+        result = np.empty(sum(batch.lengths), self._dtypes["result"])
+        self._step(batch, weights, ([result], False, False))
+        if self._home in batch.messages and "values" in self._compression.kept:
+            self._apply(batch, batch.values, "values", batch.messages[self._home], None)
+        self._encode(batch, result, "result", batch.result)
+        self._apply(batch, result, "result", batch.result, batch.result)
+
+    def apply(self, batch: Batch) -> None:
+        self._apply(batch, batch.values, "values", batch.messages.get(self._home), batch.result)
+
+    def exchange(self, batch: Batch, weights: Mapping[int, float]) -> None:
+        self._were_finite &= self._step(batch, weights, self._targets(batch))
+
+    def were_finite(self) -> bool:
+        return self._were_finite
+
+    def _encode(self, batch: Batch, values: Array, way: Way, message: Array) -> None:
+        base = self._compression.base(batch.part)
+        unsent = self._compression.unsent(batch.part, way)
 
         def send(tiles: _kernels.Batch) -> Array:
             is_certain = np.empty(len(tiles[1]), bool)
@@ -136,7 +135,7 @@ class Fused:
             uncertain: Array = tiles[1][~is_certain]
             return uncertain
 
-        for uncertain in self._in_threads(send, batch, way, base):
+        for uncertain in self._in_threads(send, batch, way):
             for start, stop, scales, codes in uncertain.tolist():
                 moved = values[start:stop].astype(np.float32)
                 if unsent is not None:
@@ -144,59 +143,6 @@ class Fused:
                 if base is not None:
                     moved -= base[start:stop]
                 self._encode_in_numpy(moved, message[scales:], message[codes:])
-        return message
-
-    def exchange(
-        self, batch: Batch, received: Received, kept_start: int, parts: Sequence[Array]
-    ) -> bool:
-        """Completes a direct round."""
-        return self._combine(batch, received, kept_start, self._targets(parts))
-
-    def combine(self, batch: Batch, received: Received, kept_start: int) -> Array:
-        """For an owner: the mean of the hosts after the update."""
-        result = np.empty(sum(batch.lengths), self._dtype)
-        self._combine(batch, received, kept_start, ([result], False, False))
-        return result
-
-    def apply(
-        self,
-        batch: Batch,
-        sent: tuple[Array, Array] | None,
-        way: Way,
-        result: Array | None = None,
-        parts: Sequence[Array] = (),
-    ) -> bool:
-        """Keeps what a message has lost, and decodes the message of a result if there is one.
-
-        Args:
-            sent: the values and the message of ``encoded`` for this way; None if there was none.
-        """
-        base, unsent = self._changes(batch, way)
-        values, message = sent or (None, None)
-        if sent is None:
-            unsent = None
-        if unsent is None and result is None:
-            return True
-
-        def apply(tiles: _kernels.Batch) -> bool:
-            return self._kernels.apply(tiles, message, values, unsent, result, self._targets(parts))
-
-        return all(self._in_threads(apply, batch, way, base))
-
-    def _combine(
-        self, batch: Batch, received: Received, kept_start: int, targets: _kernels.Targets
-    ) -> bool:
-        messages, weights, home, own = received
-        terms = messages, weights, sum(weights)
-        step = step_of(self._rule, slice(kept_start, kept_start + sum(batch.lengths)))
-        direct = is_direct(self._job.codec)
-        checks = bool(self._job.finite)
-
-        def combine(tiles: _kernels.Batch) -> bool:
-            return self._kernels.combine(tiles, terms, home, own, step, direct, checks, targets)
-
-        base, _ = self._changes(batch, "values")
-        return all(self._in_threads(combine, batch, "values", base))
 
     def _encode_in_numpy(self, values: Array, scales: Array, codes: Array) -> None:
         """Writes the scales and the codes of a tile to the starts of these parts of a message."""
@@ -206,26 +152,43 @@ class Fused:
         scales[:split] = message[:split]
         codes[: end - split] = message[split:]
 
-    def _targets(self, parts: Sequence[Array]) -> _kernels.Targets:
-        return parts, bool(self._job.finite), self._job.is_relative
+    def _step(self, batch: Batch, weights: Mapping[int, float], targets: _kernels.Targets) -> bool:
+        """Writes the updated mean of the hosts; returns whether it is finite, if it must be."""
+        terms = [*map(batch.messages.get, weights)], [*weights.values()], sum(weights.values())
+        home = [*weights].index(self._home) if self._home in weights else -1
+        step = step_of(self._rule, position_in(self._updated, batch.part))
+        options = self._compression.is_direct, bool(self._job.finite)
 
-    def _changes(self, batch: Batch, way: Way) -> tuple[Array | None, Array | None]:
-        """The base and the unsent values, if the codec has them."""
-        codec: Codec | PlacedCodec | None = self._job.codec
-        if codec is None or not hasattr(codec, "changes"):
-            return None, None
-        base, unsent = codec.changes(batch.part)
-        return base, unsent.get(way)
+        def combine(tiles: _kernels.Batch) -> bool:
+            return self._kernels.combine(tiles, terms, home, batch.values, step, *options, targets)
+
+        return all(self._in_threads(combine, batch, "values"))
+
+    def _apply(
+        self, batch: Batch, values: Array | None, way: Way, sent: Array | None, result: Array | None
+    ) -> None:
+        """Keeps what the message ``sent`` has lost of the values, and takes a result's message."""
+        unsent = None if sent is None else self._compression.unsent(batch.part, way)
+        targets = self._targets(batch)
+
+        def apply(tiles: _kernels.Batch) -> bool:
+            return self._kernels.apply(tiles, sent, values, unsent, result, targets)
+
+        self._were_finite &= all(self._in_threads(apply, batch, way))
+
+    def _targets(self, batch: Batch) -> _kernels.Targets:
+        return batch.buffers, bool(self._job.finite), self._compression.is_relative
 
     def _in_threads[T](
-        self, work: Callable[[_kernels.Batch], T], batch: Batch, way: Way, base: Array | None
+        self, work: Callable[[_kernels.Batch], T], batch: Batch, way: Way
     ) -> list[T]:
         """Divides the tiles of a batch among threads."""
         assert self._codec.loops is not None
         codec = self._codec.loops, self._codec.block
         length = self._codec.block * max(1, _TILE // self._codec.block)
         tiles = _tiles(self._codec, batch.lengths, length)
-        options = sum(batch.lengths), base, self._dtype_of[way] == _BFLOAT16
+        base = self._compression.base(batch.part)
+        options = sum(batch.lengths), base, self._dtypes[way] == _BFLOAT16
         return in_threads(
             lambda rows: work((codec, tiles[rows], *options)),
             len(tiles),

@@ -24,7 +24,7 @@ import numpy as np
 
 from .. import native
 from ..chain import Chain
-from ..codecs import Codec, PlacedCodec, check, is_placed
+from ..codecs import Codec, Compression, check
 from ..communicator import Array, Op, Update
 from ..dtypes import (
     FLOATS,
@@ -62,7 +62,7 @@ class Job(NamedTuple):
     op: Op | None
     weights: Sequence[float]
     weight: float | None = None
-    codec: Codec | PlacedCodec | None = None
+    codec: Codec | Compression | None = None
     update: Update | None = None
     mix: float = 0.0
     finite: bool = False
@@ -71,20 +71,20 @@ class Job(NamedTuple):
 
     @property
     def is_relative(self) -> bool:
-        """Whether a rank ends with the result minus its own values; see ``PlacedCodec``."""
+        """Whether a rank ends with the result minus its own values; see ``Compression``."""
         return getattr(self.codec, "is_relative", False)
 
     @property
     def is_divided(self) -> bool:
-        """Whether a rank's values stand for those of its host; see ``PlacedCodec``."""
+        """Whether a rank's values stand for those of its host; see ``Compression``."""
         return getattr(self.codec, "is_divided", False)
 
     def check(self, buffer: Array | Chain) -> None:
         """Raises TypeError or ValueError if an argument is invalid."""
         require_buffer("buffer", buffer.arrays[0] if isinstance(buffer, Chain) else buffer)
         op, weight, codec = self.op, self.weight, self.codec
-        if codec is not None:
-            if not (is_placed(codec) or isinstance(codec, Codec)):
+        if codec is not None and not isinstance(codec, Compression):
+            if not isinstance(codec, Codec):
                 raise TypeError(f"codec must be a Codec such as FLOAT16, got {codec!r}")
             check(codec, buffer.dtype, buffer.size)
         if op is None:
@@ -280,8 +280,7 @@ class Pass:
         result = parts[self._me]
         if job.op is not None:
             result = self._scratch.combine(job.op, parts, job.weights, self._room(result))
-        for update, here, values in self._updates(part, result):
-            update(here, values)
+        update_where_finite(job, part, result)
         self._write(self._rounded(result, parts[self._me]), parts)
 
     def _cut(self, length: int) -> None:
@@ -303,13 +302,6 @@ class Pass:
         if self._apart or self._wide != self._dtype:
             return self._scratch.result(own.size, self._wide)
         return own
-
-    def _updates(self, part: slice, values: Array) -> Iterator[tuple[Update, slice, Array]]:
-        """The calls of the update: for all reduced values but those that should be finite."""
-        update = self._job.update
-        if update is not None and values.size:
-            for run in finite_runs(values) if self._job.finite else [slice(0, values.size)]:
-                yield update, slice(part.start + run.start, part.start + run.stop), values[run]
 
     def _rounded(self, values: Array, own: Array) -> Array:
         """The result in the buffer's dtype."""
@@ -381,6 +373,13 @@ def finite_runs(values: Array) -> Iterator[slice]:
         return
     edges = np.diff(np.isfinite(values), prepend=False, append=False).nonzero()[0].tolist()
     yield from map(slice, edges[::2], edges[1::2])
+
+
+def update_where_finite(job: Job, part: slice, values: Array) -> None:
+    """Calls the job's update for all reduced values but those that should be finite and are not."""
+    if job.update is not None and values.size:
+        for run in finite_runs(values) if job.finite else [slice(0, values.size)]:
+            job.update(slice(part.start + run.start, part.start + run.stop), values[run])
 
 
 def write(result: Array, owns: Sequence[Array], job: Job) -> bool:

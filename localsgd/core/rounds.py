@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
 from localsgd.arrays import Arena
 from localsgd.comm import Codec, NotFiniteError, NoWeight, native
-from localsgd.comm.codecs import PlacedCodec
+from localsgd.comm.codecs import Compression
 from localsgd.comm.communicator import Communicator, Traffic, Update
 from localsgd.comm.groups.group import Group
 from localsgd.comm.support.log import log
@@ -201,7 +201,7 @@ class Rounds:
         label: str,
         *,
         needed: bool = True,
-        codecs: Sequence[Codec | PlacedCodec | None] = (),
+        codecs: Sequence[Codec | Compression | None] = (),
         updates: Sequence[Update | None] = (),
         mix: float = 0.0,
         ready: Callable[[float | None], object] = lambda weight: None,

@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
-
-import numpy as np
-
 from localsgd.comm.reduction.formulas import nesterov_step
-from localsgd.outer.outer_optimizer import Block, OuterOptimizer
+from localsgd.outer.outer_optimizer import Block, OuterOptimizer, ScalarStep, apply_formula
 
 
 class Ramped(OuterOptimizer):
@@ -26,16 +21,12 @@ class Ramped(OuterOptimizer):
     def _momentum_in(self, number: int) -> float:
         return min(self.momentum, number / (number + self._ramp))
 
-    def scalar_step_in(self, number: int) -> tuple[Callable[..., tuple[Any, ...]], Sequence[float]]:
+    def scalar_step_in(self, number: int) -> ScalarStep:
         momentum = self._momentum_in(number)
         return nesterov_step, (0.0, momentum, momentum)
 
     def update(self, block: Block) -> None:
-        momentum = self._momentum_in(block.round)
-        buffer = block.state["momentum_buffer"]
-        buffer *= momentum
-        buffer += block.delta
-        block.mean -= np.multiply(buffer, momentum, out=block.scratch)
+        apply_formula(self.scalar_step_in(block.round), block, "momentum_buffer")
 
     def __repr__(self) -> str:
         return f"outer.Ramped({self.momentum}, {self._ramp})"

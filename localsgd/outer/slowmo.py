@@ -8,11 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
-import numpy as np
-
 from localsgd.checks import checked_number
 from localsgd.comm.reduction.formulas import sgd_step, slowmo_step
-from localsgd.outer.outer_optimizer import Block, OuterOptimizer, add
+from localsgd.outer.outer_optimizer import Block, OuterOptimizer, ScalarStep, apply_formula
 
 
 @runtime_checkable
@@ -87,26 +85,19 @@ class SlowMo(OuterOptimizer):
         self.rates = _NONE
         return f"{self!r} at rate {self._gamma}"
 
-    def scalar_step(self) -> tuple[Callable[..., tuple[Any, ...]], Sequence[float]] | None:
-        gamma, rest = self._gamma, 1 - self.alpha
-        if not gamma:
-            return None
-        if not self.beta:
-            return sgd_step, (rest,)
-        pull = self.alpha * gamma * self.beta
-        return slowmo_step, (rest, self.beta, pull, gamma)
+    def scalar_step(self) -> ScalarStep | None:
+        return self._formula() if self._gamma else None
 
     def update(self, block: Block) -> None:
-        gamma = self._gamma
-        if not gamma:
-            return
-        add(block.mean, 1 - self.alpha, block.delta, block.scratch)
-        if self.beta:
-            momentum = block.state["slow_momentum"]
-            pull = self.alpha * gamma * self.beta
-            block.mean -= np.multiply(momentum, pull, out=block.scratch)
-            momentum *= self.beta
-            momentum += np.divide(block.delta, gamma, out=block.scratch)
+        if self._gamma:
+            apply_formula(self._formula(), block, "slow_momentum")
+
+    def _formula(self) -> ScalarStep:
+        alpha = float(self.alpha)
+        beta = float(self.beta)
+        if not beta:
+            return sgd_step, (1 - alpha,)
+        return slowmo_step, (1 - alpha, beta, alpha * self._gamma * beta, self._gamma)
 
     def _rate(self) -> float:
         if not isinstance(self._inner, HasGroups):

@@ -18,6 +18,7 @@ from localsgd.comm.communicator import Array, Communicator
 from localsgd.comm.dtypes import FLOATS
 from localsgd.store.arrays import Arrays, Flat, Keep
 from localsgd.store.entries import Required
+from localsgd.store.lending import Lendable
 from localsgd.store.owners import weakly
 from localsgd.store.parameters import Parameter, Places
 
@@ -314,6 +315,12 @@ class Kept:
     def next_arrays(self) -> list[dict[str, Array]]:
         """The arrays to which a round writes: the second copy, if there is one."""
         return self.arrays if self._next is None else self._next.of
+
+    def lendable_arrays(self) -> list[dict[str, Array]]:
+        """``next_arrays``, which a device may then keep between rounds."""
+        arrays = self.next_arrays
+        arrays[:] = [of if isinstance(of, Lendable) else Lendable(of) for of in arrays]
+        return arrays
 
     def open(self) -> None:
         """Copies the current arrays to those to which a round writes."""

@@ -18,9 +18,9 @@ from functools import partial
 from localsgd.arrays import Arena
 from localsgd.averagers.streaming.fragment import can_divide
 from localsgd.averagers.streaming.stream import Stream
-from localsgd.comm import Codec
-from localsgd.comm.communicator import Array, Communicator
-from localsgd.core.options.compressed_rounds import Compression
+from localsgd.comm.codecs import Codec, Compression
+from localsgd.comm.communicator import Array
+from localsgd.comm.topology import position_in
 from localsgd.core.options.flush_weight import flush_weight
 from localsgd.core.rounds import Rounds
 from localsgd.core.schedules import Streaming
@@ -124,29 +124,27 @@ class CompressedFlushes:
         source, name = ("outer", ANCHOR) if options.is_direct else ("compression", "agreed")
         codecs = [
             Compression(
-                codec, {"agreed": arrays[name].copy()}, comm.held(part.flat.size), comm.rank, 0
+                codec,
+                {"agreed": arrays[name].copy()},
+                comm.held(part.layout.count),
+                is_divided=can_divide(arenas),
             )
             for part, arrays in zip(fragment.parts, kept[source].arrays, strict=True)
         ]
-        for compression in codecs:
-            compression.is_divided = can_divide(arenas)
         updates = []
         if retractions and options.momentum_in is not None:
             factor = retractions * (1 - options.mixing) * options.momentum_in(kept["outer"].rounds)
             for part, arrays in zip(fragment.parts, kept["outer"].arrays, strict=True):
-                offset = _offset(comm, part.flat.size, is_direct=options.is_direct)
-                updates.append(partial(_add_momentum, arrays["momentum_buffer"], factor, offset))
+                count = part.layout.count
+                stored = comm.held(count) if options.is_direct else [comm.shard(count)]
+                updates.append(partial(_add_momentum, arrays["momentum_buffer"], stored, factor))
         label = self._rounds.due("flush", step, comm, (), index).label()
         weight = flush_weight(comm, self._counting.weight(index), label)
         self._rounds.average(comm, fragment.parts, weight, label, codecs=codecs, updates=updates)
         fragment.give(arenas)
 
 
-def _offset(comm: Communicator, count: int, *, is_direct: bool) -> int:
-    """What to subtract from a position in this rank's shard, for that in its outer arrays."""
-    parts = comm.held(count)[: comm.topology.host_of[comm.rank]] if is_direct else ()
-    return int(comm.shard(count).start - sum(part.stop - part.start for part in parts))
-
-
-def _add_momentum(buffer: Array, factor: float, offset: int, part: slice, mean: Array) -> None:
-    mean += (factor * buffer[part.start - offset : part.stop - offset]).astype(mean.dtype)
+def _add_momentum(
+    momentum: Array, stored: Sequence[slice], factor: float, part: slice, mean: Array
+) -> None:
+    mean += (factor * momentum[position_in(stored, part)]).astype(mean.dtype)

@@ -12,7 +12,7 @@ import numpy as np
 
 from localsgd.arrays import Arena
 from localsgd.comm import tcp_advice
-from localsgd.comm.codecs import PlacedCodec
+from localsgd.comm.codecs import Compression
 from localsgd.comm.communicator import Array, Communicator, Update
 from localsgd.comm.machine.cores import thread_count
 from localsgd.comm.support.log import log
@@ -226,7 +226,7 @@ class Prober:
         # The search for NaN is a pass over the values, and no part of the latency.
         return partial(mean, codec=codec, update=update, finite=count > _FEWEST_VALUES)
 
-    def _round_options(self, dtype: np.dtype[Any], count: int) -> tuple[PlacedCodec, Update | None]:
+    def _round_options(self, dtype: np.dtype[Any], count: int) -> tuple[Compression, Update | None]:
         """Those of the rule's strongest compression, which has 1 bit only in direct rounds."""
         bits, outer = fewest_bits(len(self._comm.topology.hosts)), Ramped(0.5, 1)
         return trial_round(

@@ -23,7 +23,6 @@ import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays
 from localsgd.arrays.resizing import SavedStates
-from localsgd.averagers.streaming.direct_rounds import DirectRounds
 from localsgd.averagers.streaming.fragment import Fragment, can_divide
 from localsgd.comm import Codec, NotFiniteError, NoWeight, RankFailure
 from localsgd.comm.communicator import Communicator, Request, Traffic
@@ -51,7 +50,7 @@ class Stream:
         self,
         comm: Communicator,
         outer: OuterSteps,
-        compressed: CompressedRounds | DirectRounds,
+        compressed: CompressedRounds,
         merges: Merges | None,
         rounds: Rounds,
     ) -> None:
@@ -121,9 +120,7 @@ class Stream:
         divides = bool(codecs) and not saves_values and can_divide(arenas)
         fragment.start_take(arenas, keep_progress=saves_values, divides=divides)
         fragment.is_change = is_change
-        for codec in codecs:
-            codec.is_relative = is_change
-            codec.is_divided = divides
+        codecs = [replace(codec, is_relative=is_change, is_divided=divides) for codec in codecs]
         updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)
         is_stale = self._rounds.is_stale
 

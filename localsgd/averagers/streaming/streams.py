@@ -9,7 +9,6 @@ from itertools import chain
 from typing import Literal
 
 from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
-from localsgd.averagers.streaming.direct_rounds import DirectRounds
 from localsgd.averagers.streaming.fragment import Fragment, can_divide
 from localsgd.averagers.streaming.stream import Stream
 from localsgd.checks import agreed_among
@@ -81,11 +80,9 @@ class Streams(AnchoredArrays):
         # A merge takes the outer step itself.
         optimizer = self.optimizer if merges is None else None
         outer = OuterSteps(optimizer, comm, self.counts, on_every_host=direct)
-        compressed: CompressedRounds | DirectRounds
-        if direct and self._codec is not None:
-            compressed = DirectRounds(self._codec, outer, comm)
-        else:
-            compressed = CompressedRounds(self._codec, comm, error_feedback=error_feedback)
+        compressed = CompressedRounds(
+            self._codec, comm, error_feedback=error_feedback, anchors=outer.kept if direct else None
+        )
         return Stream(comm, outer, compressed, merges, self._rounds)
 
     def groups(self, parameters: Parameters | None) -> Sequence[Group]:

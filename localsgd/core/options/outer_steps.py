@@ -15,16 +15,15 @@ anchor, divided among its ranks.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import numpy as np
 
 from localsgd.comm.communicator import Array, Communicator, Update
 from localsgd.comm.dtypes import work_dtype
 from localsgd.core.kept_arrays import Counts
-from localsgd.outer import ANCHOR, Anchor, Numbers, OuterOptimizer
-from localsgd.store import SAME_ON_HOSTS, SHARD, Entries, Flat, Form, Keep, Kept, Lendable
+from localsgd.outer import ANCHOR, Anchor, OuterOptimizer
+from localsgd.store import SAME_ON_HOSTS, SHARD, Entries, Flat, Form, Keep, Kept
 
 _FORM = Form(
     lambda rounds, arrays: {"rounds": rounds, "arrays": list(arrays)},
@@ -87,24 +86,13 @@ class OuterSteps:
                     self.means[str(index)] = np.zeros(buffer.layout.count, wide)
             means = [self.means.get(str(index)) for index in range(len(buffers))]
             return [None if mean is None else mean.__setitem__ for mean in means]
-        if self._on_every_host:
-            return [self.held(index, it, outer) for index, it in enumerate(buffers)]
         found: list[Update | None] = []
-        shards = self.kept.next_arrays
-        shards[:] = [of if isinstance(of, Lendable) else Lendable(of) for of in shards]
-        for buffer, arrays in zip(buffers, shards, strict=True):
+        for buffer, arrays in zip(buffers, self.kept.lendable_arrays(), strict=True):
+            count = buffer.layout.count
+            parts = self._comm.held(count) if self._on_every_host else [self._comm.shard(count)]
             numbers = self._counts.of(buffer, self.kept.rounds + 1)
-            start = self._comm.shard(buffer.layout.count).start
-            found.append(Anchor(arrays, buffer.dtype, outer, numbers, start=start))
+            found.append(Anchor(arrays, buffer.dtype, outer, numbers, parts=parts))
         return found
-
-    def held(self, index: int, buffer: Flat, outer: OuterOptimizer | None) -> InParts:
-        """If every host steps: the update of buffer number ``index``."""
-        parts, numbers = (
-            self._comm.held(buffer.layout.count),
-            self._counts.of(buffer, self.kept.rounds + 1),
-        )
-        return InParts(self.kept.next_arrays[index], parts, buffer.dtype, outer, numbers)
 
     def share_means(self, group: Communicator) -> None:
         """Completes ``means``, of which each rank has its shard after the average. Collective."""
@@ -144,34 +132,3 @@ class OuterSteps:
         """The anchor for some elements of buffer number ``index``, all in this rank's shard."""
         start = self._comm.shard(count).start
         return self.kept.arrays[index][ANCHOR][part.start - start : part.stop - start]
-
-
-class InParts:
-    """The update of all parts that a rank holds, which follow each other in the arrays.
-
-    Attributes:
-        anchors: those of the parts, by their starts.
-    """
-
-    def __init__(
-        self,
-        arrays: Mapping[str, Array],
-        parts: Sequence[slice],
-        dtype: np.dtype[Any],
-        outer: OuterOptimizer | None,
-        numbers: Numbers,
-    ) -> None:
-        self.rule = Anchor(arrays, dtype, outer, numbers).rule
-        self.anchors, begin = dict[int, Anchor](), 0
-        for part in parts:
-            here = slice(begin, begin := begin + part.stop - part.start)
-            own = {name: array[here] for name, array in arrays.items()}
-            self.anchors[part.start] = Anchor(own, dtype, outer, numbers, start=part.start)
-
-    def __call__(self, part: slice, mean: Array) -> None:
-        self.anchors[start_of(part, self.anchors)](part, mean)
-
-
-def start_of(part: slice, starts: Iterable[int]) -> int:
-    """Of the starts of a rank's parts, that of the one which contains these elements."""
-    return max(start for start in starts if start <= part.start)

@@ -7,15 +7,13 @@ import numpy as np
 import pytest
 
 from localsgd import Arena, NotFiniteError, codecs, optim, outer, run_threads, solo
-from localsgd.averagers.streaming.direct_rounds import Exchange
+from localsgd.comm.codecs import Compression
 from localsgd.comm.codecs.levels import Levels
 from localsgd.comm.codecs.sparse import largest
 from localsgd.comm.dtypes import all_finite, work_dtype
 from localsgd.comm.reduction import Job, Scratch, shifted_mean
 from localsgd.comm.reduction.arithmetic import Arithmetic, gather
 from localsgd.comm.reduction.fused import add, apply_update
-from localsgd.core.options.compressed_rounds import Compression
-from localsgd.core.options.outer_steps import InParts
 from localsgd.outer import ANCHOR, Anchor
 from localsgd.outer.ramped import Ramped
 from support.kernels import (
@@ -140,7 +138,7 @@ def test_a_mean_on_one_host_with_its_outer_step_and_values_that_are_not_finite()
         def work(comm):
             own, shard = np.random.default_rng([seed, comm.rank]), comm.shard(count)
             arrays = outer_arrays(own, made, shard.stop - shard.start, dtype)
-            update = made and Anchor(arrays, dtype, made, 2, start=shard.start)
+            update = made and Anchor(arrays, dtype, made, 2, parts=[shard])
             buffer = hard_values(own, count, dtype)
             options = {"weight": weights[comm.rank], "update": update, "finite": finite}
             return [*reduced(comm, buffer, **options), *arrays.values()]
@@ -169,16 +167,15 @@ def test_compressed_means(way):
             placed, update, arrays = codec, None, {}
             if way == "direct":
                 arrays = outer_arrays(own, made, length, dtype, special)
-                update = InParts(arrays, held, dtype, made, 2)
-                placed = Exchange(codec, update.anchors)
-                placed.is_relative = is_relative
+                update = Anchor(arrays, dtype, made, 2, parts=held)
+                placed = Compression(codec, arrays, held, is_direct=True, is_relative=is_relative)
             elif way == "owners":
                 kept = {"agreed": hard_values(own, length, dtype, special)}
                 for name in ("values", "result") if feeds_back else ():
                     kept[name] = hard_values(own, length, np.float32, special)
                 arrays = outer_arrays(own, made, shard.stop - shard.start, dtype, special)
-                update = made and Anchor(arrays, dtype, made, 2, start=shard.start)
-                placed = Compression(codec, kept, held, comm.rank, 0)
+                update = made and Anchor(arrays, dtype, made, 2, parts=[shard])
+                placed = Compression(codec, kept, held)
                 arrays = {**arrays, **kept}
             buffer = comm.allocate(count, dtype)
             buffer[:] = hard_values(own, count, dtype, special)
