@@ -246,6 +246,17 @@ def test_identical_replicas_stay_bit_identical(
     workers.run(body)
 
 
+def test_a_long_reduce_scatter_with_a_codec_gives_each_rank_its_shard(workers: Workers) -> None:
+    def body(comm: Communicator) -> None:
+        count = 200_003
+        whole = (np.arange(count) % 8).astype(np.float32)
+        buffer = whole * (comm.rank + 1)
+        comm.reduce_scatter(buffer, "max", codec=BFLOAT16)
+        assert np.array_equal(buffer[comm.shard(count)], whole[comm.shard(count)] * comm.size)
+
+    workers.run(body)
+
+
 def test_codec_narrows_what_travels_and_all_ranks_still_agree(workers: Workers) -> None:
     """Bfloat16 keeps 8 bits: two roundings of values below 8 are off by at most 8 * 2**-8."""
 

@@ -42,7 +42,7 @@ def test_methods_with_more_than_a_mean_refuse_to_share_an_arena(make: Any) -> No
         for training in trainings:
             training.step()
         arena.grad.flat[...] = 1.0
-        with pytest.raises(ValueError, match=r"got 'g' in both: make one Arena for each"):
+        with pytest.raises(ValueError, match=r"got 'g' in both: .* as a list .* one Arena for"):
             trainings[0].step()
         assert arena.flat.tolist() == [0.0, 0.0]
 

@@ -104,8 +104,10 @@ def makes_state(optim: Any, /, *args: object, **kwargs: object) -> bool:
     """Whether the current step, with any arguments, only serves to create the optimizer's state."""
     for group in optim.param_groups:
         rate = group.get("lr", 1)
-        # Reading a rate on a device would make every step wait for it.
-        if getattr(rate, "is_cpu", True) and rate != 0:
+        if isinstance(rate, Tensor):
+            # Reading a rate on a device would make every step wait for it.
+            rate = rate.is_cpu and rate.any()
+        if rate:
             return False
     return is_checkpointing()
 
