@@ -12,7 +12,8 @@ A host first reduces the values of its ranks. Its sums then take one of four pat
 
 If all that a rank sends to a host fits the message with the headers, the route is SMALL
 (``short_plan.py``). Otherwise chunks follow each other (``long_plan.py``), from buffers that are
-SHARED in each host, or STAGED in blocks. The bits depend neither on the pattern nor on the route.
+SHARED in each host, or STAGED in blocks. Any arrays of a rank that is alone on its host count as
+shared. The bits depend neither on the pattern nor on the route.
 """
 
 from __future__ import annotations
@@ -107,14 +108,12 @@ def network_layout(
         _fits_one_message(host, job, pattern, count, dtype, most_staged)
     ):
         return NetworkLayout(Route.SMALL, pattern, sizes, *dtypes, 0, 0 if is_alone else count)
-    atoms, _, longest, _ = division(count, topology, host.rank)
     length = _chunk_length(host, job, pattern, count, dtype)
-    space = max(1, min(longest, most_staged // max(1, len(atoms))))
-    # Ranks that are alone on their hosts may take different routes, but need the same chunks.
-    if is_alone or not is_shared:
-        length = min(length, space)
-    if is_shared or (is_alone and len(sizes) == 1):
+    if is_shared or is_alone:
         return NetworkLayout(Route.SHARED, pattern, sizes, *dtypes, length, 0)
+    atoms, _, longest, _ = division(count, topology, host.rank)
+    space = max(1, min(longest, most_staged // max(1, len(atoms))))
+    length = min(length, space)
     return NetworkLayout(Route.STAGED, pattern, sizes, *dtypes, length, space * len(atoms))
 
 
