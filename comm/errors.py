@@ -8,7 +8,15 @@ from typing import Any
 
 
 class MismatchError(ValueError):
-    """The ranks made different calls, or passed different values where they must be equal."""
+    """The ranks made different calls, or passed different values where they must be equal.
+
+    Attributes:
+        labels: the label of each rank's call, if the calls were valid but different.
+    """
+
+    def __init__(self, message: str, labels: Sequence[str] = ()) -> None:
+        super().__init__(message)
+        self.labels = tuple(labels)
 
 
 class NoWeight(ValueError):

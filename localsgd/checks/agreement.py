@@ -51,7 +51,7 @@ def agreed_at_once(comm: Communicator) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        _tell_invalid(comm, claims.what, error)
+        tell_invalid(comm, claims.what, error)
         raise
     finally:
         _CLAIMS.reset(token)
@@ -122,12 +122,13 @@ def agreed_beside[T](
         value = prepare()
         described, aside = list(lines(value)), list(beside(value))
     except Exception as error:
-        _tell_invalid(comm, what, error, label)
+        tell_invalid(comm, what, error, label)
         raise
     return value, _compare(comm, [(what, described, by_part)], aside, label)
 
 
-def _tell_invalid(comm: Communicator, what: str, error: Exception, label: str = "") -> None:
+def tell_invalid(comm: Communicator, what: str, error: Exception, label: str = "") -> None:
+    """Takes this rank's part in ``agreed`` if its input is invalid; the caller raises the error."""
     # This error may be the reason why the rank has left the group, so it must be the one raised.
     with suppress(RankFailure):
         comm.collect_ranks(

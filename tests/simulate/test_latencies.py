@@ -38,11 +38,11 @@ def test_small_values_travel_with_what_is_compared(hosts: str) -> None:
         1: [
             lambda comm, arena: comm.collect({"loss": 1.0}),
             lambda comm, arena: comm.allreduce(arena.flat, "mean"),
+            lambda comm, arena: average_parameters(arena),
         ],
         2: [
             lambda comm, arena: comm.allreduce(arena.flat, "mean", update=lambda part, mean: None),
             lambda comm, arena: comm.allreduce(arena.flat, "mean", codec=Int8()),
-            lambda comm, arena: average_parameters(arena),
         ],
     }
     for latencies, some in calls.items():
