@@ -42,7 +42,7 @@ class UnchangedArrays:
         self._has_passed = False
 
     def before_step(self, optim: Any) -> None:
-        if self._digests is None:
+        if self.steps_left == _WATCHED_STEPS:
             self._digests = _digests(optim)
             others = _other_digests(optim).items()
             self._twins = {path: digest for path, digest in others if digest in self._digests}
