@@ -34,6 +34,18 @@ class LocalSGD(keras.callbacks.Callback):
     Workers begin with the weights of rank 0, and must take equally many steps per epoch. At the end
     of an epoch, all callbacks see the averaged model and the workers' mean logs, in any order.
 
+    Logs are weighted by samples, so each worker can validate on its share, although a metric such
+    as AUC is then a mean of the shares' values. Give ``EarlyStopping`` and ``ReduceLROnPlateau`` to
+    all workers, and ``ModelCheckpoint`` to rank 0; in the middle of an epoch, it would save one
+    worker's weights.
+
+    Optimizer state stays with each worker, except for the moving averages of ``use_ema``, which
+    ``localsgd export`` then writes. A job resumes with its optimizer state unless the optimizer's
+    settings have changed. The state of other callbacks is not saved.
+
+    A round that is due within an execution of several steps follows it. A second ``fit``, as after
+    unfreezing layers, takes the same callback.
+
     Attributes:
         epoch: the number of epochs so far, also those of a loaded checkpoint.
         averager: counts the steps and runs the rounds.

@@ -262,6 +262,13 @@ class Arena(FlatArrays):
     All have one dtype. For a model with several dtypes, make an arena for each. Workers average the
     parameters in place.
 
+    Assigning to a name copies into its view, so after ``w = arena["w"]``, write ``w[:] = 0``.
+    ``copy()`` returns a dict of copies; an arena cannot be pickled.
+
+    To freeze parameters, remove their names from the optimizer's ``param_groups`` on all workers
+    after the same step. Rounds still include arrays that no optimizer has ever listed, so put those
+    that never train into another arena.
+
     >>> import numpy as np
     >>> arena = Arena({"w": np.ones((2, 3)), "b": np.zeros(3)})
     >>> arena

@@ -53,6 +53,8 @@ class ModelAverager:
 
     Its methods take arenas, or plain numpy arrays: one, or nested lists, tuples and dicts. These
     change in place. They may be new in each step, strided, tied, and of different float dtypes.
+    Entries that are None are skipped, and those of dicts are matched by name. With mpi4py's
+    ``COMM_NULL``, an averager only counts steps.
 
     An exact average of identical parameters changes nothing, and threads, Open MPI and MPICH agree
     bit for bit. float16 and bfloat16 are averaged and stepped in float32, then rounded. Values of

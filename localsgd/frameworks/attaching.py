@@ -38,6 +38,15 @@ def attach[T](
     length, and since the workers' indices differ. accelerate's ``gather_for_metrics`` gives each
     sample of a stream once if the loader has ``num_workers=0``, and warns otherwise.
 
+    Rank 1 saves its state as ``checkpoint-10/localsgd_rank_1.pt`` in transformers,
+    ``last.ckpt.rank-1`` in Lightning and Fabric, and ``state/rank-1`` in accelerate. Rank 0's files
+    open with ``from_pretrained`` or ``load_from_checkpoint``. After a kill during a save,
+    transformers resumes from the last checkpoint that rank 0 has finished.
+
+    In Lightning, ``partial(LocalSGD, period=8, warmup_steps=100)`` replaces ``DDPStrategy``'s
+    ``model_averaging_period=8`` and ``PostLocalSGDState(None, None, 100)``. The package may also be
+    ``pytorch_lightning``.
+
     With ``SharedDiLoCo``, a site with ``max_steps`` leaves after that many. ``max_steps`` beyond
     the run, or with a warm-up and no ``rate=``, is refused.
 

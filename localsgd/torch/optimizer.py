@@ -203,6 +203,11 @@ class PostLocalSGDOptimizer(training.PostLocalSGDOptimizer, Optimizer):
         """The inner optimizer's state dict, with the entries ``"step"`` and ``"averager"``.
 
         ``"averager"`` is missing if the averager has no ``state_dict``.
+
+        ``torch.distributed.checkpoint`` and its ``get_state_dict`` save each rank's part of the
+        outer momentum. If other ranks or another outer optimizer load it, it starts from zero, with
+        a warning. With ``full_state_dict`` or ``flatten_optimizer_state_dict``, only the step is
+        kept. As in torch, ``dcp.load`` into an optimizer that has not stepped drops Adam's moments.
         """
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)

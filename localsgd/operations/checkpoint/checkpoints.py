@@ -86,6 +86,21 @@ class Checkpoints:
     Weights and optimizer state with NaN or infinity are never saved. If a checkpoint cannot be
     written, that is logged and the next one is tried; the second failure in a row raises an error.
 
+    The check for NaN covers all arrays of the parts that an averager of the process trains, unless
+    that averager has ``guard=None``. A parameter may keep the infinities with which it began. With
+    ``Guard("leave out")``, saves are skipped until a round has repaired the worker.
+
+    On a full disk, the files of killed saves are deleted first, and then the checkpoint that the
+    new one would replace. The newest one that is complete on all disks always stays.
+
+    On another number of ranks, the arrays of an averager or optimizer become the saved ranks' mean,
+    and so do those of any dict that has only arrays, unless that would add NaN. Everything else
+    gets the state of one saved rank. To choose another, give your object a method
+    ``resized_state(saved)`` that returns the state to load; ``saved.of(rank)`` is that of a saved
+    rank, and ``saved.before.size`` their number.
+
+    You can load pretrained weights from one folder, and then resume from another, in that order.
+
     If any host cannot make the folder, the constructor raises an error. If it cannot write there,
     the first ``after`` or ``save`` raises, unless the disk is full and a resumed run can make room.
 
@@ -101,7 +116,8 @@ class Checkpoints:
 
     With ``preemption``, a signal that arrives before this object is created still ends the program.
     Processes of a ``DataLoader`` or ``multiprocessing.Pool`` that start afterwards ignore the
-    signal, but ``terminate()`` ends them.
+    signal, but ``terminate()`` ends them. ``SIGHUP`` is left alone under ``nohup``, and if the
+    program has a handler for it.
 
     Attributes:
         when: after which steps ``after`` saves.
@@ -543,7 +559,8 @@ class Checkpoints:
 
         That is the last step that ``after`` has seen. It is saved if all ranks are at that step,
         and if only a flush has changed the weights since; otherwise rank 0 logs why not. Nothing
-        new is saved while an exception is raised, or in asynchronous training.
+        new is saved while an exception is raised, or in asynchronous training. A job that you stop
+        early and continue later stays bit for bit only if it does not flush before this save.
 
         Raises:
             CheckpointError: on every rank, if it cannot be written at a second try either.

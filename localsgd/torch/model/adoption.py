@@ -63,6 +63,16 @@ def adopt(
     shared memory. A second call for the same model returns the same result, and includes parameters
     that were added since. If it has other ``rules``, the result has new ``buffers``.
 
+    Without ``rules``, normalization layers, codebooks, spectral norms and quantization ranges are
+    recognized, and keep their meaning. Pruning masks and booleans must be equal on all workers, and
+    non-persistent buffers stay each worker's own after the start. Most others get the first
+    worker's values. A training without ``model=`` merges buffers only in ``flush()``: those of a
+    model in DDP, or else the statistics of the normalizations whose parameters it trains.
+
+    An optimizer's first step compares its parameters, and those that only rank 0 has loaded. Steps
+    that the workers have already taken from equal values are kept and averaged. A resumed job keeps
+    each rank's weights, so load them on every rank.
+
     Args:
         model: the model; names, shapes, dtypes and memory formats must be equal on all ranks.
         comm, process_group: two names for the workers that train it; None for all. On other ranks

@@ -74,6 +74,11 @@ class AutoSGD(auto.AutoSGD, Method):
     An optimizer with ``master_weights=True``, or with a tensor in its state that has "master" in
     its name, raises ``TypeError``.
 
+    Synchronous workers compare a sample of their weights after steps 8, 64 and every 512th. If they
+    differ by more than rounding, all get the weights and optimizer state of rank 0; ``wrap`` only
+    reports that. If the program still keeps them apart 64 steps after it has undone their rounds,
+    all ranks raise an error.
+
     If the loop takes steps in eval mode, the gradients of the first such step are not yet averaged
     after ``backward()``; call ``optimizer.gradients.average()`` before you clip them. While
     gradients are averaged, parameters must keep their dtype. Under fault tolerance or ``uneven()``,
@@ -248,7 +253,8 @@ class AutoSGD(auto.AutoSGD, Method):
         if not dist.is_initialized():
             raise ValueError(
                 "SyncBatchNorm needs torch.distributed to see the batches of all workers, but it "
-                "has not been started: call localsgd.frameworks.connect() first, or use BatchNorm"
+                "has not been started: call init_process_group with init_method='localsgd://' "
+                "first, or use BatchNorm"
             )
         if self.setting.period:
             self._warn_once(
