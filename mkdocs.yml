@@ -69,38 +69,37 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Start:
-      - Installation and commands: install.md
+      - Installation: install.md
       - Will it help me?: will-it-help.md
-      - Two machines: two-machines.md
-  - With wrap:
-      - Wrap a DDP program: wrap.md
-      - Training tools: tools.md
-      - Resume and restart: resuming.md
-  - In your code:
-      - Post-local SGD of torch: post-local.md
-      - PyTorch: pytorch.md
-      - Trainers: frameworks.md
-      - numpy and JAX: numpy.md
-      - Checkpoints: checkpoints.md
       - Examples: examples/README.md
+  - Your program:
+      - numpy: numpy.md
+      - Post-local SGD of torch: post-local.md
+      - DDP with wrap: wrap.md
+      - Your own torch loop: pytorch.md
+      - Trainers and Keras: trainers.md
+      - JAX: jax.md
   - Your training:
-      - AutoSGD and glossary: autosgd.md
-      - Your program in local steps: local-steps.md
-      - The cost in loss: loss.md
+      - Checkpoints: checkpoints.md
+      - The auto-tuner: autosgd.md
+      - Its local steps: local-steps.md
+      - Experiments: experiments.md
   - Running a job:
-      - Clusters, Slurm, Kubernetes: cluster.md
+      - Clusters: cluster.md
       - Over the internet: internet.md
       - GPUs: gpus.md
-      - Fault tolerance: faults.md
-      - Planning and monitoring: planning.md
-      - Environment and ports: environment.md
+      - Preemption and failures: faults.md
+      - Monitoring: monitoring.md
       - Troubleshooting: troubleshooting.md
       - Security: SECURITY.md
   - Other methods:
       - The published methods: methods.md
       - Asynchronous training: asynchronous.md
       - Independent jobs: sites.md
-  - Benchmarks: benchmarks/README.md
+  - Look up:
+      - Glossary and variables: reference.md
+      - Benchmarks: benchmarks/README.md
+      - Their results: benchmarks/results.md
   - API reference:
       - localsgd: reference/localsgd.md
       - arrays: reference/localsgd.arrays.md

@@ -29,7 +29,7 @@ def main() -> int:
     """The number of scripts that failed; a missed target is not a failure."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--rounds", type=int, help="turns of each way; default: the script's own")
-    parser.add_argument("--keep", action="store_true", help="leave benchmarks/README.md as it is")
+    parser.add_argument("--keep", action="store_true", help="leave benchmarks/results.md as it is")
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(SCRIPTS)}")
     asked = parser.parse_args()
     unknown = [name for name in asked.names if name not in SCRIPTS]
@@ -42,7 +42,7 @@ def main() -> int:
         if report is not None:
             reports.append(report)
     if not asked.keep:
-        rewrite(ROOT / "benchmarks" / "README.md", reports)
+        rewrite(reports)
     for report in reports:
         for goal in report.goals:
             print(goal)

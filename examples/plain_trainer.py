@@ -2,7 +2,7 @@
 
     python examples/plain_trainer.py text.txt
 
-For two machines, see docs/two-machines.md. Needs ``pip install '.[transformers]'``.
+For two machines, see docs/wrap.md. Needs ``pip install '.[transformers]'``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""docs/cluster.md and docs/environment.md: launches on this machine, and the variables."""
+"""docs/cluster.md and docs/reference.md: launches on this machine, and the variables."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from testbed.launch import Library, settings
 pytestmark = pytest.mark.long
 
 PAGE = ROOT / "docs/cluster.md"
-SETTINGS = (ROOT / "docs/environment.md").read_text()
+SETTINGS = (ROOT / "docs/reference.md").read_text()
 TRAINING = Path(__file__).parent / "support/regression.py"
 NODES = "node1:2,node2:2"
 LEARNED = "4 workers on hosts 2+2: [1. 2. 3.]\n"

@@ -1,4 +1,4 @@
-"""The first programs in PyTorch and numpy, and the commands and changes of the page on numpy."""
+"""The first programs in PyTorch and numpy, and the pages on numpy and checkpoints."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 import localsgd
 from localsgd.cli.launcher import AS_ROOT, PLACEMENT
 from localsgd.cli.new_program import PROGRAM, TORCH_PROGRAM
-from support.pages import ROOT, blocks, commands
+from support.pages import ROOT, blocks, commands, program
 from support.watchdog import run_program
 
 PAGE = ROOT / "docs/numpy.md"
@@ -31,20 +31,6 @@ def run(line: str, folder: Path) -> str:
     return ended.stdout
 
 
-def with_checkpoints() -> str:
-    """The program with the lines of the page's diff changed, hunk by hunk."""
-    (change,) = (block for block in blocks(PAGE, "diff") if "Checkpoints" in block)
-    changed = PROGRAM
-    for hunk in change.strip("\n").split("\n\n"):
-        old, new = (
-            "".join(f"{line[1:]}\n" for line in hunk.splitlines() if line[0] in f" {sign}")
-            for sign in "-+"
-        )
-        assert changed.count(old) == 1, old
-        changed = changed.replace(old, new)
-    return changed
-
-
 def saved_in(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.glob("saved/step-*"))
 
@@ -52,6 +38,7 @@ def saved_in(folder: Path) -> list[str]:
 def test_pages_and_example_show_the_programs_that_localsgd_new_writes() -> None:
     assert PROGRAM in blocks(PAGE, "python")
     assert (ROOT / "examples/minimal_torch.py").read_text() == TORCH_PROGRAM
+    assert program(ROOT / "docs/pytorch.md") == TORCH_PROGRAM
 
 
 def test_the_ported_program_learns_one_model_under_mpirun(tmp_path: Path) -> None:
@@ -69,7 +56,7 @@ def test_the_commands_do_what_the_page_says(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PROGRAM)
     on_four = commands(PAGE)[1]
     assert run(on_four, tmp_path) == PRINTED
-    for line in commands(ROOT / "docs/planning.md"):
+    for line in commands(ROOT / "docs/monitoring.md"):
         if "runs/a" in line:
             run(line, tmp_path)
     assert {"report.html", "timeline.json", "runs"} <= set(os.listdir(tmp_path))
@@ -77,8 +64,9 @@ def test_the_commands_do_what_the_page_says(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_changed_program_resumes_with_the_same_bits(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(with_checkpoints())
-    (again,) = (line for line in commands(PAGE) if "--restarts" in line)
+    page = ROOT / "docs/checkpoints.md"
+    (tmp_path / "train.py").write_text(program(page))
+    (again,) = (line for line in commands(page) if "--restarts" in line)
     assert run(again, tmp_path) == PRINTED
     assert saved_in(tmp_path) == ["step-000000100", "step-000000128"]
     assert run(again, tmp_path) == ""

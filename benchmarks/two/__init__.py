@@ -1,1 +1,1 @@
-"""The worked run of docs/two-machines.md, on one host and on two: make bench-two."""
+"""The worked run of docs/wrap.md, on one host and on two: make bench-two."""

@@ -21,7 +21,7 @@ from plain_trainer import HELD_OUT, samples_of
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.jobs import ROOT
-from benchmarks.readme import processor, with_part
+from benchmarks.readme import RESULTS, processor, with_part
 from benchmarks.two_hosts import Link, run_on_hosts, source_digest
 from testbed.network import address
 
@@ -167,8 +167,7 @@ def main() -> None:
     for turn in range(_TURNS):
         for way, turns in runs.items():
             turns.append(run(way, programs, turn))
-    page = ROOT / "docs/two-machines.md"
-    page.write_text(with_part(page.read_text(), "two", table(runs, programs)))
+    RESULTS.write_text(with_part(RESULTS.read_text(), "two", table(runs, programs)))
     draw(runs, ROOT / "docs/pictures/two-machines.png")
     print(table(runs, programs))
 

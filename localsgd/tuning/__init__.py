@@ -1,6 +1,6 @@
 """The settings of ``AutoSGD``, and the rule by which it chooses one.
 
-The manual's page on the loss has the outer momentum and the factor of the rate from which the rule
+``docs/local-steps.md`` has the outer momentum and the factor of the rate from which the rule
 starts, for each kind of optimizer and n workers. The 8-bit, 4-bit and paged optimizers of
 bitsandbytes and torchao count as their 32-bit versions. A variant of Adam with an additional
 momentum gets plain averaging. ``SharedDiLoCo`` gives Adam the values for more workers or longer

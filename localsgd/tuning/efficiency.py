@@ -1,4 +1,4 @@
-"""How much of DDP's progress a step makes with each setting; docs/loss.md has the measurements."""
+"""How much of DDP's progress a step makes with each setting; benchmarks/results.md measures it."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Both follow from the number of workers and the kind of that optimizer, within limits that keep a
 stable training stable. ``make bench-loss`` and ``make bench-tasks`` measure what they cost
-(docs/loss.md).
+(docs/local-steps.md).
 """
 
 from __future__ import annotations

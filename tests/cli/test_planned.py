@@ -46,7 +46,7 @@ def test_a_plan_has_a_row_for_every_method_and_recommends_one() -> None:
 
 
 def test_the_page_shows_what_its_commands_print() -> None:
-    page = ROOT / "docs/planning.md"
+    page = ROOT / "docs/will-it-help.md"
     lines = [line for line in commands(page) if line.startswith("localsgd plan")]
     plans = [line for line in lines if "--network" in line]
     tables = [text for text in blocks(page, "text") if "utilization" in text]

@@ -1,4 +1,4 @@
-"""docs/two-machines.md on hosts with separate folders: in a LAN, and over WireGuard with a kill."""
+"""docs/wrap.md on hosts with separate folders: in a LAN, and over WireGuard with a kill."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from internet.places import joined_by_vpn, places, typed
 from support.pages import ROOT, blocks, commands
 from testbed.internet import RENTED, shell
 
-PAGE = ROOT / "docs/two-machines.md"
-IN_LAN = [line for line in commands(PAGE) if line.startswith("localsgd wrap")]
+PAGE = ROOT / "docs/wrap.md"
+IN_LAN = [line for line in commands(PAGE) if "plain_trainer.py" in line]
 OVER_VPN = [line.replace("192.168.1.5", "10.8.0.1") for line in IN_LAN]
 # The page's model would take minutes.
 SMALL = "--model model --batch 4 --length 16 --lr 0.003 --steps 240"

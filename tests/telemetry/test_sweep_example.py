@@ -1,4 +1,4 @@
-"""The example of a sweep, with the report that planning.md shows."""
+"""The example of a sweep, with the report that experiments.md shows."""
 
 import re
 
