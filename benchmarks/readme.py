@@ -20,6 +20,7 @@ _TITLES = {
     "gradients": "Time spent computing with compressed gradients",
     "host_mpi": "Compared with MPI",
     "hosts_distant": "Distant hosts",
+    "hosts_lists": "Lists of arrays between two hosts",
     "hosts_mpi": "Compared with MPI on fast links",
     "hosts_peers": "Compared with MPI and torch",
     "kernels": "Kernels",
