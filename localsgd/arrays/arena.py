@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
 
 from localsgd.arrays.layout import Layout, check_parameters
+from localsgd.arrays.pinnable import Pinnable
 from localsgd.arrays.trees import ArrayTree, leaves
 from localsgd.checks import (
     agreed,
@@ -131,10 +132,12 @@ class FlatArrays(NamedViews):
 
     Attributes:
         is_divided: for a fragment's buffer, whether it has only the parts that this rank holds.
+        pinnable: for a fragment's buffer, the memory to pin; None leaves it unpinned.
         residence: has the values between their uses; None if they are always in the buffer.
     """
 
     is_divided = False
+    pinnable: Pinnable | None = None
     residence: Residence | None = None
 
     def __init__(self, layout: Layout, flat: Array) -> None:

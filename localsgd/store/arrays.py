@@ -9,6 +9,7 @@ parameters, or with zeros.
 from __future__ import annotations
 
 import math
+import mmap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
@@ -18,7 +19,7 @@ import numpy as np
 from localsgd.arrays import Layout
 from localsgd.arrays.resizing import gathered
 from localsgd.comm.changes import Change
-from localsgd.comm.communicator import Array, Communicator
+from localsgd.comm.communicator import Array, Communicator, address_of
 from localsgd.comm.dtypes import work_dtype
 from localsgd.comm.memory import inherited_bytes, use_huge_pages
 from localsgd.store.places import Place, Rank, RankOf
@@ -262,7 +263,22 @@ class Pool:
         """
         nbytes = self.nbytes(lengths)
         allocate = zeros_without_forked_copy if comm is None else comm.allocate
-        self._free = allocate(nbytes, np.dtype(np.uint8))
+        self._memory = allocate(nbytes, np.dtype(np.uint8))
+        self._free = self._memory
+
+    def blocks_with(self, arrays: Iterable[Array]) -> list[Array]:
+        """Views of its bytes that cover these arrays in it; no two of them share a page."""
+        origin = address_of(self._memory)
+        ranges = [(address_of(array) - origin, array.nbytes) for array in arrays if array.size]
+        blocks: list[slice] = []
+        for start, nbytes in sorted(ranges):
+            stop = start + nbytes
+            if blocks and start < blocks[-1].stop + mmap.PAGESIZE:
+                last = blocks.pop()
+                start = last.start
+                stop = max(stop, last.stop)
+            blocks.append(slice(start, stop))
+        return [self._memory[block] for block in blocks]
 
     @staticmethod
     def nbytes(lengths: Iterable[tuple[int, np.dtype[Any]]]) -> int:

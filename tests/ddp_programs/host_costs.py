@@ -45,6 +45,7 @@ with SIM.counting() as used:
     train(2)
     barrier()
 found = {way: used[way] / count for way in ("to_host", "to_device")}
+found["pinned"] = SIM.counters()["pinned"] / count
 found["memory"] = (host_bytes() - before) / count
 found["digest"] = [zlib.crc32(it.detach().cpu().numpy()) for it in layers.parameters()]
 torch.save(found, f"costs-{rank}.pt")

@@ -189,6 +189,24 @@ def test_a_period_in_the_background_moves_one_model_each_way_and_training_never_
     assert_cost(IN_BACKGROUND[name], A_PERIOD, ASIDE)
 
 
+def tuned(inner, model, comm, **setting):
+    rounds = {"period": 16, "fragments": 4, "delay": 1, "bits": 2, **setting}
+    return ours.AutoSGD(inner, model=model, comm=comm, settings={0: rounds})
+
+
+@pytest.mark.parametrize(
+    ("wrap", "waits_per_round"),
+    # AutoSGD also reads whether the weights are stale, and a blocking round does so twice.
+    [(IN_BACKGROUND["streaming"], 1), (tuned, 2), (partial(tuned, delay=0), 3)],
+    ids=["own buffers", "one buffer", "blocking"],
+)
+def test_a_fragment_of_any_size_is_copied_with_one_wait(wrap, waits_per_round, monkeypatch):
+    """Each would take five pieces if its buffer were not pinned."""
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 1000)
+    for used in on_devices(2, partial(cost, wrap=wrap, steps=A_PERIOD), hosts="1+1"):
+        assert (used["syncs"], used["pageable"]) == (4 * waits_per_round, 0)
+
+
 def test_a_survival_copies_the_model_whenever_a_round_starts_or_ends():
     wanted = {"to_host": 8, "to_device": 1, "waits": 8}
     assert_cost(partial(surviving, kind=ours.StreamingDiLoCo, period=16), A_PERIOD, wanted)

@@ -10,9 +10,19 @@ import torch
 from torch.optim import SGD
 
 import localsgd.torch as ours
-from localsgd.torch.device import pin
+from localsgd import StreamingAverager
+from localsgd.torch.device import Download, pin, upload
+from localsgd.torch.device.pinning import is_pinned
 from localsgd.torch.model import place_of
-from support.accelerator import device_of, needs_cuda, on_two_processes
+from support.accelerator import (
+    SIM,
+    assert_as_on_cpu,
+    device_of,
+    needs_cuda,
+    on_devices,
+    on_two_processes,
+    simulated,
+)
 from support.busy_training import Exact, assert_same_bits, batches_for, train, weights_of
 from support.forked import run_job
 from support.wrapped_jobs import PROGRAMS
@@ -36,6 +46,76 @@ def test_only_the_arenas_of_models_that_are_trained_in_turn_are_pinned(hosts):
             gc.collect()
 
     on_two_processes(body, hosts)
+
+
+def test_a_state_is_loaded_into_a_buffer_only_after_its_upload():
+    def body(comm, device):
+        model = Exact([(40, 40)]).to(device)
+        averager = StreamingAverager(2, 1, comm, delay=1)
+        optimizer = ours.PostLocalSGDOptimizer(SGD(model.parameters(), lr=0.25), averager)
+        batches = batches_for(model, comm.rank)
+        train(model, optimizer, batches, range(2))
+        with_running_round = averager.state_dict()
+        train(model, optimizer, batches, range(2, 5))
+        averager.load_state_dict(with_running_round)
+        return weights_of(model)
+
+    assert_as_on_cpu(2, body)
+
+
+@pytest.mark.skipif(torch.accelerator.device_count() < 4, reason="needs 4 devices")
+def test_fragments_on_different_devices_can_share_a_buffer():
+    def body(comm, device):
+        other = device if device.type == "cpu" else torch.device(device.type, device.index + 2)
+        params = [torch.nn.Parameter(torch.zeros(400, device=place)) for place in (device, other)]
+        settings = {0: {"period": 2, "fragments": 2, "delay": 1, "bits": 8}}
+        model = torch.nn.ParameterList(params)
+        optimizer = ours.AutoSGD(SGD(params, lr=0.25), model=model, comm=comm, settings=settings)
+        for _ in range(8):
+            for number, param in enumerate(params):
+                param.grad = torch.full_like(param, 1 + number + 2 * comm.rank)
+            optimizer.step()
+        optimizer.flush()
+        return [param.detach().cpu() for param in params]
+
+    assert_as_on_cpu(2, body, hosts="1+1")
+
+
+@simulated
+def test_the_buffers_of_fragments_are_unpinned_when_a_training_ends():
+    def pinned_bytes():
+        gc.collect()
+        torch.accelerator.synchronize(device_of(0))
+        return SIM.counters()["pinned"]
+
+    def body(comm, device):
+        model = Exact([(40, 40)] * 2).to(device)
+        optimizer = ours.StreamingDiLoCo(SGD(model.parameters(), lr=0.25), 2, 2, comm=comm)
+        train(model, optimizer, batches_for(model, comm.rank), range(4))
+        optimizer.flush()
+        streams = optimizer.averager.rule.streams
+        return [torch.from_numpy(stream.fragment.parts[0].flat).is_pinned() for stream in streams]
+
+    before = pinned_bytes()
+    assert on_devices(1, body) == [[True, True]]
+    assert pinned_bytes() == before
+
+
+@simulated
+def test_only_copies_within_one_pinned_block_are_direct():
+    device = device_of(0)
+    memory = np.arange(5 << 12, dtype=np.int32)
+    blocks = [memory[: 1 << 12], memory[3 << 12 :]]
+    for block in blocks:
+        pin(block, device)
+    host = torch.from_numpy(memory)
+    gap = slice(1 << 12, 3 << 12)
+    parts = [host[: gap.start], host[gap.stop :], host[gap], host[: gap.start + 1], host]
+    assert [is_pinned(part) for part in parts] == [True, True, False, False, False]
+    on_device = torch.empty_like(host, device=device)
+    upload([(on_device, host)])
+    Download([(on_device + 1, host)]).wait()
+    assert memory.tolist() == list(range(1, memory.size + 1))
 
 
 def test_a_refusal_to_pin_leaves_no_error_behind():

@@ -178,6 +178,17 @@ def test_a_collective_that_needs_the_gil_ends_while_a_thread_polls(waits_elsewhe
     assert future.done()
 
 
+def test_a_copy_of_partly_pinned_memory_is_an_error():
+    host = torch.zeros(100, dtype=torch.uint8)
+    assert SIM.pin(host.data_ptr(), 99) == 0
+    try:
+        host[:99].to(KIND)
+        with pytest.raises(RuntimeError, match="past the end of pinned memory"):
+            host.to(KIND)
+    finally:
+        SIM.unpin(host.data_ptr())
+
+
 def test_a_refusal_to_pin_memory_is_the_error_of_the_next_kernel():
     SIM.configure(registers="refuses")
     assert torch.get_device_module(KIND).cudart().cudaHostRegister(4096, 1, 0) != 0

@@ -60,12 +60,13 @@ struct Memory final : c10::DeviceAllocator {
 };
 Memory& memory = *new Memory;
 
-bool is_pinned(const void* address) {
+// Whether one registration has all of these bytes.
+bool is_pinned(const void* address, size_t size = 1) {
   Locked l;
   auto after = state.pinned.upper_bound(uintptr_t(address));
   if (after == state.pinned.begin()) return false;
   --after;
-  return uintptr_t(address) < after->first + after->second;
+  return uintptr_t(address) + size <= after->first + after->second;
 }
 bool pin(void* address, size_t size) {
   Locked l;

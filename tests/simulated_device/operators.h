@@ -59,6 +59,8 @@ Tensor copy(const Tensor& from, const Tensor& to, bool non_blocking) {
   const Tensor& host = on_sim(to) ? from : to;
   // Between different layouts a copy takes a detour through pageable memory.
   bool direct = is_pinned(host.const_data_ptr()) && same_layout(source, target);
+  TORCH_CHECK(!direct || !host.is_non_overlapping_and_dense() || is_pinned(host.const_data_ptr(), host.nbytes()),
+              "sim: invalid argument: a copy runs past the end of pinned memory");
   bool late = non_blocking && (direct || state.late);
   int64_t size = to.nbytes();
   count[on_sim(to) ? TO_DEVICE : TO_HOST] += size;

@@ -204,6 +204,8 @@ class Fragment:
         self._write = None
         self.is_change = saved.get("is change", False)
         for array, part in zip(saved["flats"], self.parts, strict=True):
+            if part.pinnable is not None:
+                part.pinnable.wait_for_device()
             part.flat[...] = array
         before = saved["before"]
         self._before = None if before is None else [np.array(array) for array in before]

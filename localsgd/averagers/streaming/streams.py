@@ -9,11 +9,13 @@ from itertools import chain
 from typing import Literal
 
 from localsgd.arrays import Arena, Plan, checked_plan, fragments_of
+from localsgd.arrays.pinnable import Pinnable
 from localsgd.averagers.streaming.fragment import Fragment, can_divide
 from localsgd.averagers.streaming.stream import Stream
 from localsgd.checks import agreed_among
 from localsgd.comm import Codec
 from localsgd.comm.changes import Change
+from localsgd.comm.communicator import Communicator
 from localsgd.core.kept_arrays import Use
 from localsgd.core.options.anchored import AnchoredArrays
 from localsgd.core.options.compressed_rounds import CompressedRounds
@@ -156,15 +158,19 @@ class Streams(AnchoredArrays):
         """New fragments, in memory that workers average in place. Collective."""
         lengths = [Fragment.lengths(names, arenas) for names in plan]
         self._shared_as = self._sharing(arenas)
-        if self._shared_as == "own buffers":
-            pool = Pool(self._comm, chain(*lengths))
-            return [Fragment(names, arenas, pool.allocate) for names in plan]
         if self._shared_as == "in place":
             return [Fragment.in_place(arenas)]
+        if self._shared_as == "own buffers":
+            pool = Pool(self._comm, chain(*lengths))
+            fragments = [Fragment(names, arenas, pool.allocate) for names in plan]
+            _allow_pinning(fragments, pool)
+            return fragments
         is_private = self._codec is not None and can_divide(arenas)
         pool = Pool(None if is_private else self._comm, max(lengths, key=Pool.nbytes))
         # Each copy of the pool hands out the same memory.
-        return [Fragment(names, arenas, copy(pool).allocate) for names in plan]
+        fragments = [Fragment(names, arenas, copy(pool).allocate) for names in plan]
+        _allow_pinning(fragments, pool, self._comm if is_private else None)
+        return fragments
 
     def begin_alone(self, parameters: Parameters) -> None:
         for stream, names in zip(self.streams, _names(self.plan, parameters.arenas), strict=True):
@@ -195,10 +201,12 @@ class Streams(AnchoredArrays):
         for stream in self.streams:
             stream.wait()
         if self.saves_memory and self.begun:
-            parts = [part for stream in self.streams for part in stream.fragment.parts]
+            fragments = [stream.fragment for stream in self.streams]
+            parts = [part for fragment in fragments for part in fragment.parts]
             pool = Pool(self._comm, [(part.layout.count, part.dtype) for part in parts])
-            for stream in self.streams:
-                stream.fragment.move(pool.allocate)
+            for fragment in fragments:
+                fragment.move(pool.allocate)
+            _allow_pinning(fragments, pool)
         super().prepare_for_losses()
 
     def regroup(self, parameters: Parameters | None, change: Change) -> None:
@@ -230,6 +238,22 @@ class Streams(AnchoredArrays):
             for stream in self.streams:
                 stack.enter_context(stream.at_rest())
             yield
+
+
+def _allow_pinning(
+    fragments: Sequence[Fragment], pool: Pool, share_of: Communicator | None = None
+) -> None:
+    """Lets an accelerator pin the fragments' buffers, or only this rank's share in a group.
+
+    Pinning makes pages resident, so a rank must not pin those that it never touches.
+    """
+    parts = [part for fragment in fragments for part in fragment.parts]
+    used = [part.flat for part in parts]
+    if share_of is not None:
+        used = [flat[share] for flat in used for share in share_of.held(flat.size)]
+    pinnable = Pinnable(pool.blocks_with(used))
+    for part in parts:
+        part.pinnable = pinnable
 
 
 def _names(plan: int | Plan, arenas: Sequence[Arena]) -> list[list[str]]:

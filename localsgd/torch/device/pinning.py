@@ -12,16 +12,30 @@ from weakref import finalize
 import torch
 from torch import Tensor
 
+from localsgd.arrays.pinnable import Pinnable
 from localsgd.comm.communicator import Array, address_of
 from localsgd.torch.device.captures import run_outside_captures, watch_captures
 
-# The addresses of living buffers that were offered to a driver.
-_OFFERED: set[int] = set()
+# The living buffers that were offered to a driver, by address: the addresses that it has pinned.
+_OFFERED: dict[int, range] = {}
 
 
 def pinned(nbytes: int) -> Tensor:
     """New pinned bytes. torch reuses them only after the copies that were queued have ended."""
     return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+
+
+def is_pinned(host: Tensor) -> bool:
+    """Whether all of a dense tensor is pinned; CUDA refuses to copy one that is partly pinned."""
+    first = host.data_ptr()
+    last = first + host.nbytes - 1
+    # A copy, since other threads and finalizers change it.
+    blocks = _OFFERED.copy().values()
+    if any(first in block and last in block for block in blocks):
+        return True
+    # torch only looks at where the storage begins, which is right for the memory that it pins.
+    storage = host.untyped_storage().data_ptr()
+    return host.is_pinned() and not any(storage in block for block in blocks)
 
 
 def pin(buffer: Array, device: torch.device) -> None:
@@ -37,17 +51,33 @@ def pin(buffer: Array, device: torch.device) -> None:
     if cudart is None or buffer.base is None:
         return
     watch_captures()
-    _OFFERED.add(address)
-    finalize(buffer, _OFFERED.discard, address)
+    _OFFERED[address] = range(0)
+    finalize(buffer, _OFFERED.pop, address, None)
     # Otherwise every rank would create a context on the first device.
     with torch.accelerator.device_index(device.index):
         if int(cudart().cudaHostRegister(address, buffer.nbytes, 0)) == 0:
+            _OFFERED[address] = range(address, address + buffer.nbytes)
             unpin = partial(_unpin, cudart(), address, device, buffer.base)
             finalize(buffer, _release, unpin, os.getpid()).atexit = False
         else:
             # The next kernel reports the refusal as its own error, so this one takes it.
             with suppress(RuntimeError):
                 torch.ones(1, device=device)
+
+
+def pin_buffers(pinnable: Pinnable, device: torch.device) -> None:
+    """Pins the buffers of fragments at their first use, and unpins them if a second device follows.
+
+    Fragments may share a buffer, and nothing orders the copies of different devices.
+    """
+    if pinnable.device is None:
+        pinnable.device = device
+        if device.type != "cpu":
+            pinnable.wait_for_device = partial(torch.accelerator.synchronize, device)
+        for block in pinnable.blocks:
+            pin(block, device)
+    elif device != pinnable.device:
+        pinnable.blocks = ()
 
 
 def _release(unpin: Callable[[], None], process: int) -> None:

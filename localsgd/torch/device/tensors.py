@@ -28,6 +28,7 @@ from localsgd.comm.communicator import Array, Communicator
 from localsgd.torch.device.access import Slot, claim_for_device, fetch, is_fetched
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.forms import array_on, tensor_on
+from localsgd.torch.device.pinning import pin_buffers
 from localsgd.torch.device.protection import Protection
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 from localsgd.torch.device.transfers import Download, Pair, to_device, to_host, upload
@@ -220,6 +221,9 @@ class Tensors(Arena):
     @outside_modes()
     def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
         slots = self._slots_of(into)
+        if into.pinnable is not None:
+            for device in {slot.device for slot in slots.values()}:
+                pin_buffers(into.pinnable, device)
         if self._is_on_host(slots):
             return self.protection.mark(into.flat, super().start_read(into))
         spans = self._spans(into, self.comm.rank)

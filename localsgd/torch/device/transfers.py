@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from localsgd.torch.device.flat import changing, flat_of
-from localsgd.torch.device.pinning import pinned
+from localsgd.torch.device.pinning import is_pinned, pinned
 from localsgd.torch.distributed import outside_modes
 
 # A tensor, and a dense one on the host with its shape and dtype.
@@ -38,7 +38,7 @@ class Download:
                 continue
             for tensor, host in own:
                 there, here = _bytes(flat_of(tensor, host)), _bytes(flat_of(host, host))
-                if host.is_pinned():
+                if is_pinned(here):
                     here.copy_(there, non_blocking=True)
                 else:
                     self._staged.setdefault(device, []).append((there, here))
@@ -75,7 +75,7 @@ def upload(pairs: Iterable[Pair]) -> None:
             for tensor, host in own:
                 there = _bytes(stack.enter_context(changing(tensor, host)))
                 here = _bytes(flat_of(host, host))
-                if here.is_pinned():
+                if is_pinned(here):
                     there.copy_(here, non_blocking=True)
                 else:
                     staged.append((there, here))

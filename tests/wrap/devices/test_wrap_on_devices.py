@@ -72,6 +72,10 @@ def test_each_value_leaves_the_devices_of_a_host_once_per_period(tmp_path, round
     for way in ("to_host", "to_device"):
         assert [it[way] for it in found] == pytest.approx([4 / 3, 4 / 3, 4 / 3, 4], rel=0.01)
     assert found[0]["digest"] == found[1]["digest"] == found[2]["digest"]
+    # Each rank pins only its share of the one buffer that the fragments use in turn.
+    shares = [4 / 3, 4 / 3, 4 / 3, 4]
+    pinned = [costs["pinned"] * rounds.get("fragments", 1) for costs in found]
+    assert pinned == pytest.approx(shares, rel=0.02)
 
 
 @pytest.mark.skipif(torch.accelerator.device_count() < 4, reason="needs 4 devices")
