@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from glob import escape
 from pathlib import Path
+from threading import current_thread, main_thread
 from uuid import uuid4
 
 from localsgd.comm.communicator import Array
@@ -44,7 +45,7 @@ def _exiting_at_signals() -> Iterator[None]:
     """Lets signals that would end the process at once raise SystemExit."""
     with ExitStack() as handlers:
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1):
-            if signal.getsignal(number) is signal.SIG_DFL:
+            if signal.getsignal(number) is signal.SIG_DFL and current_thread() is main_thread():
                 signal.signal(number, lambda number, _: sys.exit(128 + number))
                 handlers.callback(signal.signal, number, signal.SIG_DFL)
         yield

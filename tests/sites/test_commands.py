@@ -83,7 +83,8 @@ def test_export_writes_the_current_model_of_a_run_that_is_still_training(tmp_pat
     clock, path = Clock(), tmp_path / "model.safetensors"
     only = puppet(Folder(tmp_path / "run"), clock)
     run_together([only], clock, lambda: only.training.rounds == 3)
-    assert invoke("export", tmp_path / "run", path).exit_code == 0
+    ran = invoke("export", tmp_path / "run", path)
+    assert ran.exit_code == 0, ran.output
     wanted = np.zeros(64)
     wanted[only.trained[1][: only.training.merged_samples]] = 1
     assert load_file(path)["seen"].tolist() == wanted.tolist()
@@ -114,7 +115,7 @@ def test_commands_say_in_one_line_what_is_wrong(tmp_path):
     count_samples(solo(), tmp_path / "run", 4, 2)
     for arguments, words in [
         (["status", tmp_path / "typo"], "typo has no run of SharedDiLoCo"),
-        (["export", tmp_path / "run", tmp_path / "no/folder"], "No such file or directory"),
+        (["export", tmp_path / "run", tmp_path / "no/folder"], "there is no folder"),
         (["replay", tmp_path / "run", "train.py"], "must have keep=True"),
         (["status", "ftp://host/run"], "a bucket must be"),
     ]:

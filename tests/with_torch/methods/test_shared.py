@@ -252,4 +252,4 @@ def test_the_export_of_a_compiled_model_loads_into_a_plain_one(tmp_path):
         optimizer.step()
     export_model(str(tmp_path / "run"), tmp_path / "model")
     found = {name: it.tolist() for name, it in load_file(tmp_path / "model").items()}
-    assert found == {"seen": [1] * 4, "_orig_mod.seen": [1] * 4}
+    assert found == {"seen": [1] * 4}
