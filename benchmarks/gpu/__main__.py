@@ -31,7 +31,7 @@ from benchmarks.gpu.parts import (
 )
 from benchmarks.gpu.worker import ALONE, FIGURE, ON_TWO_HOSTS
 from localsgd.comm.memory.available import available_bytes
-from localsgd.torch.device.tensors import free_bytes
+from localsgd.torch.device.room import free_bytes
 
 _PART_S = 150.0
 # The large model takes about this much of the GPU and of the host, for both processes.

@@ -32,7 +32,7 @@ class Compression:
         is_relative: whether a rank ends with the result minus its own values.
         is_divided: whether the ranks of each host have equal values, so that each one reads and
             writes only the parts that it holds, and only in its own buffer.
-        may_leave_host: whether a device may keep the arrays; not if workers may be lost.
+        may_leave_host: whether a device that has the values may compute, and keep the arrays.
         device: has the values instead of the buffer; ``kept`` then has its tensors.
     """
 

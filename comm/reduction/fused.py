@@ -109,6 +109,9 @@ class Fused:
 
     def combine(self, batch: Batch, weights: Mapping[int, float]) -> None:
         assert batch.result is not None
+        if self._home in weights and self._compression.kept:
+            batch.messages[self._home] = np.empty_like(batch.result)
+            self.send(batch)
         result = np.empty(sum(batch.lengths), self._dtypes["result"])
         self._step(batch, weights, ([result], False, False))
         if self._home in batch.messages and "values" in self._compression.kept:

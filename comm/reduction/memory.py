@@ -21,8 +21,13 @@ class Memory(Protocol):
     def cast(self, values: Values, dtype: np.dtype[Any]) -> Values:
         """The values in this dtype; themselves if they have it."""
 
-    def encode(self, codec: Codec, values: Values, lengths: Sequence[int], message: Array) -> None:
-        """Encodes chunks of these lengths into a message on the host."""
+    def encode(
+        self, codec: Codec, values: Values, lengths: Sequence[int], message: Array | None
+    ) -> Array:
+        """Fills and returns the message of chunks with these lengths.
+
+        Without one, the result only serves this object's ``decode``, and need not reach the host.
+        """
 
     def decode(
         self, codec: Codec, message: Array, lengths: Sequence[int], dtype: np.dtype[Any]
@@ -71,8 +76,13 @@ class HostMemory:
     def cast(self, values: Array, dtype: np.dtype[Any]) -> Array:
         return values.astype(dtype, copy=False)
 
-    def encode(self, codec: Codec, values: Array, lengths: Sequence[int], message: Array) -> None:
+    def encode(
+        self, codec: Codec, values: Array, lengths: Sequence[int], message: Array | None
+    ) -> Array:
+        if message is None:
+            message = np.zeros(codec.encoded_bytes(values.size), np.uint8)
         codec.encode(values, message)
+        return message
 
     def decode(
         self, codec: Codec, message: Array, lengths: Sequence[int], dtype: np.dtype[Any]

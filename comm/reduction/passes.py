@@ -74,6 +74,9 @@ class Passes:
 
     def combine(self, batch: Batch, weights: Mapping[int, float]) -> None:
         """For the owner: takes the outer step, and fills the message of the result."""
+        if self._home in weights and self._compression.kept:
+            # Rounds treat the values of all hosts alike.
+            batch.messages[self._home] = self._encode(batch, batch.values, "values", None)
         of_hosts = self._of_hosts(batch, weights)
         if self._home in batch.messages:
             self._keep_unsent(batch, batch.values, "values", of_hosts[self._home])
@@ -109,7 +112,7 @@ class Passes:
         """Whether all results so far were finite, if they must be."""
         return self._memory.were_finite()
 
-    def _encode(self, batch: Batch, values: Values, way: Way, message: Array) -> None:
+    def _encode(self, batch: Batch, values: Values, way: Way, message: Array | None) -> Array:
         base = self._compression.base(batch.part)
         unsent = self._compression.unsent(batch.part, way)
         change = self._memory.cast(values, self._dtypes[way] if base is None else self._wide)
@@ -117,7 +120,7 @@ class Passes:
             change = change + unsent
         if base is not None:
             change = change - base
-        self._memory.encode(self._codec(batch, way), change, batch.lengths, message)
+        return self._memory.encode(self._codec(batch, way), change, batch.lengths, message)
 
     def _decode(self, batch: Batch, message: Array, way: Way) -> Values:
         """The values for which a message stands, as a new array."""

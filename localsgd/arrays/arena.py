@@ -44,6 +44,10 @@ class Residence(Protocol):
     def fetch(self, names: Sequence[str], *, to_change: bool) -> None:
         """Copies these values to the buffer, unless it has them; changes there are copied back."""
 
+
+class ArenaResidence(Residence, Protocol):
+    """That of an arena."""
+
     def sampler(self, places: Mapping[str, Array]) -> Callable[[], Array]:
         """As ``Arena.sampler``, without copying other values."""
 
@@ -133,10 +137,13 @@ class FlatArrays(NamedViews):
     Attributes:
         is_divided: for a fragment's buffer, whether it has only the parts that this rank holds.
         pinnable: for a fragment's buffer, the memory to pin; None leaves it unpinned.
+        may_stay: for a fragment's buffer, whether ``start_read`` may leave its values on a device,
+            which then is its residence.
         residence: has the values between their uses; None if they are always in the buffer.
     """
 
     is_divided = False
+    may_stay = False
     pinnable: Pinnable | None = None
     residence: Residence | None = None
 

@@ -107,12 +107,14 @@ class Rounds:
         checkpoint_traffic: the time in the collectives of checkpoints between steps.
         is_stale: whether the program has replaced the weights. Rounds in the background then send
             NaN, so that they fail on all ranks, and their results are dropped.
+        on_device: whether compressed rounds stay on the device of the parameters, if they can.
         saving_s: how long training has paused for checkpoints.
     """
 
     gradient_traffic = Traffic()
     checkpoint_traffic = Traffic()
     is_stale = False
+    on_device = False
     saving_s = 0.0
     _traffic: tuple[Any, ...] = fields_of(Traffic())
 

@@ -20,6 +20,7 @@ from localsgd.arrays import Arena
 from localsgd.comm.errors import NotFiniteError, name_ranks
 from localsgd.core.companions import Companion
 from localsgd.torch.device import all_finite
+from localsgd.torch.device.room import require_room
 from localsgd.torch.device.tensors import Copying
 from localsgd.torch.model import local_of
 from localsgd.torch.model.places import tied_tensors
@@ -27,6 +28,7 @@ from localsgd.torch.options.optimizer_state import is_schedule_free, reset_state
 from localsgd.torch.tuning.copies import copy_differing
 from localsgd.torch.tuning.safeguards import Safeguards
 from localsgd.tuning.averager import AutoAverager
+from localsgd.tuning.forecast import fewest_bits
 from localsgd.tuning.states import State
 from localsgd.wrap.companions import CopiedBuffers, ScheduleFreeState
 from localsgd.wrap.messages import say_once
@@ -36,6 +38,19 @@ from localsgd.wrap.weights import weights_of
 
 if TYPE_CHECKING:
     from localsgd.wrap.training import Replica
+
+
+def keep_rounds_on_device(averager: AutoAverager, replica: Replica) -> None:
+    """For ``--outer-on-device``; raises MemoryError if the arrays of rounds do not fit."""
+    comm = averager.comm
+    hosts = len(comm.topology.hosts)
+    require_room(
+        [local_of(param) for param in replica.params.values() if param.requires_grad],
+        hosts,
+        is_direct=fewest_bits(hosts) == 1,
+        ranks=len(comm.topology.neighbours(comm.rank)),
+    )
+    averager.rule.rounds.on_device = True
 
 
 class Rounds:

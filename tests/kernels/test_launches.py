@@ -74,7 +74,7 @@ def test_a_step_takes_at_most_8_kernels_per_stack_and_3000_in_all(name, shapes, 
     monkeypatch.setattr(on_device, "Download", download)
     monkeypatch.setattr(on_device, "to_device", upload)
     monkeypatch.setattr(on_device, "device_codec", lambda *_: kernels)
-    monkeypatch.setattr(on_device, "_has_float64", lambda _: True)
+    monkeypatch.setattr(on_device, "has_float64", lambda _: True)
     monkeypatch.setattr(kernels, "_launch", lambda *_: counts.update(kernels=1))
     monkeypatch.setattr(kernels, "_table", lambda *_: None)
     stream = SimpleNamespace(synchronize=lambda: None)

@@ -5,24 +5,47 @@ The arenas make the copies, so that those of a model on a device can overlap tra
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from localsgd.arrays import Arena, FlatArrays, Layout
-from localsgd.comm.communicator import Array
+from localsgd.arrays.arena import Residence
+from localsgd.comm.communicator import Array, Communicator
 from localsgd.store import Places
 
 type Allocate = Callable[[int, np.dtype[Any]], Array]
 
 
+class DeviceCopy(Residence, Protocol):
+    """Has the values of a buffer during a round, and computes with them where they are."""
+
+    def average(self, group: Communicator, options: Mapping[str, Any]) -> None:
+        """Sets them to their mean, with the options of ``allreduce``. Collective."""
+
+    def not_finite(self) -> tuple[int, int]:
+        """As that of the buffer."""
+
+
 class FragmentPart(FlatArrays):
     """The buffer for those parameters of a fragment that are in arena number ``index``."""
+
+    residence: DeviceCopy | None = None
 
     def __init__(self, index: int, layout: Layout, flat: Array) -> None:
         super().__init__(layout, flat)
         self.index = index
+
+    def average(self, group: Communicator, **options: Any) -> None:
+        """Sets the values to their mean, with the options of ``allreduce``. Collective."""
+        if self.residence is None:
+            group.allreduce(self.flat, "mean", **options)
+        else:
+            self.residence.average(group, options)
+
+    def not_finite(self) -> tuple[int, int]:
+        return super().not_finite() if self.residence is None else self.residence.not_finite()
 
     def __deepcopy__(self, memo: object) -> FragmentPart:
         return FragmentPart(self.index, self.layout, self.flat.copy())
@@ -121,19 +144,27 @@ class Fragment:
         self.finish_take()
 
     def start_take(
-        self, arenas: Sequence[FlatArrays], *, keep_progress: bool = False, divides: bool = False
+        self,
+        arenas: Sequence[FlatArrays],
+        *,
+        keep_progress: bool = False,
+        divides: bool = False,
+        may_stay: bool = False,
     ) -> bool:
         """Starts ``take``; returns whether ``finish_take`` need not wait. Training may continue.
 
         Args:
             keep_progress: whether to save them, so that ``give`` keeps the local steps since then.
             divides: whether to copy only the parts that this rank holds; see ``can_divide``.
+            may_stay: whether a device may keep them until ``give``, after which they are lost.
         """
         self.is_change = False
         self._before = None
         self._write = None
         for part in self.parts:
             part.is_divided = divides
+            part.may_stay = may_stay
+            part.residence = None
         started = [arenas[part.index].start_read(part) for part in self._parts_to_copy(arenas)]
         waits = [wait for wait in started if wait is not None]
         self._read = _Read(waits, keep_progress)
@@ -161,6 +192,8 @@ class Fragment:
         self._before = None
         for finish in finishes:
             finish(mixing)
+        for part in self.parts:
+            part.residence = None
 
     def start_give(self, arenas: Sequence[FlatArrays]) -> None:
         """Starts the copies of the next ``give``, in any thread; buffers must then not change."""

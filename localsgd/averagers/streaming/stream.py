@@ -113,12 +113,16 @@ class Stream:
         self._can_cancel = in_background and self.may_fail
         self._outer_at_start = outer if self._merges is None else None
 
-        codecs = self._compressed.codecs(parts)
+        # Verifying reads the result on the host, also after it was applied.
+        is_verified = self._rounds.watch.guard.verify is not None
+        on_device = self._rounds.on_device and not (is_verified or self._steps_in_apply)
+        codecs = self._compressed.codecs(parts, on_device=on_device)
+        may_stay = any(codec.may_leave_host for codec in codecs)
         # To keep the progress, we need either the change itself or the values that it started from.
-        is_change = saves_memory and keep_progress and bool(codecs)
+        is_change = (saves_memory or may_stay) and keep_progress and bool(codecs)
         saves_values = keep_progress and not is_change
         divides = bool(codecs) and not saves_values and can_divide(arenas)
-        fragment.start_take(arenas, keep_progress=saves_values, divides=divides)
+        fragment.start_take(arenas, keep_progress=saves_values, divides=divides, may_stay=may_stay)
         fragment.is_change = is_change
         codecs = [replace(codec, is_relative=is_change, is_divided=divides) for codec in codecs]
         updates = self._outer.updates(parts, self._outer_at_start, exact=not codecs)

@@ -150,7 +150,7 @@ class Streams(AnchoredArrays):
         if self.serial is None or not self.saves_memory:
             return "own buffers"
         is_whole = len(self.streams) == 1 and not self.serial.delay
-        if is_whole and all(arena.has_memory for arena in arenas):
+        if is_whole and not self._rounds.on_device and all(arena.has_memory for arena in arenas):
             return "in place"
         return "one buffer"
 

@@ -136,13 +136,14 @@ class Anchored(Rule):
             part.kept.open()
         updates, description = self.updates(arenas, due)
         is_exact = due.initial or arrays.compressed not in writing
+        on_device = self.rounds.on_device
         weight = self.rounds.average(
             due.group,
             arenas,
             weight,
             due.label(description),
             needed=False,
-            codecs=() if is_exact else arrays.compressed.codecs(arenas),
+            codecs=() if is_exact else arrays.compressed.codecs(arenas, on_device=on_device),
             updates=updates,
             mix=0.0 if due.initial else self.mix,
             ready=due.ready,

@@ -134,8 +134,11 @@ class CompressedRounds:
         """Replaces the codec; what the former one has not sent is sent later."""
         self._codec = codec
 
-    def codecs(self, buffers: Sequence[Flat]) -> list[Compression]:
-        """The compression of every buffer in a round of all; none if nothing is compressed."""
+    def codecs(self, buffers: Sequence[Flat], *, on_device: bool) -> list[Compression]:
+        """The compression of every buffer in a round of all; none if nothing is compressed.
+
+        With ``on_device`` a device may keep the arrays, unless they must outlive a lost worker.
+        """
         bases = self._bases
         if self._codec is None or not bases.is_needed:
             return []
@@ -147,7 +150,7 @@ class CompressedRounds:
                 self._comm.held(buffer.layout.count),
                 seed=(self._comm.rank, bases.rounds),
                 is_direct=self._anchors is not None,
-                may_leave_host=not bases.may_fail,
+                may_leave_host=on_device and not bases.may_fail,
             )
             for buffer, arrays in zip(buffers, bases.lendable_arrays(), strict=True)
         ]

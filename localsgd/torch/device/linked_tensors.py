@@ -6,19 +6,14 @@ from collections.abc import Collection, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-import torch
-from torch import Tensor
-
 from localsgd.arrays import Arena
-from localsgd.comm.communicator import Array, Communicator
+from localsgd.comm.communicator import Communicator
 from localsgd.comm.reduction import not_finite_error
-from localsgd.outer import Anchor
-from localsgd.store import Lendable
 from localsgd.torch.device.access import Slot, hand_back
 from localsgd.torch.device.flat import changing
-from localsgd.torch.device.mean import Link, Step, agreed_weights, all_finite
+from localsgd.torch.device.mean import Link, agreed_weights, all_finite
+from localsgd.torch.device.outer_state import has_formula, outer_step
 from localsgd.torch.device.tensors import Tensors
-from localsgd.torch.device.transfers import Download, to_device
 
 
 class LinkedTensors(Tensors):
@@ -58,8 +53,11 @@ class LinkedTensors(Tensors):
         options: Mapping[str, Any],
     ) -> bool:
         """False if the host must average, which also reports values that are not finite."""
-        has_formula = isinstance(update, Anchor) and update.scalar_step is not None
-        if options.get("codec") or options.get("mix") or not (update is None or has_formula):
+        if (
+            options.get("codec")
+            or options.get("mix")
+            or not (update is None or has_formula(update))
+        ):
             return False
         weights = agreed_weights(group, weight, finite=finite, **options)
         # An outer step cannot be repeated on the host.
@@ -69,7 +67,7 @@ class LinkedTensors(Tensors):
         with ExitStack() as stack:
             slots = [self._slots[name] for name in self.names]
             flats = [stack.enter_context(changing(slot.memory, slot.host)) for slot in slots]
-            step = _outer_step(update, flats[0]) if update else None
+            step = outer_step(update, flats[0].device) if update else None
             is_finite = self._link.average(flats, weights, finite=finite, step=step)
         if update and not is_finite:
             raise not_finite_error([(0, 0)] * group.size)
@@ -79,43 +77,3 @@ class LinkedTensors(Tensors):
     def _is_finite(self) -> bool:
         hand_back()
         return all_finite(slot.memory for slot in self._slots.values())
-
-
-class _Borrowed:
-    """This rank's shards of the anchor and the outer state, on its device."""
-
-    def __init__(self, arrays: Mapping[str, Array], like: Tensor) -> None:
-        wide = torch.promote_types(like.dtype, torch.float32)
-        self.device = like.device
-        self._hosts = {
-            name: _tensor_on(array, like.dtype if array.itemsize == like.itemsize else wide)
-            for name, array in arrays.items()
-        }
-        copies = to_device([*self._hosts.values()], [like.device] * len(arrays))
-        self.tensors = dict(zip(self._hosts, copies, strict=True))
-
-    def give_back(self) -> None:
-        Download((self.tensors[name], host) for name, host in self._hosts.items()).wait()
-
-
-def _outer_step(anchor: Anchor, like: Tensor) -> Step:
-    """The step on the device of a parameter; its state stays there until the host needs it."""
-    arrays = anchor.arrays
-    assert isinstance(arrays, Lendable) and anchor.scalar_step is not None
-    borrowed = arrays.borrower
-    if not isinstance(borrowed, _Borrowed) or borrowed.device != like.device:
-        arrays.borrower = borrowed = _Borrowed(dict(arrays), like)
-    formula, numbers = anchor.scalar_step
-    kept = [borrowed.tensors[name] for name in anchor.names]
-
-    def step(part: slice, mean: Tensor) -> Tensor:
-        results = formula(mean, *(tensor[part].to(mean.dtype) for tensor in kept), *numbers)
-        for tensor, result in zip(kept, results, strict=True):
-            tensor[part].copy_(result)
-        return kept[0][part]
-
-    return step
-
-
-def _tensor_on(array: Array, dtype: torch.dtype) -> Tensor:
-    return torch.from_numpy(array.view(f"i{array.itemsize}")).view(dtype)

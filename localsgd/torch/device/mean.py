@@ -290,17 +290,17 @@ def _mean_of_hosts(means: Sequence[Tensor], weights: Sequence[float], topology: 
         return _mean_of_counted(means, totals)
     values = [mean for mean, total in zip(means, totals, strict=True) if total > 0]
     for left, right, pair_weights, _ in pairs:
-        values[left] = _shifted_mean([values[left], values[right]], pair_weights)
+        values[left] = shifted_mean([values[left], values[right]], pair_weights)
     return values[0]
 
 
 def _mean_of_counted(parts: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
     """The shifted mean of the parts with a weight; the first part if there is none."""
     counted = [index for index, weight in enumerate(weights) if weight > 0] or [0]
-    return _shifted_mean([parts[it] for it in counted], [weights[it] for it in counted])
+    return shifted_mean([parts[it] for it in counted], [weights[it] for it in counted])
 
 
-def _shifted_mean(parts: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+def shifted_mean(parts: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
     """``x - sum_i w_i (x - x_i) / W``, where x is the first part; at least in float32."""
     work = torch.promote_types(parts[0].dtype, torch.float32)
     first, shift = parts[0].to(work), torch.empty(0)

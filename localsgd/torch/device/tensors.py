@@ -9,7 +9,6 @@ compressed round each copies only its part of them, and sends the result to the 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -25,11 +24,14 @@ from localsgd.arrays import Arena, FlatArrays
 from localsgd.checks import digest_of
 from localsgd.comm.chain import Chain
 from localsgd.comm.communicator import Array, Communicator
-from localsgd.torch.device.access import Slot, claim_for_device, fetch, is_fetched
+from localsgd.torch.device.access import Slot, claim_for_device, fetch, hand_back, is_fetched
+from localsgd.torch.device.compressed import average_on_device, can_run_on
 from localsgd.torch.device.flat import changing, flat_of
 from localsgd.torch.device.forms import array_on, tensor_on
+from localsgd.torch.device.packed import Packed, Result
 from localsgd.torch.device.pinning import pin_buffers
 from localsgd.torch.device.protection import Protection
+from localsgd.torch.device.room import free_bytes
 from localsgd.torch.device.side_stream import Incoming, Outgoing
 from localsgd.torch.device.transfers import Download, Pair, to_device, to_host, upload
 from localsgd.torch.device.views import Views
@@ -37,6 +39,8 @@ from localsgd.torch.distributed import outside_modes
 
 # Without a copy on the host, work on the whole model copies about this much of it at a time.
 _PIECE_BYTES = 32 << 20
+# Has the results of a round on the device.
+type _Source = Incoming | Result
 
 
 @dataclass(frozen=True)
@@ -164,8 +168,26 @@ class Tensors(Arena):
                 # All ranks must pass a chain, since they compare their calls.
                 chain = Chain(self.layout.views(self.flat).values())
             group.allreduce(chain, "mean", **options)
+        elif self._can_compress_on_device(group, options):
+            self._average_on_device(group, options)
         else:
             group.allreduce(self.flat, "mean", **options)
+
+    def _can_compress_on_device(self, group: Communicator, options: Mapping[str, Any]) -> bool:
+        if options.get("codec") is None:
+            return False
+        device = _accelerator_of(self._slots_of(self).values())
+        return device is not None and can_run_on(device, group, options)
+
+    @outside_modes()
+    def _average_on_device(self, group: Communicator, options: Mapping[str, Any]) -> None:
+        hand_back()
+        with ExitStack() as stack:
+            slots = self._slots_of(self).values()
+            flats = [stack.enter_context(changing(slot.memory, slot.host)) for slot in slots]
+            values = torch.cat(flats)
+            average_on_device(values, self._flat, group, options)
+            torch._foreach_copy_(flats, values.split([*map(len, flats)]))
 
     def _average_in_pieces(self, group: Communicator, options: Mapping[str, Any]) -> None:
         for piece in self._pieces():
@@ -221,6 +243,8 @@ class Tensors(Arena):
     @outside_modes()
     def start_read(self, into: FlatArrays) -> Callable[[], None] | None:
         slots = self._slots_of(into)
+        if into.may_stay and self._pack(into, slots):
+            return None
         if into.pinnable is not None:
             for device in {slot.device for slot in slots.values()}:
                 pin_buffers(into.pinnable, device)
@@ -243,6 +267,20 @@ class Tensors(Arena):
         copies = [Outgoing(sources, arrays)]
         return self.protection.mark(arrays[0], lambda: copies.pop().wait())
 
+    def _pack(self, into: FlatArrays, slots: Mapping[str, Slot]) -> bool:
+        """Copies a fragment within its device; False if a round cannot use it there."""
+        topology = self.comm.topology
+        spans = self._spans(into, self.comm.rank)
+        if not (spans and (topology.most_neighbours == 1 or into.is_divided)):
+            return False
+        if self._is_on_host(slots) or _accelerator_of(slots.values()) is None:
+            return False
+        flats = {name: flat_of(slot.memory, slot.host) for name, slot in slots.items()}
+        held = topology.held(into.layout.count, self.comm.rank)
+        sources = [span.of(flats) for span in spans]
+        into.residence = Packed(into, held, sources, self.protection.is_stale)
+        return True
+
     def start_write(
         self, values: FlatArrays, before: Array | None, *, adds: bool = False
     ) -> Callable[[float], None]:
@@ -250,12 +288,18 @@ class Tensors(Arena):
         is_change = adds or before is not None
         slots = self._slots_of(values)
         spans = self._spans(values, self.comm.rank)
-        result = values.flat if before is None else values.flat - before
         device = _accelerator_of(slots.values())
-        incoming = None
-        if device is not None and spans and (is_change or self._copying.overlaps()):
-            arrays = [result[span.in_buffer] for span in spans] if values.is_divided else [result]
-            incoming = Incoming(device, arrays)
+        packed = values.residence
+        incoming: _Source | None = None
+        if isinstance(packed, Packed) and before is None and packed.values.device == device:
+            incoming = Result(packed)
+            # Only its views are used, unless the model moves.
+            result = packed.buffer
+        else:
+            result = values.flat if before is None else values.flat - before
+            if device is not None and spans and (is_change or self._copying.overlaps()):
+                arrays = [result[s.in_buffer] for s in spans] if values.is_divided else [result]
+                incoming = Incoming(device, arrays)
 
         @outside_modes()
         def finish(mixing: float) -> None:
@@ -275,13 +319,15 @@ class Tensors(Arena):
                 ]
                 # The model may have moved to another device since.
                 arrived = incoming if _accelerator_of(slots.values()) == device else None
+                if arrived is None and values.residence is not None:
+                    values.read()
                 (self._add if is_change else self._replace)(writes, arrived, mixing)
                 if values.is_divided:
                     self._share(values, flats)
 
         return finish
 
-    def _add(self, writes: Sequence[_Write], incoming: Incoming | None, mixing: float) -> None:
+    def _add(self, writes: Sequence[_Write], incoming: _Source | None, mixing: float) -> None:
         resting, pruned = self._protected()
         flats: list[Tensor] = []
         changes: list[Tensor] = []
@@ -303,7 +349,7 @@ class Tensors(Arena):
                 torch._foreach_mul_(changes, factor)
         torch._foreach_add_(flats, changes)
 
-    def _replace(self, writes: Sequence[_Write], incoming: Incoming | None, mixing: float) -> None:
+    def _replace(self, writes: Sequence[_Write], incoming: _Source | None, mixing: float) -> None:
         resting, pruned = self._protected()
         if incoming is None and not (mixing or pruned):
             upload((flat, values) for tensor, flat, values in writes if id(tensor) not in resting)
@@ -354,23 +400,13 @@ class Tensors(Arena):
         return self.has_memory and is_fetched(slots.values())
 
 
-def free_bytes(device: torch.device) -> float:
-    """Infinity if the vendor does not say."""
-    module = torch.get_device_module(device)
-    if not hasattr(module, "mem_get_info"):
-        return math.inf
-    # Between steps, torch's cache also has the memory that activations will need again.
-    unused = module.memory_reserved(device) - module.max_memory_allocated(device)
-    return float(module.mem_get_info(device)[0] + max(0, unused))
-
-
 def _accelerator_of(slots: Collection[Slot]) -> torch.device | None:
     """The accelerator with all these tensors; None if there is none."""
     device, *others = {slot.device for slot in slots} or [torch.device("cpu")]
     return None if others or device.type == "cpu" else device
 
 
-def _on_device(write: _Write, incoming: Incoming | None) -> Tensor:
+def _on_device(write: _Write, incoming: _Source | None) -> Tensor:
     """The values of a write on its tensor's device; ``incoming`` has those of all in order."""
     if incoming is not None:
         return incoming.take(write.flat)

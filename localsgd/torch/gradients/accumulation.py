@@ -24,7 +24,7 @@ from localsgd.core.options.gradient_pieces import PIECE_VALUES, matrix_shape
 from localsgd.torch.device import to_host
 from localsgd.torch.device.flat import flat_of
 from localsgd.torch.device.forms import Form
-from localsgd.torch.device.tensors import free_bytes
+from localsgd.torch.device.room import free_bytes
 from localsgd.torch.distributed import outside_modes
 from localsgd.torch.model import local_of
 

@@ -22,6 +22,7 @@ from localsgd.comm.waiting import Background
 from localsgd.core.options.gradient_exchange import Exchange
 from localsgd.core.options.gradient_pieces import Layout
 from localsgd.torch.device import Download, Link, to_device, to_host
+from localsgd.torch.device.compressed import has_float64
 from localsgd.torch.device.flat import flat_of
 from localsgd.torch.device.forms import Form, array_on
 from localsgd.torch.device.side_stream import aside, using
@@ -129,12 +130,6 @@ def _codec_stream(device: torch.device) -> torch.Stream:
     return torch.Stream(device, priority=-1)
 
 
-def _has_float64(device: torch.device) -> bool:
-    """False for the GPUs of Apple and for Intel's Arc A."""
-    properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)
-    return device.type != "mps" and getattr(properties(device), "has_fp64", True)
-
-
 @dataclass
 class _DevicePiece:
     """As ``HostPiece``; the gradients are complete at ``ready``."""
@@ -152,7 +147,7 @@ class _DevicePiece:
     def write(self, message: Array) -> None:
         device = self.ready.device
         with self.ready.codec_stream():
-            if not _has_float64(device):
+            if not has_float64(device):
                 self._write_on_host(message)
                 return
             encoded = torch.zeros(self.nbytes, dtype=torch.uint8, device=device)

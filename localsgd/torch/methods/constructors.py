@@ -47,9 +47,13 @@ class LocalSGD(Method):
             synchronous_steps: the number of first steps that each average parameters.
             gradients: a model of which only the gradients are averaged, in the warm-up.
             process_group: another name for ``comm``.
-            outer_on_device: whether the outer steps of ``DiLoCo`` and ``SlowMo`` run on the
-                workers' devices, if a backend connects these. Each of n devices then has 1/n of
-                the anchor and of the outer state. Rounds with compression still use the host.
+            outer_on_device: whether outer steps run on the workers' devices, which then keep the
+                anchor and the outer state; pass it on all ranks. Without compression it needs
+                blocking rounds and a backend between the devices, and each of n has 1/n of these
+                arrays. With ``Int8``, ``E5M2``, ``E3M0``, ``TwoBit`` or ``Sign`` and one worker
+                per host, only messages reach the host; on n hosts that takes 12 + 8/n bytes per
+                parameter, and 4 more for those of a running round. Other codecs, and training with
+                fault tolerance, use the host.
             state, buffers, rate: as in ``PostLocalSGDOptimizer``.
             compress, error_feedback, guard: as in ``localsgd.ModelAverager``.
 

@@ -10,8 +10,10 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from localsgd.averagers.streaming.averager import StreamingAverager
 from localsgd.checks import agreed_at_once, checked_flag
 from localsgd.comm import NON_MEMBER, Codec, Communicator
+from localsgd.comm.support.log import log
 from localsgd.core.averager import ModelAverager
 from localsgd.core.guard import RAISING, Guard
 from localsgd.core.mean import Mean
@@ -23,10 +25,11 @@ from localsgd.methods import method
 from localsgd.methods.method import Recipe, add_observers, round_options
 from localsgd.outer import SlowMo
 from localsgd.torch.adapter import adapter_of
+from localsgd.torch.device.room import require_room
 from localsgd.torch.distributed import ProcessGroup, communicator, either
 from localsgd.torch.gradients.stage import GradientStage, close_stage_of
 from localsgd.torch.methods.kept_rounds import refuse_undone_rounds
-from localsgd.torch.model import ModuleBuffers, adopt_whole, workers, workers_training
+from localsgd.torch.model import ModuleBuffers, adopt_whole, local_of, workers, workers_training
 from localsgd.torch.model.adoption import check_model
 from localsgd.torch.model.shards import name_model
 from localsgd.torch.operations.survival import Survival
@@ -35,6 +38,7 @@ from localsgd.torch.options.several_optimizers import as_one
 from localsgd.torch.options.start import merge_earlier_steps
 from localsgd.torch.selecting import params_in
 from localsgd.tuning.averager import AutoAverager
+from localsgd.tuning.forecast import fewest_bits
 
 
 class Method(method.Method, PostLocalSGDOptimizer):
@@ -93,7 +97,7 @@ class Method(method.Method, PostLocalSGDOptimizer):
         with agreed_at_once(comm):
             made = recipe(comm, steps, rounds)
         if checked_flag("outer_on_device", outer_on_device):
-            _check_steps_by_formula(made)
+            _check_rounds_on_device(made, compress, params.values())
             adapter_of(made).placement.outer_on_device = True
         PostLocalSGDOptimizer.__init__(self, inner, made, state=state, buffers=buffers, rate=rate)
         has_rounds = made.period != 1 and not isinstance(made, AutoAverager)
@@ -113,15 +117,36 @@ def _merge_earlier_steps(model: Module, ranks: Communicator) -> None:
         merge_earlier_steps(model, workers(model, ranks))
 
 
-def _check_steps_by_formula(averager: ModelAverager) -> None:
-    """Raises ValueError unless outer steps have a ``scalar_step``, which also works on tensors."""
+def _check_rounds_on_device(
+    averager: ModelAverager, codec: Codec | None, params: Collection[Tensor]
+) -> None:
+    """Raises ValueError unless the rounds work on tensors, and MemoryError if they do not fit."""
     outer = averager.outer
+    is_tuned = isinstance(averager, AutoAverager)
     # That of SlowMo exists only in a round.
     has_formula = outer is None or isinstance(outer, SlowMo) or outer.scalar_step() is not None
-    if not (has_formula and type(averager.rule) in (Mean, AnchoredMean)):
+    is_blocking = type(averager.rule) in (Mean, AnchoredMean)
+    is_compressed = codec is not None and isinstance(averager, StreamingAverager)
+    if not is_tuned and not (has_formula and (is_blocking or is_compressed)):
         raise ValueError(
-            "outer_on_device needs blocking rounds whose outer optimizer is outer.SGD without "
-            f"restarts or outer.SlowMo, as in DiLoCo and SlowMo, got {averager!r}"
+            "outer_on_device needs blocking rounds or compressed ones, whose outer optimizer is "
+            f"outer.SGD without restarts or outer.SlowMo, as in DiLoCo and SlowMo, got {averager!r}"
+        )
+    if (is_tuned or codec is not None) and averager.comm is not NON_MEMBER:
+        topology = averager.comm.topology
+        if topology.most_neighbours > 1 and len(topology.hosts) > 1:
+            _warn_of_shared_hosts(averager.comm)
+        else:
+            hosts = len(topology.hosts)
+            trained = [local_of(param) for param in params if param.requires_grad]
+            require_room(trained, hosts, is_direct=is_tuned and fewest_bits(hosts) == 1)
+
+
+def _warn_of_shared_hosts(comm: Communicator) -> None:
+    if comm.rank == comm.part == 0:
+        log.warning(
+            "outer_on_device leaves compressed rounds on the host, since the workers of a host "
+            "average their weights in its memory"
         )
 
 

@@ -14,6 +14,7 @@ from localsgd.arrays import Arena
 from localsgd.checks import Uses, check_turns
 from localsgd.comm import NON_MEMBER, Communicator
 from localsgd.core.mean import Mean
+from localsgd.core.options.anchored import AnchoredMean
 from localsgd.core.refusals.models_in_turn import Turns
 from localsgd.core.rule import Rule
 from localsgd.torch.device import host_access, may_link, to_device
@@ -46,7 +47,8 @@ class Placement:
         current: the trained tensors with their arenas; None before the first step.
         optim: the optimizer that has them, if there is one.
         takes_the_mean: whether rounds only replace the parameters by their mean.
-        outer_on_device: whether outer steps run on the workers' devices, if these are connected.
+        outer_on_device: whether outer steps run on the workers' devices; without compression, only
+            if these are connected.
         make_equal: a wrapper's function that makes new parameters equal; without it they may
             differ.
         before_start: called with the first parameters, unless a loaded state names its own.
@@ -92,7 +94,9 @@ class Placement:
 
     def arenas_in(self, group: Communicator | None) -> Sequence[Arena]:
         """The arenas for a round of ``group``, which average on the devices if that is possible."""
-        may_stay = self.outer_on_device or self.takes_the_mean
+        rule = self.rule
+        is_exact = type(rule) is AnchoredMean and not rule.arrays.compressed.acts
+        may_stay = self.takes_the_mean or (self.outer_on_device and is_exact)
         if self.current is None or group is None or not (may_stay and may_link(group)):
             return self.arenas
         return self.current.on_devices(group) or self.arenas
@@ -182,6 +186,7 @@ class Placement:
             leaving.reshard()
 
     def _configure(self, tensors: Placed) -> None:
+        self.rule.rounds.on_device = self.outer_on_device
         for arena in tensors.arenas:
             arena.averages_in_place = self._in_place
             arena.checks_start = self.make_equal is None

@@ -101,12 +101,15 @@ class AutoSGD(auto.AutoSGD, Method):
         waiting: float = 0.1,
         settings: Mapping[int, Mapping[str, Any]] | None = None,
         synchronous: bool | None = None,
+        outer_on_device: bool = False,
         **options: Unpack[AutoOptions],
     ) -> None:
         """Collective. Arguments and errors are as in ``localsgd.AutoSGD``.
 
         Args:
             model: the whole model, as in ``LocalSGD``.
+            outer_on_device: whether the compressed rounds of local steps stay on the device, as in
+                ``LocalSGD``. Direct rounds, between a few hosts, take 8 bytes per parameter.
         """
         check_options(self, options)
         inner, given = as_one(optim), cast("dict[str, Any]", options)
@@ -123,7 +126,7 @@ class AutoSGD(auto.AutoSGD, Method):
             )
             return made(comm, *others)
 
-        Method.__init__(self, inner, recipe, model=model, **given)
+        Method.__init__(self, inner, recipe, model=model, outer_on_device=outer_on_device, **given)
         averager, comm = self._auto, self.comm
         self._eval_passes, self._discards = EvalPasses(model), Discards(comm)
         self._scales = Scales()

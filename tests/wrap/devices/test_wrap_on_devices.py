@@ -78,6 +78,26 @@ def test_each_value_leaves_the_devices_of_a_host_once_per_period(tmp_path, round
     assert pinned == pytest.approx(shares, rel=0.02)
 
 
+@pytest.mark.skipif(not SIM, reason="only the simulated device counts its copies")
+@pytest.mark.parametrize(
+    ("hosts", "rounds"),
+    [("2+1", {"direct": True, "fragments": 2, "delay": 1}), ("1+2", {"direct": False})],
+    ids=["direct in the background", "blocking through owners"],
+)
+def test_rounds_on_the_devices_copy_only_messages_and_give_the_same_bits(tmp_path, hosts, rounds):
+    settings = {0: {"period": 2, "bits": 2, "outer_momentum": 0.5, **rounds}}
+    jobs = []
+    for stays in True, False:
+        options = {"LOCALSGD_WRAP": json.dumps({"settings": settings, "outer_on_device": stays})}
+        jobs.append(Job(["host_costs.py", "512"], tmp_path / str(stays), options, hosts))
+    run_forked(jobs, wrapped=True)
+    for rank in range(3):
+        on_device, on_host = (job.result(f"costs-{rank}.pt") for job in jobs)
+        assert on_device["digest"] == on_host["digest"]
+        for way in ("to_host", "to_device"):
+            assert on_device[way] <= 0.08 * on_host[way]
+
+
 @pytest.mark.skipif(torch.accelerator.device_count() < 4, reason="needs 4 devices")
 def test_fsdp_within_hosts_gives_the_result_of_the_cpu_also_if_it_offloads(tmp_path):
     names = "unsaved", "unclipped2", "offloaded1"
