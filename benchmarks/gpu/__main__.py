@@ -44,6 +44,7 @@ _ROWS = {
     "round of PostLocalSGDOptimizer": "round of torch's",
     "round of DiLoCo": "round of torchft's",
     "round of DiLoCo in 2 bits": "round of DiLoCo",
+    "round of DiLoCo in 2 bits on the GPU": "round of DiLoCo in 2 bits",
     "codec in 4 bits": "codec in 4 bits without Triton",
     "codec in 2 bits": "codec in 2 bits without Triton",
     "local step of Optax": "step of jitted optax",

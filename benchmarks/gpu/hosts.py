@@ -91,6 +91,9 @@ def time_rounds(size: Size, device: torch.device) -> Figures:
         "round of DiLoCo in 2 bits": lambda inner: ours.DiLoCo(
             inner, 2, compress=ours.codecs.TwoBit()
         ),
+        "round of DiLoCo in 2 bits on the GPU": lambda inner: ours.DiLoCo(
+            inner, 2, compress=ours.codecs.TwoBit(), outer_on_device=True
+        ),
     }
     for name, method in methods.items():
         model, _ = _model_and_rows(size, device)
