@@ -13,7 +13,17 @@ from support.pages import ROOT
 
 # The deliberate breaks, each with the beginning of its line in the changelog: names that are gone,
 # and tests of that release that fail.
-REMOVED_NAMES = {}
+_PLACED = "give `allreduce` a codec with a method `at`"
+_RUN = "make a `telemetry.Run` yourself"
+REMOVED_NAMES = {
+    "localsgd.comm.codecs.at": _PLACED,
+    "localsgd.comm.codecs.at(way=)": _PLACED,
+    **{
+        f"localsgd.operations.telemetry.{function}({total}=)": _RUN
+        for function in ("Run", "Run.__init__")
+        for total in ("sent", "host_bytes", "waited_s")
+    },
+}
 _FINISHED = "start a finished job with `Checkpoints` again"
 _NEW = "compare the program of `localsgd new --torch` with an earlier one"
 _START = "tests/test_start_page.py::test_"

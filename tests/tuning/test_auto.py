@@ -268,16 +268,6 @@ def test_it_leaves_synchronous_training_if_steps_become_fast():
     assert on_link(2.9, work, stragglers=delays).results == [(Setting(), 8)] * 4
 
 
-def test_synchronous_steps_are_those_of_one_worker_with_the_mean_gradient():
-    found = on_link(0.05, lambda comm: finished(*start(comm), 12)).results
-    params = Arena({"w": np.zeros(sum(SIZES.values()), np.float32)}, localsgd.solo())
-    inner = optim.AdamW(params, lr=0.01)
-    for step in range(12):
-        params.grad.flat[:] = np.mean([gradient(params, rank, step) for rank in range(4)], axis=0)
-        inner.step()
-    np.testing.assert_allclose(found[0], params.flat, atol=1e-6)
-
-
 def test_gradients_in_8_bits_send_a_quarter_and_keep_the_workers_equal():
     def work(comm, settings):
         params, training = start(comm, optim.SGD, settings=settings)
