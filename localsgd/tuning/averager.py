@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from localsgd.checks import agreed_among, checked_number
@@ -14,10 +13,12 @@ from localsgd.comm.support.log import log
 from localsgd.core.averager import ModelAverager
 from localsgd.core.companions import Companion
 from localsgd.core.guard import RAISING, Guard
+from localsgd.core.rule import Setup
 from localsgd.tuning.forecast import Trainee
 from localsgd.tuning.inner_optimizer import changes_in_words
 from localsgd.tuning.reviews import Chooser, rehearsal
 from localsgd.tuning.rule import Tuned
+from localsgd.tuning.safeguards import ArenaSafeguards
 from localsgd.tuning.schedule import AutoSchedule, checked_settings, stays_synchronous
 from localsgd.tuning.setting import Setting
 from localsgd.tuning.stopwatch import Stopwatch
@@ -38,9 +39,14 @@ class AutoAverager(ModelAverager):
         synchronous: bool | None = None,
         guard: Guard | None = RAISING,
         moments: Companion | None = None,
-        rule_type: type[Tuned] = Tuned,
+        watches_weights: bool = False,
     ) -> None:
-        """Collective; ``moments`` shares the inner optimizer's, for ``moment_period``."""
+        """Collective.
+
+        Args:
+            moments: shares the inner optimizer's, for ``moment_period``.
+            watches_weights: whether the rule watches its arenas for writes, as in numpy and JAX.
+        """
         may_grow = comm is not NON_MEMBER and (comm.growable or comm.joining)
         if comm is not NON_MEMBER and not may_grow:
             trainee = _most_careful(trainee, comm)
@@ -74,8 +80,15 @@ class AutoAverager(ModelAverager):
         plan.is_rehearsal = settings is None and given is not None
         plan.least_bits = trainee.least_bits
         plan.is_synchronous = trainee.synchronous
-        rule = partial(rule_type, plan=plan, trainee=trainee, stopwatch=stopwatch)
-        super().__init__(plan, comm, guard=guard, rule=rule)
+
+        def make_rule(setup: Setup) -> Tuned:
+            rule = Tuned(setup, plan, trainee, stopwatch)
+            if watches_weights:
+                rule.safeguards = ArenaSafeguards(rule)
+                rule.arguments = "optimizer"
+            return rule
+
+        super().__init__(plan, comm, guard=guard, rule=make_rule)
         if plan.is_rehearsal and comm is not NON_MEMBER and comm.rank == comm.part == 0:
             log.info(
                 f"as on a slow link, workers use {plan.setting.in_words}. "

@@ -76,9 +76,9 @@ class Restarts:
         if not self._succeeds(work):
             self._watcher().recover()
 
-    def settle(self, land: Callable[[], object]) -> None:
-        """Applies running rounds by calling ``land``, and recovers if the next one would fail."""
-        if not self._succeeds(land) or self._is_needed():
+    def settle(self, apply_all: Callable[[], object]) -> None:
+        """Applies running rounds by ``apply_all``, and recovers if the next one would fail."""
+        if not self._succeeds(apply_all) or self._is_needed():
             self._watcher().recover()
 
     def start_again(self, arenas: Sequence[Arena], *, logs: bool = True) -> None:

@@ -1,13 +1,23 @@
-"""``Tuned``: the rule of ``AutoSGD``, which chooses settings and runs their rounds."""
+"""``Tuned``: the rule of ``AutoSGD``, which chooses settings and runs their rounds.
+
+It is a streaming rule whose settings change. Its parts do the work:
+
+- ``plan`` has the settings, and its ``chooser`` chooses the next.
+- ``switch`` changes the setting.
+- ``phases`` runs the rounds and flushes of the current setting, and ends them.
+- ``policy`` applies the setting to the gradients and the inner optimizer.
+- ``safeguards`` starts the rounds again if the program overwrites its weights.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from localsgd.arrays import Arena, Arenas
+from localsgd.averagers.streaming.rule import StreamingRule
 from localsgd.comm import NON_MEMBER
 from localsgd.comm.communicator import Communicator
 from localsgd.comm.support.log import log
@@ -15,13 +25,15 @@ from localsgd.comm.waiting import ADVICE
 from localsgd.core.companions import Companion, is_buffers
 from localsgd.core.listeners import Kind
 from localsgd.core.refusals.replicas import ReplicaCheck
+from localsgd.core.rounds import Due
 from localsgd.core.rule import Setup
+from localsgd.core.schedules import Streaming
 from localsgd.core.supports import Supports
 from localsgd.store import Value, weakly
 from localsgd.tuning.forecast import Trainee
 from localsgd.tuning.full_rate import FullRate
 from localsgd.tuning.more_bits import MoreBits
-from localsgd.tuning.phases import InPhases
+from localsgd.tuning.phases import Phases
 from localsgd.tuning.policy import AutoPolicy
 from localsgd.tuning.probes import Size
 from localsgd.tuning.resources import Memory, Room
@@ -32,10 +44,13 @@ from localsgd.tuning.states import Event, State
 from localsgd.tuning.stopwatch import Stopwatch
 from localsgd.tuning.switch import Switch
 
+if TYPE_CHECKING:
+    from localsgd.tuning.safeguards import ArenaSafeguards
+
 ADVICE["round of fragment"] = "a worker that skips a step must call skip_step() instead of step()"
 
 
-class Tuned(InPhases):
+class Tuned(StreamingRule):
     """Reviews the setting when that is due, and streams the fragments of the current one.
 
     Attributes:
@@ -43,6 +58,8 @@ class Tuned(InPhases):
         trainee: what the rule knows of model and optimizer.
         stopwatch: times steps for the next review.
         arguments: the beginning of the arguments in the line that it prints.
+        phases: runs the rounds and flushes of the current setting.
+        safeguards: watches the weights in numpy and JAX; None in torch, which has its own.
         switch: has the state of the training, and changes its setting.
         full_rate: keeps the rate of a program that changes its weights itself.
         more_bits: replaces 2-bit gradients that would not converge.
@@ -54,12 +71,15 @@ class Tuned(InPhases):
     state: TunedState
     policy: AutoPolicy
     arguments = "optimizer, model=model"
+    safeguards: ArenaSafeguards | None = None
     reunites = False
 
     def __init__(
         self, setup: Setup, plan: AutoSchedule, trainee: Trainee, stopwatch: Stopwatch
     ) -> None:
-        super().__init__(setup, plan.companions_due)
+        # The switch replaces this schedule by that of the first setting.
+        super().__init__(setup, Streaming(1, 1), keeps_progress=False)
+        self.phases = Phases(self, plan.companions_due)
         self.plan = plan
         self.trainee = trainee
         self.stopwatch = stopwatch
@@ -67,7 +87,7 @@ class Tuned(InPhases):
         self._replicas = ReplicaCheck(self.comm)
         self.full_rate = FullRate(self.comm, plan, trainee)
         self.more_bits = MoreBits(self.counting, plan)
-        self.switch = Switch(plan, self, weakly(self._adapted))
+        self.switch = Switch(plan, self, self.phases, weakly(self._adapted))
         self.policy = AutoPolicy(self, plan, stopwatch, weakly(self._take_first_guess))
         state = self.state
         state.declare("settings", Value(plan, "saved"))
@@ -116,7 +136,7 @@ class Tuned(InPhases):
             self._require_memory(arenas)
             if is_incomplete := self.state.is_incomplete():
                 self.switch.arrange(self.step)
-                self.equalize(arenas)
+                self.phases.equalize(arenas)
             elif plan.keeps_equal or not self.step:
                 if self.step and self.reunites and len(self.comm.ranks_of(0)) > 1:
                     # Up to 0.11.0, synchronous sharded workers saved different optimizer states.
@@ -125,7 +145,7 @@ class Tuned(InPhases):
                 differ_by_rounding = self._compare_workers(arenas, self.step)
                 # SAM leaves other last bits on each worker, but compressed rounds need equal ones.
                 if (differ_by_rounding or self._replicas.may_differ) and plan.setting.period:
-                    self.equalize(arenas)
+                    self.phases.equalize(arenas)
             self._begin_rounds(params, are_equal=is_incomplete)
 
     def begin_from_mean(self, params: Arenas) -> None:
@@ -139,7 +159,7 @@ class Tuned(InPhases):
             if self.state.is_incomplete():
                 self.switch.arrange(self.step)
             if self._follows_switch or not self.plan.keeps_equal:
-                self.equalize(arenas)
+                self.phases.equalize(arenas)
             self._begin_rounds(params, are_equal=True)
 
     @property
@@ -168,7 +188,9 @@ class Tuned(InPhases):
             self.begin(self.trained.known.whole)
 
     def group_due(self, step: int) -> Communicator | None:
-        if self.comm is not NON_MEMBER and (self.switch.is_due(step) or self.completes_flush(step)):
+        if self.comm is NON_MEMBER:
+            return None
+        if self.switch.is_due(step) or self.phases.completes_flush(step):
             return self.comm
         return super().group_due(step)
 
@@ -183,7 +205,26 @@ class Tuned(InPhases):
         if self.plan.chooser is not None:
             self.plan.chooser.count(counting.step)
 
+    def after_step(self, params: Arenas, step: int, along: Sequence[Companion]) -> bool:
+        if self.safeguards is None:
+            return super().after_step(params, step, along)
+        return self.safeguards.after_step(partial(super().after_step, params, step, along), step)
+
+    def flush(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
+        if self.safeguards is None:
+            return super().flush(params, along)
+        return self.safeguards.flush(partial(super().flush, params, along))
+
+    def continue_with(
+        self, params: Arenas, *, frozen: Collection[str] = (), by_name: bool = True
+    ) -> None:
+        if self.safeguards is not None:
+            self.safeguards.before_change()
+        super().continue_with(params, frozen=frozen, by_name=by_name)
+
     def reset(self) -> None:
+        if self.safeguards is not None:
+            self.safeguards.accept_writes()
         self.plan.reset_after = self.step
         super().reset()
 
@@ -211,7 +252,10 @@ class Tuned(InPhases):
     ) -> bool:
         """Reviews the setting if that is due; then runs the rounds of this step, or switches."""
         if kind == "flush":
-            return super().synchronize(arenas, kind, step, group, along)
+            self.phases.flush(arenas, step, group, along)
+            return True
+        if self.safeguards is not None:
+            arenas = self.safeguards.for_rounds(arenas)
         plan = self.plan
         chooser = plan.chooser
         with self.stopwatch.waiting():
@@ -223,9 +267,9 @@ class Tuned(InPhases):
             self._check_workers(arenas, step)
         if wanted is None or wanted == plan.setting:
             # The step after a flush completes it, which no other period would make shorter.
-            follows_flush = self.completes_flush(step)
+            follows_flush = self.phases.completes_flush(step)
             with self.stopwatch.paused() if follows_flush else self.stopwatch.waiting():
-                super().synchronize(arenas, "round", step, group, along)
+                self.phases.run_rounds(arenas, step, group, along)
             if chooser is not None:
                 chooser.after_rounds()
         else:
@@ -241,11 +285,16 @@ class Tuned(InPhases):
             chooser.report(max(plan.past), plan.setting, self.line)
         return True
 
+    def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
+        if due.kind == "flush" and due.fragment is None:
+            return self.phases.combine_in_flush(arenas, due, weight)
+        return super().combine(arenas, due, weight)
+
     def _check_workers(self, arenas: Sequence[Arena], step: int) -> None:
         if self.plan.checks_switch(step):
             with self.stopwatch.paused():
                 if self._replicas.apart(arenas, step):
-                    self.equalize(arenas)
+                    self.phases.equalize(arenas)
         elif self.plan.compares_workers(step):
             with self.stopwatch.paused():
                 if self.switch.state is State.FALLEN_BACK and self.plan.was_local:

@@ -24,9 +24,11 @@ from localsgd.outer import ANCHOR
 class StreamGuard:
     """The checks of one averager before and after all rounds of a step."""
 
-    def __init__(self, rounds: Rounds, land: Callable[[Sequence[Arena]], None]) -> None:
-        """``land`` applies the results of all running rounds."""
-        self._counting, self._rounds, self._land = rounds.counting, rounds, land
+    def __init__(self, rounds: Rounds, apply_all: Callable[[Sequence[Arena]], None]) -> None:
+        """``apply_all`` applies the results of all running rounds."""
+        self._counting = rounds.counting
+        self._rounds = rounds
+        self._apply_all = apply_all
 
     @contextmanager
     def repairing(self, arenas: Sequence[Arena], due: Due) -> Iterator[None]:
@@ -67,7 +69,7 @@ class StreamGuard:
         is_finite = not any(arena.not_finite()[0] for arena in arenas)
         if all(due.group.collect_ranks(is_finite, label=label)):
             return False
-        self._land(arenas)
+        self._apply_all(arenas)
         rounds.watch.left_out = False
         weight = rounds.average(due.group, arenas, self._counting.weight(0), label, ready=due.ready)
         due.join(weight, left_out=rounds.watch.left_out)

@@ -20,10 +20,11 @@ from dataclasses import replace
 from typing import Any
 
 from localsgd.arrays import Arena
+from localsgd.averagers.streaming.rule import StreamingRule
 from localsgd.comm.support.log import log
 from localsgd.core.companions import Companion
 from localsgd.store import Owner
-from localsgd.tuning.phases import InPhases, Phase
+from localsgd.tuning.phases import Phase, Phases
 from localsgd.tuning.schedule import AutoSchedule
 from localsgd.tuning.setting import Setting, can_continue, phase_of
 from localsgd.tuning.states import TRANSITIONS, Event, State
@@ -41,12 +42,14 @@ class Switch:
     def __init__(
         self,
         plan: AutoSchedule,
-        phases: InPhases,
+        rule: StreamingRule,
+        phases: Phases,
         adapt: Callable[[Setting], Setting],
     ) -> None:
         """``adapt`` returns the setting that the program can take instead of a wanted one."""
         self._plan = plan
-        self._rule = Owner(phases)
+        self._rule = Owner(rule)
+        self._phases = phases
         self._adapt = adapt
         self._state = _state_with(plan.setting)
         self._is_held = False
@@ -160,9 +163,9 @@ class Switch:
             setting = self._fallback(step)
 
         if event is Event.CONTINUE:
-            self._rule().land_all(arenas, along, step)
+            self._phases.apply_all(arenas, along, step)
             plan.add(step, setting)
-            self._rule().continue_as(arenas, self._phase_from(step), plan.streaming)
+            self._phases.continue_as(arenas, self._phase_from(step), plan.streaming)
         elif plan.keeps_equal and setting.period is None:
             plan.add(step, setting)
         else:
@@ -195,11 +198,11 @@ class Switch:
         self, following: Setting, step: int, arenas: Sequence[Arena], along: Sequence[Companion]
     ) -> None:
         if not following.equalizes:
-            self._rule().end_phase(arenas, along, step)
+            self._phases.end(arenas, along, step)
             return
         # As before a fall-back, so that its logged line repeats it.
         self._rule().trained.reset()
-        self._rule().equalize(arenas)
+        self._phases.equalize(arenas)
 
     def _event_of(self, setting: Setting) -> Event:
         if setting.period is None:
@@ -232,7 +235,7 @@ class Switch:
     def arrange(self, step: int) -> None:
         """Gives the rule the current setting, with periods that count from this step."""
         phase = self._phase_from(step)
-        self._rule().arrange(phase, self._plan.streaming)
+        self._phases.arrange(phase, self._plan.streaming)
 
     def _phase_from(self, step: int) -> Phase:
         plan = self._plan

@@ -87,7 +87,7 @@ class StreamingRule(Anchored):
     def combine(self, arenas: Sequence[Arena], due: Due, weight: float | None) -> float | None:
         """Starts the round of a fragment; before streaming begins, averages everything."""
         if due.fragment is None:
-            return self._combine_whole(arenas, due, weight)
+            return super().combine(arenas, due, weight)
         stream = self.streams[due.fragment]
         if due.kind == "flush":
             return self._average(stream.fragment, arenas, weight, due.label(), due.ready)
@@ -118,11 +118,6 @@ class StreamingRule(Anchored):
         if not in_background:
             self._apply(stream, arenas, due.step)
         return weight
-
-    def _combine_whole(
-        self, arenas: Sequence[Arena], due: Due, weight: float | None
-    ) -> float | None:
-        return super().combine(arenas, due, weight)
 
     def follow_round(self, arenas: Sequence[Arena], due: Due) -> None:
         if due.fragment is None:

@@ -330,7 +330,7 @@ class Safeguards:
         with outside_modes():
             arenas = self._guarded.arenas if self._repair is None else self._repair()
             if arenas is not None:
-                self._averager.rule.equalize(arenas)
+                self._averager.rule.phases.equalize(arenas)
         return arenas is not None
 
     def recover(self) -> None:

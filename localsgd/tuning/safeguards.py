@@ -1,4 +1,4 @@
-"""``Watched``: the rule of ``AutoSGD`` in numpy and JAX, which watches the weights.
+"""``ArenaSafeguards``: watches the weights for ``AutoSGD`` in numpy and JAX.
 
 In local steps it connects ``WriteWatch`` and ``Restarts`` to arenas, as ``Safeguards`` does for the
 tensors of torch. In synchronous steps it adds nothing.
@@ -7,28 +7,22 @@ tensors of torch. In synchronous steps it adds nothing.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import ml_dtypes
 import numpy as np
 
-from localsgd.arrays import Arena, Arenas, FlatArrays
+from localsgd.arrays import Arena, FlatArrays
 from localsgd.arrays.sampling import ArenaSampler
-from localsgd.comm.communicator import Array, Communicator
-from localsgd.core.companions import Companion
-from localsgd.core.listeners import Kind
-from localsgd.core.rule import Setup
-from localsgd.store import Value, weakly
-from localsgd.tuning.forecast import Trainee
+from localsgd.comm.communicator import Array
+from localsgd.store import Owner, Value, weakly
 from localsgd.tuning.restarts import Restarts, can_fail_by_nan
 from localsgd.tuning.rule import Tuned
 from localsgd.tuning.sampling import NumpyOperations
-from localsgd.tuning.schedule import AutoSchedule
 from localsgd.tuning.setting import Setting
 from localsgd.tuning.states import State
-from localsgd.tuning.stopwatch import Stopwatch
 from localsgd.tuning.writes import WriteWatch
 
 # The weights may be infinite, or too large for float32.
@@ -56,41 +50,39 @@ class _StaleArena(Arena):
         return f"stale on {self.comm.rank}"
 
 
-class Watched(Tuned):
+class ArenaSafeguards:
     """Starts the rounds again after a large write, and reports regular writes to ``FullRate``.
 
     Attributes:
         is_stale: whether this rank has seen a write that must restart the rounds.
     """
 
-    arguments = "optimizer"
-
-    def __init__(
-        self, setup: Setup, plan: AutoSchedule, trainee: Trainee, stopwatch: Stopwatch
-    ) -> None:
+    def __init__(self, rule: Tuned) -> None:
+        """Attaches itself to the parts of a rule, which must keep it as its ``safeguards``."""
+        self._rule = Owner(rule)
+        self._restarts = Restarts(rule, self, repairs_nan=False)
         self.is_stale = False
         self._watch: WriteWatch | None = None
         self._names: Sequence[str] = ()
         self._earlier_writes: Mapping[str, Any] = {}
         self._has_looked = False
-        super().__init__(setup, plan, trainee, stopwatch)
-        self.policy.before_step = weakly(self._look)
-        self._restarts = Restarts(self, self, repairs_nan=False)
-        self.full_rate.sees_writes = weakly(self._sees_regular_writes)
-        self.switch.followers.append(weakly(self._follow_switch))
-        self.state.declare("safeguards", Value(self, "saved_writes", missing={}))
+        rule.policy.before_step = weakly(self._look)
+        rule.full_rate.sees_writes = weakly(self._sees_regular_writes)
+        rule.switch.followers.append(weakly(self._follow_switch))
+        rule.state.declare("safeguards", Value(self, "saved_writes", missing={}))
 
-    # Steps and rounds
+    # What the rule calls
 
-    def after_step(self, params: Arenas, step: int, along: Sequence[Companion]) -> bool:
-        run_step = partial(super().after_step, params, step, along)
+    def after_step(self, run_step: Callable[[], bool], step: int) -> bool:
+        """Runs the rule's work after a step; returns whether the workers met. Collective then."""
         if not self._takes_local_steps:
             return run_step()
+        rule = self._rule()
         # The optimizer takes no step if this worker skips it or is out of data.
         self._look()
-        is_due = self.group_due(step) is not None
+        is_due = rule.group_due(step) is not None
         if is_due:
-            self._restarts.meet(run_step, asks=not can_fail_by_nan(self))
+            self._restarts.meet(run_step, asks=not can_fail_by_nan(rule))
         else:
             run_step()
         self._has_looked = False
@@ -99,60 +91,50 @@ class Watched(Tuned):
                 self._watch.after_step()
         return is_due
 
-    def flush(self, params: Arenas, along: Sequence[Companion] = ()) -> bool:
+    def flush(self, run_flush: Callable[[], bool]) -> bool:
+        """Runs the rule's flush, whose change of the weights is no write. Collective."""
         self._settle()
-        had_round = super().flush(params, along)
+        had_round = run_flush()
         if self._watch is not None:
             with _quietly():
                 self._watch.sample = self._watch.read()
         return had_round
 
-    def continue_with(
-        self, params: Arenas, *, frozen: Collection[str] = (), by_name: bool = True
-    ) -> None:
-        with self.switch.holding():
+    def before_change(self) -> None:
+        """Call it before training continues with other parameters. Collective."""
+        with self._rule().switch.holding():
             self._settle()
         self._stop_watching()
-        super().continue_with(params, frozen=frozen, by_name=by_name)
 
-    def reset(self) -> None:
-        self._accept_writes()
-        super().reset()
+    def for_rounds(self, arenas: Sequence[Arena]) -> Sequence[Arena]:
+        """The arenas; after a write, ones that make the next round fail on all ranks."""
+        return tuple(map(_StaleArena, arenas)) if self.is_stale else arenas
+
+    def accept_writes(self) -> None:
+        """Takes the current weights as those that training has left."""
+        self.is_stale = False
+        self._stop_watching()
 
     @property
     def _takes_local_steps(self) -> bool:
-        return self.plan.setting.period is not None and self.begun and bool(self._arenas)
+        rule = self._rule()
+        return rule.plan.setting.period is not None and rule.begun and bool(self._arenas)
 
     @property
     def _arenas(self) -> Sequence[Arena]:
-        known = self.trained.known
+        known = self._rule().trained.known
         return () if known is None else known.arenas
 
     def _settle(self) -> None:
         if self._takes_local_steps:
             self._look()
             self._has_looked = False
-            self._restarts.settle(partial(self.apply_all, self._for_rounds(self._arenas)))
-
-    def synchronize(
-        self,
-        arenas: Sequence[Arena],
-        kind: Kind,
-        step: int,
-        group: Communicator,
-        along: Sequence[Companion],
-    ) -> bool:
-        if kind == "round":
-            arenas = self._for_rounds(arenas)
-        return super().synchronize(arenas, kind, step, group, along)
-
-    def _for_rounds(self, arenas: Sequence[Arena]) -> Sequence[Arena]:
-        return tuple(map(_StaleArena, arenas)) if self.is_stale else arenas
+            self._restarts.settle(partial(self._rule().apply_all, self.for_rounds(self._arenas)))
 
     def _follow_switch(self, before: Setting, after: Setting) -> None:
         # If the anchor stays, a write that was seen must still restart the rounds.
-        if self.switch.state is not State.LOCAL:
-            self._accept_writes()
+        if self._rule().switch.state is not State.LOCAL:
+            self.accept_writes()
 
     # The watch; nothing here is collective
 
@@ -161,10 +143,11 @@ class Watched(Tuned):
         if self._has_looked or not self._takes_local_steps:
             return
         self._has_looked = True
+        rule = self._rule()
         with _quietly():
             if self._watch is None:
                 self._start_watching()
-            elif self._watch.before_step(self.step, self.plan.period):
+            elif self._watch.before_step(rule.step, rule.plan.period):
                 # NaN is left to the guard.
                 self.is_stale |= bool(np.isfinite(self._watch.sample).all())
 
@@ -177,10 +160,6 @@ class Watched(Tuned):
         self._watch = WriteWatch(sampler.read, NumpyOperations(), sampler.sizes, epsilons)
         self._names = sampler.names
         self._watch.history.load(self._names, self._earlier_writes)
-
-    def _accept_writes(self) -> None:
-        self.is_stale = False
-        self._stop_watching()
 
     def _stop_watching(self) -> None:
         self._earlier_writes = self._writes
@@ -216,10 +195,11 @@ class Watched(Tuned):
     def recover(self) -> None:
         """Continues with new rounds from the workers' mean. Collective."""
         watch = self._watch
-        known = self.trained.known
+        rule = self._rule()
+        known = rule.trained.known
         assert known is not None
-        with self.stopwatch.paused():
-            self.reset()
-            self.equalize(known.arenas)
+        with rule.stopwatch.paused():
+            rule.reset()
+            rule.phases.equalize(known.arenas)
             self._restarts.start_again(known.whole)
         self._watch = watch
