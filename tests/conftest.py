@@ -46,6 +46,9 @@ OWN_ROOT = tempfile.mkdtemp(prefix="localsgd-tests-") if under_mpi() else None
 if OWN_ROOT is not None:
     os.environ["PYTEST_DEBUG_TEMPROOT"] = OWN_ROOT
 
+# The file from which `make test` sums its tests. A pytest that a test starts must not add to it.
+COUNTS = os.environ.pop("LOCALSGD_TEST_COUNTS", None)
+
 # The errors of the whole run, when those of a test are captured.
 ERRORS = pytest.StashKey[int]()
 
@@ -141,6 +144,14 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if (path := os.environ.get("LOCALSGD_TEST_TIMES")) and report.duration > 1:
         with open(path, "a") as file:
             file.write(f"{report.duration:.0f} s {report.nodeid}\n")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Adds a line to ``COUNTS``; under MPI all ranks run the same tests, so only the first does."""
+    if COUNTS and os.environ.get("PMIX_RANK", os.environ.get("PMI_RANK", "0")) == "0":
+        counts = [len(terminalreporter.stats.get(key, ())) for key in ("passed", "skipped")]
+        with open(COUNTS, "a") as file:
+            print(*counts, file=file)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,6 +1,7 @@
 """Telemetry never stops a training, continues its run after a resume, and counts all waiting."""
 
 import errno
+import threading
 import time
 from collections import Counter
 
@@ -9,9 +10,11 @@ import pytest
 
 from localsgd import Arena, Checkpoints, LocalSGD, Telemetry, every, optim, run_threads, solo
 from localsgd.checks import folder_lock
+from localsgd.comm.waiting.waiter import Waiter
 from localsgd.operations.checkpoint import checkpoints
 from localsgd.operations.checkpoint.preemption import Notice
 from localsgd.operations.telemetry import FOLDER, automatic, read_runs
+from support.watchdog import WAIT_S
 
 
 def training_on(comm, period=2):
@@ -104,6 +107,15 @@ class NoSignal(Notice):
 def test_waiting_in_checkpoints_counts(tmp_path, monkeypatch, schedule):
     monkeypatch.setattr(checkpoints, "Notice", NoSignal)
     monkeypatch.setattr(checkpoints, "require_signals", lambda: None)
+    is_saving, is_waiting = threading.Event(), threading.Event()
+    wait_long = Waiter._wait_long
+
+    def announced(*arguments):
+        if is_saving.is_set():
+            is_waiting.set()
+        wait_long(*arguments)
+
+    monkeypatch.setattr(Waiter, "_wait_long", announced)
 
     def work(comm):
         training = training_on(comm)
@@ -114,7 +126,12 @@ def test_waiting_in_checkpoints_counts(tmp_path, monkeypatch, schedule):
             Checkpoints(tmp_path / "saves", parts, comm, **schedules) as saves,
         ):
             training.step()
-            time.sleep(0.5 * comm.rank)
+            if comm.rank == 0:
+                is_saving.set()
+            else:
+                # From here on, rank 0 waits at least this long, however busy the machine is.
+                assert is_waiting.wait(WAIT_S)
+                time.sleep(0.25)
             saves.after(1)
             training.step()
             # As in a job that is killed before it writes its totals.

@@ -3,7 +3,8 @@
     check_tools.py [--local-steps] [TOOL…]
 
 Each tool gets an environment of its own, without MPI, and trains a small model on two hosts of the
-testbed, which needs root. Models, logs and checkpoints are in ``out/tools``.
+testbed, which needs root. Models, logs and checkpoints are in ``out/tools``, and so are the times
+that ``make bench-ratios ALSO=tools`` compares with their goals.
 """
 
 from __future__ import annotations
@@ -186,6 +187,18 @@ def foreign_share(python, folder, own, reference):
     return (first - of_own) / (first - of_reference)
 
 
+def record_speedup(folder, own_s, plain_s):
+    (folder / "times.json").write_text(json.dumps({"speedup": plain_s / own_s}))
+
+
+def share_of_bytes(log):
+    """What the last wrapped job in a log has sent, relative to DDP."""
+    *_, sizes = re.findall(r"This host sent ([\d.]+) (\w+), where DDP sends ([\d.]+) (\w+)", log)
+    own, own_unit, ddp, ddp_unit = sizes
+    units = ["B", "kB", "MB", "GB"]
+    return float(own) / float(ddp) * 1000 ** (units.index(own_unit) - units.index(ddp_unit))
+
+
 class Check:
     """The runs of one tool."""
 
@@ -246,7 +259,9 @@ class Check:
         self.say(f"{own_s:.0f} s instead of {ddp_s:.0f} s, from the first step to the end")
         self.say(f"{self.share('wrapped'):.0%} of DDP's fall in the loss")
         self.say(re.findall("AutoSGD took .*", self.log("wrapped"))[-1])
-        assert off < self.tool.tolerance and 3 * own_s < ddp_s and self.share("wrapped") > 0.75
+        record_speedup(self.folder, own_s, ddp_s)
+        assert off < self.tool.tolerance and self.share("wrapped") > 0.75
+        assert share_of_bytes(self.log("wrapped")) < 1 / 3
         models = (f"{out}/checkpoint-{STEPS}" for out in ("wrapped", "ddp"))
         taught = foreign_share(self.programs / "python", self.folder, *models)
         self.say(f"{taught:.0%} on the other host's word")
@@ -305,7 +320,9 @@ class Sharded:
         losses = [round(entry["loss"], 2) for entry in state["log_history"]]
         self.say(f"{own_s:.2f} s for a step instead of {plain_s:.1f} s")
         self.say(f"killed, and resumed after step {resumed_at}; losses {losses}")
-        assert 5 * own_s < plain_s and resumed_at == 16 and losses[-1] < losses[2] < losses[1]
+        record_speedup(self.folder, own_s, plain_s)
+        assert resumed_at == 16 and losses[-1] < losses[2] < losses[1]
+        assert share_of_bytes((self.folder / "wrapped-None.log").read_text()) < 1 / 5
 
     def learns(self):
         self.run("plain", [], {})
@@ -368,8 +385,9 @@ def check_preempted(kind):
     computing = 0.5 * (len(resumed) - 2) / (resumed[steps][0] - resumed[min(resumed) + 1][0])
     print(f"{kind}: SIGTERM at steps {20 - lead} and 20, saved at step {max(slow)}", flush=True)
     print(f"{kind}: resumed, and computed for {computing:.0%} of the time", flush=True)
+    (folder / "times.json").write_text(json.dumps({"computing": computing}))
     assert lead > 1 and max(slow) == max(fast) == min(resumed) - 1 < 40
-    assert resumed[min(resumed)][1] < 0.9 * slow[1][1] and computing > 0.9
+    assert resumed[min(resumed)][1] < 0.9 * slow[1][1]
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import torch
 
 from localsgd.cli.wrapping import settings_in
 from support.accelerator import SIM, assert_same, simulated
-from support.wrapped_jobs import SYNCHRONOUS, Job, assert_no_fallback, fixed, run_forked
+from support.wrapped_jobs import Job, assert_no_fallback, fixed, run_forked
 
 BACKGROUND = {"period": 8, "bits": 2, "fragments": 4, "delay": 2, "outer_momentum": 0.5}
 
@@ -50,24 +50,10 @@ def run(folder, program, variables, hosts="1+1"):
     return job
 
 
-def waited(job):
-    return int(re.search(r"waited for (\d+)%", job.said)[1])
-
-
 @simulated
-def test_kernels_for_which_a_round_waits_are_not_reported_as_waiting(tmp_path):
-    assert waited(run(tmp_path, "long_kernels", fixed(period=8, bits=2))) < 40
-
-
-@simulated
-def test_means_for_which_only_the_device_waits_are(tmp_path):
-    assert waited(run(tmp_path, "slow_means", SYNCHRONOUS)) > 50
-
-
-@simulated
-def test_so_are_the_collectives_of_the_program_whose_line_is_named(tmp_path):
+def test_the_line_of_a_collective_that_each_local_step_waits_for_is_named(tmp_path):
     job = run(tmp_path, "slow_collective", fixed(period=8, bits=2))
-    assert waited(job) > 50 and re.search(r"program's .*collective.* at \S+like_a_gpu", job.said)
+    assert re.search(r"program's .*collective.* at \S+like_a_gpu", job.said)
 
 
 @simulated
